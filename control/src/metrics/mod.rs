@@ -160,7 +160,7 @@ impl Metrics {
         let tier_seconds = HistogramVec::new(tier_seconds.buckets(LOOKUP_SECONDS.to_vec()), &["tier"]);
         let tier_seconds = tier_seconds.expect("a valid name");
         registry.register(Box::new(tier_seconds.clone())).expect("registered once");
-        let amplification = "Bytes read from origins by this node, for each byte that came of it";
+        let amplification = "Bytes read from origins by this node per byte of imported content";
         let origin_amplification =
             Gauge::new("velo_origin_amplification_ratio", amplification).expect("a valid name");
         registry.register(Box::new(origin_amplification.clone())).expect("registered once");
@@ -168,10 +168,7 @@ impl Metrics {
             Opts::new("velo_members", "Members of the cluster as this node sees them, by their state");
         let members = IntGaugeVec::new(members, &["state"]).expect("a valid name");
         let repositories = [
-            (
-                "updates",
-                "Updates of a Git repository that the replica on this node lacks, as far as it has heard",
-            ),
+            ("updates", "Known updates of a Git repository that the replica on this node lacks"),
             ("seconds", "For how long the replica of a Git repository on this node has lacked an update"),
         ];
         let repositories = repositories.map(|(unit, help)| {
@@ -189,12 +186,15 @@ impl Metrics {
         registry.register(Box::new(members.clone())).expect("registered once");
         registry.register(Box::new(build)).expect("registered once");
         Self {
-            calls_sent: counter("calls_sent_total", "Questions to other control planes"),
+            calls_sent: counter("calls_sent_total", "Requests sent to other control planes"),
             calls_failed: counter(
                 "calls_failed_total",
-                "Questions to other control planes without an answer",
+                "Requests to other control planes that got no answer",
             ),
-            calls_answered: counter("calls_answered_total", "Questions of other control planes answered"),
+            calls_answered: counter(
+                "calls_answered_total",
+                "Requests from other control planes that were answered",
+            ),
             calls_refused: counter("calls_refused_total", "Questions refused"),
             syncs: counter("syncs_total", "Rounds of anti-entropy"),
             pulls: counter("pulls_total", "Pulls begun"),
@@ -211,15 +211,15 @@ impl Metrics {
             origin_written_bytes: counter("origin_written_bytes_total", "Bytes written to the origin"),
             cache_poisoned: counter(
                 "cache_poisoned_total",
-                "Values of the cache that were deleted for their hash",
+                "Cache entries deleted because of a hash mismatch",
             ),
             tiers,
             tier_seconds,
-            cache_down: gauge("cache_down", "Whether the cache that is configured does not answer"),
+            cache_down: gauge("cache_down", "Whether the configured cache is unreachable"),
             delta_bytes: counter("delta_bytes_total", "Bytes of the deltas that were put on this node"),
             delta_target_bytes: counter(
                 "delta_target_bytes_total",
-                "Bytes of the images and files that these deltas make of others",
+                "Bytes of the images and files that the deltas put on this node produce",
             ),
             ref_conflicts: counter(
                 "ref_conflicts_total",
@@ -230,21 +230,21 @@ impl Metrics {
                 "http_refused_total",
                 "HTTP requests refused for their token, Host or Origin",
             ),
-            joins: counter("joins_total", "Nodes that were let in"),
+            joins: counter("joins_total", "Nodes admitted to the cluster"),
             members,
             repositories,
             refs: gauge("refs", "Names that are set"),
             replication_deficit: gauge(
                 "replication_deficit",
-                "Contents that this node looks after and that have fewer copies than their policy wants",
+                "Objects managed by this node that have fewer copies than their policy requires",
             ),
-            slow_sources: gauge("slow_sources", "Peers that give far less than others while much is read"),
+            slow_sources: gauge("slow_sources", "Peers that are much slower than others under load"),
             velod_up: gauge("velod_up", "Whether velod answers"),
             authority_holders: gauge(
                 "authority_holders",
                 "Members that hold the cluster's authority and answer",
             ),
-            certificate_expiry: gauge("certificate_expiry_seconds", "When the certificate ends"),
+            certificate_expiry: gauge("certificate_expiry_seconds", "Expiry time of the certificate"),
             registry,
             labelled,
             unlabelled,
