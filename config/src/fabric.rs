@@ -46,7 +46,7 @@ impl FromStr for Fabric {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|fabric| fabric.name() == text);
-        found.ok_or_else(|| format!("`{text}` is no fabric: there are rdma, dpdk, xdp, udp and tcp"))
+        found.ok_or_else(|| format!("`{text}` is not a fabric: use rdma, dpdk, xdp, udp or tcp"))
     }
 }
 

@@ -35,7 +35,7 @@ pub enum FormatError {
     },
     /// The file does not say which format it is.
     #[error(
-        "{} does not begin with the number of a format: restore the file from a backup, or delete it if no release after {RELEASE} has run here",
+        "{} does not begin with a format number: restore the file from a backup, or delete it if no release after {RELEASE} has run here",
         .0.display()
     )]
     Garbled(PathBuf),

@@ -81,7 +81,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     }
     let is_host = |name: &String| !name.is_empty() && !name.contains(['/', ':', ' ', '*']);
     if http.names.len() > HOST_NAMES_MAX || !http.names.iter().all(is_host) {
-        let must = format!("at most {HOST_NAMES_MAX} names of hosts, without ports");
+        let must = format!("at most {HOST_NAMES_MAX} host names, without ports");
         return fail("http.names", must, format!("{:?}", http.names));
     }
     for (at, named) in net.fabrics.iter().enumerate() {
@@ -115,7 +115,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     // What is wrong with a URL is said without the URL: it may hold a password.
     if !repositories.etcd.iter().all(is_url) {
         let must = "a list of URLs such as http://etcd-1.example:2379".into();
-        return fail("repositories.etcd", must, "a list with something else".into());
+        return fail("repositories.etcd", must, "a list with other values".into());
     }
     if repositories.etcd_user.is_empty() && !repositories.etcd_password.is_empty() {
         return fail("repositories.etcd_user", "the name of the password's user".into(), "empty".into());
@@ -190,20 +190,20 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     within("s3.revalidate_s", s3.revalidate_s, 0..=86_400)?;
     if s3.access_key.is_empty() != s3.secret_key.is_empty() {
         let must = "set together with s3.secret_key".into();
-        return fail("s3.access_key", must, "one of them alone".into());
+        return fail("s3.access_key", must, "only one of them".into());
     }
     if s3.write_access_key.is_empty() != s3.write_secret_key.is_empty() {
         let must = "set together with s3.write_secret_key".into();
-        return fail("s3.write_access_key", must, "one of them alone".into());
+        return fail("s3.write_access_key", must, "only one of them".into());
     }
     if !s3.write_access_key.is_empty() && s3.write_access_key == s3.access_key {
-        return fail("s3.write_access_key", "another key than s3.access_key".into(), "the same".into());
+        return fail("s3.write_access_key", "different from s3.access_key".into(), "the same".into());
     }
     if let Some(listen) = s3.listen
         && s3.secret_key.is_empty()
         && !(s3.any_signature && listen.ip().is_loopback())
     {
-        let must = "set, or s3.any_signature = true with an address of this machine alone".into();
+        let must = "set, or s3.any_signature = true with a loopback address".into();
         return fail("s3.secret_key", must, format!("empty, with s3.listen = \"{listen}\""));
     }
     if !origin.endpoint.is_empty()

@@ -89,7 +89,7 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let size = std::fs::metadata(path).map_err(failed)?.len();
     if size > FILE_BYTES {
-        return Err(failed(std::io::Error::other(format!("{size} bytes are too many for a configuration"))));
+        return Err(failed(std::io::Error::other(format!("the configuration is too large ({size} bytes)"))));
     }
     std::fs::read_to_string(path).map_err(failed)
 }

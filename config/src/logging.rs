@@ -31,7 +31,10 @@ const WHILE: Duration = Duration::from_secs(10);
 /// Where `log.level` is no filter, or `log.collector` no address that this build can send to.
 pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
     let filter = EnvFilter::try_new(&config.level).map_err(|error| {
-        format!("`log.level = \"{}\"` is no filter ({error}): write a level such as info", config.level)
+        format!(
+            "`log.level = \"{}\"` is not a valid filter ({error}): write a level such as info",
+            config.level
+        )
     })?;
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match config.format {
@@ -66,7 +69,7 @@ where
     }
     #[cfg(not(feature = "otlp"))]
     Err(format!(
-        "`log.collector` needs a {service} that was built with `--features otlp`: build it so, or leave the key out"
+        "`log.collector` needs a {service} that was built with `--features otlp`: rebuild it, or remove the key"
     ))
 }
 

@@ -48,7 +48,7 @@ impl Services {
                             drop(turn);
                         });
                     }
-                    tracing::warn!("velod has gone; waiting for it");
+                    tracing::warn!("lost the connection to velod; waiting for it");
                 }
                 Err(error) => tracing::debug!(%error, "velod"),
             }
@@ -96,7 +96,7 @@ impl Services {
         }
         let ask: Ask = messages::decode(payload).map_err(|error| error.to_string())?;
         if !ask.within_limits() {
-            return Err("more than this node answers at once".to_owned());
+            return Err("this node has too many concurrent requests".to_owned());
         }
         match ask {
             Ask::Sync(theirs) => {
@@ -111,7 +111,7 @@ impl Services {
                 let mut refused = Vec::new();
                 for (number, heard) in (0..).zip(self.sync.apply_news(node, news).await) {
                     if let Err(error) = heard {
-                        tracing::debug!(error, from = %node.short(), "news that is not believed");
+                        tracing::debug!(error, from = %node.short(), "rejected an update from another node");
                         refused.push((number, error));
                     }
                 }
@@ -123,7 +123,7 @@ impl Services {
                     Ok(Err(writer)) => Err(velo_proto::refs::RefError::Writer {
                         name: change.name.to_string(),
                         writer: writer.to_hex(),
-                        why: format!("node {} does not write it", self.node.short()),
+                        why: format!("node {} is not its writer", self.node.short()),
                     }),
                     Err(crate::names::ChangeError::Ref(error)) => Err(error),
                     Err(error) => return Err(error.to_string()),
@@ -202,7 +202,7 @@ impl Services {
                 let issued = held.0.issue(&request, CERTIFICATE_LIFETIME);
                 let (certified, certificate) = issued.map_err(|error| error.to_string())?;
                 if certified != node {
-                    return Err("a node renews no certificate but its own".to_owned());
+                    return Err("a node can renew only its own certificate".to_owned());
                 }
                 tracing::info!(node = %node.short(), "certificate renewed");
                 Ok(Reply::Certificate(certificate.to_vec()))

@@ -79,7 +79,7 @@ pub(crate) async fn recall(
         match held {
             Ok(held) => refs.restore(held),
             Err(error) => {
-                tracing::warn!(name = %String::from_utf8_lossy(key), error, "a name of the book is left out");
+                tracing::warn!(name = %String::from_utf8_lossy(key), error, "skipped a stored name");
             }
         }
     }
@@ -90,7 +90,7 @@ pub(crate) async fn recall(
         match member {
             Ok(member) if !revoked(&member.node()) => _ = roster.merge(&member),
             Ok(_) => {}
-            Err(error) => tracing::warn!(error, "a member of the book is left out"),
+            Err(error) => tracing::warn!(error, "skipped a stored member"),
         }
     }
     let mut policies = Policies::default();
@@ -98,7 +98,7 @@ pub(crate) async fn recall(
     for policy in kept.await? {
         match policy {
             Ok(policy) => policies.merge(policy),
-            Err(error) => tracing::warn!(error, "a policy of the book is left out"),
+            Err(error) => tracing::warn!(error, "skipped a stored policy"),
         }
     }
     Ok(Recalled { refs, roster, policies })

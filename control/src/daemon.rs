@@ -178,7 +178,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
 
     if let Some(listen) = config.hub.listen {
         let listener = TcpListener::bind(listen).await;
-        let listener = listener.with_context(|| format!("hub.listen: nothing can listen on {listen}"))?;
+        let listener = listener.with_context(|| format!("hub.listen: cannot listen on {listen}"))?;
         let (address, mut stop) = (listener.local_addr()?, stopped.clone());
         tracing::info!(
             upstream = crate::remote::shown(&services.imports.hub),
@@ -192,7 +192,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     }
     if let Some(listen) = config.s3.listen {
         let listener = TcpListener::bind(listen).await;
-        let listener = listener.with_context(|| format!("s3.listen: nothing can listen on {listen}"))?;
+        let listener = listener.with_context(|| format!("s3.listen: cannot listen on {listen}"))?;
         let (address, mut stop) = (listener.local_addr()?, stopped.clone());
         tracing::info!("AWS_ENDPOINT_URL=http://{address} reads S3 through this node");
         let router = http::s3_router(Arc::clone(&services), config.s3.clone(), names.clone());
@@ -204,8 +204,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let mut git = None;
     if let Some(listen) = config.repositories.listen {
         let listener = TcpListener::bind(listen).await;
-        let listener =
-            listener.with_context(|| format!("repositories.listen: nothing can listen on {listen}"))?;
+        let listener = listener.with_context(|| format!("repositories.listen: cannot listen on {listen}"))?;
         git = Some(listener.local_addr()?);
         let mut stop = stopped.clone();
         let router = http::git_router(Arc::clone(&services), names.clone());
@@ -294,7 +293,7 @@ async fn wait_for_velod(socket: &Socket, ready: &Path, own: NodeId) -> anyhow::R
     loop {
         match socket.hello().await {
             Ok(node) if node != own => {
-                anyhow::bail!("velod runs as node {node}, but this data directory is that of node {own}");
+                anyhow::bail!("velod runs as node {node}, but this data directory belongs to node {own}");
             }
             Ok(_) => {
                 if let Some(listens) = address::listens(ready, own) {
@@ -328,7 +327,7 @@ fn seeds(files: &Paths) -> Vec<Member> {
     let path = files.identity_dir().join(SEEDS_FILE);
     let Ok(bytes) = std::fs::read(&path) else { return Vec::new() };
     postcard::from_bytes(&bytes).unwrap_or_else(|error| {
-        tracing::warn!(%error, path = %path.display(), "the members that the join told of cannot be read");
+        tracing::warn!(%error, path = %path.display(), "cannot read the member list that was received when joining");
         Vec::new()
     })
 }

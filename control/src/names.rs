@@ -84,14 +84,14 @@ impl Names {
                 let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
                 if record.record.name != change.name || record.id() != change.id {
                     return Err(ChangeError::Record(format!(
-                        "node {writer} wrote something else than was asked"
+                        "node {writer} wrote a record that does not match the request"
                     )));
                 }
                 self.take_refs(std::slice::from_ref(&record)).await.pop().transpose()?;
                 Ok(Held { current: record, lost: None })
             }
             Reply::Changed(Err(error)) => Err(error.into()),
-            _ => Err(refused("it answered something else".to_owned()).into()),
+            _ => Err(refused("it sent an unexpected answer".to_owned()).into()),
         }
     }
 
@@ -130,7 +130,10 @@ impl Names {
         let telling = tasks::spawn(async move {
             let (_, silent) = this.cluster.tell_all(vec![news]).await;
             if !silent.is_empty() {
-                tracing::debug!(silent = silent.len(), "members will hear of the name by anti-entropy");
+                tracing::debug!(
+                    silent = silent.len(),
+                    "members will receive the name at the next synchronisation"
+                );
             }
         });
         // Whoever asks another member next should find it there; but a member that is silent holds nobody up.
@@ -166,7 +169,7 @@ impl Names {
         // Whoever has a session is a member, also where its record has not come yet.
         if writer != from && !self.cluster.was_member(&writer) {
             return Err(format!(
-                "`{}` is signed by {}, which was never a member as far as is known here",
+                "`{}` is signed by {}, which was never a member as far as this node knows",
                 record.record.name,
                 writer.short()
             ));
@@ -242,7 +245,7 @@ impl Names {
             tracing::warn!(
                 name = %record.record.name,
                 writer = %record.writer(),
-                "another node has made itself the writer of a name of this node, which was not deleted"
+                "another node took over a name that this node writes and has not deleted"
             );
         }
         if let Merged::Lost(lost) = merged {
@@ -250,7 +253,7 @@ impl Names {
             tracing::warn!(
                 name = %record.record.name,
                 writer = %lost.writer,
-                "two nodes created this name; the older creation stands, the other lost"
+                "two nodes created this name; the older one is kept"
             );
         }
     }
@@ -264,7 +267,7 @@ impl Names {
             match kept {
                 Ok(()) => self.refs().forget(name),
                 // What the book still has comes back with a restart and is forgotten then.
-                Err(error) => tracing::debug!(%error, %name, "a deleted name is forgotten later"),
+                Err(error) => tracing::debug!(%error, %name, "cannot purge a deleted name; retrying later"),
             }
         }
     }

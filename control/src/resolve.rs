@@ -18,10 +18,10 @@ use crate::velod::{Velod, VelodError};
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
     /// No member knows an id that begins so.
-    #[error("nobody knows an id that begins with {0}")]
+    #[error("no known id begins with {0}")]
     Unknown(String),
     /// Several do.
-    #[error("{prefix} is ambiguous: {} begin so; give more digits", .ids.join(", "))]
+    #[error("{prefix} is ambiguous: {} have this prefix; give more digits", .ids.join(", "))]
     Ambiguous {
         /// What was given.
         prefix: String,

@@ -155,7 +155,8 @@ impl Carrier for Rdma<Completions> {
         let AnyPath::Rdma(path) = path else { return Err(other_kind()) };
         let RdmaPath { id, peer, prepared, begins } = *path;
         let adopted = self.verbs_mut().adopt(prepared);
-        let qp = adopted.ok_or_else(|| refused("another queue pair of its number is not quite gone"))?;
+        let qp = adopted
+            .ok_or_else(|| refused("another queue pair with the same number is still being destroyed"))?;
         self.add_path(Instant::now(), rdma::NewPath { id, peer, qp, begins }).map_err(|error| match error {
             AddPathError::DeviceFailed => PathError::Port(std::io::Error::other(error)),
             error => refused(error),

@@ -180,7 +180,7 @@ fn open_dpdk(choice: &FabricChoice) -> Result<Ports, String> {
     for (at, queue) in queues.into_iter().enumerate() {
         let device = queue.device().clone();
         if count > 1 && device.steering() == Steering::Hash {
-            return Err("the device cannot sort by port: set `fabric.dpdk.queues = 1`".to_owned());
+            return Err("the device cannot steer packets by port: set `fabric.dpdk.queues = 1`".to_owned());
         }
         let local = nth(SocketAddr::new(subnet.address, dpdk.port), at)?;
         let neighbourhood = Neighbourhood::Own { prefix_bits: subnet.prefix_bits, gateway: dpdk.gateway };
@@ -245,7 +245,7 @@ fn open_rdma(choice: &FabricChoice, note: impl Fn(String)) -> Result<Vec<OpenDev
     for device_port in chosen_ports {
         match open_device(plugin, &device_port) {
             Ok(port) => ports.push(port),
-            Err(error) => note(format!("the fabric rdma does without {device_port}: {error}")),
+            Err(error) => note(format!("the fabric rdma skips {device_port}: {error}")),
         }
     }
     if ports.is_empty() { Err("no port of its devices can be used".to_owned()) } else { Ok(ports) }

@@ -41,7 +41,7 @@ const FILE_BYTES: u64 = 1 << 20;
 #[non_exhaustive]
 pub enum IdentityError {
     /// The node belongs to no cluster.
-    #[error("{} is not there: this node belongs to no cluster; run `velo cluster init`, or `velo up --join HOST:PORT --token T`", .0.display())]
+    #[error("{} does not exist: this node belongs to no cluster; run `velo cluster init`, or `velo up --join HOST:PORT --token T`", .0.display())]
     Absent(PathBuf),
     /// A file cannot be read.
     #[error("{}: {error}", path.display())]
@@ -156,7 +156,7 @@ fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
         _ => IdentityError::Io { path: path.to_owned(), error },
     };
     if std::fs::metadata(path).map_err(io)?.len() > FILE_BYTES {
-        return Err(malformed(path, "it is larger than any such file"));
+        return Err(malformed(path, "the file is too large"));
     }
     std::fs::read(path).map_err(io)
 }
@@ -181,7 +181,7 @@ impl Identity {
         let authority = certificate(&ca_path)?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| malformed(&key_path, error))?;
         let facts = certificate_facts(&own)
-            .ok_or_else(|| malformed(&own_path, "it is no certificate of an ed25519 key"))?;
+            .ok_or_else(|| malformed(&own_path, "it is not a certificate of an ed25519 key"))?;
         let listed = read_revoked(&paths.revoked(), &authority)?;
         if !listed.is_empty() {
             revoked.set(revoked.nodes().into_iter().chain(listed));

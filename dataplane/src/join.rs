@@ -39,7 +39,7 @@ const ENVELOPE_BYTES: usize = 1024;
 #[non_exhaustive]
 pub enum JoinError {
     /// It is a member already.
-    #[error("{} is there: this node belongs to a cluster already", .0.display())]
+    #[error("{} exists: this node belongs to a cluster already", .0.display())]
     Member(PathBuf),
     /// The token has expired.
     #[error("the token has expired: make another with `velo cluster token` (and compare the clocks)")]
@@ -53,7 +53,7 @@ pub enum JoinError {
         error: io::Error,
     },
     /// The other side is not of the cluster that made the token.
-    #[error("{address} is not of the cluster that made the token: {error}")]
+    #[error("{address} does not belong to the cluster that issued the token: {error}")]
     Stranger {
         /// What was given.
         address: String,
@@ -69,7 +69,7 @@ pub enum JoinError {
         why: String,
     },
     /// The answer is not what it should be.
-    #[error("{address} answered what cannot be used: {why}")]
+    #[error("{address} sent an invalid answer: {why}")]
     Answer {
         /// What was given.
         address: String,
@@ -175,7 +175,7 @@ fn check(joined: &Joined, token: &Token, key: &rcgen::KeyPair) -> Result<NodeId,
     let (own, authority) =
         (CertificateDer::from(joined.certificate.clone()), CertificateDer::from(joined.authority.clone()));
     if cluster_of(&authority) != Some(token.cluster) {
-        return Err("the authority's certificate is another one".to_owned());
+        return Err("the authority's certificate does not match".to_owned());
     }
     let facts = certificate_facts(&own).ok_or("its certificate cannot be read")?;
     if facts.node.as_bytes()[..] != *key.public_key_raw() {
@@ -248,7 +248,7 @@ fn ask(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, Jo
         Ok(bytes)
     })();
     let reply: Result<Vec<u8>, String> = postcard::from_bytes(&replied.map_err(unreachable)?)
-        .map_err(|_| answer("it is not in the form of an answer".to_owned()))?;
+        .map_err(|_| answer("it is malformed".to_owned()))?;
     let joined = reply.map_err(|why| JoinError::Refused { address: address.to_owned(), why })?;
     postcard::from_bytes(&joined).map_err(|_| answer("it speaks another version".to_owned()))
 }
@@ -299,7 +299,7 @@ impl ServerCertVerifier for ByFingerprint {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2 is not spoken here".to_owned()))
+        Err(rustls::Error::General("TLS 1.2 is not supported".to_owned()))
     }
 
     fn verify_tls13_signature(

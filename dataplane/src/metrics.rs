@@ -141,9 +141,9 @@ impl FallBack {
     pub(crate) fn words(self) -> &'static str {
         match self {
             Self::Unanswered => "it does not answer offers",
-            Self::Unproven => "nothing has come back",
-            Self::Stalled => "nothing comes any more",
-            Self::Closed => "it has ended it",
+            Self::Unproven => "no reply arrived",
+            Self::Stalled => "packets stopped arriving",
+            Self::Closed => "the peer closed it",
             Self::Protocol => "it broke the protocol",
             Self::Device => "a device or socket of this node has failed",
         }
@@ -156,7 +156,7 @@ impl FallBack {
                 "let UDP pass between the nodes at the ports of `fabric.udp.listen`".to_owned()
             }
             (Self::Unproven | Self::Stalled, Fabric::Xdp | Fabric::Dpdk | Fabric::Tcp) => {
-                format!("look at the link, and at the addresses and ports of `fabric.{fabric}`")
+                format!("check the link, and the addresses and ports of `fabric.{fabric}`")
             }
             (Self::Stalled | Self::Unproven | Self::Device, Fabric::Rdma) => {
                 "see the log; `ibv_devinfo` shows the state of its ports, `rdma statistic` their errors"

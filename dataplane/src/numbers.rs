@@ -178,7 +178,7 @@ impl WorkerNumbers {
             line += &format!(", {share:.0} % of what {} has {what}", self.fabric);
         }
         if let Some(why) = &port.failed {
-            line += &format!("; of no use now: {why}");
+            line += &format!("; currently unusable: {why}");
         }
         line
     }
@@ -297,7 +297,7 @@ mod tests {
         );
         assert!(!line.contains("sent"), "{line}");
         one.failed("its port is down");
-        assert!(one.line(&all).ends_with("of no use now: its port is down"));
+        assert!(one.line(&all).ends_with("currently unusable: its port is down"));
         one.renewed("the port again".to_owned(), facts("rxe0:1"));
         // A pause is no rate.
         one.publish(&Moved(7, 0), at(9_000));
@@ -310,6 +310,6 @@ mod tests {
             gauges.iter().any(|(name, value)| *name == best && (99_000_000..=100_100_000).contains(value))
         );
         let line = one.line(&all);
-        assert!(line.starts_with("the port again") && !line.contains("of no use"), "{line}");
+        assert!(line.starts_with("the port again") && !line.contains("currently unusable"), "{line}");
     }
 }

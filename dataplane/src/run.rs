@@ -45,7 +45,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         Sessions::start(SessionOptions::from_config(&config), move |event| events.session_event(event))?;
     let plane = plane.start(Box::new(sessions.clone()))?;
     if config.net.trusted {
-        handle.note("content may travel in the clear to peers that say the same: `net.trusted` is on");
+        handle.note("`net.trusted` is on: content may be sent unencrypted to peers that also set it");
     }
     let engine = handle.clone();
     let local = LocalSocket::start(&paths.socket(), store.clone(), sessions.clone(), handle)?;
@@ -78,7 +78,7 @@ fn make_run_dir(dir: &Path) -> anyhow::Result<()> {
         .mode(0o755)
         .create(dir)
         .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o755)))
-        .with_context(|| format!("cannot make {}: choose another `node.data_dir`", dir.display()))
+        .with_context(|| format!("cannot create {}: choose another `node.data_dir`", dir.display()))
 }
 
 fn open_store(config: &Config) -> anyhow::Result<Store> {
@@ -99,14 +99,14 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
             resumable = recovery.resumable,
             orphans = recovery.orphans,
             rehashed = recovery.rehashed,
-            "the store was not closed in order; its index was made anew"
+            "the store was not shut down cleanly; its index was rebuilt"
         );
     }
     if let Some(advice) = large_pages::advice(&config.paths().store_dir()) {
         tracing::info!("{advice}");
     }
     for blob in &recovery.damaged {
-        tracing::error!(%blob, "was damaged and is in quarantine: get it again");
+        tracing::error!(%blob, "damaged content is in quarantine: get it again");
     }
     Ok(store)
 }

@@ -16,7 +16,7 @@ pub(crate) async fn feed_watchdog(engine: &EngineHandle) {
     loop {
         let ticks = engine.ticks();
         if seen == Some(ticks) {
-            tracing::error!("the engine stands still");
+            tracing::error!("the engine has stalled");
         } else {
             say(NotifyState::Watchdog);
         }

@@ -26,17 +26,16 @@ pub(crate) fn plan(
     usable: usize,
 ) -> Result<Vec<Core>, String> {
     match pin {
-        Pin::Off => Err("pinning is off: `dataplane.pin` says so".into()),
+        Pin::Off => Err("pinning is off: `dataplane.pin` disables it".into()),
         Pin::Auto if cores.len() < CORES_FOR_PINNING => Err(format!(
-            "pinning is off: {} cores are allowed to this process and it needs {CORES_FOR_PINNING}; \
-             set `dataplane.pin = \"on\"` to pin all the same",
+            "pinning is off: this process can use {} cores, but pinning needs {CORES_FOR_PINNING}; set `dataplane.pin = \"on\"` to force it",
             cores.len()
         )),
         // Every other container of this host would pin to the same first cores.
         Pin::Auto if usable < cores.len() => {
             Err(format!("pinning is off: this process has a CPU quota of {usable} of {} cores", cores.len()))
         }
-        _ if cores.is_empty() => Err("pinning is off: the system does not say which cores there are".into()),
+        _ if cores.is_empty() => Err("pinning is off: the system does not list its cores".into()),
         _ => {
             let mut free = Vec::new();
             let pick = |numa: &Option<usize>| {
@@ -70,7 +69,7 @@ pub(crate) fn pin_this_thread(core: Core) -> Result<(), String> {
     let mut set = CpuSet::new();
     set.set(core.cpu);
     sched_setaffinity(None, &set)
-        .map_err(|error| format!("pinning is off: core {} is refused to this process ({error})", core.cpu))
+        .map_err(|error| format!("pinning is off: this process cannot use core {} ({error})", core.cpu))
 }
 
 #[cfg(test)]

@@ -151,7 +151,7 @@ impl Worker {
             // It must not end: the engine would go on sending it reads.
             if let Err(error) = self.sleep(now) {
                 note(format!(
-                    "worker {} cannot wait for its descriptors ({error}): it looks for work every millisecond",
+                    "worker {} cannot wait for its descriptors ({error}): it polls every millisecond",
                     self.at
                 ));
             }

@@ -157,7 +157,7 @@ fn a_year_passes() {
         });
         println!("day {day}: {} nodes", here.len());
     }
-    let changes = cluster.nodes[1].log().matches("gossip has a new key").count();
+    let changes = cluster.nodes[1].log().matches("the gossip key has changed").count();
     assert!(changes >= 7, "the gossip key changed {changes} times");
     let late = Node::new(&cluster.path("late"), &clock.settings());
     let address = cluster.nodes[0].listen().expect("it listens").to_string();

@@ -76,7 +76,7 @@ fn a_wrong_password_is_told_and_nothing_waits_for_it() {
     cluster.nodes[1].ok(&["get", &id, text(&dest)]);
     assert_same(&source, &dest);
     let log = cluster.nodes[1].log();
-    assert!(log.contains("the cache is left alone") && !log.contains("wrong@"), "{log}");
+    assert!(log.contains("the cache is bypassed") && !log.contains("wrong@"), "{log}");
 }
 
 #[test]

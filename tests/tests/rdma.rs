@@ -238,7 +238,7 @@ fn removed_with_all_its_devices_everything_goes_on_over_tcp() {
             let fallbacks = cluster.nodes[1].counter("fabric_fallbacks_total");
             let said = cluster.nodes[1].ok(&["status"]);
             assert!(fallbacks > 0 && said.contains("over tcp") && said.contains("rdma at rxe"), "{said}");
-            assert!(said.contains("of no use now"), "{said}");
+            assert!(said.contains("currently unusable"), "{said}");
         },
     );
 }

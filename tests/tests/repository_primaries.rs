@@ -77,7 +77,11 @@ fn a_push_is_done_when_those_have_it_that_must() {
     cluster.nodes[2].kill();
     let before = refs(&origin);
     let (refused, _) = push(&mut author, "late");
-    assert!(!refused.status.success() && said(&refused).contains("most zones"), "{}", said(&refused));
+    assert!(
+        !refused.status.success() && said(&refused).contains("a majority of zones"),
+        "{}",
+        said(&refused)
+    );
     assert!(said(&refused).contains("b, c"), "the zones are named: {}", said(&refused));
     assert_eq!(refs(&origin), before);
     wait_until("the log takes back what was refused", || refs(&copy(&cluster.nodes[1])) == before);

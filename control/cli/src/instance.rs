@@ -49,7 +49,7 @@ fn shift(address: &mut SocketAddr, number: u16) -> anyhow::Result<()> {
         let port = port.ok_or_else(|| {
             let most = (u16::MAX - address.port()) / PORTS;
             Failure::usage(format!(
-                "--instance {number}: with the port of {address}, instances up to {most} have ports"
+                "--instance {number} is too high: the port of {address} allows instances up to {most}"
             ))
         })?;
         address.set_port(port);

@@ -55,7 +55,7 @@ struct Cli {
 
 /// What every command understands.
 #[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 struct Global {
     /// Configuration file [default: ~/.config/velo/velo.toml, for root /etc/velo/velo.toml]
     // An empty variable counts as unset, so the empty path must pass here.

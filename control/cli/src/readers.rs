@@ -20,7 +20,7 @@ pub fn of(path: &Path) -> Readers {
 pub fn warn(output: &Output, path: &Path, readers: Readers) {
     if readers != Readers::Everybody {
         output.note(format!(
-            "not everybody may read {}: `velo get` on this node keeps that, other nodes write it as their umask says",
+            "{} is not world-readable: `velo get` keeps this restriction on this node, but other nodes apply their umask",
             path.display(),
         ));
     }

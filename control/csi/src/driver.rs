@@ -65,13 +65,14 @@ impl<V: Volumes> Driver<V> {
             .encode_to_vec(),
             "/pluginregistration.Registration/NotifyRegistrationStatus" => {
                 match grpc::read::<RegistrationStatus>(body)? {
-                    status if status.plugin_registered => tracing::info!("kubelet knows this driver"),
+                    status if status.plugin_registered => tracing::info!("kubelet registered this driver"),
                     status => tracing::error!(status.error, "kubelet does not accept this driver"),
                 }
                 Vec::new()
             }
             other => {
-                let why = format!("{NAME} has only inline volumes, and does not know the call {other}");
+                let why =
+                    format!("{NAME} supports only inline volumes and does not implement the call {other}");
                 return Err(Refusal::new(Code::Unimplemented, why));
             }
         })
@@ -140,7 +141,7 @@ fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Refusal> {
         .collect();
     if let Some(unknown) = own.keys().find(|name| !["content", "lazy", "timeout"].contains(name)) {
         let known = "`content`, `lazy` and `timeout`";
-        return Err(invalid(format!("`{unknown}` is no attribute of a volume: there are {known}")));
+        return Err(invalid(format!("`{unknown}` is not a volume attribute: the attributes are {known}")));
     }
     let Some(content) = own.get("content").filter(|content| !content.is_empty()) else {
         return Err(invalid(
@@ -182,7 +183,7 @@ mod tests {
         for (attributes, said) in [
             (&[pod][..], "`content` is missing"),
             (&[("content", "a"), ("lazy", "yes")], "write `true` or `false`"),
-            (&[("content", "a"), ("Lazy", "true")], "`Lazy` is no attribute"),
+            (&[("content", "a"), ("Lazy", "true")], "`Lazy` is not a volume attribute"),
         ] {
             let why = asked(attributes).expect_err("a mistake");
             assert!(why.contains(said), "{why}");

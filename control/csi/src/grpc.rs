@@ -69,9 +69,9 @@ pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Refusal> {
         return Err(invalid("it is compressed, which was not offered"));
     }
     if usize::try_from(u32::from_be_bytes([head[1], head[2], head[3], head[4]])) != Ok(message.len()) {
-        return Err(invalid("its length is another one than it says"));
+        return Err(invalid("its length differs from the declared length"));
     }
-    M::decode(message).map_err(|_| invalid("it is no message of this call"))
+    M::decode(message).map_err(|_| invalid("the message is not valid for this call"))
 }
 
 /// A message as it stands in a body.

@@ -85,7 +85,7 @@ pub fn serve<V: Volumes>(driver: Arc<Driver<V>>, socket: &Path) -> io::Result<()
                 })
             });
             if let Err(error) = served {
-                tracing::warn!(%error, "a connection was not accepted");
+                tracing::warn!(%error, "cannot accept a connection");
                 std::thread::sleep(PAUSE);
             }
         }

@@ -23,7 +23,7 @@ pub enum SignatureError {
     #[error("not an ed25519 key in PKCS#8")]
     Key,
     /// The signature does not belong to it.
-    #[error("a statement came with a signature that is not that of {0}")]
+    #[error("a statement does not have a valid signature of {0}")]
     Signature(NodeId),
     /// The body is not what its kind asks for.
     #[error("a statement signed by {0} cannot be read")]

@@ -185,7 +185,7 @@ impl Git {
                 done => return done.map(drop),
             }
         }
-        Err(self.unfit("its refs are locked by many processes that are gone"))
+        Err(self.unfit("its refs are locked by many processes that have exited"))
     }
 }
 

@@ -45,10 +45,10 @@ impl Link {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
     /// It belongs elsewhere.
-    #[error("update {0} is of another repository or cluster")]
+    #[error("update {0} belongs to another repository or cluster")]
     Foreign(BlobId),
     /// It does not stand where it should.
-    #[error("update {id} has number {found} where {expected} should stand: it is out of order")]
+    #[error("update {id} is out of order: it has number {found} instead of {expected}")]
     Order {
         /// Which.
         id: BlobId,
@@ -69,7 +69,7 @@ pub enum ChainError {
     },
     /// The name went back to an update that was passed long ago.
     #[error(
-        "the name means update {found} again, though update {known} was seen in the same epoch: it was replayed"
+        "the name refers to update {found} again, though update {known} was seen in the same epoch: it was replayed"
     )]
     Replayed {
         /// What the name means.

@@ -220,12 +220,12 @@ impl Git {
             "--show-object-format",
         ])?;
         if self.line(&["config", "--local", "--get-regexp", r"^remote\..*\.promisor$"]).is_ok() {
-            return Err(self.unfit("it is a partial clone: objects of it lie elsewhere"));
+            return Err(self.unfit("it is a partial clone: some of its objects are stored elsewhere"));
         }
         match said.lines().collect::<Vec<_>>()[..] {
             ["true", "false", format] => format.parse().map_err(|_| self.unfit(format!("the object format {format} is not known"))),
             ["false", ..] => Err(self.unfit("it has a working tree: only bare repositories are replicated (`git clone --mirror` makes one)")),
-            ["true", "true", ..] => Err(self.unfit("it is shallow: `git fetch --unshallow` brings the rest of its history")),
+            ["true", "true", ..] => Err(self.unfit("it is shallow: `git fetch --unshallow` fetches the rest of its history")),
             _ => Err(self.unfit("this version of git does not say which object format it has")),
         }
     }

@@ -57,11 +57,11 @@ impl PackIndex {
         let format = match (&head[..4], head[5]) {
             (b"MIDX", 1) => ObjectFormat::Sha1,
             (b"MIDX", 2) => ObjectFormat::Sha256,
-            _ => return Err(damaged("it is no multi-pack-index that is known here")),
+            _ => return Err(damaged("it is not a supported multi-pack-index")),
         };
         let chunks = usize::from(head[6]);
         if chunks > MAX_CHUNKS || head[7] != 0 {
-            return Err(damaged("it has parts that are not known here"));
+            return Err(damaged("it has unsupported parts"));
         }
         let mut table = vec![0; (chunks + 1) * 12];
         file.read_exact_at(&mut table, 12)?;
@@ -137,7 +137,7 @@ impl PackIndex {
             }
             _ => offset.into(),
         };
-        let pack = self.packs.get(pack as usize).ok_or_else(|| damaged("it names a pack that is none"))?;
+        let pack = self.packs.get(pack as usize).ok_or_else(|| damaged("it has an invalid pack name"))?;
         Ok(ObjectLocation::Packed { pack: pack.clone(), offset_bytes })
     }
 }

@@ -195,7 +195,7 @@ impl Git {
         match put().map_err(io_error(&path))? {
             true => Ok(()),
             false => {
-                Err(self.unfit(format!("the content that is to be {oid} of Git LFS has another SHA-256")))
+                Err(self.unfit(format!("the content of Git LFS object {oid} does not match its SHA-256")))
             }
         }
     }

@@ -19,7 +19,7 @@ pub struct RepositoryName(String);
 /// Why a text names no repository.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is no name for a repository: write parts of letters, digits, `.`, `_` and `-` with `/` between, 150 bytes at most; none may end with `.git` or `.lock`"
+    "`{0}` is not a valid repository name: use at most 150 bytes of letters, digits, `.`, `_` and `-`, with `/` between parts; no part may end with `.git` or `.lock`"
 )]
 pub struct RepositoryNameError(String);
 
@@ -77,7 +77,7 @@ pub fn check_ref_name(name: &str) -> Result<(), &'static str> {
         return Err("it is longer than 1024 bytes");
     }
     if name.bytes().any(|byte| byte <= b' ' || byte == 0x7f || b"~^:?*[\\".contains(&byte)) {
-        return Err("it has a character that no ref may have");
+        return Err("it contains a character that is not allowed in refs");
     }
     if name.contains("..") || name.contains("@{") || name.ends_with('.') {
         return Err("`..`, `@{` and a dot at the end mean something else to Git");

@@ -95,9 +95,8 @@ impl Git {
         let borrows = objects.join("info/alternates").exists();
         let scratch = tempfile::tempdir().map_err(io_error(&std::env::temp_dir()))?;
         let base = scratch.path().join("pack");
-        let base = base
-            .to_str()
-            .ok_or_else(|| self.unfit("the folder for temporary files has a name that is not UTF-8"))?;
+        let base =
+            base.to_str().ok_or_else(|| self.unfit("the path of the temporary directory is not UTF-8"))?;
         // Git writes a pack into its folder for new objects and renames it, which works only within one file system. The repository may lie
         // in another one, or be readable only.
         let new = scratch.path().join("objects");
@@ -131,7 +130,7 @@ impl Git {
             gone = missing;
         }
         if !settled {
-            return Err(self.unfit("its packs are replaced all the time: it is read when that has ended"));
+            return Err(self.unfit("its packs keep changing: Velo reads it when repacking has finished"));
         }
         let graph = objects.join(COMMIT_GRAPH);
         if let Ok(file) = File::open(&graph) {

@@ -7,7 +7,7 @@ const MAX_BYTES: usize = 65_520;
 
 /// Reads a line without its end; none where a list ends.
 pub(crate) fn read(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
-    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "Git sent something that is no packet line");
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "Git sent a malformed packet line");
     let mut length = [0; 4];
     from.read_exact(&mut length)?;
     let length = std::str::from_utf8(&length).ok().and_then(|hex| usize::from_str_radix(hex, 16).ok());

@@ -60,7 +60,7 @@ impl Wish {
         let oid = |word: Option<&[u8]>| String::from_utf8(word?.to_vec()).ok().filter(|oid| oid.len() >= 40);
         let parts = (oid(words.next()), oid(words.next()), words.next());
         let (Some(old), Some(new), Some(name)) = parts else {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "Git sent something that names no ref"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "Git sent a command without a ref"));
         };
         Ok(Self { old, new, name: name.to_vec(), outcome: Outcome::LeftToGit })
     }
@@ -308,7 +308,7 @@ fn free(repository: &Path, rules: &Rules, wishes: &[Wish]) {
         refs.insert(b"packed-refs".to_vec());
     }
     crate::Git::new(repository).free(&refs, || {
-        eprintln!("waiting for a few seconds: a push that was broken off has left some refs locked");
+        eprintln!("waiting for a few seconds: an interrupted push has left some refs locked");
     });
 }
 

@@ -72,10 +72,10 @@ impl Snapshot {
         check_names(self.refs.iter().map(|(name, _)| name.as_str()))?;
         check_head(&self.head)?;
         if (self.sequence == 0) != self.last.is_none() {
-            return Err(UpdateError::Shape("the snapshot does not say where in the log it stands"));
+            return Err(UpdateError::Shape("the snapshot has no log position"));
         }
         if self.refs.iter().any(|(_, oid)| oid.format() != self.format) {
-            return Err(UpdateError::Shape("a ref has a hash of another kind"));
+            return Err(UpdateError::Shape("a ref uses a different hash algorithm"));
         }
         if !self.files.iter().all(|file| is_object_file(&file.path)) {
             return Err(UpdateError::Shape("it names a file that does not belong to Git's packs"));

@@ -182,7 +182,7 @@ impl Update {
             !zone.is_empty() && zone.len() <= MAX_ZONE_BYTES && !zone.contains(char::is_control)
         };
         if self.zones.len() > MAX_ZONES || !self.zones.iter().all(zone) {
-            return Err(UpdateError::Shape("its zones are too many, or one has no good name"));
+            return Err(UpdateError::Shape("it has too many zones, or an invalid zone name"));
         }
         let of_format = |oid: &Option<Oid>| oid.is_none_or(|oid| oid.format() == self.format);
         if !self
@@ -190,9 +190,7 @@ impl Update {
             .iter()
             .all(|change| change.old != change.new && of_format(&change.old) && of_format(&change.new))
         {
-            return Err(UpdateError::Shape(
-                "one of its changes changes nothing, or has a hash of another kind",
-            ));
+            return Err(UpdateError::Shape("one of its changes is empty or uses a different hash algorithm"));
         }
         Ok(())
     }

@@ -97,7 +97,7 @@ impl Admission {
         let held = self.own_authority()?;
         let (authority, tokens) = &*held;
         if life > MAX_TOKEN_LIFE {
-            return Err(AuthorityError::Refused("a token lives a year at most".to_owned()));
+            return Err(AuthorityError::Refused("a token can be valid for at most a year".to_owned()));
         }
         let mut secret = [0; 16];
         getrandom::fill(&mut secret).map_err(|error| AuthorityError::Malformed {
@@ -118,18 +118,20 @@ impl Admission {
     ) -> Result<Vec<u8>, String> {
         let request: JoinRequest = match postcard::take_from_bytes(payload) {
             Ok((request, [])) if payload.len() <= MAX_JOIN_BYTES => request,
-            _ => return Err("this is no request to join".to_owned()),
+            _ => return Err("the join request is malformed".to_owned()),
         };
         match request.version {
             JOIN_VERSION => {}
             RENEWAL_VERSION => {
                 let (node, certificate) =
                     self.renew_expired(&request.request).map_err(|error| error.to_string())?;
-                tracing::info!(node = %node.short(), %address, "the certificate of a node that was away is a new one");
+                tracing::info!(node = %node.short(), %address, "renewed the expired certificate of a returning node");
                 return Ok(certificate);
             }
             other => {
-                return Err(format!("this node speaks version {JOIN_VERSION} of joining, not {other}"));
+                return Err(format!(
+                    "this node uses version {JOIN_VERSION} of the join protocol, not {other}"
+                ));
             }
         }
         let this = Arc::clone(self);
@@ -175,7 +177,7 @@ impl Admission {
             return Err(refused("the cluster's authority is not on this node"));
         };
         let renewal: Renewal = postcard::from_bytes(request)
-            .map_err(|_| refused("this is no request to renew a certificate"))?;
+            .map_err(|_| refused("the certificate renewal request is malformed"))?;
         let (node, certificate) = authority.issue(&renewal.request, CERTIFICATE_LIFETIME)?;
         if authority::public_key(&renewal.certificate)? != node
             || !authority::signed_by(&renewal.certificate, authority.certificate())
@@ -206,16 +208,18 @@ impl Admission {
             *lock(&self.renewal_failure) = renewed.as_ref().err().cloned();
             match renewed {
                 Ok(()) => {
-                    tracing::info!("this node's certificate is a new one");
+                    tracing::info!("renewed the certificate of this node");
                     self.cluster.sync_wanted.notify_one();
                     if self.cluster.identity.load().renew_at_ms() <= now_ms() {
-                        tracing::warn!("the new certificate is old already: the clock of a node is wrong");
+                        tracing::warn!(
+                            "the new certificate is already due for renewal: the clock of a node is wrong"
+                        );
                         tokio::time::sleep(LOOK_EVERY).await;
                     }
                 }
                 Err(error) => {
                     let left_s = identity.expires_ms.saturating_sub(now_ms()) / 1000;
-                    tracing::warn!(error, left_s, "the certificate was not renewed; it is tried again soon");
+                    tracing::warn!(error, left_s, "the certificate was not renewed; retrying soon");
                     // Without a certificate the node is of no use.
                     let pause = if left_s == 0 { RENEW_EXPIRED } else { RENEW_AGAIN };
                     tokio::time::sleep(pause).await;
@@ -251,7 +255,7 @@ impl Admission {
             roster.holders().map(|entry| entry.member.node()).collect()
         };
         let expired = self.cluster.identity.load().expires_ms <= now_ms();
-        let mut last = "no member says that the cluster's authority is on it".to_owned();
+        let mut last = "no known member holds the cluster's authority".to_owned();
         for node in nodes {
             let asked = if expired {
                 self.ask_as_stranger(node, request.clone()).await
@@ -263,7 +267,7 @@ impl Admission {
                     .await
                 {
                     Ok(Reply::Certificate(certificate)) => Ok(certificate),
-                    Ok(_) => Err(format!("node {} answered something else", node.short())),
+                    Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
                     Err(error) => Err(error.to_string()),
                 }
             };
@@ -285,16 +289,16 @@ impl Admission {
         // At the start velod may not have been told yet where the members are.
         self.cluster.velod.members(self.cluster.members()).await.map_err(|error| error.to_string())?;
         let answered = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;
-        answered.map_err(|error| format!("node {} gives no new certificate: {error}", node.short()))
+        answered.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
     }
 
     /// A certificate from elsewhere must be of this node, by this cluster's authority, and good for longer than the present one.
     fn check_certificate(&self, path: &Path, der: &[u8]) -> Result<(), AuthorityError> {
         let identity = self.cluster.identity.load();
         let refused =
-            |why: &str| AuthorityError::Refused(format!("the certificate that came is not used: {why}"));
+            |why: &str| AuthorityError::Refused(format!("the received certificate was rejected: {why}"));
         if authority::public_key(der)? != self.node {
-            return Err(refused("it is of another key"));
+            return Err(refused("it belongs to another key"));
         }
         if !authority::signed_by(der, &identity.authority_certificate) {
             return Err(refused("the cluster's authority has not signed it"));

@@ -39,9 +39,7 @@ impl Default for Doubles {
 /// Why this node does not take part: another process with its identity has run for longer.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "another node runs with the identity of this one (gossip at {0}): this data directory is a copy of that node's. Of two nodes with one identity \
-     the cluster hears only one, so this one stops. To make it a node of its own, remove its data directory and join with a new token \
-     (`velo cluster token`); to replace the other node by this one, stop that one first"
+    "another node runs with the identity of this one (gossip at {0}): this data directory is a copy of that node's. Identities must be unique, so this node stops. To run it as a separate node, remove its data directory and join with a new token (`velo cluster token`); to replace the other node by this one, stop that one first"
 )]
 pub(crate) struct Doubled(SocketAddr);
 
@@ -50,8 +48,7 @@ impl Doubles {
     pub(crate) fn problem(&self) -> Option<String> {
         let (address, _) = lock(&self.seen).filter(|(_, at)| at.elapsed() < TOLD)?;
         Some(format!(
-            "another node was started with the identity of this one (gossip at {address}): its data directory is a copy of this node's. This one goes on and the other \
-             has to stop; remove the data directory there and join with a new token (`velo cluster token`)"
+            "another node was started with the identity of this one (gossip at {address}): its data directory is a copy of this node's. This node continues, and the other must stop. Remove the data directory there and join with a new token (`velo cluster token`)"
         ))
     }
 
@@ -119,7 +116,7 @@ impl Cluster {
         // The others hear only the latest start of a node, and that was the other one's.
         let generation = now_ms().max(record.started_ms.saturating_add(1));
         if let Err(error) = stamp::keep(&self.velod, generation).await {
-            tracing::debug!(%error, "the number of this start was not kept");
+            tracing::debug!(%error, "cannot save the start counter");
         }
         if let Some(gossip) = self.gossip.get() {
             gossip.renew(generation).await;

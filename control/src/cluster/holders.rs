@@ -62,10 +62,10 @@ impl Admission {
         let (list, key) = (authority.signer().sign(&list), authority.signer().sign(&key));
         // The list before the key, here and at all others: nobody hands the new key to a node of which he does not know yet that it is out.
         if !self.cluster.take_revoked(&one, &list).await.map_err(failed)? {
-            return Err(failed("this node knows a later list already; try again".to_owned()));
+            return Err(failed("this node already has a newer revocation list; try again".to_owned()));
         }
         if !self.cluster.take_key(&one, &key).await.map_err(failed)? {
-            return Err(failed("this node knows a later gossip key already; try again".to_owned()));
+            return Err(failed("this node already has a newer gossip key; try again".to_owned()));
         }
         let serial = self.cluster.revocations().serial();
         drop(one);
@@ -90,8 +90,8 @@ impl Admission {
         let Some(lists) = self.cluster.revocations().divided() else { return };
         if self.authority().is_some() {
             match self.sign_revocations(None).await {
-                Ok(done) => tracing::warn!(serial = done.serial, "one list of revocations made of several"),
-                Err(error) => tracing::warn!(%error, "the lists of revocations cannot be made one"),
+                Ok(done) => tracing::warn!(serial = done.serial, "merged the revocation lists"),
+                Err(error) => tracing::warn!(%error, "cannot merge the revocation lists"),
             }
             return;
         }
@@ -105,7 +105,7 @@ impl Admission {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "a holder of the authority does not hear of a revocation")
+                    tracing::debug!(%error, "cannot send a revocation to a holder of the authority")
                 }
             }
         }
@@ -157,7 +157,7 @@ impl Admission {
                 self.wait_for_record(node).await;
                 Ok(())
             }
-            Ok(_) => Err(refused("it answered something else".to_owned())),
+            Ok(_) => Err(refused("it sent an unexpected answer".to_owned())),
             Err(error) => Err(refused(error.to_string())),
         }
     }

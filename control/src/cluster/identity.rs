@@ -64,7 +64,7 @@ impl Identity {
         let own = certificate(&path)?;
         let node = signer.public();
         if authority::public_key(&own)? != node {
-            return Err(malformed(&path, "it belongs to another key than node.key"));
+            return Err(malformed(&path, "it does not match node.key"));
         }
         let authority_certificate = certificate(&files.ca_certificate())?;
         let (begins_ms, expires_ms) = validity_ms(&path, &own)?;

@@ -88,7 +88,7 @@ impl Cluster {
         // The book is only where a restart begins: the cluster itself knows better.
         for kept in self.velod.book_put_all(MEMBERS, entries).await {
             if let Err(error) = kept {
-                tracing::debug!(%error, "a member's record was not kept");
+                tracing::debug!(%error, "cannot save a member's record");
             }
         }
         self.members_changed.notify_one();
@@ -107,10 +107,7 @@ impl Cluster {
         for node in &gone {
             self.roster().remove(node);
         }
-        tracing::info!(
-            members = gone.len(),
-            "members that left long ago are forgotten, so that others have room"
-        );
+        tracing::info!(members = gone.len(), "removed members that left long ago, to make room for new ones");
         let entries = gone.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
         self.velod.book_put_all(MEMBERS, entries).await;
         if let Some(gossip) = self.gossip.get() {
@@ -137,7 +134,7 @@ impl Cluster {
         let kept = self.velod.book_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
         kept.map_err(|error| error.to_string())?;
         let new = lock(&self.keyring).merge(signed, &self.id, authority, heard, now_ms());
-        tracing::info!(epoch = key.epoch, "gossip has a new key");
+        tracing::info!(epoch = key.epoch, "the gossip key has changed");
         Ok(new)
     }
 
@@ -153,14 +150,16 @@ impl Cluster {
         match heard {
             Heard::Known => return Ok(false),
             Heard::Foreign => {
-                return Err("a list of revocations that the cluster's authority has not signed".to_owned());
+                return Err(
+                    "rejected a revocation list that the cluster's authority has not signed".to_owned()
+                );
             }
             Heard::Newer | Heard::Divided => {}
         }
         next.store(&self.files).map_err(|error| error.to_string())?;
         let (serial, nodes) = (next.serial(), next.nodes());
         *self.revocations() = next;
-        tracing::warn!(serial, revoked = nodes.len(), "a new list of revocations");
+        tracing::warn!(serial, revoked = nodes.len(), "the revocation list has changed");
         for node in &nodes {
             self.roster().remove(node);
             let _ = self.velod.book_put(MEMBERS, node.as_bytes(), None).await;

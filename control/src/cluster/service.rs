@@ -356,7 +356,7 @@ impl Cluster {
         let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
         // The book is only where a restart begins: the cluster itself knows better.
         if let Err(error) = self.velod.book_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
-            tracing::debug!(%error, "a member's record was not kept");
+            tracing::debug!(%error, "cannot save a member's record");
         }
     }
 
@@ -367,7 +367,7 @@ impl Cluster {
             // Changes come in groups.
             tokio::time::sleep(Duration::from_millis(20)).await;
             if let Err(error) = self.velod.members(self.members()).await {
-                tracing::debug!(%error, "velod was not told of the members; it is when it is back");
+                tracing::debug!(%error, "cannot send the member list to velod; retrying when it reconnects");
             }
         }
     }
@@ -487,7 +487,7 @@ impl Cluster {
                 async move {
                     let reply = self.peers.ask(node, ask, CALL_TIMEOUT).await;
                     if let Ok(Reply::Refused(news)) = &reply {
-                        tracing::warn!(node = %node.short(), ?news, "a member refuses news of this node");
+                        tracing::warn!(node = %node.short(), ?news, "a member rejected an update from this node");
                     }
                     (node, matches!(reply, Ok(Reply::Done)))
                 }

@@ -152,7 +152,7 @@ impl DirectoryService {
                 Ok(Reply::Later(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)))
             }
             Ok(Err(refusal)) => {
-                tracing::debug!(%refusal, from = %from.short(), "an announcement is not taken");
+                tracing::debug!(%refusal, from = %from.short(), "rejected an announcement");
                 Err(refusal.to_string())
             }
             Err(_) => Err("this node stops".to_owned()),
@@ -172,10 +172,10 @@ impl DirectoryService {
                         self.news.notify_one();
                         seen = Some(changes);
                     }
-                    Err(error) => tracing::debug!(%error, "the store was not listed"),
+                    Err(error) => tracing::debug!(%error, "cannot list the store"),
                 },
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "the store was not looked at"),
+                Err(error) => tracing::debug!(%error, "cannot query the store"),
             }
             tokio::time::sleep(LOOK.max(began.elapsed() * LISTING)).await;
         }
@@ -248,7 +248,7 @@ impl DirectoryService {
     pub(crate) async fn keep_stamp(&self) {
         let latest_ms = self.index().last_ms().max(self.cluster.started_ms).max(now_ms());
         if let Err(error) = stamp::keep(&self.velod, latest_ms).await {
-            tracing::debug!(%error, "the latest time was not kept");
+            tracing::debug!(%error, "cannot save the latest timestamp");
         }
     }
 }

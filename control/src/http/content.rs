@@ -217,7 +217,7 @@ pub(super) async fn at_path(app: &App, id: ObjectId, path: &[u8]) -> Result<Cont
     let there = || ApiError::not_found(format!("{id} has no file at `{}`", printable(path)));
     let entry = tree.find(path).ok_or_else(there)?;
     if !matches!(entry.kind, EntryKind::File | EntryKind::Executable) {
-        return Err(ApiError::invalid(format!("`{}` in {id} is no file", printable(path))));
+        return Err(ApiError::invalid(format!("`{}` in {id} is not a file", printable(path))));
     }
     Ok(match tree.packed().find(|packed| packed.entry.blob == entry.blob) {
         Some(packed) => {
@@ -242,7 +242,7 @@ async fn small(
         ApiError::new(
             StatusCode::UNPROCESSABLE_ENTITY,
             "mismatch",
-            format!("{tree} names a pack that is another"),
+            format!("{tree} refers to a pack that does not match it"),
         )
     };
     if range.end > opened.size {

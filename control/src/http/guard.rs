@@ -144,7 +144,7 @@ async fn guard_open_port(State(port): State<OpenPort>, request: Request, next: N
     next.run(request).await
 }
 
-const STRANGE_HOST: &str = "the Host of this request is no name of this node: use its address or localhost, or add the name to `http.names`";
+const STRANGE_HOST: &str = "the Host of this request is not a name of this node: use its address or localhost, or add the name to `http.names`";
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or(""))

@@ -80,7 +80,7 @@ pub(super) async fn snapshot(
     let import = find(&app, path)?;
     let absent = || {
         let url = shown(&import.url);
-        ApiError::not_found(format!("{url} is no repository of the hub, or has not been listed yet"))
+        ApiError::not_found(format!("{url} is not a repository of the hub, or has not been listed yet"))
     };
     import.snapshot().map(Json).ok_or_else(absent)
 }

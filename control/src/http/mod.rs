@@ -183,7 +183,7 @@ pub(crate) fn warn_of_exposure(listen: std::net::SocketAddr) {
 /// What the operator must know about an API that listens at this address. None for loopback, which no other machine can reach.
 fn exposure(listen: std::net::SocketAddr) -> Option<&'static str> {
     (!listen.ip().to_canonical().is_loopback()).then_some(
-        "the API can be reached from other machines (`http.listen`), and its token travels there unencrypted: whoever reads it may do everything; use 127.0.0.1 with SSH's port forwarding, or a proxy with TLS",
+        "the API can be reached from other machines (`http.listen`), and its token is sent unencrypted: anyone who intercepts it gets full access; use 127.0.0.1 with SSH port forwarding, or a TLS proxy",
     )
 }
 

@@ -190,7 +190,7 @@ pub(super) async fn open_at(
         if moved.elapsed() > patience || began.elapsed() > LONGEST {
             let seconds = began.elapsed().as_secs();
             return Err(ApiError::not_found(format!(
-                "{root}: no member and no origin gave it within {seconds} s"
+                "{root}: no member and no origin delivered it within {seconds} s"
             )));
         }
         tokio::time::sleep(pause).await;
@@ -237,7 +237,7 @@ impl Reads {
         }
         arriving.retain(|_, other| other.strong_count() > 0);
         let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
-            let why = "too many contents are read while they arrive: try again when one is here";
+            let why = "too many objects are being read during their transfer: try again when one is complete";
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", why)
         })?;
         let new = Arriving { services: Arc::clone(services), root, job: Mutex::default(), _place: place };

@@ -82,7 +82,7 @@ pub(super) async fn whereabouts(
             Some(origin) => match origin.has(&id.blob).await {
                 Ok(has) => Some(has),
                 Err(error) => {
-                    tracing::warn!(%error, %id, "whether the origin has it is not known");
+                    tracing::warn!(%error, %id, "cannot check whether the origin has the content");
                     None
                 }
             },
@@ -103,14 +103,14 @@ pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
     if !app.services.cluster.drained.load(Ordering::Relaxed) {
         return Ok(());
     }
-    let why = "this node is drained and begins no transfers: `velo drain --undo` lets it take part again";
+    let why = "this node is drained and starts no transfers: run `velo drain --undo`";
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", why))
 }
 
 pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<PullReply> {
     refuse_drained(&app)?;
     if request.what.is_empty() || request.what.len() > MAX_ROOTS {
-        return Err(ApiError::invalid("name one thing or more, 1024 at most"));
+        return Err(ApiError::invalid("give 1 to 1024 ids or names"));
     }
     let mut roots: Vec<ObjectId> = Vec::with_capacity(request.what.len());
     for what in &request.what {
@@ -195,7 +195,7 @@ pub(super) struct Every {
 /// The right to one more stream of events.
 pub(super) fn stream_turn(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
     Arc::clone(&app.streams).try_acquire_owned().map_err(|_| {
-        let why = "too many streams of events are open: close one";
+        let why = "too many event streams are open: close one";
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", why)
     })
 }

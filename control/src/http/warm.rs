@@ -69,7 +69,7 @@ pub(super) async fn begin(State(app): State<App>, Body(request): Body<WarmReques
 fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Warm>, ApiError> {
     let Path(number) = path?;
     let warm = app.services.warming.find(number);
-    warm.ok_or_else(|| ApiError::not_found(format!("nothing with the number {number} is brought to nodes")))
+    warm.ok_or_else(|| ApiError::not_found(format!("there is no warm request with the number {number}")))
 }
 
 pub(super) async fn look(State(app): State<App>, path: Result<Path<u64>, PathRejection>) -> Answer<WarmView> {

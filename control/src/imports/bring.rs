@@ -168,7 +168,7 @@ impl Imports {
             }
             if following.reader() != node {
                 let url = shown(&file.url);
-                tracing::info!(node = %node.short(), next = %following.reader().short(), url, "the next node reads this");
+                tracing::info!(node = %node.short(), next = %following.reader().short(), url, "passing the download to the next node");
             }
         }
     }

@@ -131,7 +131,7 @@ impl Import {
     }
 
     fn note_unknown_version(&self) {
-        let why = "its server does not say which version it is, or how long, so it was read in one piece";
+        let why = "its server reports no version or no size, so it was read in one piece";
         lock(&self.notes).push(format!("{}: {why}", shown(&self.url)));
     }
 
@@ -325,7 +325,7 @@ impl Imports {
             }
             tracing::info!(
                 url = shown(&file.url),
-                "a file has changed while it was read, and is begun again"
+                "a file changed during its download; restarting the download"
             );
             tokio::time::sleep(CHANGE_PAUSE * 2u32.pow(changes)).await;
             changes += 1;
@@ -391,7 +391,7 @@ impl Imports {
             }
             if progress.waited() >= PATIENCE {
                 progress.cancel().await;
-                let message = format!("no member gives {} any more: try again", mapping.blob);
+                let message = format!("no member serves {} any more: try again", mapping.blob);
                 return Err(velo_socket::Error { code: velo_socket::ErrorCode::TimedOut, message }.into());
             }
         }

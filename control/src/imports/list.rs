@@ -60,7 +60,7 @@ impl Imports {
             Some(("http" | "https", _)) => self.look(url, source.hub.token.clone()).await?,
             _ => {
                 let why = "write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
-                return Err(RemoteError::Url(format!("`{url}` names nothing that can be read: {why}")));
+                return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {why}")));
             }
         };
         match &listing {
@@ -169,7 +169,8 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
             if object.size_bytes > 0 {
                 leave_out(
                     &object.key,
-                    "other objects lie under this name: a directory cannot be a file, too".to_owned(),
+                    "other objects have this name as their prefix: a directory cannot be a file, too"
+                        .to_owned(),
                 );
             }
             continue;
@@ -195,7 +196,7 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
 
 /// Why no file of a directory can have this path, if that is so.
 fn unusable(path: &str) -> Option<String> {
-    check_path(path.as_bytes()).err().map(|why| format!("no file can have this name: {why}"))
+    check_path(path.as_bytes()).err().map(|why| format!("the file name is not valid: {why}"))
 }
 
 impl Imports {

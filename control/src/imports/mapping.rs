@@ -83,10 +83,10 @@ impl Imports {
         let (signer, file) = (signed.signer, &mapping.file);
         self.check_signer(&signer)?;
         if mapping.cluster != self.cluster.id || file.key() != *key {
-            return Err(format!("node {} signed something else than was asked", signer.short()));
+            return Err(format!("node {} signed an answer to a different request", signer.short()));
         }
         if file.size_bytes.is_some_and(|size| size != mapping.size_bytes) {
-            return Err(format!("node {} signed another size of {}", signer.short(), shown(&file.url)));
+            return Err(format!("node {} signed a different size for {}", signer.short(), shown(&file.url)));
         }
         mapping.vouches.iter().try_for_each(|vouch| self.check_vouch(vouch, file, mapping.blob))?;
         Ok(mapping)
@@ -95,10 +95,13 @@ impl Imports {
     /// Whether a node may tell others what a URL has: it is or was a member, and is not revoked.
     pub(super) fn check_signer(&self, signer: &NodeId) -> Result<(), String> {
         if self.cluster.revoked(signer) {
-            return Err(format!("node {} is revoked, so what it has read counts no longer", signer.short()));
+            return Err(format!(
+                "node {} is revoked, so its downloads are no longer trusted",
+                signer.short()
+            ));
         }
         if !self.cluster.was_member(signer) {
-            return Err(format!("node {} is no member of this cluster", signer.short()));
+            return Err(format!("node {} is not a member of this cluster", signer.short()));
         }
         Ok(())
     }

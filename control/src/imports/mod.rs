@@ -62,7 +62,7 @@ pub(crate) enum ImportError {
     #[error(transparent)]
     Remote(#[from] RemoteError),
     /// The node that was to read it could not.
-    #[error("{why} (said by node {node})")]
+    #[error("{why} (reported by node {node})")]
     Elsewhere {
         /// Who.
         node: String,
@@ -71,7 +71,7 @@ pub(crate) enum ImportError {
     },
     /// It is not the same for all who read it.
     #[error(
-        "{} gives node {node} other bytes than this one: it changes while it is read, or something on the way alters it; try again",
+        "{} sent different bytes to node {node} and to this node: the file is changing, or is altered in transit; try again",
         shown(url)
     )]
     Differs {
@@ -81,16 +81,16 @@ pub(crate) enum ImportError {
         node: String,
     },
     /// It was read, and those who had it are gone.
-    #[error("{} was read, but nobody who has it can be reached any more: try again", shown(.0))]
+    #[error("{} was downloaded, but no reachable node has it any more: try again", shown(.0))]
     Lost(String),
     /// No member reads it.
-    #[error("no node can be reached that reads {}", shown(.0))]
+    #[error("no reachable node can download {}", shown(.0))]
     Nobody(String),
     /// velod failed.
     #[error(transparent)]
     Velod(#[from] VelodError),
     /// The files make no tree.
-    #[error("the files of {} make no directory: {why}", shown(url))]
+    #[error("the files of {} do not form a valid directory: {why}", shown(url))]
     Tree {
         /// Where they are.
         url: String,
@@ -98,7 +98,7 @@ pub(crate) enum ImportError {
         why: String,
     },
     /// It was stopped.
-    #[error("stopped: nobody waited for {} any more", shown(.0))]
+    #[error("stopped: no client is waiting for {} any more", shown(.0))]
     Unwanted(String),
 }
 
@@ -147,7 +147,7 @@ impl ImportError {
 /// Does something for whose end others wait: a panic is an error to them, or they would wait for ever.
 async fn caught<T>(url: &str, work: impl Future<Output = Result<T, ImportError>>) -> Result<T, ImportError> {
     let fault = |_| {
-        let why = "velo-control has a fault, which its log describes".to_owned();
+        let why = "velo-control had an internal error: see its log".to_owned();
         Err(RemoteError::Failed { url: url.to_owned(), why }.into())
     };
     AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(fault)

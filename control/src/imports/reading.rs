@@ -85,7 +85,7 @@ impl Imports {
         let (this, file) = (Arc::clone(self), file.clone());
         tasks::spawn(async move {
             if let Err(error) = caught(&file.url, this.read_for_all(&key, &file, token, &reading)).await {
-                tracing::warn!(%error, url = shown(&file.url), "a file is not read for the cluster");
+                tracing::warn!(%error, url = shown(&file.url), "cannot download a file for the cluster");
                 *lock(&reading.failed) = Some((Instant::now(), error.to_string()));
                 tokio::time::sleep(REMEMBERED).await;
             }

@@ -66,7 +66,7 @@ impl Imports {
                 }
                 Ok(Reply::Second(Second::Unable(why))) => {
                     let url = shown(&file.url);
-                    tracing::info!(node = %node.short(), url, why, "a node cannot look at what was read");
+                    tracing::info!(node = %node.short(), url, why, "a node cannot cross-check a download");
                 }
                 Ok(_) | Err(_) => {}
             }
@@ -86,7 +86,7 @@ impl Imports {
         let outboard = Outboard::decode(blob, outboard).ok();
         let fits = |outboard: &Outboard| Some(outboard.size_bytes()) == file.size_bytes;
         if pieces.count() > 1 && !outboard.as_ref().is_some_and(fits) {
-            return Second::Unable("what came with the question does not describe this content".to_owned());
+            return Second::Unable("the data in the request does not describe this content".to_owned());
         }
         let random = || {
             let mut bytes = [0; 8];
@@ -145,7 +145,7 @@ impl Imports {
         if said.cluster == self.cluster.id && of_this && same {
             return Ok(());
         }
-        Err(format!("node {} has vouched for something else", signer.short()))
+        Err(format!("node {} confirmed different content", signer.short()))
     }
 }
 
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(nodes[1].services.imports.believed(&signed, &file.key()), Ok(mapping));
         let (_, false_claim) = services.imports.sign_mapping(&file, BlobId::of(b"wrong"), 5, vec![vouch]);
         let why = nodes[1].services.imports.believed(&false_claim, &file.key()).expect_err("another content");
-        assert!(why.contains("vouched for something else"), "{why}");
+        assert!(why.contains("confirmed different content"), "{why}");
 
         lies.store(true, Ordering::Relaxed);
         let mut told = None;

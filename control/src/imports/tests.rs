@@ -137,7 +137,7 @@ async fn what_cannot_be_read_of_a_directory_is_left_out_by_name() {
     let (first, ended) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
     let left_out = first.left_out();
     let [long, gated] = left_out.as_slice() else { panic!("{left_out:?}") };
-    assert!(long.name.ends_with("xxx") && long.why.contains("no file can have this name"), "{long:?}");
+    assert!(long.name.ends_with("xxx") && long.why.contains("the file name is not valid"), "{long:?}");
     assert!(gated.name.ends_with("/b") && gated.why.contains("b is gated"), "{gated:?}");
     let tree =
         velo_object::Tree::parse(content(&nodes[0], &ended.expect("the rest is read"))).expect("a tree");

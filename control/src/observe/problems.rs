@@ -31,7 +31,7 @@ const GROWING: [(&str, Severity, &str); 4] = [
     (
         "session_refused_total",
         Severity::Warning,
-        "nodes were turned away for their certificate (expired, revoked, or from another cluster): the log of velod lists their addresses",
+        "nodes were rejected because of their certificate (expired, revoked, or from another cluster): the log of velod lists their addresses",
     ),
     (
         "jobs_failed_total",
@@ -88,7 +88,7 @@ pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Opti
         say(
             Severity::Warning,
             format!(
-                "{} gives far less than others do, so other nodes are used instead: check its network link and its load",
+                "{} is much slower than its peers, so other nodes are used instead: check its network link and its load",
                 names.join(", ")
             ),
         );

@@ -84,7 +84,7 @@ impl Bucket {
         // Whoever reads a URL takes these for steps in the path.
         if key.split('/').any(|part| part == "." || part == "..") {
             return Err(RemoteError::Url(format!(
-                "`{url}` has a part `.` or `..`, which no request can name"
+                "`{url}` has a part `.` or `..`, which is not allowed in requests"
             )));
         }
         let address = format!("{}/{}", self.base, utf8_percent_encode(key, KEY));
@@ -142,7 +142,7 @@ impl Bucket {
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.method_mut() = method.clone();
         *request.uri_mut() = address.parse().map_err(|error| {
-            RemoteError::Url(format!("{address} names no server: {error}; look at origin.endpoint"))
+            RemoteError::Url(format!("{address} is not a server address: {error}; check origin.endpoint"))
         })?;
         for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-")) {
             // What is no text cannot be signed.
@@ -178,9 +178,11 @@ impl Bucket {
             let url = format!("s3://{}/{prefix}", self.name);
             let page = HttpFile::in_bucket(url, address, Arc::clone(self));
             let body = patiently(|| page.text(MOST_PAGE_BYTES)).await?;
-            let wrong = || RemoteError::Failed {
+            let wrong = || {
+                RemoteError::Failed {
                 url: page.url().to_owned(),
-                why: "the answer is no list of objects: is origin.endpoint a service like S3?".to_owned(),
+                why: "the answer is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
+            }
             };
             let list =
                 Element::parse(&body).filter(|list| list.name() == "ListBucketResult").ok_or_else(wrong)?;

@@ -134,7 +134,7 @@ impl HttpFile {
                     continue;
                 }
                 HubAnswer::Later(ms) => {
-                    let why = "the hub's limit of requests is used up".to_owned();
+                    let why = "the hub's rate limit is reached".to_owned();
                     let after = Some(Duration::from_millis(ms));
                     return Err(RemoteError::Busy { url: self.url().to_owned(), status: 429, why, after });
                 }

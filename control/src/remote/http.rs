@@ -123,7 +123,7 @@ impl HttpFile {
         }
         let wrong = |error: std::string::FromUtf8Error| RemoteError::Failed {
             url: self.url.clone(),
-            why: format!("the answer is no text: {error}"),
+            why: format!("the answer is not text: {error}"),
         };
         String::from_utf8(text).map_err(wrong)
     }
@@ -170,14 +170,12 @@ impl HttpFile {
         match status {
             _ if code == "NoSuchBucket" => RemoteError::Failed {
                 url,
-                why: "there is no such bucket; look at its name, at origin.endpoint and origin.region"
-                    .to_owned(),
+                why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
             },
             StatusCode::NOT_FOUND | StatusCode::GONE => RemoteError::Absent(url),
             StatusCode::FORBIDDEN if code == "InvalidObjectState" => RemoteError::Archived { url, why },
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                let advice =
-                    "look at the credentials that velo-control finds in its environment, or give a token";
+                let advice = "check the credentials in the environment of velo-control, or give a token";
                 RemoteError::Denied { url, why: format!("{why}; {advice}") }
             }
             StatusCode::PRECONDITION_FAILED => RemoteError::Changed(url),
@@ -269,13 +267,13 @@ pub(super) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
     }
     let (url, why) = (url.to_owned(), innermost.to_string());
     if error.is_builder() {
-        return RemoteError::Url(format!("`{url}` names nothing that can be read: {why}"));
+        return RemoteError::Url(format!("`{url}` is not a usable URL: {why}"));
     }
     if error.is_redirect() {
         return RemoteError::Failed { url, why };
     }
     if error.is_connect() {
-        let why = format!("{NO_CONNECTION} ({why}); look at the name of the host, and at the network");
+        let why = format!("{NO_CONNECTION} ({why}); check the host name and the network");
         return RemoteError::Broken { url, why };
     }
     RemoteError::Broken { url, why }

@@ -104,7 +104,7 @@ impl Limit {
             }
             let pause = Duration::from_secs_f64(left.min(LOOK_AGAIN.as_secs_f64()));
             if pause == LOOK_AGAIN {
-                note_waiting(url, "the limits of the section [origin] are used up", pause);
+                note_waiting(url, "the limits of the section [origin] are reached", pause);
             }
             tokio::time::sleep(pause).await;
         }

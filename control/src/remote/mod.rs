@@ -72,10 +72,10 @@ pub enum RemoteError {
         why: String,
     },
     /// It is another version than when the read began.
-    #[error("{} was changed while it was read: try again when nobody writes to it", shown(.0))]
+    #[error("{} was changed while it was read: try again when no program is writing to it", shown(.0))]
     Changed(String),
     /// It cannot be read by ranges.
-    #[error("{} cannot be read by ranges", shown(.0))]
+    #[error("{} does not support range requests", shown(.0))]
     NoRange(String),
     /// Its server puts requests off, or has a fault that passes.
     #[error("{} cannot be read now: {}{}", shown(url), shown_in(why), asked_to_wait(*after))]
@@ -106,13 +106,13 @@ pub enum RemoteError {
         why: String,
     },
     /// It does not have the digest that its origin gives.
-    #[error("{} {DAMAGED}: what was read has another digest than its server says", shown(.0))]
+    #[error("{} {DAMAGED}: the data does not match the digest that its server reports", shown(.0))]
     Damaged(String),
     /// Nothing comes.
-    #[error("{} gives no more: nothing came for {} s", shown(.0), STALLED.as_secs())]
+    #[error("{} has stalled: no data arrived for {} s", shown(.0), STALLED.as_secs())]
     Stalled(String),
     /// It does not begin to answer.
-    #[error("{} does not answer: nothing came for {} s", shown(.0), FIRST_BYTE.as_secs())]
+    #[error("{} does not answer: no data arrived for {} s", shown(.0), FIRST_BYTE.as_secs())]
     Silent(String),
     /// The URL is none that can be read.
     #[error("{}", shown_in(.0))]
@@ -134,7 +134,7 @@ impl RemoteError {
 }
 
 fn asked_to_wait(after: Option<Duration>) -> String {
-    after.map_or(String::new(), |after| format!("; it asks to come back in {} s", after.as_secs()))
+    after.map_or(String::new(), |after| format!("; the server asks for a retry in {} s", after.as_secs()))
 }
 
 /// Something outside of the cluster that can be read, as fast as the cluster's limit allows.

@@ -56,7 +56,7 @@ impl Places {
                 return Err(bad("write file:/// and a folder".to_owned()));
             }
             let store = LocalFileSystem::new_with_prefix(PathBuf::from(folder));
-            let store = store.map_err(|error| bad(format!("it names no folder that is there ({error})")))?;
+            let store = store.map_err(|error| bad(format!("the directory is not accessible ({error})")))?;
             return Ok((Arc::new(store.with_fsync(true)), Path::default()));
         }
         let (store, key): (Arc<dyn ObjectStore>, _) = match clouds::parts(url) {
@@ -206,7 +206,8 @@ impl CredentialProvider for NoCredentials {
         'a: 'b,
         Self: 'b,
     {
-        let why = "the environment has none, and AWS_EC2_METADATA_DISABLED forbids to ask the machine";
+        let why =
+            "the environment has none, and AWS_EC2_METADATA_DISABLED disables the instance metadata service";
         Box::pin(std::future::ready(Err(Error::Generic { store: "S3", source: why.into() })))
     }
 }
@@ -253,7 +254,7 @@ pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
     if why.contains("NoSuchBucket") {
         return RemoteError::Failed {
             url,
-            why: "there is no such bucket; look at its name, at origin.endpoint and origin.region".to_owned(),
+            why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
         };
     }
     // Where the environment has no credentials, the machine's own are asked for at an address that only clouds have.
@@ -277,7 +278,7 @@ pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
             let why = if why.contains("SignatureDoesNotMatch") {
                 "the secret key is wrong"
             } else {
-                "access is denied; look at the credentials that velo-control finds in its environment"
+                "access is denied; check the credentials in the environment of velo-control"
             };
             RemoteError::Denied { url, why: why.to_owned() }
         }

@@ -37,7 +37,7 @@ impl Patience {
     pub(super) async fn wait(&mut self, error: RemoteError) -> Result<(), RemoteError> {
         let Some(pause) = self.pause(&error, random()) else { return Err(error) };
         self.pauses.pause();
-        tracing::debug!(%error, ?pause, "a request is tried again");
+        tracing::debug!(%error, ?pause, "retrying a request");
         if let RemoteError::Busy { url, why, .. } | RemoteError::Broken { url, why } = &error {
             note_waiting(url, why, pause);
         }

@@ -28,7 +28,7 @@ impl Replication {
             match policy {
                 Ok(policy) if !self.cluster.was_member(&policy.writer()) => {
                     heard[place] =
-                        Err(format!("the policy for {} is signed by a stranger", policy.record.id));
+                        Err(format!("the policy for {} is signed by an unknown node", policy.record.id));
                 }
                 Ok(policy) => {
                     believed_places.push(place);

@@ -131,7 +131,7 @@ impl Replication {
     /// Sees to policies for as long as the node runs.
     pub(crate) async fn replication_loop(self: Arc<Self>) {
         while let Err(error) = self.remember_kept().await {
-            tracing::debug!(%error, "what policies keep here is not known yet");
+            tracing::debug!(%error, "cannot list the copies that policies keep on this node yet");
             tokio::time::sleep(LOOK).await;
         }
         loop {
@@ -205,7 +205,7 @@ impl Replication {
                         self.peers.ask(node, &Ask::Keep { keep, release }, CALL_TIMEOUT).await
                     {
                         // Who does not hear it is told again in the next round.
-                        tracing::debug!(%error, node = %node.short(), "a copy was not ordered");
+                        tracing::debug!(%error, node = %node.short(), "cannot request a copy");
                     }
                 }
             }
@@ -276,9 +276,11 @@ impl Replication {
         }
         for id in released {
             match self.velod.keep(&id, false).await {
-                Ok(()) => tracing::info!(%id, "enough others have it: this copy may go"),
+                Ok(()) => {
+                    tracing::info!(%id, "enough other nodes have the content: this copy can be evicted")
+                }
                 Err(error) => {
-                    tracing::debug!(%error, %id, "it is let go later");
+                    tracing::debug!(%error, %id, "cannot release a copy; retrying later");
                     lock(&self.keeper).restore(id);
                 }
             }
@@ -305,7 +307,7 @@ impl Replication {
         };
         for id in idle {
             if let Err(error) = self.velod.keep(&id, false).await {
-                tracing::debug!(%error, %id, "it is let go later");
+                tracing::debug!(%error, %id, "cannot release a copy; retrying later");
                 lock(&self.keeper).restore(id);
             }
         }
@@ -315,11 +317,11 @@ impl Replication {
             tasks::spawn(async move {
                 let fetched = this.fetch_kept(id).await;
                 if let Err(error) = &fetched {
-                    tracing::warn!(%id, error, "a policy needs it here, and it did not come; it is tried again");
+                    tracing::warn!(%id, error, "cannot fetch a copy that a policy requires; retrying");
                 }
                 let wanted = lock(&this.keeper).handle_done(Instant::now(), &id, fetched.is_ok());
                 if !wanted && let Err(error) = this.velod.keep(&id, false).await {
-                    tracing::debug!(%error, %id, "it is let go after the next start");
+                    tracing::debug!(%error, %id, "the copy will be released after the next start");
                 }
                 this.news.notify_one();
             });
@@ -341,7 +343,7 @@ impl Replication {
         while progress.goes_on().await.map_err(|ended| ended.to_string())? {
             if progress.waited() >= WITHOUT_SOURCES {
                 progress.cancel().await;
-                return Err("no member that can be reached gives it".to_owned());
+                return Err("no reachable member serves it".to_owned());
             }
             if lock(&self.keeper).is_kept(&id).is_none() {
                 progress.cancel().await;

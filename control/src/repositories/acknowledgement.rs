@@ -181,7 +181,7 @@ impl Repositories {
         let there = timeout(WAIT, reached.wait_for(|reached| reached.has(update))).await;
         match there {
             Ok(Ok(_)) => Ok(update.id),
-            _ => Err(RepositoryError::Refused(format!("update {} has not come here yet", update.sequence))),
+            _ => Err(RepositoryError::Refused(format!("update {} has not arrived yet", update.sequence))),
         }
     }
 

@@ -28,7 +28,7 @@ const LEASE_S: u64 = 15;
 /// Why etcd was of no help.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "etcd, which decides who the primary of a repository is (`repositories.etcd`), gives no answer: {0}; nothing is pushed until it does"
+    "etcd (`repositories.etcd`) does not answer: {0}; pushes fail until it does, because it decides which node is the primary"
 )]
 pub(crate) struct EtcdError(String);
 
@@ -262,7 +262,7 @@ impl Etcd {
             if lease.is_none() {
                 match self.begin_lease(&node).await {
                     Ok(id) => lease = Some(id),
-                    Err(error) => tracing::warn!(%error, "etcd does not know that this node is alive"),
+                    Err(error) => tracing::warn!(%error, "cannot renew the etcd lease of this node"),
                 }
             }
             tokio::time::sleep(Duration::from_secs(LEASE_S) / 4).await;
@@ -271,7 +271,7 @@ impl Etcd {
 
     async fn begin_lease(&self, node: &NodeId) -> Result<String, EtcdError> {
         let granted = self.call("lease/grant", &json!({ "TTL": LEASE_S.to_string() })).await?;
-        let id = granted["ID"].as_str().ok_or_else(|| EtcdError("it gives no lease".to_owned()))?;
+        let id = granted["ID"].as_str().ok_or_else(|| EtcdError("it granted no lease".to_owned()))?;
         let put = json!({ "key": self.node_key(node), "value": "", "lease": id });
         self.call("kv/put", &put).await?;
         Ok(id.to_owned())

@@ -42,7 +42,7 @@ impl Repositories {
         let (this, hosted) = (Arc::clone(self), Arc::clone(hosted));
         tasks::spawn(async move {
             if let Err(error) = this.fail_over(&hosted, head.writer).await {
-                tracing::warn!(repository = %hosted.name, %error, "its primary is gone, and this node does not take its place");
+                tracing::warn!(repository = %hosted.name, %error, "the primary is down, and this node does not take over");
             }
             lock(&hosted.shown).taking_over = false;
         });
@@ -56,7 +56,7 @@ impl Repositories {
         };
         if heard * 2 <= members {
             return Err(RepositoryError::Refused(format!(
-                "{heard} of {members} members are heard, which are not more than half"
+                "only {heard} of {members} members are reachable, which is not a majority"
             )));
         }
         let copies = self.repository_status(&hosted.name).await?.copies.into_iter();

@@ -55,11 +55,13 @@ impl Repositories {
             intents.hook_failures
         };
         match renewed {
-            Ok(true) => tracing::info!(repository = %hosted.name, "its hooks were installed"),
+            Ok(true) => tracing::info!(repository = %hosted.name, "installed the hooks of a repository"),
             // The first time, `velo repo add` may be about to do it with the rights of its user.
             Err(error) if failures == 2 => {
-                let remedy =
-                    format!("`velo repo verify {}` does it with the rights of its user", hosted.name);
+                let remedy = format!(
+                    "`velo repo verify {}` updates the hooks with the permissions of the user who runs it",
+                    hosted.name
+                );
                 tracing::warn!(repository = %hosted.name, %error, remedy, "the hooks of a repository are old, and this node may not change them");
             }
             _ => {}

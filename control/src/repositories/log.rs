@@ -89,9 +89,9 @@ impl Repositories {
             return Err(refused(UpdateError::Garbled));
         };
         let entry =
-            signed.open::<T>().map_err(|_| refused(UpdateError::Shape("its signature is not good")))?;
+            signed.open::<T>().map_err(|_| refused(UpdateError::Shape("its signature is invalid")))?;
         if !self.cluster.was_member(&signed.signer) {
-            return Err(refused(UpdateError::Shape("it is signed by somebody who was never a member")));
+            return Err(refused(UpdateError::Shape("it is signed by a node that was never a member")));
         }
         Ok((signed.signer, entry))
     }
@@ -116,7 +116,8 @@ impl Repositories {
         let (_, snapshot) = self.read_entry::<Snapshot>(name, id).await?;
         let own = snapshot.cluster == self.cluster.id && snapshot.repository == *name;
         let checked = snapshot.check().and_then(|()| {
-            own.then_some(()).ok_or(UpdateError::Shape("the snapshot is of another repository or cluster"))
+            own.then_some(())
+                .ok_or(UpdateError::Shape("the snapshot belongs to another repository or cluster"))
         });
         checked.map_err(|source| RepositoryError::Update { name: name.clone(), id, source })?;
         Ok(snapshot)
@@ -160,7 +161,7 @@ impl Repositories {
             }
             if progress.idle() > SILENCE {
                 progress.cancel().await;
-                return Err(missing("no member that can be reached gives it".to_owned()));
+                return Err(missing("no reachable member serves it".to_owned()));
             }
         }
         Ok(())

@@ -101,16 +101,14 @@ pub(crate) enum RepositoryError {
     #[error("`{0}` is being moved to another primary: push again in a few seconds")]
     Moving(RepositoryName),
     /// It cannot be handed over now.
-    #[error(
-        "`{0}` is busy, and stays where it is: its last push has not come to this node in time; try again"
-    )]
+    #[error("`{0}` is busy and keeps its primary: its last push did not reach this node in time; try again")]
     Busy(RepositoryName),
     /// It is not on this node.
     #[error("`{0}` is not on this node: `velo repo status {0}` says where it is")]
     NotHere(RepositoryName),
     /// Who should hand it over says nothing.
     #[error(
-        "{primary}, the primary of `{name}`, does not answer ({why}): `velo repo promote --force {name}` goes on without it; what it has taken and not shipped will be kept under `refs/velo/conflict/` when it is back"
+        "{primary}, the primary of `{name}`, does not answer ({why}): `velo repo promote --force {name}` continues without it; its unreplicated pushes will be kept under `refs/velo/conflict/` when it returns"
     )]
     Silent {
         /// Its name.
@@ -122,8 +120,8 @@ pub(crate) enum RepositoryError {
     },
     /// Too few nodes have a push.
     #[error(
-        "`{name}` takes a push only when {} has it, and within {} s none did in: {silent}. Push again, or let pushes be done without them: `velo repo ack {name} local`",
-        match level { Acknowledgement::Quorum => "a node in each of most zones", _ => "another node of this zone" }, patience.as_secs()
+        "`{name}` accepts a push only when {} has it, but no node confirmed it within {} s in: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
+        match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, patience.as_secs()
     )]
     Unacknowledged {
         /// Its name.
@@ -160,7 +158,7 @@ pub(crate) enum RepositoryError {
     #[error("{0}")]
     Refused(String),
     /// Something of it does not come.
-    #[error("{what} of `{name}` does not come: {why}")]
+    #[error("cannot fetch {what} of `{name}`: {why}")]
     Missing {
         /// Its name.
         name: RepositoryName,

@@ -145,12 +145,12 @@ impl Repositories {
         let taken = self.ask_repository(head.writer, question, PUSH).await;
         let refused = |why| {
             RepositoryError::Refused(format!(
-                "{}, the primary of `{name}`, does not take the push: {why}",
+                "{}, the primary of `{name}`, did not accept the push: {why}",
                 self.node_called(&head.writer)
             ))
         };
         let RepositoryAnswer::Last(last) = taken.map_err(refused)? else {
-            return Err(refused("it answered something else".to_owned()));
+            return Err(refused("it sent an unexpected answer".to_owned()));
         };
         // Else this node would take back what git is about to do.
         self.wait_for_name(name, last, head.writer).await?;
@@ -212,7 +212,10 @@ impl Repositories {
         self.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
         let Link { signer, update, .. } = self.read_update(name, id).await?;
         if signer != from || update.cluster != self.cluster.id || update.repository != *name {
-            return Err(RepositoryError::Refused(format!("update {id} is not one of node {}", from.short())));
+            return Err(RepositoryError::Refused(format!(
+                "update {id} was not written by node {}",
+                from.short()
+            )));
         }
         let own = format!("{CONFLICTS}{}/", from.short());
         let may = |change: &&RefChange| match conflicts {
@@ -277,7 +280,7 @@ impl Repositories {
         self.news.notify_one();
         changed?;
         if conflicts {
-            tracing::warn!(repository = %name, node = %from.short(), "changes that were made apart are kept as conflicts");
+            tracing::warn!(repository = %name, node = %from.short(), "diverging changes are kept as conflicts");
         }
         self.log_changes(&hosted, false).await?;
         Ok(self.repository_head(name)?.id)

@@ -100,7 +100,7 @@ impl Repositories {
             snapshot,
         };
         self.append(&hosted, &mut log, None, next).await?;
-        tracing::info!(repository = %name, refs = log.refs.len(), "the log of a repository begins");
+        tracing::info!(repository = %name, refs = log.refs.len(), "started the log of a repository");
         Ok(())
     }
 

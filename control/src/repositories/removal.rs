@@ -61,7 +61,7 @@ impl Repositories {
             let this = Arc::clone(self);
             tasks::spawn(async move {
                 if let Err(error) = this.clear_away(writer, &hosted).await {
-                    tracing::warn!(repository = %hosted.name, %error, "a repository that was removed is not cleared away");
+                    tracing::warn!(repository = %hosted.name, %error, "cannot clean up a removed repository");
                 }
             });
         }
@@ -165,7 +165,7 @@ impl Repositories {
             };
             self.release_log(name, last, &kept).await;
             self.velod.book_put(FORMER, &key, None).await?;
-            tracing::info!(repository = %name, "what this node kept as the primary that it was is cache now");
+            tracing::info!(repository = %name, "content that this node kept as the former primary can now be evicted");
         }
         Ok(())
     }

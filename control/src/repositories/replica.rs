@@ -54,7 +54,7 @@ impl Repositories {
         let there = hosted.git.dir().exists();
         if recalled.is_err() || log.last.is_none() || !there {
             if let Err(error) = recalled {
-                tracing::info!(repository = %hosted.name, %error, "what this replica had last is not known any more");
+                tracing::info!(repository = %hosted.name, %error, "the last state of this replica is unknown");
             }
             *log = Log::default();
         }
@@ -105,7 +105,7 @@ impl Repositories {
             tracing::info!(repository = %hosted.name, sequence = last.update.sequence, refs = applied.changed, "followed");
         }
         for kept in &applied.kept {
-            tracing::warn!(repository = %hosted.name, kept, "a ref was changed here and elsewhere; what it was here is kept");
+            tracing::warn!(repository = %hosted.name, kept, "a ref was changed here and elsewhere; its local value is kept");
         }
         Ok(!applied.kept.is_empty())
     }
@@ -192,7 +192,7 @@ impl Repositories {
             (hosted.git.dir().to_owned(), self.hook_command(), self.settings.check_first_copy);
         if path.is_symlink() && !path.exists() {
             return Err(RepositoryError::Refused(format!(
-                "the repository that {path} leads to is gone: bring it back, or delete the link, and this node gets a copy of its own",
+                "the repository that {path} links to is gone: restore it, or delete the link so that this node fetches its own copy",
                 path = path.display()
             )));
         }

@@ -167,7 +167,7 @@ impl Repositories {
                 shown.failing_since.get_or_insert_with(Instant::now);
                 let text = error.to_string();
                 if shown.problem.as_ref() != Some(&text) {
-                    tracing::warn!(repository = %hosted.name, error = text, "a repository is not as it should be; it is tried again");
+                    tracing::warn!(repository = %hosted.name, error = text, "cannot synchronise a repository; retrying");
                 }
                 shown.problem = Some(text);
                 let pauses = shown.pauses.get_or_insert(Backoff::new(PAUSES[0], PAUSES[1]));

@@ -89,7 +89,7 @@ impl Repositories {
             return;
         }
         if let Err(error) = self.make_sure_it_is_sound(&hosted).await {
-            tracing::error!(repository = %hosted.name, %error, "a replica is not sound");
+            tracing::error!(repository = %hosted.name, %error, "a replica is damaged");
         }
     }
 
@@ -123,7 +123,7 @@ impl Repositories {
         let damage = if unchecked { self.check_objects(hosted).await? } else { damage };
         let Some(damage) = damage else { return Ok(()) };
         Err(RepositoryError::Refused(format!(
-            "the copy of `{name}` on this node is damaged and does not become the primary ({damage}): mend it and run `velo repo verify {name}` here, or delete {path} to have it copied again",
+            "the copy of `{name}` on this node is damaged and does not become the primary ({damage}): repair it and run `velo repo verify {name}` here, or delete {path} to have it copied again",
             name = hosted.name,
             path = hosted.git.dir().display(),
         )))
@@ -140,7 +140,7 @@ impl Repositories {
                 found.push((
                     Severity::Error,
                     format!(
-                        "the repository `{name}`, whose primary is this node, is gone from {}: bring it back (a disk that is not mounted?), or run `velo repo promote --force {name}` on a node that has a replica; the replicas keep what they have",
+                        "the repository `{name}`, whose primary is this node, is gone from {}: restore it (check that its disk is mounted), or run `velo repo promote --force {name}` on a node that has a replica; the replicas keep what they have",
                         target.display()
                     ),
                 ));
@@ -159,7 +159,7 @@ impl Repositories {
             let lasts = shown.failing_since.is_some_and(|since| since.elapsed() >= LASTING);
             if let Some(damage) = &shown.damage {
                 let text = format!(
-                    "the repository `{name}` is damaged on this node ({damage}): `velo repo verify {name}` looks again once it is mended"
+                    "the repository `{name}` is damaged on this node ({damage}): repair it, then run `velo repo verify {name}`"
                 );
                 found.push((Severity::Error, text));
             } else if let Some(problem) = shown.problem.as_ref().filter(|_| lasts) {

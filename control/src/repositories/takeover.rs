@@ -80,7 +80,7 @@ impl Repositories {
         {
             Reply::Repository(RepositoryAnswer::Refused(why)) => Err(why),
             Reply::Repository(answer) => Ok(answer),
-            _ => Err("it answered something else".to_owned()),
+            _ => Err("it sent an unexpected answer".to_owned()),
         }
     }
 
@@ -158,7 +158,7 @@ impl Repositories {
         }
         // The news was lost, or a later update has come already.
         if let Err(error) = self.sync.sync_with(primary).await {
-            tracing::debug!(repository = %name, %error, "the primary tells no names");
+            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
         }
         Ok(())
     }
@@ -237,7 +237,7 @@ impl Repositories {
             let next = Entry { primary: self.node, head: last.id };
             if manner == Manner::Alone && found.is_some_and(|found| found.head != last.id) {
                 return Err(RepositoryError::Refused(format!(
-                    "the newest update of `{name}` has not come here: `velo repo promote --force {name}` goes on without it"
+                    "the newest update of `{name}` has not reached this node: `velo repo promote --force {name}` continues without it"
                 )));
             }
             let other = found.map(|found| found.primary).filter(|primary| *primary != self.node);
@@ -245,7 +245,7 @@ impl Repositories {
             if let Err(left) = etcd.change(name, found, next, absent.as_ref()).await? {
                 if absent.is_some() && left == found {
                     return Err(RepositoryError::Refused(
-                        "etcd has heard of it in the last seconds".to_owned(),
+                        "it contacted etcd in the last few seconds".to_owned(),
                     ));
                 }
                 let primary = left.map_or(primary, |left| left.primary);
@@ -286,7 +286,7 @@ impl Repositories {
             return Ok((head, primary));
         }
         if let Err(error) = self.sync.sync_with(primary).await {
-            tracing::debug!(repository = %name, %error, "the primary tells no names");
+            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
         }
         Ok((self.repository_head(name)?, primary))
     }
@@ -313,7 +313,7 @@ impl Repositories {
         }
         let change = Change { name: ref_name(name), id: Some(blob(found.head)), expect: Some(head.version) };
         self.begin_as_primary(hosted, &change).await?;
-        tracing::warn!(repository = %name, "this node is the primary, as etcd has it");
+        tracing::warn!(repository = %name, "this node is the primary according to etcd");
         self.renew_snapshot(hosted, &mut log).await.map(|()| true)
     }
 }

@@ -26,7 +26,7 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 /// Says in the log what is not believed.
 fn note_refused(from: NodeId, heard: &[Result<bool, String>]) {
     for error in heard.iter().filter_map(|heard| heard.as_ref().err()) {
-        tracing::debug!(error, from = %from.short(), "news that is not believed");
+        tracing::debug!(error, from = %from.short(), "rejected an update from another node");
     }
 }
 
@@ -167,7 +167,7 @@ impl AntiEntropy {
         let syncs = members.map(|node| tokio::time::timeout(CATCH_UP, self.sync_with(node)));
         for result in futures_util::future::join_all(syncs).await {
             if let Ok(Err(error)) = result {
-                tracing::debug!(%error, "a member cannot be compared with");
+                tracing::debug!(%error, "cannot synchronise with a member");
             }
         }
     }

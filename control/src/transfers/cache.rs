@@ -60,18 +60,18 @@ fn explain(what: Option<&str>, write: bool) -> (Fault, &'static str) {
     match what.unwrap_or_default() {
         "OOM" => (
             Fault::Writes,
-            "it is full and takes nothing new: set its `maxmemory-policy` to `allkeys-lru`, or to `volatile-lru` where others use it too",
+            "it is full: set its `maxmemory-policy` to `allkeys-lru`, or to `volatile-lru` if other programs use it too",
         ),
-        "READONLY" => (Fault::Writes, "it is a replica and takes no writes: name the primary in `cache.url`"),
-        "MISCONF" => (Fault::Writes, "it cannot save its data and takes no writes: look at its disk and log"),
-        "NOREPLICAS" => (Fault::Writes, "it has too few replicas and takes no writes"),
+        "READONLY" => (Fault::Writes, "it is a replica and rejects writes: name the primary in `cache.url`"),
+        "MISCONF" => (Fault::Writes, "it cannot save its data and rejects writes: check its disk and log"),
+        "NOREPLICAS" => (Fault::Writes, "it has too few replicas and rejects writes"),
         "NOAUTH" | "WRONGPASS" => {
-            (Fault::All, "it wants another user or password: correct `cache.url`, and restart the node")
+            (Fault::All, "it rejects the user or password: correct `cache.url`, and restart the node")
         }
         "LOADING" => (Fault::All, "it is still loading its data after a start"),
         "MOVED" | "ASK" | "CLUSTERDOWN" | "CROSSSLOT" => (
             Fault::All,
-            "it is a node of a Redis Cluster, which Velo does not use: name a single Redis or a proxy in `cache.url`",
+            "it is a node of a Redis Cluster, which Velo does not support: name a single Redis or a proxy in `cache.url`",
         ),
         "NOPERM" if write => {
             (Fault::Writes, "its user may not write: allow `SET` and `DEL` for keys that begin with `velo:`")
@@ -80,7 +80,7 @@ fn explain(what: Option<&str>, write: bool) -> (Fault, &'static str) {
             Fault::All,
             "its user may not read: allow `GETRANGE`, `STRLEN`, `SET` and `DEL` for keys that begin with `velo:`",
         ),
-        "" => (Fault::All, "see that the Redis there runs and can be reached"),
+        "" => (Fault::All, "check that Redis is running and reachable"),
         _ if write => (Fault::Writes, "it refuses writes: its log may say why"),
         _ => (Fault::All, "it refuses reads: its log may say why"),
     }
@@ -206,14 +206,14 @@ impl Cache {
                 let again = state.full.replace((why, Instant::now() + WRITE_AGAIN)).is_some();
                 drop(state);
                 if !again {
-                    tracing::warn!(error, cache = ?self, "the cache takes no writes: {why}");
+                    tracing::warn!(error, cache = ?self, "the cache rejects writes: {why}");
                 }
             }
             Fault::All => {
                 let again = state.down.replace(why).is_some();
                 drop(state);
                 if !again {
-                    tracing::warn!(error, cache = ?self, "the cache is left alone until it answers again: {why}");
+                    tracing::warn!(error, cache = ?self, "the cache is bypassed until it answers again: {why}");
                     tasks::spawn(Arc::clone(self).recover(key.to_owned()));
                 }
             }
@@ -251,7 +251,7 @@ impl Cache {
     pub(crate) fn trouble(&self) -> Option<String> {
         let state = lock(&self.state);
         let (lost, why) = match (state.down, state.full) {
-            (Some(why), _) => ("serves nothing, and small files come from the members and the origin", why),
+            (Some(why), _) => ("is unavailable, so small files come from the members and the origin", why),
             (None, Some((why, _))) => ("gets nothing new", why),
             (None, None) => return None,
         };

@@ -231,7 +231,7 @@ impl Transfers {
             // Also of a job that has ended: what it found out is worth something to others.
             for (node, blob) in &status.lacking {
                 if feeding.lacking.insert((*node, *blob)) {
-                    tracing::info!(job, node = %node.short(), %blob, "it has not what it says: the directory forgets that");
+                    tracing::info!(job, node = %node.short(), %blob, "a member lacks content that it announced; removing the directory entry");
                     self.directory.disprove(*node, &[Key::of(blob)]);
                 }
             }
@@ -240,7 +240,7 @@ impl Transfers {
             }
             feeding.look(&status, Instant::now());
             if self.unwanted(job, &feeding) {
-                tracing::info!(job, "cancelled: it waits, and nobody has asked about it for an hour");
+                tracing::info!(job, "cancelled a waiting job that no client has queried for an hour");
                 let _ = self.velod.cancel(job).await;
                 break;
             }
@@ -339,7 +339,7 @@ impl Transfers {
         }
         for id in unseen.into_iter().filter(|id| origin.offers(id).is_none()) {
             if feeding.told.insert(id) {
-                tracing::warn!(job, error = %OriginError::Absent(id), "a missing part is not read from the origin");
+                tracing::warn!(job, error = %OriginError::Absent(id), "cannot read a missing part from the origin");
             }
         }
     }
@@ -364,7 +364,7 @@ impl Transfers {
         }
         for (blob, error) in failed {
             if feeding.told.insert(blob) {
-                tracing::warn!(job, %error, "a missing part is not read from the origin");
+                tracing::warn!(job, %error, "cannot read a missing part from the origin");
             }
         }
     }

@@ -99,7 +99,7 @@ impl Progress {
     /// Gives it up.
     pub(crate) async fn cancel(self) {
         if let Err(error) = self.velod.cancel(self.job).await {
-            tracing::debug!(%error, job = self.job, "a job was not cancelled");
+            tracing::debug!(%error, job = self.job, "cannot cancel a job");
         }
     }
 }

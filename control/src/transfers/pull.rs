@@ -126,7 +126,7 @@ impl Transfers {
     pub(crate) async fn meet_puller(&self, node: NodeId, ids: &[BlobId]) {
         for job in self.pulls.meet(node, ids) {
             if let Err(error) = self.velod.add_sources(job, vec![node]).await {
-                tracing::debug!(%error, job, "a source was not added");
+                tracing::debug!(%error, job, "cannot add a source");
             }
         }
     }
@@ -204,7 +204,7 @@ impl Transfers {
         });
         beginning
             .await
-            .unwrap_or_else(|error| Err(VelodError::Down(format!("the job was not begun: {error}"))))
+            .unwrap_or_else(|error| Err(VelodError::Down(format!("cannot start the job: {error}"))))
     }
 
     /// Feeds a job that somebody else began on velod. The sources that it has so far.
@@ -226,7 +226,7 @@ impl Transfers {
                 tasks::spawn(async move { this.feed(job, round).await });
             });
             if let Err(error) = first_round.await {
-                tracing::warn!(%error, job, "a job is not fed");
+                tracing::warn!(%error, job, "cannot find sources for a job");
             }
         }
         Ok(self.pulls.sources(job))
@@ -239,7 +239,7 @@ impl Transfers {
             let this = &self;
             async move {
                 if let Err(error) = this.feed_job(status.job).await {
-                    tracing::debug!(%error, job = status.job, "a job is not fed");
+                    tracing::debug!(%error, job = status.job, "cannot find sources for a job");
                 }
             }
         });
@@ -265,7 +265,7 @@ impl Transfers {
         if !new.is_empty()
             && let Err(error) = self.velod.add_sources(job, new).await
         {
-            tracing::debug!(%error, job, "sources were not added");
+            tracing::debug!(%error, job, "cannot add sources");
         }
     }
 
@@ -296,7 +296,7 @@ impl Transfers {
             told = told.and(self.velod.add_sources(job, others).await);
         }
         if let Err(error) = told {
-            tracing::debug!(%error, job, "sources were not added");
+            tracing::debug!(%error, job, "cannot add sources");
         }
     }
 }

@@ -78,7 +78,7 @@ impl Transfers {
             Looked::Found(content) => return Some(content),
             Looked::Poisoned => {
                 self.metrics.cache_poisoned.inc();
-                tracing::warn!(?wanted, "the cache had something else under this name; it is deleted there");
+                tracing::warn!(?wanted, "a cache entry does not match its hash; deleting it");
             }
             Looked::Absent | Looked::Down => {}
         }
@@ -93,7 +93,7 @@ impl Transfers {
         let Some(content) = self.ask_cache(cache, Value::Content(blob)).await else { return false };
         let kept = self.velod.ingest_bytes(blob, content).await;
         if let Err(error) = &kept {
-            tracing::debug!(%error, %blob, "what the cache gave is not kept");
+            tracing::debug!(%error, %blob, "cannot store content from the cache");
         }
         kept.is_ok()
     }
@@ -108,7 +108,7 @@ impl Transfers {
         if let Some(outboard) = self.ask_cache(cache, wanted).await
             && let Err(error) = self.velod.take_outboard(of.blob, of.size_bytes, outboard).await
         {
-            tracing::debug!(%error, blob = %of.blob, "an outboard from the cache is not taken");
+            tracing::debug!(%error, blob = %of.blob, "rejected an outboard from the cache");
         }
     }
 
@@ -187,7 +187,7 @@ impl Transfers {
             (false, _) => view("L3", begun, "has", holders.join(", ")),
             (true, 0) => view("L3", begun, "lacks", "no other member".to_owned()),
             (true, silent) => {
-                view("L3", begun, "lacks", format!("no member that answers; {silent} are silent"))
+                view("L3", begun, "lacks", format!("no reachable member has it; {silent} did not answer"))
             }
         };
         // Whoever gets it begins with the first one.

@@ -34,7 +34,7 @@ pub enum VelodError {
     #[error(transparent)]
     Refused(#[from] velo_socket::Error),
     /// It answered something else than was asked.
-    #[error("velod answered `{0}` with something else: are velod and velo-control of one version?")]
+    #[error("velod sent an unexpected answer to `{0}`: run the same release of velod and velo-control")]
     Unexpected(&'static str),
 }
 

@@ -136,7 +136,7 @@ impl Connection {
             if let Some(header) = self.buffer.first_chunk::<4>() {
                 let len = u32::from_le_bytes(*header) as usize;
                 if len > MAX_FRAME_BYTES {
-                    return Err(VelodError::Unexpected("a frame that is too long"));
+                    return Err(VelodError::Unexpected("a frame is too long"));
                 }
                 if self.buffer.len() >= 4 + len {
                     self.buffer.advance(4);
@@ -187,7 +187,7 @@ async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, why.to_owned());
     let body = postcard::to_stdvec(request).map_err(|error| invalid(&error.to_string()))?;
     if body.len() > MAX_FRAME_BYTES || descriptors.len() > MAX_DESCRIPTORS {
-        return Err(invalid("a question that is too long for one frame"));
+        return Err(invalid("the request is too long for one frame"));
     }
     let mut frame = u32::try_from(body.len()).map_err(|_| invalid("too long"))?.to_le_bytes().to_vec();
     frame.extend_from_slice(&body);
@@ -280,7 +280,7 @@ impl Link for Socket {
                 while let Ok((response, _)) = connection.receive().await {
                     let Response::Incoming { call, from, payload } = response else {
                         if let Response::Error(error) = response {
-                            tracing::warn!(%error, "velod hands no calls to control");
+                            tracing::warn!(%error, "velod does not forward calls to velo-control");
                             return;
                         }
                         continue;

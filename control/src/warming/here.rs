@@ -112,12 +112,12 @@ impl Warming {
                     JobState::Complete => Some(WarmEnd::Complete { id: *id, left_out: 0 }),
                     JobState::Failed(error) => failed(error.code, error.message),
                     JobState::Cancelled => {
-                        failed(ErrorCode::Cancelled, "somebody cancelled the transfer".to_owned())
+                        failed(ErrorCode::Cancelled, "the transfer was cancelled".to_owned())
                     }
                     JobState::Waiting => {
                         state.waiting = Some("waiting for a node that has it".to_owned());
                         let since = *waits.get_or_insert_with(Instant::now);
-                        let why = format!("no node that can be reached has all of {id}");
+                        let why = format!("no reachable node has all of {id}");
                         (since.elapsed() >= PATIENCE).then(|| failed(ErrorCode::Unreachable, why)).flatten()
                     }
                 };

@@ -29,7 +29,7 @@ const NOT_UNDERSTOOD: &str = "cannot be read or is too long";
 pub(crate) enum WarmError {
     /// There is no such zone.
     #[error(
-        "no living node is in the zone {zone:?}: the zones are {zones}; write `all`, a number, or one of them"
+        "no running node is in the zone {zone:?}: the zones are {zones}; write `all`, a number, or one of them"
     )]
     Zone {
         /// What was asked for.
@@ -38,7 +38,7 @@ pub(crate) enum WarmError {
         zones: String,
     },
     /// There are not so many.
-    #[error("{asked} nodes are asked for, and {there} are up")]
+    #[error("{asked} nodes were requested, but only {there} are up")]
     TooFew {
         /// What was asked for.
         asked: String,
@@ -211,7 +211,7 @@ impl Warming {
             other => Failure::Silent(other.to_string()),
         };
         let drained =
-            || Failure::Final(ErrorCode::Denied, "it is drained and begins no transfers".to_owned());
+            || Failure::Final(ErrorCode::Denied, "it is drained and starts no transfers".to_owned());
         if node == self.node {
             if self.is_drained() && matches!(question, WarmQuestion::Begin(_)) {
                 return Err(drained());
@@ -221,13 +221,13 @@ impl Warming {
         match self.peers.ask(node, &Ask::Warm(question), CALL_TIMEOUT).await {
             Ok(Reply::Warm(state)) => Ok(state),
             Ok(Reply::Drained) => Err(drained()),
-            Ok(_) => Err(Failure::Silent("it answers something else than was asked".to_owned())),
+            Ok(_) => Err(Failure::Silent("it sent an unexpected answer".to_owned())),
             Err(error) if error.to_string().contains(NOT_UNDERSTOOD) => {
                 let roster = self.cluster.roster();
                 let release = roster.get(&node).map(|entry| entry.member.record.software.clone());
                 let release = release.unwrap_or_default();
                 let why = format!(
-                    "its release {release} cannot be asked to bring content: upgrade it, or use `velo get` there"
+                    "its release {release} does not support `velo warm`: upgrade it, or use `velo get` there"
                 );
                 Err(Failure::Final(ErrorCode::Invalid, why))
             }

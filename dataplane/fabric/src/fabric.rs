@@ -136,7 +136,7 @@ pub enum PathError {
         ms: u64,
     },
     /// The peer took none of what we send for the send timeout.
-    #[error("the peer took none of what we send for {ms} ms")]
+    #[error("the peer accepted no data for {ms} ms")]
     NotReading {
         /// The timeout.
         ms: u64,

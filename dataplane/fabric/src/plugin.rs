@@ -63,7 +63,7 @@ pub enum PluginError {
         build: &'static str,
     },
     /// Its table is of another version.
-    #[error("{} has version {found} of the table, and this velod wants {wanted}: install both from one build", .plugin.display())]
+    #[error("{} has version {found} of the plugin interface, but this velod needs {wanted}: install both from one build", .plugin.display())]
     WrongAbi {
         /// The plugin.
         plugin: PathBuf,

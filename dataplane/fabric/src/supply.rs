@@ -360,7 +360,7 @@ fn read(
         if let Err(error) = sleeper.sleep_unless(has_work, &[], None)
             && !std::mem::replace(&mut told, true)
         {
-            tracing::error!(%error, "a thread that reads for peers cannot sleep: it looks for work every millisecond");
+            tracing::error!(%error, "a thread that reads for peers cannot sleep: it polls every millisecond");
         }
     }
 }

@@ -23,10 +23,10 @@ pub enum FileError {
     #[error(transparent)]
     Delta(#[from] DeltaError),
     /// What came out is not the version: a delta lies, or the base is damaged or was written to.
-    #[error("{0}: a delta lies, or its base is damaged or was written to")]
+    #[error("{0}: a delta is invalid, or its base is damaged or was modified")]
     Mismatch(#[from] Mismatch),
     /// The outboard is that of another blob.
-    #[error("the outboard is not that of {}, which has {} bytes", .0.blob, .0.size_bytes)]
+    #[error("the outboard does not belong to {}, which has {} bytes", .0.blob, .0.size_bytes)]
     Outboard(Named),
     /// There are more deltas one upon the other than anybody should have to go through.
     #[error("a version is at most {} deltas from its base: squash the chain", crate::MAX_STEPS)]

@@ -40,7 +40,7 @@ pub enum DeltaError {
     #[error("not a delta of version 1: {0}")]
     Format(&'static str),
     /// Its parts are not as long as they must be: it is cut off, or something was added.
-    #[error("a delta of {found} bytes says that it has {expected}: it is cut off or damaged")]
+    #[error("a delta has {found} bytes but declares {expected}: it is truncated or damaged")]
     Length {
         /// What its index adds up to.
         expected: u64,
@@ -81,7 +81,7 @@ pub enum DeltaError {
     #[error("the delta leaves out piece {0}, which the base does not have")]
     Missing(u64),
     /// What it makes of its base is not its target.
-    #[error("the delta does not make its target: {0}")]
+    #[error("the delta does not produce its target: {0}")]
     Target(#[from] OutboardError),
 }
 
@@ -163,7 +163,9 @@ impl Delta {
             let word = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("4 bytes"));
             let (index, body_bytes) = (word(0), word(4));
             if changed.last().is_some_and(|last| last.index >= index) || u64::from(index) >= pieces.count() {
-                return Err(DeltaError::Format("its pieces are out of order, or are none of the target's"));
+                return Err(DeltaError::Format(
+                    "its pieces are out of order, or do not belong to the target",
+                ));
             }
             if body_bytes > MAX_BODY_BYTES {
                 return Err(DeltaError::Format("a body is longer than a piece can need"));
@@ -199,7 +201,7 @@ impl Delta {
         if count == 1 {
             let value = self.changed.first().map(|piece| &piece.value);
             if value.is_some_and(|value| value != self.target.blob.as_bytes()) {
-                return Err(DeltaError::Format("the value of an only piece is another than its id"));
+                return Err(DeltaError::Format("the hash of a single piece differs from its id"));
             }
             if value.is_none() && self.base != self.target {
                 return Err(DeltaError::Missing(0));
@@ -283,7 +285,7 @@ impl Footer {
         };
         let (base, target) = (named(0), named(40));
         if base.size_bytes > MAX_BLOB_BYTES || target.size_bytes > MAX_BLOB_BYTES {
-            return Err(DeltaError::Format("no blob is as large as it says"));
+            return Err(DeltaError::Format("its declared size exceeds the limit for blobs"));
         }
         let changed = number(80);
         if changed > Pieces::new(target.size_bytes).count() {
@@ -291,7 +293,7 @@ impl Footer {
         }
         let page_log2 = bytes[88];
         if !(9..=21).contains(&page_log2) {
-            return Err(DeltaError::Format("its pages have no size that is allowed"));
+            return Err(DeltaError::Format("its page size is invalid"));
         }
         Ok(Self { base, target, changed, page_log2 })
     }

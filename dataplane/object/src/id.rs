@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[non_exhaustive]
 pub enum IdError {
     /// The kind before the colon is none of `blob`, `tree`.
-    #[error("`{0}` is no kind of object: write `blob:` or `tree:` and hexadecimal digits")]
+    #[error("`{0}` is not an object type: write `blob:` or `tree:` and hexadecimal digits")]
     Kind(String),
     /// Something else than hexadecimal digits.
     #[error("`{0}` is not an id: it must be hexadecimal digits")]

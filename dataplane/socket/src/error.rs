@@ -41,7 +41,7 @@ pub enum FrameError {
 #[non_exhaustive]
 pub enum ClientError {
     /// Nobody listens.
-    #[error("velod is not running: {}; start it with `velo up`", if *.stale { format!("nobody listens on {}", .path.display()) } else { format!("no socket at {}", .path.display()) })]
+    #[error("velod is not running: {}; start it with `velo up`", if *.stale { format!("no process listens on {}", .path.display()) } else { format!("no socket at {}", .path.display()) })]
     NotRunning {
         /// Where it was looked for.
         path: PathBuf,
@@ -76,7 +76,7 @@ pub enum ClientError {
     #[error("the connection to velod was lost: {0}")]
     Frame(#[from] FrameError),
     /// velod's answer does not belong to the question.
-    #[error("velod answered {0} to another question: run the same release of velo")]
+    #[error("velod sent the unexpected answer {0}: run the same release of velo")]
     Unexpected(String),
     /// velod could not do it.
     #[error(transparent)]

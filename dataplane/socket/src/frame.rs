@@ -155,7 +155,7 @@ impl Connection {
         }
         match postcard::take_from_bytes(&body) {
             Ok((message, [])) => Ok((message, fds)),
-            Ok((_, rest)) => Err(FrameError::Malformed(format!("{} bytes stand after its end", rest.len()))),
+            Ok((_, rest)) => Err(FrameError::Malformed(format!("it has {} trailing bytes", rest.len()))),
             Err(error) => Err(malformed(error)),
         }
     }

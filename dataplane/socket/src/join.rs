@@ -46,7 +46,9 @@ impl fmt::Display for Token {
 
 /// Why a text is no token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a whole token: copy all of what `velo cluster token` printed, from `velo1.` on")]
+#[error(
+    "the token is incomplete: copy all of it from the output of `velo cluster token`, starting at `velo1.`"
+)]
 pub struct TokenError;
 
 impl FromStr for Token {

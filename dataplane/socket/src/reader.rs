@@ -21,7 +21,7 @@ pub fn check_current(file: &File, blob: &BlobId) -> Result<(), Error> {
     match file.metadata().map(|metadata| metadata.nlink()) {
         Ok(0) => Err(Error {
             code: ErrorCode::Conflict,
-            message: format!("what had arrived of {blob} gave way to another transfer: open it again"),
+            message: format!("the received part of {blob} was evicted for another transfer: open it again"),
         }),
         Ok(_) => Ok(()),
         Err(error) => Err(Error { code: ErrorCode::Io, message: format!("the file of {blob}: {error}") }),
@@ -129,7 +129,7 @@ impl BlobReader {
         self.ready(at_bytes..at_bytes + len)?;
         let read = self.file.read_at(&mut buffer[..len as usize], self.offset_bytes + at_bytes)?;
         if read == 0 {
-            let why = format!("{} ends before its size: run `velo verify`", self.blob);
+            let why = format!("{} is truncated: run `velo verify`", self.blob);
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
         }
         Ok(read)
@@ -151,8 +151,9 @@ impl Seek for BlobReader {
             SeekFrom::End(by) => self.size_bytes.checked_add_signed(by),
             SeekFrom::Current(by) => self.position_bytes.checked_add_signed(by),
         };
-        self.position_bytes =
-            position.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a place before the blob"))?;
+        self.position_bytes = position.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidInput, "the position is before the start of the blob")
+        })?;
         Ok(self.position_bytes)
     }
 }

@@ -161,7 +161,7 @@ impl Engine {
             return;
         }
         let reason = self.quarantine.of(&node).map(|record| record.reason.clone()).unwrap_or_default();
-        tracing::warn!(peer = %node, reason, "nothing is read from a peer for a while");
+        tracing::warn!(peer = %node, reason, "a peer is temporarily quarantined");
         // What is on its way is cancelled by actions.
         self.planner.recall_source(now, &node);
         self.planner.remove_source(now, &node);
@@ -208,15 +208,17 @@ impl Engine {
 
     fn outcome(&self, job: &Job, node: &NodeId) -> String {
         if let Some(record) = self.quarantine.of(node) {
-            return format!("nothing is read from it for now: {}", record.reason);
+            return format!("is temporarily quarantined: {}", record.reason);
         }
-        let Some(peer) = self.peers.get(node) else { return "was not asked: others were".to_owned() };
+        let Some(peer) = self.peers.get(node) else {
+            return "was not asked: other sources were chosen".to_owned();
+        };
         if let Some(why) = job.dropped.get(node) {
             return (*why).to_owned();
         }
         match &peer.lost {
-            _ if peer.up && !peer.unanswered.is_empty() => "has not said what it has".to_owned(),
-            _ if peer.up => "has nothing of what is missing".to_owned(),
+            _ if peer.up && !peer.unanswered.is_empty() => "has not reported its content".to_owned(),
+            _ if peer.up => "has none of the missing content".to_owned(),
             Some(why) => format!("cannot be reached, tried {} times: {why}", peer.failures.max(1)),
             None => "has not answered yet".to_owned(),
         }

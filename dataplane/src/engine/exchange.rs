@@ -165,7 +165,7 @@ impl Engine {
                 now,
                 node,
                 Fault::Failed,
-                format!("it went again and again while it was read from: {reason}"),
+                format!("it disconnected repeatedly during reads: {reason}"),
             );
         }
         interested.iter().for_each(|blob| self.not_interested(node, blob));

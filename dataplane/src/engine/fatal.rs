@@ -17,7 +17,7 @@ impl Drop for EndsProcess {
             let thread = std::thread::current();
             tracing::error!(
                 thread = thread.name(),
-                "velod ends because a thread of it panicked: report this"
+                "velod is exiting because a thread panicked: report this"
             );
             // Not `exit`: what that runs may wait for the threads that are broken.
             std::process::abort();

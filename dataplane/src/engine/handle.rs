@@ -137,13 +137,14 @@ impl EngineHandle {
             return Err(error(ErrorCode::Invalid, "a job needs at least one root: name a blob or a tree"));
         }
         if request.roots.len() > ROOTS_MAX || request.sources.len() > SOURCES_MAX {
-            let message =
-                format!("a job takes at most {ROOTS_MAX} roots and {SOURCES_MAX} sources: make several");
+            let message = format!(
+                "a job takes at most {ROOTS_MAX} roots and {SOURCES_MAX} sources: split it into several jobs"
+            );
             return Err(error(ErrorCode::Limit, message));
         }
         if self.shared.running.fetch_add(1, Ordering::Relaxed) >= JOBS_MAX {
             self.shared.running.fetch_sub(1, Ordering::Relaxed);
-            let message = format!("{JOBS_MAX} jobs run already: wait for one, or cancel one");
+            let message = format!("{JOBS_MAX} jobs are already running: wait for one, or cancel one");
             return Err(error(ErrorCode::Limit, message));
         }
         let job = self.shared.number_job();
@@ -214,7 +215,9 @@ impl EngineHandle {
         match self.status(job).map(|status| status.state) {
             Some(JobState::Running | JobState::Waiting) => Ok(()),
             Some(_) => Err(error(ErrorCode::NotFound, format!("job {job} has ended"))),
-            None => Err(error(ErrorCode::NotFound, format!("there is no job {job}: it may be long ended"))),
+            None => {
+                Err(error(ErrorCode::NotFound, format!("there is no job {job}: it may have ended long ago")))
+            }
         }
     }
 

@@ -425,7 +425,7 @@ impl Engine {
             return self.discard(pairs);
         }
         if let Some(why) = &fault {
-            tracing::info!(peer = node.short(), %why, "a queue pair was not made");
+            tracing::info!(peer = node.short(), %why, "cannot create a queue pair");
         }
         let refusal = match &fault {
             Some(Fault::Device(_)) => PathRefusal::Full,

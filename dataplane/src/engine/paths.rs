@@ -249,7 +249,7 @@ impl Engine {
         }
         self.forget_offer(Some(offered));
         if why != PathRefusal::Crossed {
-            tracing::debug!(peer = node.short(), ?why, "no paths besides streams");
+            tracing::debug!(peer = node.short(), ?why, "only TCP streams are available");
             self.carry_on(now, node);
         }
     }
@@ -334,7 +334,7 @@ impl Engine {
             self.queued_peers.insert(node);
         }
         if first {
-            tracing::info!(peer = node.short(), %fabric, "it carries what is read from there");
+            tracing::info!(peer = node.short(), %fabric, "transfers from this peer now use this fabric");
             self.tell_fabric(node);
         }
     }
@@ -394,7 +394,7 @@ impl Engine {
         detail: &str,
     ) {
         if self.peer(node).fabrics.sets.iter().any(|set| set.fabric == fabric && set.proven) {
-            tracing::info!(peer = node.short(), %fabric, reason = why.name(), detail, "what was lost is not back");
+            tracing::info!(peer = node.short(), %fabric, reason = why.name(), detail, "a failed path has not recovered");
             return self.shared.metrics.path_lost(fabric, why);
         }
         self.fabric_failed(now, node, fabric, why, detail);
@@ -418,7 +418,7 @@ impl Engine {
         }
         self.tell_fabric(node);
         self.shared.metrics.fell_back(fabric, why);
-        tracing::info!(peer = node.short(), %fabric, reason = why.name(), detail, "it carries nothing any more");
+        tracing::info!(peer = node.short(), %fabric, reason = why.name(), detail, "transfers from this peer no longer use this fabric");
         // Where the other side ended it, the reason is its own, and told there.
         if why != FallBack::Closed {
             self.shared.metrics.note(format!(
@@ -505,7 +505,7 @@ impl Engine {
 
     /// Closes paths over which nothing has come back in time: all of a fabric, or those beside others that carry.
     fn end_unproven(&mut self, now: u64, node: NodeId) {
-        const WHY: &str = "nothing has come back in time";
+        const WHY: &str = "no reply arrived in time";
         let peer = self.peer(node);
         let carries = |fabric| peer.fabrics.sets.iter().any(|set| set.fabric == fabric && set.proven);
         let (mut fabrics, mut paths) = (Vec::new(), Vec::new());

@@ -198,8 +198,8 @@ impl Engine {
                 .and_then(|own| own.port_failed(worker)),
         };
         let advice = match fabric {
-            Fabric::Rdma => "it is used again when it is back; look at its device",
-            _ => "look at its device, then start velo again",
+            Fabric::Rdma => "check its device; Velo uses the port again when it recovers",
+            _ => "check its device, then restart velo",
         };
         if let Some((name, left)) = failed {
             self.shared.metrics.note(format!(

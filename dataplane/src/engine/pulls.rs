@@ -452,7 +452,7 @@ impl Engine {
 
     pub(super) fn end_all_jobs(&mut self) {
         let now = self.now();
-        let message = "velod is stopping: what has arrived stays, ask again when it runs".to_owned();
+        let message = "velod is stopping: received data is kept; try again when it runs".to_owned();
         let error = Error { code: ErrorCode::Cancelled, message };
         let running: Vec<_> = self.jobs.values().filter(|job| job.goes_on()).map(|job| job.id).collect();
         running.into_iter().for_each(|id| self.end_job(now, id, JobState::Failed(error.clone())));

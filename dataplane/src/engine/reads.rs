@@ -26,10 +26,10 @@ const OUTBOARD_BYTES_MAX: u64 = 64 << 20;
 fn words(why: DropReason) -> &'static str {
     match why {
         DropReason::BadPiece => "sent damaged content",
-        DropReason::BadOutboard => "sent a false outboard",
-        DropReason::WrongSize => "stated a false size",
-        DropReason::TooLarge => "says that it is larger than what can be received here",
-        _ => "does not give what it says to have",
+        DropReason::BadOutboard => "sent an invalid outboard",
+        DropReason::WrongSize => "reported a wrong size",
+        DropReason::TooLarge => "reports a size that is too large for this node",
+        _ => "does not deliver the content that it announced",
     }
 }
 
@@ -41,7 +41,7 @@ impl Engine {
                 Action::ReadOutboard { tag, node, blob, size_bytes, bytes } => {
                     if bytes > OUTBOARD_BYTES_MAX {
                         let message = format!(
-                            "{blob} is said to have {size_bytes} bytes: the most that can be received is 2 TiB"
+                            "{blob} has a reported size of {size_bytes} bytes: the limit for transfers is 2 TiB"
                         );
                         self.too_large(now, tag, blob, Error { code: ErrorCode::Limit, message });
                         continue;
@@ -66,18 +66,18 @@ impl Engine {
                 Action::OutboardDropped { blob } => self.outboard_dropped(now, blob),
                 Action::BlobReady { blob } => self.commit(now, blob),
                 Action::Drop { node, blob, why } => {
-                    tracing::info!(%blob, peer = node.short(), ?why, "a peer is asked for a blob no more");
+                    tracing::info!(%blob, peer = node.short(), ?why, "stopped requesting a blob from a peer");
                     self.source_lacks(node, blob);
                     self.tell_jobs(node, blob, why);
                     // Who sent a false outboard is blamed for it where that is found.
                     if why == DropReason::WrongSize {
                         add(&self.shared.metrics.counters.outboards_bad_total, 1);
-                        let note = format!("node {} stated a false size of {blob}", node.short());
+                        let note = format!("node {} reported a wrong size for {blob}", node.short());
                         self.shared.metrics.note(note);
-                        self.suspect(now, node, Fault::Lied, format!("it stated a false size of {blob}"));
+                        self.suspect(now, node, Fault::Lied, format!("it reported a wrong size for {blob}"));
                     }
                 }
-                other => tracing::debug!(?other, "an action of the planner that this engine does not know"),
+                other => tracing::debug!(?other, "the planner requested an unknown action"),
             }
         }
     }
@@ -389,7 +389,7 @@ impl Engine {
         let dropped = std::mem::replace(&mut want.target, want.whole.clone());
         let staging = dropped.and_then(|target| target.staging());
         if let Some(Err(error)) = staging.map(|staging| staging.abandon()) {
-            tracing::warn!("throwing away what was received of {blob}: {error}");
+            tracing::warn!("discarding the received part of {blob}: {error}");
         }
         self.asks.retain(|_, ask| ask.blob != blob || !matches!(ask.what, Asked::Piece { .. }));
         self.begin_again(now, blob);
@@ -453,10 +453,12 @@ impl Engine {
         let Some(Blame { node, blob, accusation }) = blame else { return };
         let reason = match accusation {
             Accusation::Piece { index } => {
-                format!("piece {index} of {blob} from it was damaged, and others before")
+                format!("it repeatedly sent damaged data, most recently piece {index} of {blob}")
             }
-            Accusation::Outboard => format!("it sent a false outboard of {blob}, and other things before"),
-            _ => format!("it was wrong about {blob}, and other things before"),
+            Accusation::Outboard => {
+                format!("it repeatedly sent invalid data, most recently the outboard of {blob}")
+            }
+            _ => format!("it repeatedly sent wrong information, most recently about {blob}"),
         };
         // A damaged file has many damaged pieces. They say no more of the node than the first one.
         let mut blamed = self.wants.get_mut(&blob).map(|want| &mut want.blamed);
@@ -477,7 +479,7 @@ impl Engine {
             Accusation::Piece { index } => {
                 add(&counters.pieces_bad_total, 1);
                 add(&peer.bad_pieces, 1);
-                tracing::warn!(%blob, piece = index, peer = %node, "a piece does not match its hash: it is thrown away and asked elsewhere");
+                tracing::warn!(%blob, piece = index, peer = %node, "a piece does not match its hash: discarding it and requesting it from another source");
                 self.shared.metrics.note(format!(
                     "node {} sent a damaged piece of {blob}: run `velo verify` there",
                     node.short()
@@ -492,10 +494,12 @@ impl Engine {
             }
             Accusation::Outboard => {
                 add(&counters.outboards_bad_total, 1);
-                tracing::warn!(%blob, peer = %node, "an outboard is false: it is thrown away and asked elsewhere");
-                self.shared.metrics.note(format!("node {} sent a false outboard of {blob}", node.short()));
+                tracing::warn!(%blob, peer = %node, "an outboard is invalid: discarding it and requesting it from another source");
+                self.shared.metrics.note(format!("node {} sent an invalid outboard of {blob}", node.short()));
             }
-            other => tracing::info!(%blob, peer = %node, ?other, "a peer was wrong about a blob"),
+            other => {
+                tracing::info!(%blob, peer = %node, ?other, "a peer sent wrong information about a blob")
+            }
         }
     }
 
@@ -507,7 +511,7 @@ impl Engine {
                 self.tasks.push(Task::Commit(vec![Arrived { serial: want.serial, blob, staging }]));
             }
             None => {
-                let message = format!("{blob} is said to be complete and is nowhere: report this");
+                let message = format!("{blob} is marked as complete but is missing: report this");
                 self.fail_want(now, blob, Error { code: ErrorCode::Io, message });
             }
         }

@@ -347,7 +347,7 @@ fn plan_workers(
                 rdma.ports.push(port);
                 carriers.push(PlannedWorker { fabric, numa, words, port: Some(facts) });
             }
-            Err(error) => metrics.note(format!("the fabric rdma does without {device_port}: {error}")),
+            Err(error) => metrics.note(format!("the fabric rdma skips {device_port}: {error}")),
         }
     }
     let rdma = Some(rdma).filter(|rdma| !rdma.ports.is_empty());

@@ -323,7 +323,7 @@ fn have(store: &Store, blob: &BlobId) -> Option<HaveMap> {
     match store.have(blob) {
         Ok(have) => have.map(|Have { size_bytes, have, holes }| HaveMap { size_bytes, have, holes }),
         Err(error) => {
-            tracing::warn!("asked by a peer what is here of {blob}: {error}");
+            tracing::warn!("cannot tell a peer which pieces of {blob} this node has: {error}");
             None
         }
     }

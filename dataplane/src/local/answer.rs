@@ -188,7 +188,8 @@ fn answer(
         _ => 0..=0,
     };
     if !wanted.contains(&fds.len()) {
-        let message = format!("{} descriptors came beside a request that takes {}", fds.len(), wanted.end());
+        let message =
+            format!("{} descriptors were sent with a request that takes {}", fds.len(), wanted.end());
         return Err(error(ErrorCode::Invalid, message));
     }
     let response = match request {
@@ -383,7 +384,7 @@ fn take_outboard(context: &Context, blob: BlobId, size_bytes: u64, fds: Vec<Owne
     let file = file.ok_or_else(|| error(ErrorCode::Invalid, "no descriptor came"))?;
     let bytes = Outboard::encoded_bytes(size_bytes);
     if !(1..=OUTBOARD_BYTES).contains(&bytes) {
-        let message = format!("a blob of {size_bytes} bytes has no outboard that is taken");
+        let message = format!("an outboard is not accepted for a blob of {size_bytes} bytes");
         return Err(error(ErrorCode::Limit, message));
     }
     let mut encoded = vec![0; bytes as usize];
@@ -391,7 +392,7 @@ fn take_outboard(context: &Context, blob: BlobId, size_bytes: u64, fds: Vec<Owne
     let outboard = read.ok().and_then(|()| Outboard::decode(blob, &encoded).ok());
     let fits = |outboard: &Outboard| outboard.size_bytes() == size_bytes;
     let Some(mut outboard) = outboard.filter(fits) else {
-        return Err(error(ErrorCode::Mismatch, format!("what came is not the outboard of {blob}")));
+        return Err(error(ErrorCode::Mismatch, format!("the received data is not the outboard of {blob}")));
     };
     outboard.confirm();
     if !context.store.has(&blob).map_err(|e| store_error(&e))? {

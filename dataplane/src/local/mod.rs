@@ -50,7 +50,7 @@ pub enum LocalError {
         error: std::io::Error,
     },
     /// Something is in its place that is not a socket.
-    #[error("{} is there and is not a socket: move it away", .0.display())]
+    #[error("{} exists and is not a socket: move it away", .0.display())]
     InTheWay(PathBuf),
 }
 
@@ -175,7 +175,7 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
             Ok((stream, _)) => stream,
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
             Err(error) => {
-                tracing::warn!(%error, "the local socket cannot accept");
+                tracing::warn!(%error, "the local socket cannot accept a connection");
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             }
@@ -204,7 +204,7 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
             answer::connection(&context, Connection::new(stream), credentials);
         });
         if let Err(error) = spawned {
-            tracing::warn!(%error, "no thread for a connection to the local socket");
+            tracing::warn!(%error, "cannot start a thread for a connection to the local socket");
         }
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn check(stream: &UnixStream, group: u32) -> Result<Credentials, Stri
     if allowed(uid, gid, others, geteuid().as_raw(), group) {
         Ok(Credentials { pid, uid })
     } else {
-        Err(format!("process {pid} of user {uid} is neither of velod's user nor in group {group}"))
+        Err(format!("process {pid} of user {uid} runs neither as velod's user nor in group {group}"))
     }
 }
 

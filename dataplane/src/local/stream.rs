@@ -81,7 +81,7 @@ pub(super) fn watch(
     let mut seen = 0;
     loop {
         let Some((version, status)) = context.engine.wait_change(job, seen, Duration::ZERO) else {
-            let message = format!("there is no job {job}: it may be long ended");
+            let message = format!("there is no job {job}: it may have ended long ago");
             return connection.send_response(&Response::Error(error(ErrorCode::NotFound, message)), &[]);
         };
         seen = version;

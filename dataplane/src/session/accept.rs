@@ -233,7 +233,7 @@ async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) 
         let stream = start.into_stream(identity.join_server()).await.map_err(text)?;
         Ok(Greeted::Join(Box::new(stream)))
     } else {
-        Err("it speaks no protocol of Velo".to_owned())
+        Err("it does not use a Velo protocol".to_owned())
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
                 if comes_up(&shared, node).await {
                     return;
                 }
-                "it refused our connection for another one that did not come".to_owned()
+                "it refused this connection in favour of another one, which never arrived".to_owned()
             }
             Err(NoSession::Failed(reason)) => reason,
         };
@@ -94,7 +94,7 @@ async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), NoSession
     }
     let addresses = lock(&shared.members).get(&node).map(|member| member.addresses.clone());
     let Some(addresses) = addresses.filter(|addresses| !addresses.is_empty()) else {
-        return Err(NoSession::Failed("no address of it is known".to_owned()));
+        return Err(NoSession::Failed("its address is unknown".to_owned()));
     };
     let mut reasons = Vec::new();
     for address in addresses.into_iter().take(ADDRESSES) {
@@ -257,7 +257,7 @@ async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, S
             Err(reason) => reasons.push(format!("{address}: {reason}")),
         }
     }
-    Err(if reasons.is_empty() { "no address of it is known".to_owned() } else { reasons.join("; ") })
+    Err(if reasons.is_empty() { "its address is unknown".to_owned() } else { reasons.join("; ") })
 }
 
 async fn open_at(shared: &Shared, session: &Session, address: SocketAddr) -> Result<DataStream, String> {
@@ -269,7 +269,7 @@ async fn open_at(shared: &Shared, session: &Session, address: SocketAddr) -> Res
         let preamble = Preamble { node: shared.node(), session: session.id, stream, nonce };
         timeout(HANDSHAKE_TIMEOUT, tcp.write_all(&preamble.encode(&session.stream_key)))
             .await
-            .map_err(|_| "it takes no bytes".to_owned())?
+            .map_err(|_| "it accepts no data".to_owned())?
             .map_err(|error| error.to_string())?;
         return Ok(DataStream { tcp: tcp.into_std().map_err(|error| error.to_string())?, tls: None });
     }

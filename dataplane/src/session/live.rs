@@ -92,7 +92,7 @@ pub(super) async fn begin_dialled(shared: &Arc<Shared>, mut peer: Authenticated)
         }
         Frame::Refuse(Refusal::Duplicate) => Err(NoSession::Duplicate),
         Frame::Refuse(refusal) => Err(NoSession::Failed(words(refusal))),
-        _ => Err(NoSession::Failed("it said something else than hello".to_owned())),
+        _ => Err(NoSession::Failed("its first message was not a hello".to_owned())),
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) async fn begin_accepted(shared: &Arc<Shared>, mut peer: Authenticated
         .await
         .map_err(|_| NoSession::Failed("it did not say hello in time".to_owned()))??;
     let Frame::Hello(hello) = frame else {
-        return Err(NoSession::Failed("it said something else than hello".to_owned()));
+        return Err(NoSession::Failed("its first message was not a hello".to_owned()));
     };
     if hello.version != VERSION {
         // Our own hello says more than a refusal: it reads alike in all versions.
@@ -138,7 +138,7 @@ async fn say_last(stream: &mut Tls, frame: Frame) {
 fn words(refusal: Refusal) -> String {
     match refusal {
         Refusal::Duplicate => "there is another session with it",
-        Refusal::Full => "the number of sessions is reached (net.max_sessions)",
+        Refusal::Full => "the session limit is reached (net.max_sessions)",
         Refusal::Version => "it speaks another version: run the same release of velo on all nodes",
     }
     .to_owned()
@@ -147,7 +147,7 @@ fn words(refusal: Refusal) -> String {
 fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(), NoSession> {
     let why = if hello.version != VERSION {
         let why = format!(
-            "it speaks version {} of the session protocol, and this node version {VERSION}: run releases on both that are next to each other",
+            "it speaks version {} of the session protocol, and this node version {VERSION}: run the same or consecutive releases on both",
             hello.version
         );
         shared.event(SessionEvent::OtherVersion {
@@ -157,7 +157,7 @@ fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(
     } else if hello.cluster != shared.identity().cluster() {
         "it belongs to another cluster".to_owned()
     } else if hello.node != peer.node {
-        "its certificate is that of another node".to_owned()
+        "its certificate belongs to another node".to_owned()
     } else if hello.node == shared.node() {
         "it is this node itself".to_owned()
     } else {
@@ -236,7 +236,7 @@ fn register(
         Err(refusal) => return Err(Box::new((refusal, peer))),
     };
     if let Some(old) = replaced {
-        old.close("another connection took its place".to_owned());
+        old.close("another connection replaced it".to_owned());
     }
     let keying = PathKeying { secret: PathSecret(exported.path_secret), trusted: session.plain };
     shared.event(SessionEvent::Up { node: peer.node, address: peer.address, incoming: !dialled, keying });
@@ -361,7 +361,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
             Ok(Ok([])) => return "it closed the connection".to_owned(),
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return failed(&error),
-            Err(_) => return format!("it said nothing for {} s", SILENCE.as_secs()),
+            Err(_) => return format!("it sent nothing for {} s", SILENCE.as_secs()),
         }
         let frame = match timeout(WRITE_TIMEOUT, read_frame(&mut reader, MAX_FRAME_BYTES)).await {
             Ok(Ok(frame)) => frame,

@@ -88,7 +88,7 @@ impl Session {
         let mut calls = lock(&self.calls);
         calls.retain(|_, reply| !reply.is_closed());
         if calls.len() >= CALLS_WAITING {
-            return Err(format!("{CALLS_WAITING} calls to {} wait already", self.node.short()));
+            return Err(format!("{CALLS_WAITING} calls to {} are already waiting", self.node.short()));
         }
         let seq = self.next_call.fetch_add(1, Ordering::Relaxed);
         let (reply, receiver) = oneshot::channel();

@@ -24,7 +24,7 @@ const ENVELOPE_BYTES: usize = 1024;
 pub(super) async fn ask(shared: &Shared, node: NodeId, payload: &[u8]) -> Result<CallReply, String> {
     if payload.len() > MAX_JOIN_BYTES {
         return Err(format!(
-            "the certificate of this node has ended: until it has a new one it sends at most {MAX_JOIN_BYTES} bytes at a time, not {}",
+            "the certificate of this node has expired: until it is renewed, the node sends at most {MAX_JOIN_BYTES} bytes at a time, not {}",
             payload.len()
         ));
     }
@@ -36,7 +36,7 @@ pub(super) async fn ask(shared: &Shared, node: NodeId, payload: &[u8]) -> Result
             Err(reason) => reasons.push(format!("{address}: {reason}")),
         }
     }
-    Err(if reasons.is_empty() { "no address of it is known".to_owned() } else { reasons.join("; ") })
+    Err(if reasons.is_empty() { "its address is unknown".to_owned() } else { reasons.join("; ") })
 }
 
 async fn ask_at(
@@ -59,5 +59,5 @@ async fn ask_at(
         .await
         .map_err(|_| "it did not answer in time".to_owned())?
         .map_err(|error| error.to_string())?;
-    postcard::from_bytes(&answer).map_err(|_| "its answer is in no form that is known here".to_owned())
+    postcard::from_bytes(&answer).map_err(|_| "its answer has an unknown format".to_owned())
 }

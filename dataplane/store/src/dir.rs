@@ -159,7 +159,7 @@ impl Lock {
         if fs::metadata(root).at(root)?.permissions().mode() & 0o077 != 0
             && let Err(error) = fs::set_permissions(root, fs::Permissions::from_mode(0o700))
         {
-            tracing::warn!(store = %root.display(), %error, "others on this host can read all content: `chmod 700` it");
+            tracing::warn!(store = %root.display(), %error, "other users on this host can read all content: run `chmod 700` on the directory");
         }
         let path = root.join("LOCK");
         let mut file = OpenOptions::new()

@@ -117,7 +117,7 @@ pub enum StoreError {
         index: u64,
     },
     /// Pieces are missing yet.
-    #[error("{missing} pieces of {blob} are missing yet")]
+    #[error("{missing} pieces of {blob} are still missing")]
     Incomplete {
         /// Which blob.
         blob: BlobId,
@@ -131,13 +131,13 @@ pub enum StoreError {
     #[error("{0} is in use: try again when its transfer has ended")]
     InUse(BlobId),
     /// A policy needs a copy here.
-    #[error("{0} stays here because a policy needs this copy: `velo replicate rm {0}` ends that")]
+    #[error("{0} stays here because a policy needs this copy: `velo replicate rm {0}` removes the policy")]
     Kept(ObjectId),
     /// The small content is too long for a pack.
     #[error("a content of {0} bytes is too long for a pack")]
     NotSmall(u64),
     /// Something else stands in the book than the caller expected.
-    #[error("the entry in `{table}` was changed by somebody else: read it again")]
+    #[error("the entry in `{table}` was changed concurrently: read it again")]
     Conflict {
         /// The table.
         table: String,
@@ -185,8 +185,7 @@ pub enum StoreError {
     },
     /// The disk lost what was written. Nothing of it was kept: a second flush would succeed all the same.
     #[error(
-        "{}: the disk lost what was written ({error}); nothing of it was kept: try again, and check the disk if this \
-         comes back", path.display()
+        "{}: the disk lost what was written ({error}); nothing of it was kept: try again, and check the disk if the error recurs", path.display()
     )]
     Lost {
         /// The file or folder that was flushed.

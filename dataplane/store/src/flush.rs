@@ -156,7 +156,7 @@ impl Inner {
             && self.durability == Durability::Process
             && let Err(error) = self.lock.mark_suspect(self.durability)
         {
-            tracing::warn!(%error, "a flush failed, and the next start will not know of it");
+            tracing::warn!(%error, "a flush failed, and the failure cannot be recorded for the next start");
         }
     }
 

@@ -294,7 +294,7 @@ impl Inner {
                     | StoreError::NotFound(_)
                     | StoreError::Io { .. }),
                 ) => {
-                    tracing::warn!(%root, %error, "what this root names cannot be read");
+                    tracing::warn!(%root, %error, "cannot read the list of blobs of this root");
                     let unread = matches!(error, StoreError::Io { .. });
                     return Ok(Named { files, known: false, unread });
                 }
@@ -353,7 +353,7 @@ impl Inner {
                     pins.by.insert(root, by.first().copied().unwrap_or(BY_CALLER));
                     drop(pins.insert(root, self.named(root)?));
                 }
-                None => tracing::warn!(?key, "not a pin; it is left alone"),
+                None => tracing::warn!(?key, "ignoring a file that is not a pin"),
             }
         }
         let protected = Changed { more: pins.counts.keys().copied().collect(), less: Vec::new() };
@@ -411,7 +411,7 @@ impl Inner {
                 self.count_changed(&changed)
             });
             if let Err(error) = learnt {
-                tracing::warn!(%root, %error, "what this root names is not known yet");
+                tracing::warn!(%root, %error, "the list of blobs of this root is not known yet");
                 lock(&self.pins).unread.insert(root);
             }
         }

@@ -111,7 +111,7 @@ impl Inner {
             if arrival.path != self.dir.staged(&arrival.id, Part::Data)
                 && let Err(error) = self.supersede(&arrival.id)
             {
-                tracing::warn!(blob = %arrival.id, %error, "it is here; what is left of a transfer stays until the next start");
+                tracing::warn!(blob = %arrival.id, %error, "the blob is stored; leftover transfer files remain until the next start");
             }
         }
         self.shared.arrivals.announce();

@@ -325,7 +325,7 @@ impl Inner {
             return Ok(Some(outboard));
         }
         let path = self.dir.outboard(id, located.record.kind);
-        tracing::warn!(blob = %id, "its outboard is missing or damaged; it is made anew");
+        tracing::warn!(blob = %id, "an outboard is missing or damaged; rebuilding it");
         let outboard = self.hash_again(id, &located)?;
         if let Err(error) = fs::write(&path, outboard.encode()) {
             tracing::warn!(path = %path.display(), %error, "the outboard could not be written");
@@ -372,12 +372,12 @@ impl Inner {
                 made => made.map(drop),
             };
             if let Err(error) = mended {
-                tracing::warn!(blob = %id, %error, "its outboard could not be made anew");
+                tracing::warn!(blob = %id, %error, "cannot rebuild an outboard");
             }
             inner.mending.store(false, Relaxed);
         };
         if let Err(error) = std::thread::Builder::new().name("velo-outboard".into()).spawn(mend) {
-            tracing::warn!(blob = %id, %error, "its outboard is not made anew: no thread");
+            tracing::warn!(blob = %id, %error, "cannot start a thread to rebuild an outboard");
             self.mending.store(false, Relaxed);
         }
     }

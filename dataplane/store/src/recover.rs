@@ -109,7 +109,7 @@ impl Inner {
                     continue;
                 }
                 let Ok(id) = BlobId::from_hex(&name) else {
-                    tracing::warn!(path = %path.display(), "not a file of the store; it is left alone");
+                    tracing::warn!(path = %path.display(), "ignoring a file that does not belong to the store");
                     continue;
                 };
                 if kind == FileKind::Loose && is_there(&self.dir.file(&id, FileKind::Pack))? {
@@ -131,7 +131,7 @@ impl Inner {
                 match examine().or_else(|error| if is_of_content(&error) { examine() } else { Err(error) }) {
                     Ok(contents) => found.push(Indexed { id, record, contents }),
                     Err(error) if is_of_content(&error) => {
-                        tracing::error!(blob = %id, %error, "damaged; it is in quarantine now");
+                        tracing::error!(blob = %id, %error, "moved a damaged file to quarantine");
                         self.quarantine(&id, kind)?;
                         damaged.push(id);
                     }

@@ -201,7 +201,7 @@ impl Inner {
         match made {
             Ok(Some(made)) => Ok(Some(made)),
             Ok(None) => {
-                tracing::warn!(blob = %id, "what an earlier transfer left cannot be used; it is removed");
+                tracing::warn!(blob = %id, "removing unusable data of an earlier transfer");
                 self.remove_staged(&id)?;
                 Ok(None)
             }

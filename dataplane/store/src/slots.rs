@@ -57,7 +57,7 @@ impl Store {
             Ok(Claimed::Present(staging)) => Some(staging),
             Ok(Claimed::Vacant(_)) => None,
             Err(error) => {
-                tracing::warn!(blob = %id, %error, "what an earlier transfer left cannot be read");
+                tracing::warn!(blob = %id, %error, "cannot read the data of an earlier transfer");
                 None
             }
         }

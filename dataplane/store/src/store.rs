@@ -187,7 +187,7 @@ impl Store {
             }
         }
         if inner.differing.load(Relaxed) {
-            tracing::warn!("something failed half-way: the next start makes the index anew");
+            tracing::warn!("an operation failed midway: the next start rebuilds the index");
             return Ok(());
         }
         inner.lock.mark_clean(inner.durability)

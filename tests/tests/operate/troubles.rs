@@ -94,7 +94,7 @@ fn each_trouble_fires_its_alert_and_is_said_in_words() {
         let (id, stop) = (&id, &stop);
         scope.spawn(move || keep_moving(reader, id, &dest, stop));
         let stopped = StopWhenDropped(stop);
-        seen(&prometheus, "VeloSourceSlow", reader, "gives far less than others do");
+        seen(&prometheus, "VeloSourceSlow", reader, "is much slower than its peers");
         drop(stopped);
     });
 
@@ -123,7 +123,7 @@ fn each_trouble_fires_its_alert_and_is_said_in_words() {
         &prometheus,
         "VeloCertificateRefused",
         &cluster.nodes[0],
-        "nodes were turned away for their certificate",
+        "nodes were rejected because of their certificate",
     );
     rustix::process::kill_process(rustix::process::Pid::from_child(&broken), rustix::process::Signal::TERM)
         .expect("it runs");

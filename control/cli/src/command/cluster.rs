@@ -164,7 +164,9 @@ fn revoke(node: &Node, who: String) -> anyhow::Result<()> {
         let mut text = format!("Revoked {} ({}). {told} confirmed.", reply.name, short(&reply.node));
         if !reply.silent.is_empty() {
             let silent = reply.silent.join(", ");
-            text.push_str(&format!("\nNot reached yet: {silent}. They learn it when they are back."));
+            text.push_str(&format!(
+                "\nNot reached yet: {silent}. These nodes are informed when they reconnect."
+            ));
         }
         text
     })

@@ -113,7 +113,7 @@ impl Volumes for Mounts {
 
     fn publish(&self, volume: &Volume) -> Result<(), Refusal> {
         if !self.urls && elsewhere::is_url(&volume.content) {
-            let why = "pods on this host can mount ids and names, and no URLs: give the content a name, or start `velo csi` with `--urls`";
+            let why = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls`";
             return Err(Refusal::new(Code::InvalidArgument, why));
         }
         if let Some(folder) = volume.target.parent() {

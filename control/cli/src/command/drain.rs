@@ -35,7 +35,7 @@ impl Drain {
         let _: Request = control.post("/v1/drain", &Request { drained: !self.undo })?;
         if self.undo {
             return node.output.answer(&json!({ "ok": true, "drained": false }), || {
-                "This node takes part again.".to_owned()
+                "This node accepts transfers again.".to_owned()
             });
         }
         let interrupt = Interrupt::catch()?;

@@ -156,7 +156,7 @@ impl Mount {
                 Err(_) if Instant::now() < until => std::thread::sleep(ASK_EVERY),
                 Err(error) => {
                     let dir = self.dir.display();
-                    return Err(error.context(format!("nobody serves the mount at {dir} any more")));
+                    return Err(error.context(format!("the mount at {dir} has lost its server process")));
                 }
             }
         };
@@ -171,7 +171,10 @@ impl Mount {
         let begun = Instant::now();
         velo_mount::replace_dead(&self.dir)?;
         if !std::fs::metadata(&self.dir).is_ok_and(|metadata| metadata.is_dir()) {
-            return Err(Failure::usage(format!("{} is no directory: make it first", self.dir.display())));
+            return Err(Failure::usage(format!(
+                "{} is not a directory: create it first",
+                self.dir.display()
+            )));
         }
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let mut velod = node.velod()?;
@@ -246,7 +249,7 @@ impl Mount {
         started.unwrap_or_else(|error| {
             tracing::warn!(
                 error = format!("{error:#}"),
-                "no process would take over if this one were killed"
+                "the mount has no standby process and fails if this process is killed"
             );
             None
         })
@@ -257,7 +260,7 @@ impl Mount {
         let (mut start_at, mut pause, mut successor) = (Instant::now() + FIRST_READS, FIRST_READS, None);
         while !mounted.has_ended() && !interrupt.is_set() {
             if successor.as_mut().is_some_and(Successor::has_ended) {
-                tracing::warn!("the process that would take over has ended: another one is started");
+                tracing::warn!("the standby process has exited; starting a new one");
                 successor = None;
             }
             if successor.is_none() && Instant::now() >= start_at {

@@ -114,7 +114,7 @@ impl Put {
             output::seconds(seconds),
         );
         if done.in_place_bytes > 0 {
-            note.push_str(&format!("; {} stay where they are", output::bytes(done.in_place_bytes)));
+            note.push_str(&format!("; {} left in place", output::bytes(done.in_place_bytes)));
         }
         if let Some(deltas) = deltas.filter(|deltas| deltas.files > 0) {
             note.push_str(&format!(
@@ -133,8 +133,7 @@ impl Put {
         node.output.note(note);
         if done.copied > 0 {
             node.output.note(format!(
-                "{} copied all the same: the store has the content already, a program is writing to the file, or the daemon would not \
-                 notice a change there",
+                "{} copied despite --in-place: the store already has the content, a program is writing to the file, or the daemon cannot detect changes there",
                 output::count(done.copied, "file"),
             ));
         }

@@ -223,7 +223,7 @@ impl Repo {
 
 /// What hooks need to know of this node.
 fn hook_node(node: &Node) -> anyhow::Result<HookNode> {
-    let file = std::env::current_exe().context("this program has no path")?;
+    let file = std::env::current_exe().context("cannot find the velo executable")?;
     // Under the name by which it was started it is found after an update as well: that may be a link to the present version.
     let said = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let path = std::env::var_os("PATH").unwrap_or_default();

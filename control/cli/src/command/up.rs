@@ -59,7 +59,7 @@ impl Up {
         if let Ok(velod) = Client::connect(&node.paths().socket()) {
             let dir = node.data_dir().display();
             bail!(
-                "the node in {dir} runs already (velod is process {}): stop it, or start another one with --instance or another --data-dir",
+                "the node in {dir} is already running (velod is process {}): stop it, or start another one with --instance or another --data-dir",
                 velod.pid()
             );
         }
@@ -139,9 +139,9 @@ fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow:
                 ));
                 answer["join"] = json!({ "address": address, "token": token });
             }
-            Err(error) => node
-                .output
-                .warn(format!("no token for other nodes: {error:#}; `velo cluster token` makes one")),
+            Err(error) => {
+                node.output.warn(format!("cannot create a join token: {error:#}; run `velo cluster token`"))
+            }
         }
     }
     node.output.answer(&answer, || text)

@@ -199,7 +199,7 @@ fn pushes(repositories: &[RepositoryView]) -> Vec<Finding> {
         Verdict::Hint,
         "repositories",
         format!(
-            "nobody can push during the restart: {}",
+            "pushes fail during the restart: {}",
             named(repositories.iter().map(|view| view.name.as_str()))
         ),
         "`velo repo promote NAME` on another node moves the primary there",

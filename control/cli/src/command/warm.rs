@@ -54,7 +54,7 @@ impl Warm {
         let mut view: WarmView = control.post("/v1/warm", &self.request(&control))?;
         let path = format!("/v1/warm/{}", view.warm);
         if !view.down.is_empty() {
-            node.output.warn(format_args!("left out, because they are down: {}", view.down.join(", ")));
+            node.output.warn(format_args!("skipped nodes that are down: {}", view.down.join(", ")));
         }
         let mut bars = Bars::begin(node);
         while view.nodes.iter().any(|node| node.state == "running") {

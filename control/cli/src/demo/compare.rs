@@ -51,7 +51,7 @@ fn pair(source: &Path, copy: &Path, found: &mut Comparison, interrupt: &Interrup
         return Ok(());
     };
     if of_source.file_type() != of_copy.file_type() {
-        found.differs(copy, "it is of another kind");
+        found.differs(copy, "the file type differs");
     } else if of_source.is_dir() {
         let (left, right) = (names(source)?, names(copy)?);
         for name in right.keys().filter(|name| !left.contains_key(*name)) {
@@ -68,7 +68,7 @@ fn pair(source: &Path, copy: &Path, found: &mut Comparison, interrupt: &Interrup
         found.files += 1;
         found.bytes += of_source.len();
         if executable(&of_source) != executable(&of_copy) {
-            found.differs(copy, "its permission to run differs");
+            found.differs(copy, "the execute permission differs");
         } else if of_source.len() != of_copy.len() || !same(source, copy)? {
             found.differs(copy, "its bytes differ");
         }

@@ -68,7 +68,7 @@ impl Demo {
         let output = &node.output;
         let interrupt = Interrupt::catch()?;
         let scratch = tempfile::Builder::new().prefix("velo-demo-").tempdir();
-        let mut scratch = scratch.context("cannot make a temporary directory (TMPDIR says where)")?;
+        let mut scratch = scratch.context("cannot create a temporary directory: check TMPDIR")?;
         scratch.disable_cleanup(self.keep);
         if self.keep {
             output.note(format!("the nodes stay in {}", scratch.path().display()));

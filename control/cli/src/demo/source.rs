@@ -59,8 +59,8 @@ impl Source {
             return Ok(Self { what: format!("2 GB of {}", path.display()), path: part });
         }
         let made = scratch.join("source");
-        make(&made, interrupt).context("cannot make a directory to move")?;
-        Ok(Self { what: "a made-up directory (there is no Rust toolchain)".into(), path: made })
+        make(&made, interrupt).context("cannot create the sample directory")?;
+        Ok(Self { what: "a generated directory (there is no Rust toolchain)".into(), path: made })
     }
 }
 

@@ -63,7 +63,7 @@ fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
         (found, "give it an address, or use the fabric `udp`")
     } else {
         let found =
-            format!("the host uses {name}, and `fabric.dpdk.address` is none of its addresses ({list})");
+            format!("the host uses {name}, and `fabric.dpdk.address` is not one of its addresses ({list})");
         (found, "set it to one of them")
     };
     let mend =
@@ -90,7 +90,7 @@ fn judge_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
             Verdict::Error,
             WHAT,
             found,
-            "Linux 5.9 or later; `udp` works on this one",
+            "upgrade to Linux 5.9 or later, or use `udp`",
         )];
     }
     let mut findings = Vec::new();
@@ -102,7 +102,7 @@ fn judge_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
     if let Some(bytes) = shortened_to {
         let found =
             format!("this kernel ({release}) receives frames of at most {bytes} bytes on {interface}");
-        findings.push(Finding::new(Verdict::Hint, WHAT, found, "Linux 6.6 or later takes longer ones"));
+        findings.push(Finding::new(Verdict::Hint, WHAT, found, "Linux 6.6 or later supports longer frames"));
     }
     if findings.is_empty() {
         let memory = output::bytes(*pinned_bytes);
@@ -113,7 +113,7 @@ fn judge_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
 }
 
 fn lost_writes(reported: bool) -> Option<Finding> {
-    let found = "this kernel or file system does not report lost writes of many files at once: each file is flushed by itself";
+    let found = "this kernel or file system does not report lost writes of many files at once: each file is flushed separately";
     let mend =
         "Linux 5.8 or later, and a data directory that is not on overlayfs, store many small files faster";
     (!reported).then(|| Finding::new(Verdict::Hint, "flushing", found, mend))

@@ -65,6 +65,6 @@ pub(super) fn log(node: &Node, dir: &Path) -> Result<(File, PathBuf), (PathBuf, 
 
 /// Keeps this process from ending with the terminal of the one that started it.
 pub fn leave_terminal() -> anyhow::Result<()> {
-    rustix::process::setsid().context("cannot leave the terminal")?;
+    rustix::process::setsid().context("cannot detach from the terminal")?;
     Ok(())
 }

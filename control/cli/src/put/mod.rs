@@ -114,7 +114,7 @@ pub fn put(
     progress: &mut Progress,
 ) -> anyhow::Result<Summary> {
     let metadata = std::fs::metadata(path).with_context(|| format!("cannot put {}", path.display()))?;
-    let handle = velod.handle().context("no descriptor is left")?;
+    let handle = velod.handle().context("too many files are open")?;
     let (ended, end) = std::sync::mpsc::channel::<()>();
     let result = std::thread::scope(|scope| {
         // velod answers when it has read the whole of a batch. The end of the connection ends the put at once: what is not committed goes.
@@ -184,7 +184,7 @@ fn put_file(
     let done = one(batch.ingest(velod, 0, progress)?)?;
     let after = rustix::fs::fstat(&file).with_context(context)?;
     if Stamp::of(&before) != Stamp::of(&after) || done.size_bytes != before.st_size as u64 {
-        bail!("{} changed while it was read: put it again when nobody writes to it", path.display());
+        bail!("{} changed while it was read: put it again when no program is writing to it", path.display());
     }
     progress.add(done.size_bytes);
     let id = commit_blob(velod, put, done)?;
@@ -254,7 +254,7 @@ fn read_bytes(velod: &mut Client) -> Option<u64> {
 fn put_in_place(velod: &mut Client, batch: &Batch<'_>) -> anyhow::Result<Vec<Ingested>> {
     velod.put_in_place(batch.put, batch.files).map_err(|error| match error {
         ClientError::Velod(error) if error.code == ErrorCode::Invalid => {
-            anyhow!("the daemon is of an earlier release and cannot leave files in place: restart it, or leave --in-place away")
+            anyhow!("the daemon runs an earlier release and cannot leave files in place: restart it, or omit --in-place")
         }
         error => error.into(),
     })
@@ -414,7 +414,7 @@ impl Directory<'_> {
 /// velod answered for each content.
 fn all(done: &[Ingested], asked: usize) -> anyhow::Result<()> {
     if done.len() != asked {
-        bail!("velod ingested {} contents of {asked}: are velo and velod of one version?", done.len());
+        bail!("velod stored {} of {asked} blobs: run the same release of velo and velod", done.len());
     }
     Ok(())
 }

@@ -133,7 +133,7 @@ impl Root {
                 let own = (stat.st_dev, stat.st_ino);
                 if above.contains(&own) {
                     bail!(
-                        "{} is a link to a directory above it, so following it has no end: remove it",
+                        "{} is a link to a directory above it, which forms a loop: remove it",
                         self.show(&path)
                     );
                 }
@@ -174,7 +174,7 @@ impl Root {
 
     /// The state of an entry, or of what it points to where links are followed.
     fn look(&self, dir: BorrowedFd<'_>, name: &CStr, path: &[u8]) -> anyhow::Result<Stat> {
-        let context = || format!("cannot look at {}", self.show(path));
+        let context = || format!("cannot read the metadata of {}", self.show(path));
         let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).with_context(context)?;
         if !self.follow || FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
             return Ok(stat);
@@ -233,7 +233,7 @@ impl Root {
     /// The error for a file that is not what it was.
     pub fn changed(&self, found: &Found) -> anyhow::Error {
         let path = self.show(&found.path);
-        anyhow::anyhow!("{path} changed while it was read: put it again when nobody writes to it")
+        anyhow::anyhow!("{path} changed while it was read: put it again when no program is writing to it")
     }
 }
 

@@ -89,7 +89,7 @@ impl Format {
             }
             return Ok(Raw::of(image));
         }
-        let scratch = tempfile::tempdir().context("cannot make a temporary directory")?;
+        let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
         let path = scratch.path().join("raw");
         let mut convert = Command::new("qemu-img");
         convert.args(["convert", "-f", &self.format, "-O", "raw"]);
@@ -101,7 +101,7 @@ impl Format {
         let image = if uri.is_some() { image.to_owned() } else { std::path::absolute(image)? };
         let said = scratch.path().join("said");
         convert.arg(&image).arg(&path).stdin(Stdio::null()).stdout(Stdio::null());
-        convert.stderr(File::create_new(&said).context("cannot make a temporary file")?);
+        convert.stderr(File::create_new(&said).context("cannot create a temporary file")?);
         progress.phase("converting");
         let mut program = Program(convert.spawn().map_err(|error| self.missing("qemu-img", error))?);
         let status = loop {
@@ -150,7 +150,7 @@ impl Format {
         progress: &mut Progress,
     ) -> anyhow::Result<Raw> {
         self.check_bitmap(image, bitmap)?;
-        let scratch = tempfile::tempdir().context("cannot make a temporary directory")?;
+        let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
         let socket = scratch.path().join("nbd");
         let mut command = Command::new("qemu-nbd");
         command.args(["--read-only", "--export-name", "", "--format", &self.format, "--bitmap", bitmap]);
@@ -213,10 +213,10 @@ fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progre
     progress.phase("reading");
     progress.total(dirty.iter().map(|range| range.end - range.start).sum());
     let mut done = 0;
-    let scratch = tempfile::tempdir().context("cannot make a temporary directory")?;
+    let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
     let path = scratch.path().join("changed");
-    let file = File::create_new(&path).context("cannot make a temporary file")?;
-    file.set_len(export.size_bytes()).context("cannot make a sparse file")?;
+    let file = File::create_new(&path).context("cannot create a temporary file")?;
+    file.set_len(export.size_bytes()).context("cannot create a sparse file")?;
     for range in &dirty {
         export.copy(range, &file, |bytes| {
             done += bytes;

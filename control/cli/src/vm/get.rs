@@ -254,7 +254,7 @@ impl Stamped {
 
     fn check(&self) -> anyhow::Result<()> {
         if Stamp::of(&rustix::fs::fstat(&self.file)?) != self.stamp {
-            bail!("{} changed while it was read: give a file to which nobody writes", self.shown);
+            bail!("{} changed while it was read: give a file that no program is writing to", self.shown);
         }
         Ok(())
     }

@@ -145,7 +145,7 @@ impl Export {
                 }
                 Ok(())
             })?;
-            ensure!(at > begun, "it says nothing of what follows byte {at}");
+            ensure!(at > begun, "its answer has no extents after byte {at}");
         }
         if let Some(last) = dirty.last_mut() {
             last.end = last.end.min(self.size_bytes);
@@ -196,7 +196,7 @@ impl Export {
 
     fn handshake(&mut self, export: &str, bitmap: &str) -> anyhow::Result<()> {
         let hello: [u8; 18] = self.take()?;
-        ensure!(hello[..16] == HANDSHAKE && hello[17] & 1 == 1, "speaks no NBD that is known");
+        ensure!(hello[..16] == HANDSHAKE && hello[17] & 1 == 1, "uses an unsupported NBD protocol");
         // Fixed newstyle, and no zeros after the export's description, as offered.
         self.stream.write_all(&u32::from(hello[17] & 3).to_be_bytes())?;
         self.option(number::OPT_STRUCTURED_REPLY, &[], |_, _| Ok(()))?;
@@ -216,7 +216,7 @@ impl Export {
             }
             Ok(())
         })?;
-        self.size_bytes = size.context("does not say how large the disk is")?;
+        self.size_bytes = size.context("does not report the disk size")?;
         Ok(())
     }
 
@@ -231,7 +231,7 @@ impl Export {
         self.stream.write_all(&[&head, data].concat())?;
         loop {
             let head: [u8; 20] = self.take()?;
-            ensure!(head[..8] == OPTION_REPLY.to_be_bytes(), "speaks no NBD that is known");
+            ensure!(head[..8] == OPTION_REPLY.to_be_bytes(), "uses an unsupported NBD protocol");
             let (kind, data) = (word(&head[12..]), self.payload(word(&head[16..]))?);
             match kind {
                 number::REP_ACK => return Ok(()),
@@ -253,13 +253,13 @@ impl Export {
         self.stream.write_all(&request(kind, at, bytes))?;
         loop {
             let head: [u8; 20] = self.take()?;
-            ensure!(word(&head) == REPLY, "the NBD server's answer has no known form");
+            ensure!(word(&head) == REPLY, "the NBD server sent a malformed answer");
             let (flags, kind) = (head[5], u16::from_be_bytes([head[6], head[7]]));
             let payload = self.payload(word(&head[16..]))?;
             // Errors have the highest bit: a number, and a text with its length.
             if kind >> 15 == 1 {
                 let said = payload.get(6..).unwrap_or_default();
-                bail!("the NBD server cannot do it: {}", String::from_utf8_lossy(said));
+                bail!("the NBD server rejected the request: {}", String::from_utf8_lossy(said));
             }
             if kind != 0 {
                 part(kind, &payload).context("the NBD server")?;
@@ -273,13 +273,13 @@ impl Export {
     fn payload(&mut self, bytes: u32) -> anyhow::Result<Vec<u8>> {
         ensure!(bytes <= MOST_BYTES, "the NBD server answers with {bytes} bytes");
         let mut payload = vec![0; bytes as usize];
-        self.stream.read_exact(&mut payload).context("the NBD server ended")?;
+        self.stream.read_exact(&mut payload).context("the NBD server closed the connection")?;
         Ok(payload)
     }
 
     fn take<const N: usize>(&mut self) -> anyhow::Result<[u8; N]> {
         let mut bytes = [0; N];
-        self.stream.read_exact(&mut bytes).context("the NBD server ended")?;
+        self.stream.read_exact(&mut bytes).context("the NBD server closed the connection")?;
         Ok(bytes)
     }
 }

@@ -93,7 +93,7 @@ impl Put<'_> {
 
         self.progress.phase("comparing");
         self.progress.total(before.st_size as u64);
-        let mut to = tempfile::tempfile().context("cannot make a temporary file for the delta")?;
+        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let encoding = Encoding {
             base: &base,
             new: if over { New::Over(&file) } else { New::File(&file) },
@@ -107,7 +107,7 @@ impl Put<'_> {
         let encoded = shown(self.progress, self.limits.interrupt, |step| encode(&encoding, &mut to, step))?;
         let after = rustix::fs::fstat(&file).with_context(context)?;
         if Stamp::of(&before) != Stamp::of(&after) {
-            bail!("{} changed while it was read: try again when nobody writes to it", path.display());
+            bail!("{} changed while it was read: try again when no program is writing to it", path.display());
         }
         self.progress.phase("committing");
         let target = encoded.delta.target().blob;

@@ -65,7 +65,7 @@ impl Serve<'_> {
         let id = ObjectId { kind: ObjectKind::Blob, blob: image(self.node, what)? };
         if is_only_a_delta(self.node, what)? {
             return Err(Failure::usage(format!(
-                "{what} is stored as a delta only: run `velo vm get {what} FILE` on this node first, which makes it whole"
+                "{what} is stored as a delta only: run `velo vm get {what} FILE` on this node first, which builds the full image"
             )));
         }
         let content = size_of(self.node, &mut self.node.velod()?, id, &self.interrupt)?;
@@ -94,7 +94,7 @@ impl Serve<'_> {
         while !memory.has_ended() {
             if self.interrupt.is_set() && !std::mem::replace(&mut told, true) {
                 self.node.output.warn(
-                    "the guest would hang without its memory, so the rest is copied first; Ctrl-C again ends at once",
+                    "copying the remaining memory first, because the guest would hang without it; press Ctrl-C again to exit immediately",
                 );
                 memory.complete();
             }

@@ -55,7 +55,7 @@ pub fn squash(
     }
     progress.phase("squashing");
     progress.total(version.named().size_bytes);
-    let mut to = tempfile::tempfile().context("cannot make a temporary file for the delta")?;
+    let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
     let dirty = version.changed_ranges();
     let encoding = Encoding {
         base: &base,

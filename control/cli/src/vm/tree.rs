@@ -82,7 +82,7 @@ pub fn pair(
         let size_bytes = new.named().size_bytes;
         progress.phase("comparing");
         progress.total(size_bytes);
-        let mut to = tempfile::tempfile().context("cannot make a temporary file for the delta")?;
+        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let encoding = Encoding {
             base: &base,
             new: New::Version(&new),
@@ -169,10 +169,11 @@ fn one(
     progress.total(size_bytes);
     // The store hashes all of it.
     shown(progress, limits.interrupt, |step| version.write_unverified(&file, threads(), step))?;
-    file.set_permissions(Permissions::from_mode(0o444)).context("cannot protect the file that was made")?;
+    file.set_permissions(Permissions::from_mode(0o444))
+        .context("cannot set the permissions of the new file")?;
     let adopted = velod.adopt(size_bytes, file.as_fd())?;
     if adopted.blob != target {
-        return Err(Failure::integrity(format!("the deltas make {}, not {target}", adopted.blob)));
+        return Err(Failure::integrity(format!("the deltas produce {}, not {target}", adopted.blob)));
     }
     Ok(traffic)
 }

@@ -190,7 +190,7 @@ impl Watch<'_> {
         if size_bytes == 0 {
             bail!("the memory is empty: is it a file that QEMU maps?");
         }
-        let copy = tempfile::tempfile().context("cannot make a temporary file")?;
+        let copy = tempfile::tempfile().context("cannot create a temporary file")?;
         let (ring, left) = Ring::open(control, self.name)?;
         let mut steps = Vec::new();
         for link in left {
@@ -258,7 +258,7 @@ impl Watch<'_> {
         last: &mut Last,
     ) -> anyhow::Result<Encoded> {
         let base = last.version()?;
-        let mut to = tempfile::tempfile().context("cannot make a temporary file for the delta")?;
+        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let copy = last.copy.try_clone()?;
         let encoding = self.encoding(&base, New::File(memory), Some(&copy));
         let mut encoded =
@@ -282,7 +282,7 @@ impl Watch<'_> {
             return Ok(());
         }
         let (start, now) = (chain::stored(velod, last.start)?, last.version()?);
-        let mut to = tempfile::tempfile().context("cannot make a temporary file for the delta")?;
+        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let encoding = self.encoding(&start, New::Version(&now), None);
         let encoded =
             shown(&mut self.progress, self.limits.interrupt, |step| encode(&encoding, &mut to, step))?;

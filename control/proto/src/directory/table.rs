@@ -23,13 +23,13 @@ const ALL_AGAIN: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Its signature is not that of its sender, or it is none.
-    #[error("an announcement that its sender has not signed, or that cannot be read")]
+    #[error("the announcement is malformed or not signed by its sender")]
     Signature,
     /// It is not newer than the last, or from another day.
-    #[error("an announcement that is older than the last")]
+    #[error("the announcement is older than the previous one")]
     Replay,
     /// The sender announces too much in too little time.
-    #[error("too many announcements: again in {0:?}")]
+    #[error("too many announcements: retry in {0:?}")]
     TooFast(Duration),
     /// The sender holds more than there is room for.
     #[error("there is no room here for more ids of this member")]

@@ -127,7 +127,7 @@ impl Admission {
 pub(super) enum Unread {
     #[error(transparent)]
     Format(#[from] postcard::Error),
-    #[error("it is not from {}, whose name it bears", .0.short())]
+    #[error("it claims to be from {}, but is not", .0.short())]
     Sender(NodeId),
     #[error("there is no room for another member, {}", .0.short())]
     Full(NodeId),

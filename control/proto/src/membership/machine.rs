@@ -131,7 +131,7 @@ impl Invalidates for Key {
 
 /// An item that is not handed on.
 #[derive(Debug, thiserror::Error)]
-#[error("an item of gossip is not believed: {0}")]
+#[error("a gossip item was rejected: {0}")]
 struct Refused(String);
 
 /// Records and serials that were heard and nobody has taken yet.
@@ -293,7 +293,7 @@ impl Machine {
             Err(OpenError::Epoch(epoch)) => {
                 if self.warned.is_none_or(|at| now.saturating_duration_since(at) > WARN_AGAIN) {
                     self.warned = Some(now);
-                    tracing::debug!(epoch, "gossip with a key that is not known here");
+                    tracing::debug!(epoch, "the gossip message uses an unknown key");
                     self.events.push_back(GossipEvent::UnknownEpoch);
                 }
             }

@@ -80,7 +80,7 @@ impl CheckedMember {
         let plain = |text: &str| text.len() <= MAX_TEXT_BYTES && !text.chars().any(char::is_control);
         let texts = [&record.name, &record.zone, &record.software];
         if record.cluster != *cluster {
-            return refused("it is of another cluster");
+            return refused("it belongs to another cluster");
         }
         if !texts.into_iter().chain(&record.fabrics).all(|text| plain(text)) {
             return refused("a text is too long or has control characters");

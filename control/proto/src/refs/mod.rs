@@ -61,7 +61,7 @@ pub struct Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RefError {
     /// Another version stands there.
-    #[error("`{name}` is at version {found}, not {expected}: read it again and decide anew")]
+    #[error("`{name}` is at version {found}, not {expected}: check the current version and try again")]
     Conflict {
         /// The name.
         name: String,
@@ -74,7 +74,7 @@ pub enum RefError {
     #[error("there is no name `{0}`: `velo ref ls` lists them")]
     Absent(String),
     /// There are too many.
-    #[error("the cluster has {MAX_REFS} names, and no more: delete some")]
+    #[error("the cluster has reached the limit of {MAX_REFS} names: delete some")]
     Full,
     /// The writer said no, or could not be reached.
     #[error("`{name}` is written by node {writer}, which did not answer: {why}")]

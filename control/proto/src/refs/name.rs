@@ -72,7 +72,7 @@ fn fault(name: &str) -> Option<&'static str> {
     }
     if !path.split('/').all(part) || !tag.is_none_or(part) {
         return Some(
-            "write parts of letters, digits, `.`, `_` and `-`, with `/` between and one `:tag` at the end",
+            "use letters, digits, `.`, `_` and `-`, with `/` between parts and at most one `:tag` at the end",
         );
     }
     // Whatever reads as an id, or as the beginning of one, must mean that id.
@@ -80,9 +80,7 @@ fn fault(name: &str) -> Option<&'static str> {
         return Some("`blob:` and `tree:` begin ids");
     }
     if name.len() >= 8 && name.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return Some(
-            "it reads as the beginning of an id: put something before it that is no hexadecimal digit",
-        );
+        return Some("it looks like the beginning of an id: add a prefix that is not hexadecimal");
     }
     None
 }

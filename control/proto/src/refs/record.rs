@@ -76,14 +76,14 @@ impl CheckedRef {
     /// What is believed of a record whose signature was checked.
     pub(super) fn of(record: RefRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         if signed.body_bytes() > MAX_RECORD_BYTES {
-            return Err("a record of a name that is too long".to_owned());
+            return Err("the name record is too long".to_owned());
         }
         let falling = record.values.windows(2).all(|pair| pair[0].version > pair[1].version);
         if record.cluster != *cluster {
-            return Err(format!("the record of `{}` is of another cluster", record.name));
+            return Err(format!("the record of `{}` belongs to another cluster", record.name));
         }
         if record.values.is_empty() || record.values.len() > HISTORY || !falling {
-            return Err(format!("the record of `{}` has no good history", record.name));
+            return Err(format!("the record of `{}` has an invalid history", record.name));
         }
         Ok(Self { record, signed })
     }
@@ -98,7 +98,7 @@ impl CheckedRef {
         let numbers = [record.life, record.created_ms, value.version, value.written_ms];
         if numbers.into_iter().any(|number| number > most) {
             return Err(format!(
-                "the record of `{}` has a number that no writer can have come to yet (or a clock is off by more than a day)",
+                "the record of `{}` has an impossibly high number (or a clock is off by more than a day)",
                 record.name
             ));
         }

@@ -117,7 +117,7 @@ impl Policy {
     /// What is believed of a policy whose signature was checked.
     pub fn of(record: PolicyRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         if record.cluster != *cluster {
-            return Err(format!("the policy for {} is of another cluster", record.id));
+            return Err(format!("the policy for {} belongs to another cluster", record.id));
         }
         if let Some(wanted) = &record.wanted {
             let again =
@@ -225,7 +225,7 @@ impl Policies {
     ) -> Result<Policy, String> {
         let known = self.known(&id);
         if known.is_none() && self.room() == 0 {
-            return Err(format!("the cluster has {MAX_POLICIES} policies, and no more: remove some"));
+            return Err(format!("the cluster has reached the limit of {MAX_POLICIES} policies: remove some"));
         }
         let known = known.map_or(0, |policy| policy.record.version);
         let record = PolicyRecord { cluster, id, version: now_ms.max(known + 1), wanted };

@@ -368,15 +368,15 @@ impl Reconciler {
             deficit.push(format!("{copies} missing: {place}"));
         }
         if !failed.is_empty() && !placing.lacking.is_empty() {
-            deficit.push(format!("{} could not take it or is drained: the log there says why", failed.len()));
+            deficit.push(format!("{} could not store it or is drained: see the log there", failed.len()));
         }
         if !somebody_has_it {
-            deficit.push("no member that is up has all of it".to_owned());
+            deficit.push("no running member has a complete copy".to_owned());
         } else if waits && !new.is_empty() {
             let why = if unsure {
                 "a member that has it does not answer"
             } else {
-                "members have just come or gone, and may bring it"
+                "members have just joined or left, and may have a copy"
             };
             deficit.push(format!("{} missing for the moment: {why}", new.len()));
         }

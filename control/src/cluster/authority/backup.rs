@@ -61,7 +61,7 @@ pub(super) fn seal(contents: &Contents, passphrase: &str) -> Result<Vec<u8>, Aut
     let mut sealed = postcard::to_stdvec(contents).expect("plain data");
     key(&header, passphrase)?
         .seal_in_place_append_tag(nonce(&header), Aad::from(&header), &mut sealed)
-        .map_err(|_| malformed("it could not be sealed"))?;
+        .map_err(|_| malformed("it could not be encrypted"))?;
     Ok([header, sealed].concat())
 }
 
@@ -69,7 +69,7 @@ pub(super) fn open(backup: &[u8], passphrase: &str) -> Result<Contents, Authorit
     let (header, sealed) =
         backup.split_at_checked(HEADER_BYTES).ok_or_else(|| malformed("it is too short"))?;
     if &header[..8] != MAGIC {
-        return Err(malformed("it is no backup of Velo, or of another version"));
+        return Err(malformed("it is not a Velo backup, or has an unsupported version"));
     }
     let mut sealed = sealed.to_vec();
     let opened = key(header, passphrase)?

@@ -32,7 +32,7 @@ pub use velo_proto::membership::CERTIFICATE_LIFETIME;
 #[non_exhaustive]
 pub enum AuthorityError {
     /// `init` or `import` would overwrite something.
-    #[error("{0} is there already: this node belongs to a cluster; choose another data directory")]
+    #[error("{0} already exists: this node belongs to a cluster; choose another data directory")]
     Exists(PathBuf),
     /// There is no authority here.
     #[error(
@@ -56,7 +56,7 @@ pub enum AuthorityError {
         why: String,
     },
     /// The passphrase is wrong, or the backup was changed.
-    #[error("the backup does not open: the passphrase is wrong or the file was changed")]
+    #[error("cannot decrypt the backup: the passphrase is wrong or the file was changed")]
     Passphrase,
     /// The caller may not join (or renew).
     #[error("{0}")]

@@ -179,14 +179,14 @@ impl Revocations {
         }
         if revoked.len() > MOST_REVOKED {
             return Err(AuthorityError::Refused(format!(
-                "{MOST_REVOKED} nodes are revoked already: begin a new cluster"
+                "the cluster has reached the limit of {MOST_REVOKED} revoked nodes: create a new cluster"
             )));
         }
         let revoked = revoked.into_iter().map(|(node, at_ms)| Revoked { node, at_ms }).collect();
         let others = self.others.iter().filter_map(|other| other.read::<RevocationList>().ok());
         let last = others.map(|list| list.serial).fold(self.serial, u64::max);
         let serial = last.checked_add(1).ok_or_else(|| {
-            AuthorityError::Refused("the lists of revocations have no numbers left".to_owned())
+            AuthorityError::Refused("the revocation list has run out of serial numbers".to_owned())
         })?;
         Ok(RevocationList { cluster: self.cluster, serial: serial.max(now_ms), revoked })
     }

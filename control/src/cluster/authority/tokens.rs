@@ -56,7 +56,8 @@ impl Tokens {
         let text = serde_json::to_vec(kept).expect("plain data");
         if text.len() as u64 > files::MOST_BYTES {
             return Err(AuthorityError::Refused(
-                "too many nodes have joined with tokens that are still good: let some expire".to_owned(),
+                "too many nodes have joined with tokens that are still valid: wait until some expire"
+                    .to_owned(),
             ));
         }
         files::replace(&self.path, &text, 0o600)
@@ -69,14 +70,14 @@ impl Tokens {
     pub fn add(&self, secret: &[u8], uses: u32, expires_ms: u64, now_ms: u64) -> Result<(), AuthorityError> {
         if uses == 0 || expires_ms <= now_ms {
             return Err(AuthorityError::Refused(
-                "a token needs one use or more and an expiry to come".to_owned(),
+                "a token needs at least one use and an expiry time in the future".to_owned(),
             ));
         }
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next: Vec<Kept> = kept.iter().filter(|token| token.expires_ms > now_ms).cloned().collect();
         if next.len() >= MOST_TOKENS {
             return Err(AuthorityError::Refused(format!(
-                "{MOST_TOKENS} tokens are good already: let some expire"
+                "the limit of {MOST_TOKENS} valid tokens is reached: wait until some expire"
             )));
         }
         next.push(Kept { hash: hash(secret), uses_left: uses, expires_ms, joined: Vec::new() });
@@ -98,7 +99,7 @@ impl Tokens {
         let mut next = kept.clone();
         // Hashes are compared, so that the time that it takes tells nothing about a secret.
         let Some(token) = next.iter_mut().find(|token| token.hash == hash) else {
-            return refused("is not one of this cluster, or it has expired");
+            return refused("does not belong to this cluster, or it has expired");
         };
         if token.expires_ms <= now_ms {
             return refused("has expired");

@@ -124,7 +124,7 @@ async fn answer(
         return forward::forward(&upstream.endpoint, &method, &uri, &headers).await;
     }
     let Ok(body) = to_bytes(body, MOST_BODY_BYTES).await else {
-        return refused(ApiError::invalid("the body is too long, or has not come"), "");
+        return refused(ApiError::invalid("the body is too long, or was not received"), "");
     };
     let question = Question { method, uri, headers, body, begun: Instant::now() };
     loop {

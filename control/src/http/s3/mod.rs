@@ -221,7 +221,7 @@ impl Endpoint {
     async fn read(&self, asked: &Asked) -> Result<Response, S3Error> {
         let is_known = |name: &str| PLAIN.contains(&name) || OVERRIDES.contains(&name);
         if let Some((name, _)) = asked.parameters.iter().find(|(name, _)| !is_known(name)) {
-            return Err(not_implemented(&format!("know the parameter `{name}`")));
+            return Err(not_implemented(&format!("support the parameter `{name}`")));
         }
         match (asked.bucket.as_str(), asked.key.as_str()) {
             ("", _) => Ok(self.buckets()),
@@ -271,7 +271,7 @@ impl Endpoint {
             ));
         }
         let (bucket, _) = self.app.services.imports.places.bucket(&format!("s3://{name}/"))?;
-        bucket.ok_or_else(|| not_implemented("read buckets with keys of their customers, or S3 Express"))
+        bucket.ok_or_else(|| not_implemented("support customer-provided keys (SSE-C) or S3 Express"))
     }
 }
 

@@ -152,7 +152,7 @@ fn answer(asked: &Asked, content: Content, written_ms: u64) -> Result<Response, 
     let head: HeaderMap = said.collect();
     let range = match outcome(&asked.headers, &head) {
         Outcome::Failed => {
-            let why = "the name means another content than the request asks for";
+            let why = "the name does not refer to the requested content";
             return Err(S3Error::new(Code::PreconditionFailed, why));
         }
         Outcome::NotModified => return Ok((StatusCode::NOT_MODIFIED, head).into_response()),

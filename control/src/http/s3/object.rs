@@ -225,7 +225,7 @@ impl Endpoint {
                     left -= 1;
                 }
                 Err(None) => {
-                    return Err(S3Error::new(Code::SlowDown, "the object is replaced again and again"));
+                    return Err(S3Error::new(Code::SlowDown, "the object keeps changing"));
                 }
                 Err(Some(error)) => return Err(error),
                 Ok(response) => return Ok(response),

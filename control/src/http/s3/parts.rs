@@ -67,10 +67,7 @@ struct Upload {
 pub(super) struct Uploads(Mutex<BTreeMap<String, Arc<Upload>>>);
 
 fn unknown() -> S3Error {
-    S3Error::new(
-        Code::NoSuchUpload,
-        "this node has no such upload: it was ended, or the node has started again",
-    )
+    S3Error::new(Code::NoSuchUpload, "this node has no such upload: it has ended, or the node has restarted")
 }
 
 impl Uploads {
@@ -193,7 +190,7 @@ impl Upload {
                 part.cloned().ok_or_else(|| {
                     S3Error::new(
                         Code::InvalidPart,
-                        format!("part {number} has not come, or has another ETag"),
+                        format!("part {number} is missing or has a different ETag"),
                     )
                 })
             });
@@ -230,7 +227,7 @@ impl Upload {
 
 /// The parts that a client names, in its order.
 fn named(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
-    let malformed = || S3Error::new(Code::MalformedXML, "the body is no list of parts");
+    let malformed = || S3Error::new(Code::MalformedXML, "the body is not a list of parts");
     let list =
         Element::parse(list).filter(|list| list.name() == "CompleteMultipartUpload").ok_or_else(malformed)?;
     let parts = list.all("Part").map(|part| {
@@ -239,7 +236,7 @@ fn named(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
     });
     let parts = parts.collect::<Option<Vec<_>>>().filter(|parts| !parts.is_empty()).ok_or_else(malformed)?;
     if !parts.is_sorted_by(|(a, _), (b, _)| a < b) {
-        return Err(S3Error::new(Code::InvalidPartOrder, "the parts are not in the order of their numbers"));
+        return Err(S3Error::new(Code::InvalidPartOrder, "the parts are not in ascending order"));
     }
     Ok(parts)
 }

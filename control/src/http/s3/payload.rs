@@ -107,11 +107,11 @@ struct Chunks {
 }
 
 fn malformed(what: &str) -> S3Error {
-    S3Error::new(Code::InvalidRequest, format!("the body is not what `aws-chunked` says: {what}"))
+    S3Error::new(Code::InvalidRequest, format!("the body is not valid `aws-chunked` data: {what}"))
 }
 
 fn mismatch() -> S3Error {
-    S3Error::new(Code::SignatureDoesNotMatch, "a chunk of the body has another signature")
+    S3Error::new(Code::SignatureDoesNotMatch, "a chunk of the body has a wrong signature")
 }
 
 impl Chunks {
@@ -151,7 +151,7 @@ impl Chunks {
             }
             if end.is_some() {
                 let line = String::from_utf8(std::mem::take(&mut self.line));
-                let line = line.map_err(|_| malformed("a line is no text"))?;
+                let line = line.map_err(|_| malformed("a line is not text"))?;
                 self.line(line.trim_end_matches(['\r', '\n']))?;
             }
         }
@@ -167,7 +167,7 @@ impl Chunks {
     fn line(&mut self, line: &str) -> Result<(), S3Error> {
         match self.next {
             Next::Tail if line.is_empty() => self.next = Next::Head,
-            Next::Tail => return Err(malformed("a chunk is longer than it says")),
+            Next::Tail => return Err(malformed("a chunk is longer than its declared length")),
             Next::Head => {
                 let (length, more) = line.split_once(';').unwrap_or((line, ""));
                 let length =
@@ -213,7 +213,7 @@ pub(super) fn announced(headers: &HeaderMap, proof: &Proof) -> Result<u64, S3Err
     match length {
         None => Err(S3Error::new(Code::MissingContentLength, format!("the request has no header {name}"))),
         Some(length) if length > MOST_BYTES => {
-            Err(S3Error::new(Code::EntityTooLarge, "one request brings at most 5 GiB: upload in parts"))
+            Err(S3Error::new(Code::EntityTooLarge, "a request is limited to 5 GiB: use a multipart upload"))
         }
         Some(length) => Ok(length),
     }
@@ -225,7 +225,10 @@ pub(super) fn scratch(folder: &std::path::Path) -> Result<Arc<File>, S3Error> {
 }
 
 fn no_file(error: &std::io::Error) -> S3Error {
-    S3Error::new(Code::InternalError, format!("the data directory of the node takes no file: {error}"))
+    S3Error::new(
+        Code::InternalError,
+        format!("cannot write a file in the data directory of the node: {error}"),
+    )
 }
 
 /// Receives a body into a file, from there on.
@@ -271,11 +274,14 @@ pub(super) async fn receive(
     let ends_well =
         |chunks: &Chunks| chunks.next == Next::End || (chunks.next == Next::Trailer && !is_signed);
     if came != size_bytes || !chunks.as_ref().is_none_or(ends_well) {
-        return Err(S3Error::new(Code::IncompleteBody, format!("{came} of {size_bytes} bytes have come")));
+        return Err(S3Error::new(
+            Code::IncompleteBody,
+            format!("only {came} of {size_bytes} bytes were received"),
+        ));
     }
     let sha256: [u8; 32] = hash.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes");
     if !is_chunked && proof.payload != UNSIGNED && hex::encode(sha256) != proof.payload.to_ascii_lowercase() {
-        let why = "the body has another SHA-256 than x-amz-content-sha256 says";
+        let why = "the SHA-256 of the body does not match x-amz-content-sha256";
         return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, why));
     }
     let trailers = chunks.map(|chunks| chunks.trailers).unwrap_or_default();
@@ -286,7 +292,7 @@ pub(super) async fn receive(
         if sum.finish() != said {
             return Err(S3Error::new(
                 Code::BadDigest,
-                format!("the body has another checksum than {name} says"),
+                format!("the checksum of the body does not match {name}"),
             ));
         }
         if name != "content-md5" {

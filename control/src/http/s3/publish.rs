@@ -68,12 +68,12 @@ impl UploadTarget {
         let name: RefName =
             key[..end].parse().map_err(|error: velo_proto::refs::NameError| wrong(error.to_string()))?;
         if is_internal(name.as_str()) {
-            return Err(S3Error::new(Code::AccessDenied, format!("`{name}` belongs to Velo itself")));
+            return Err(S3Error::new(Code::AccessDenied, format!("`{name}` is reserved for Velo")));
         }
         let path = key.get(end + 1..).map(str::to_owned);
         if let Some(path) = &path {
             velo_object::tree::check_path(path.as_bytes())
-                .map_err(|why| wrong(format!("no file can have the name `{path}`: {why}")))?;
+                .map_err(|why| wrong(format!("`{path}` is not a valid file name: {why}")))?;
         }
         Ok(Self { name, path })
     }
@@ -152,7 +152,7 @@ async fn commit(app: &App, own: &Name, name: &RefName, new: &[New]) -> Result<()
             Some(id) if id.kind == ObjectKind::Tree => Some(table(app, id).await?),
             Some(_) => {
                 let why =
-                    format!("`{name}` means a single file: upload to another tag, or to `{name}` itself");
+                    format!("`{name}` refers to a single file: upload to another tag, or to `{name}` itself");
                 return Err(S3Error::new(Code::InvalidRequest, why));
             }
             None => None,
@@ -247,7 +247,7 @@ async fn contents(
         if BlobId::of(&content) != entries[at].blob {
             return Err(S3Error::new(
                 Code::InternalError,
-                "a pack of the version before is damaged: run `velo verify`",
+                "a pack of the previous version is damaged: run `velo verify`",
             ));
         }
         contents[at] = content;

@@ -87,7 +87,7 @@ impl Endpoint {
             });
         }
         let change = Change::of(asked).filter(|_| !asked.headers.contains_key("x-amz-copy-source"));
-        let change = change.ok_or_else(|| not_implemented("offer this operation of S3"))?;
+        let change = change.ok_or_else(|| not_implemented("support this S3 operation"))?;
         if asked.bucket == NAMES {
             return self.change_name(asked, change, proof, body).await;
         }
@@ -103,7 +103,7 @@ impl Endpoint {
         body: Body,
     ) -> Result<Response, S3Error> {
         if [header::IF_MATCH, header::IF_NONE_MATCH].iter().any(|name| asked.headers.contains_key(name)) {
-            return Err(not_implemented("know conditions for uploads to names"));
+            return Err(not_implemented("support conditional uploads to names"));
         }
         if matches!(change, Change::Delete | Change::DeleteMany) {
             return Err(not_implemented("delete names or their files: use `velo ref rm`"));
@@ -211,7 +211,7 @@ impl Endpoint {
                     Err(error) => Err(error.message),
                 };
                 if let Err(error) = known {
-                    tracing::debug!(error, place, "an upload is not kept: it will be read from its bucket");
+                    tracing::debug!(error, place, "cannot cache an upload: it will be read from its bucket");
                 }
             }
         }

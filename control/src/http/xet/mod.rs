@@ -181,7 +181,11 @@ async fn reconstruction(
     let pass = token.and_then(|token| passes(services).open::<Pass>(token));
     let refused = |status, code, why: &str| Ok(ApiError::new(status, code, why).into_response());
     let Some(pass) = pass.filter(|pass| pass.until_ms > now_ms()) else {
-        return refused(StatusCode::UNAUTHORIZED, "denied", "this token is not of this node, or has ended");
+        return refused(
+            StatusCode::UNAUTHORIZED,
+            "denied",
+            "this token has expired or was not issued by this node",
+        );
     };
     let Some(repo) = Repo::parse(&pass.repo).map(|(repo, _)| repo) else {
         return refused(StatusCode::BAD_REQUEST, "invalid", "this token names no repository");
@@ -307,8 +311,13 @@ fn terms(
 async fn xorb(app: &App, address: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
     let address = addresses(&app.services).open::<Address>(address);
     // A client that is refused so asks for the reconstruction again.
-    let ended =
-        || ApiError::new(StatusCode::FORBIDDEN, "denied", "this address is not of this node, or has ended");
+    let ended = || {
+        ApiError::new(
+            StatusCode::FORBIDDEN,
+            "denied",
+            "this address has expired or was not issued by this node",
+        )
+    };
     let Address { blob, size_bytes, xorb, .. } =
         address.filter(|address| address.until_ms > now_ms()).ok_or_else(ended)?;
     let layout = Layout(size_bytes);

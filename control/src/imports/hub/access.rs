@@ -92,7 +92,7 @@ impl Access {
                 return Err(HubError::read(&HttpFile::new(url, None), answer).await);
             }
             _ => {
-                let why = "the hub does not answer, so it is not known whether you may read this";
+                let why = "the hub does not answer, so your access cannot be checked";
                 return Err(RemoteError::Broken { url, why: why.to_owned() }.into());
             }
         }

@@ -84,7 +84,7 @@ impl Known {
                 written
             }
             Err(error) => {
-                tracing::warn!(%error, dir = %self.dir.display(), "an answer of the hub is not kept");
+                tracing::warn!(%error, dir = %self.dir.display(), "cannot cache an answer of the hub");
                 false
             }
         }

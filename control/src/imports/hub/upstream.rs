@@ -230,8 +230,9 @@ impl Upstream {
             url.push_str("&expand=sha");
         }
         let (about, _) = self.ask(&url).await?;
-        let strange =
-            || failed(&url, "the answer names no commit: is this a hub of Hugging Face?".to_owned());
+        let strange = || {
+            failed(&url, "the answer names no commit: check that the server is a Hugging Face hub".to_owned())
+        };
         Ok(Revision::read(about).ok_or_else(strange)?)
     }
 
@@ -265,7 +266,7 @@ impl Upstream {
         for page in 0..MOST_PAGES {
             let answer = if page == 0 { self.ask(&url).await } else { self.ask_patiently(&url).await };
             let (text, headers) = answer?;
-            let wrong = |why: String| failed(&url, format!("the answer is no list of files: {why}"));
+            let wrong = |why: String| failed(&url, format!("the answer is not a list of files: {why}"));
             entries.extend(
                 serde_json::from_slice::<Vec<Value>>(&text).map_err(|error| wrong(error.to_string()))?,
             );

@@ -174,7 +174,7 @@ async fn admission_gives_tokens_and_tells_of_revocations() {
     let admission = ground.admission();
     assert!(admission.make_token(1, Duration::from_secs(60)).is_ok());
     let why = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
-    assert!(why.contains("a year at most"), "{why}");
+    assert!(why.contains("at most a year"), "{why}");
     let out = signer().public();
     let revoking = admission.revoke(out).await.expect("revoked");
     assert_eq!(revoking.told, [ground.peer]);
@@ -286,7 +286,7 @@ async fn warming_brings_content_and_asks_the_other_member() {
     assert!(warm.nodes().iter().any(|chosen| chosen.node == ground.cluster.node));
     assert!(ground.was_asked(|ask| matches!(ask, Ask::Warm(WarmQuestion::Begin(_)))));
     let refused = warming.warm("file".to_owned(), content, "9").await.expect_err("there are not so many");
-    assert!(refused.to_string().contains("9 nodes are asked for"), "{refused}");
+    assert!(refused.to_string().contains("9 nodes were requested"), "{refused}");
 }
 
 #[tokio::test]

@@ -57,7 +57,7 @@ pub enum OriginError {
     #[error("{0} is not complete on this node: get it first")]
     Incomplete(BlobId),
     /// What was read is not what its id says.
-    #[error("{0} was read from the store with another hash: run `velo verify`")]
+    #[error("{0} in the store does not match its hash: run `velo verify`")]
     Mismatch(BlobId),
     /// Not a tree.
     #[error("{id} is no tree: {why}")]

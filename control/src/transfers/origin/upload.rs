@@ -147,7 +147,7 @@ impl Uploads {
             let path = place.split_once('\n').filter(|(own, _)| *own == base).map(|(_, path)| path);
             let path = path.and_then(|path| Path::parse(path).ok());
             if let Some(path) = path.filter(|_| !lock(&self.0).contains(&*id)) {
-                tracing::info!(%path, "an upload to the origin that was not finished is aborted");
+                tracing::info!(%path, "aborting an unfinished upload to the origin");
                 abort(bucket, velod, &path, &id).await;
             }
         }

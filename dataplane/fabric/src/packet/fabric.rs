@@ -93,7 +93,7 @@ impl<P: Port> Packet<P> {
         };
         let mut nonce_key = [0; 32];
         let drawn = SystemRandom::new().fill(&mut nonce_key);
-        drawn.map_err(|_| io::Error::other("the system gives no random numbers"))?;
+        drawn.map_err(|_| io::Error::other("the system's random number generator failed"))?;
         Ok(Self {
             port,
             gathers: caps.gathers,

@@ -229,11 +229,11 @@ impl Provider {
             }
             if self.revoke >> index & 1 == 1 || matches!(self.slots[index].state, State::Revoking(_)) {
                 counters.revocations_late += 1;
-                return Err("the device does not say that it has taken back what was lent");
+                return Err("the device did not confirm that it revoked a memory lease");
             }
             counters.leases_expired += 1;
             if self.lending == Lending::Slabs {
-                return Err("the peer kept what was lent to it for longer than its lease");
+                return Err("the peer held memory beyond the end of its lease");
             }
             self.take_back(now, index);
         }

@@ -49,7 +49,7 @@ pub enum WorkError {
     #[error("the peer's device refused access: the lease had ended, or the key is wrong")]
     RemoteAccess,
     /// The peer's device failed.
-    #[error("the peer's device could not do it")]
+    #[error("the operation failed on the peer's device")]
     Remote,
     /// This device refused: a bug or a fault of ours.
     #[error("this device refused the work (status {0})")]

@@ -19,7 +19,7 @@ pub enum PackError {
     #[error("a pack of version {:?}; this program reads version '1': upgrade it", char::from(*.0))]
     Version(u8),
     /// More bytes than a pack may have, or too few.
-    #[error("{0} bytes are no pack: {MAX_PACK_BYTES} is the limit")]
+    #[error("a pack of {0} bytes exceeds the limit of {MAX_PACK_BYTES}")]
     Size(u64),
     /// No content, or more than have room.
     #[error("a pack of {size_bytes} bytes cannot have {count} contents")]
@@ -54,13 +54,13 @@ pub enum PackError {
         found: u64,
     },
     /// A content stands in the pack twice.
-    #[error("{0} stands in the pack twice")]
+    #[error("{0} appears in the pack twice")]
     Duplicate(BlobId),
     /// A pack must end after (or before) this content, but this one does not.
-    #[error("the pack goes on where another must begin, at {0}")]
+    #[error("the pack continues past a pack boundary, at {0}")]
     Boundary(BlobId),
     /// A content is not what its id says.
-    #[error("the pack has other bytes than {0} at its place: fetch the pack again")]
+    #[error("the data of {0} in the pack does not match its hash: fetch the pack again")]
     Mismatch(BlobId),
 }
 

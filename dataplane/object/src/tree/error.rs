@@ -18,7 +18,7 @@ pub enum TreeError {
     #[error("a tree of version {:?}; this program reads version '1': upgrade it", char::from(*.0))]
     Version(u8),
     /// Bytes that must be zero are not.
-    #[error("bytes of the table that must be zero are not, at offset {0}")]
+    #[error("the table has reserved bytes that are not zero, at offset {0}")]
     Padding(u64),
     /// More entries than a tree may have.
     #[error("the tree has {0} entries; {MAX_ENTRIES} is the limit: split the directory")]
@@ -35,10 +35,10 @@ pub enum TreeError {
         found: u64,
     },
     /// The offsets of the names do not rise from 0 to the end.
-    #[error("the name of entry {0} does not lie where it must")]
+    #[error("the name of entry {0} has a wrong offset")]
     NameOffset(usize),
     /// A path that cannot stand in a tree.
-    #[error("the path `{path}` cannot stand in a tree: {why}")]
+    #[error("the path `{path}` is not allowed in a tree: {why}")]
     Path {
         /// The path (its beginning, if it is long).
         path: String,
@@ -46,7 +46,7 @@ pub enum TreeError {
         why: PathError,
     },
     /// The entries are not in order.
-    #[error("`{path}` stands after `{before}`, which is not the order of a tree")]
+    #[error("`{path}` is out of order in the tree: it follows `{before}`")]
     Order {
         /// The path.
         path: String,
@@ -54,10 +54,10 @@ pub enum TreeError {
         before: String,
     },
     /// The same path twice.
-    #[error("`{0}` stands in the tree twice")]
+    #[error("`{0}` appears in the tree twice")]
     Duplicate(String),
     /// An entry lies under another entry that is a file, a link or stated as an empty directory.
-    #[error("`{path}` lies under `{parent}`, which is no directory with entries")]
+    #[error("`{path}` is under `{parent}`, which is not a directory with entries")]
     Parent {
         /// The path.
         path: String,
@@ -139,7 +139,7 @@ pub enum TreeError {
         found: u64,
     },
     /// The same pack twice.
-    #[error("{0} stands in the tree's list of packs twice")]
+    #[error("{0} appears in the tree's list of packs twice")]
     PackTwice(BlobId),
 }
 

@@ -70,13 +70,11 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
         flames.add(std::iter::once(thread.to_owned()).chain(functions), samples);
     }
     if flames.samples() == 0 {
-        let message =
-            format!("velod has done nothing in these {seconds} seconds: profile it while something moves");
+        let message = format!("velod was idle for these {seconds} seconds: profile it during a transfer");
         return Err(error(ErrorCode::NotFound, message));
     }
     if named == 0 {
-        let message =
-            "this velod has no symbols, so that nothing can be named: use a build that was not stripped";
+        let message = "this velod has no symbols for function names: use a build that was not stripped";
         return Err(error(ErrorCode::Invalid, message));
     }
     let title = format!("velod {}: {} samples in {seconds} s", env!("CARGO_PKG_VERSION"), flames.samples());

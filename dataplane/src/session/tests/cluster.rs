@@ -242,7 +242,7 @@ fn nobody_there() {
     gone.addresses.clear();
     a.sessions.set_members(vec![gone.clone()]);
     a.sessions.connect(gone.node);
-    assert!(a.wait_down(gone.node).contains("no address"));
+    assert!(a.wait_down(gone.node).contains("address is unknown"));
     a.sessions.connect(a.node);
     assert!(a.wait_down(a.node).contains("itself"));
 }

@@ -296,7 +296,7 @@ fn a_node_whose_certificate_has_ended_can_ask_members_for_a_new_one_and_nobody_e
     assert_eq!(ask(&member, b"renew").expect("an answer"), b"renewed");
     assert_eq!(ask(&member, b"else").expect_err("refused").code, ErrorCode::Denied);
     let large = ask(&member, &[0; MAX_JOIN_BYTES + 1]).expect_err("too large").message;
-    assert!(large.contains("has ended"), "{large}");
+    assert!(large.contains("has expired"), "{large}");
     // Who is of another cluster, or revoked, hears nothing.
     assert_eq!(ask(&stranger, b"renew").expect_err("another cluster").code, ErrorCode::Unreachable);
     late.sessions.set_revoked(vec![member.node]);

@@ -105,7 +105,7 @@ impl Device {
         let mut error = 0;
         // SAFETY: an open device, and room for the error.
         let handle = unsafe { (shared.table.queue)(shared.handle.as_ptr(), places, &mut error) };
-        let stage = "making a completion queue";
+        let stage = "creating a completion queue";
         let handle = NonNull::new(handle).ok_or_else(|| RdmaError::device(self.port(), stage, error))?;
         let queue = Arc::new(Queue::new(self.clone(), handle));
         let (send, dying) = channel::<Dying>();
@@ -280,9 +280,9 @@ impl Completions {
                 return;
             }
             (1, ASYNC_PORT_DOWN) => "its port is down",
-            (1, ASYNC_DEVICE) => "it was removed, or does nothing any more",
+            (1, ASYNC_DEVICE) => "it was removed or has stopped working",
             (1, _) => return,
-            _ => "it cannot be asked any more",
+            _ => "it can no longer be queried",
         };
         self.fail_device(failed);
     }

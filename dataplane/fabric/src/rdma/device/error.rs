@@ -35,9 +35,7 @@ pub enum RdmaError {
     },
     /// The process may not lock so much memory.
     #[error(
-        "the RDMA device {device} cannot lock more memory: this process may lock {limit_mib} MiB, and all that is to be registered with its \
-         RDMA devices is {wanted_mib} MiB; raise RLIMIT_MEMLOCK to {} KiB at least (ulimit -l, LimitMEMLOCK= of the unit), or lower \
-         `dataplane.memory`",
+        "the RDMA device {device} cannot lock more memory: this process may lock {limit_mib} MiB, but its RDMA devices need {wanted_mib} MiB; raise RLIMIT_MEMLOCK to {} KiB at least (ulimit -l, LimitMEMLOCK= of the unit), or lower `dataplane.memory`",
         .wanted_mib * 1024
     )]
     Locked {

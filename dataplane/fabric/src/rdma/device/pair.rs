@@ -75,7 +75,7 @@ impl Device {
         let Some(handle) = NonNull::new(handle) else {
             // SAFETY: registered above, and used by nothing.
             unsafe { (table.deregister)(region.as_ptr()) };
-            return Err(locked("making a queue pair")(error));
+            return Err(locked("creating a queue pair")(error));
         };
         queue.expected().insert(end.number);
         let mut prepared = Prepared {
@@ -93,13 +93,13 @@ impl Device {
                 let mut rkey = 0;
                 // SAFETY: an open device, and room for the key.
                 let window = NonNull::new(unsafe { (table.window)(device, &mut rkey) });
-                let handle = window.ok_or(-libc::ENOMEM).map_err(fault("making a memory window"))?;
+                let handle = window.ok_or(-libc::ENOMEM).map_err(fault("creating a memory window"))?;
                 prepared.windows.push(Window { handle, rkey });
             }
         }
         let places: Vec<usize> = (0..RECEIVES_PER_PATH).collect();
         if prepared.receive(&places) < places.len() {
-            return Err(fault("making room for messages")(-libc::ENOMEM));
+            return Err(fault("allocating message buffers")(-libc::ENOMEM));
         }
         Ok(prepared)
     }

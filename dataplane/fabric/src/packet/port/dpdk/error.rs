@@ -14,8 +14,7 @@ pub enum DpdkError {
     Plugin(#[from] PluginError),
     /// Not enough free huge pages.
     #[error(
-        "DPDK wants {wanted_mb} MB of huge pages and {free_mb} MB are free: reserve them (sysctl vm.nr_hugepages={}), \
-         or set huge_pages = false",
+        "DPDK needs {wanted_mb} MB of huge pages and {free_mb} MB are free: reserve them (sysctl vm.nr_hugepages={}), or set huge_pages = false",
         .wanted_mb.div_ceil(2)
     )]
     NoHugePages {
@@ -37,9 +36,7 @@ pub enum DpdkError {
         advice: &'static str,
     },
     /// EAL runs already, or has run: it can be started once in a process.
-    #[error(
-        "DPDK was already started in this process, and can be only once: restart velod to change its devices"
-    )]
+    #[error("DPDK can start only once in a process: restart velod to change its devices")]
     StartedBefore,
     /// EAL did not start.
     #[error("DPDK did not start: {why} (its arguments: {arguments}){}", logged(.log))]

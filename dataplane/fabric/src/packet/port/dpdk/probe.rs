@@ -78,11 +78,7 @@ pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
     if let Some(socket) = device.makes_socket()
         && let Err(why) = remove_stale(socket)
     {
-        return lacks(
-            socket.clone(),
-            why,
-            "name a socket in a folder that velod may write, and that nobody serves",
-        );
+        return lacks(socket.clone(), why, "name an unused socket in a directory that velod can write to");
     }
     match device {
         Device::Tap { .. } => {

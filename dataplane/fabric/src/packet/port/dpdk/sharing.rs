@@ -127,7 +127,7 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lac
     let interfaces: Vec<_> = match interfaces {
         Ok(interfaces) => interfaces,
         Err(why) => {
-            let advice = unread(&why, "see what `ip link` says of its interface");
+            let advice = unread(&why, "check its interface with `ip link`");
             return Err((path.join("net"), why, advice));
         }
     };
@@ -165,7 +165,7 @@ fn decide(
         // The kernel and DPDK cannot use a port at the same time.
         return if interface.card.is_up {
             let why = format!("the kernel uses its interface {}", interface.name);
-            Err((why, "give the interface that DPDK is to drive up first (`ip link set INTERFACE down`)"))
+            Err((why, "first take down the interface that DPDK will use (`ip link set INTERFACE down`)"))
         } else {
             Ok(Sharing::Exclusive { port })
         };
@@ -192,7 +192,7 @@ fn bound_to(path: &Path, driver: Option<&str>) -> Result<(), Lack> {
             match fs::OpenOptions::new().read(true).write(true).open(&file) {
                 // One that another process has says so here.
                 Ok(_) => Ok(()),
-                Err(why) => Err((file, why, "let velod's user open it, and end whoever has it")),
+                Err(why) => Err((file, why, "let velod's user open it, and stop the process that uses it")),
             }
         }
         Some("uio_pci_generic" | "igb_uio") => Ok(()),

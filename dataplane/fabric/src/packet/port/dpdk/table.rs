@@ -123,7 +123,7 @@ pub struct PortAnswer {
 /// The steps of opening a device, by [`PortAnswer::stage`].
 pub const STAGES: [&str; 11] = [
     "finding the device",
-    "asking what it can do",
+    "querying its capabilities",
     "configuring its queues",
     "making its mempool",
     "setting up a receiving queue",

@@ -74,7 +74,7 @@ pub enum EtherError {
         local: SocketAddr,
     },
     /// There is no such VLAN.
-    #[error("VLAN {vlan}: there are those from 1 to 4094")]
+    #[error("VLAN {vlan} is out of range: use 1 to 4094")]
     Vlan {
         /// What was given.
         vlan: u16,
@@ -97,7 +97,7 @@ pub enum EtherError {
     },
     /// The device is shared with the kernel, which answers for other addresses only.
     #[error(
-        "{local} is none of the addresses of the interface that the device is shared with ({}): use one of them",
+        "{local} is not one of the addresses of the interface that the device is shared with ({}): use one of them",
         if .addresses.is_empty() { "it has none".to_owned() }
         else { .addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ") }
     )]
@@ -108,7 +108,7 @@ pub enum EtherError {
         addresses: Vec<IpAddr>,
     },
     /// The kernel does not tell its neighbours.
-    #[error("the kernel's tables of routes and neighbours cannot be followed: {0}")]
+    #[error("cannot monitor the kernel's route and neighbour tables: {0}")]
     Kernel(io::Error),
 }
 

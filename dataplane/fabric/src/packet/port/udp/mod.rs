@@ -94,7 +94,7 @@ pub enum UdpError {
         error: io::Error,
     },
     /// More sockets than steering can tell apart, or none.
-    #[error("{0} workers cannot share a UDP port: 1 to 256 can")]
+    #[error("{0} workers cannot share a UDP port: use 1 to 256")]
     Workers(usize),
 }
 
@@ -193,7 +193,7 @@ impl Udp {
         let local = socket.local_addr().map_err(failed("has no address"))?;
         let local = local.as_socket().unwrap_or(address);
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
-            .map_err(|error| failed("cannot be waited for")(error.into()))?;
+            .map_err(|error| failed("cannot be polled")(error.into()))?;
         let port = Self {
             socket,
             epoll,

@@ -160,8 +160,7 @@ pub enum XdpError {
     },
     /// Another program is there.
     #[error(
-        "network interface `{interface}` already has an XDP program ({program}): only one can be there; \
-         stop what put it there, or `ip link set {interface} xdp off`"
+        "network interface `{interface}` already has an XDP program ({program}): only one is allowed; stop the process that attached it, or run `ip link set {interface} xdp off`"
     )]
     Occupied {
         /// Its name.
@@ -170,7 +169,9 @@ pub enum XdpError {
         program: String,
     },
     /// Another socket has the queue.
-    #[error("queue {queue} of network interface `{interface}` already has an AF_XDP socket: stop who has it")]
+    #[error(
+        "queue {queue} of network interface `{interface}` already has an AF_XDP socket: stop the process that uses it"
+    )]
     QueueInUse {
         /// Its name.
         interface: String,
