@@ -262,7 +262,9 @@ impl Etcd {
             if lease.is_none() {
                 match self.begin_lease(&node).await {
                     Ok(id) => lease = Some(id),
-                    Err(error) => tracing::warn!(%error, "cannot renew the etcd lease of this node"),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot get the etcd lease that marks this node as alive")
+                    }
                 }
             }
             tokio::time::sleep(Duration::from_secs(LEASE_S) / 4).await;
