@@ -125,7 +125,7 @@ fn dashboards_and_the_page_show_what_happens() {
         .sum::<f64>();
     assert_eq!(line, received, "the metrics and velod");
     let script = format!(
-        "return document.querySelector('#received').textContent === `${{bytes({received})}} since velod began`"
+        "return document.querySelector('#received').textContent === `${{bytes({received})}} since velod started`"
     );
     wait_until("the page agrees with the metrics", || browser.run(&script) == true);
     assert_eq!(browser.run("return document.documentElement.scrollWidth <= innerWidth"), true, "it fits");

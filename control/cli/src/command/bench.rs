@@ -19,7 +19,7 @@ pub struct Bench {
     /// Node to receive from: its name, or at least 8 digits of its id
     #[arg(long, value_name = "NODE")]
     peer: String,
-    /// Amount to transfer, such as 256MiB: 1MiB to 4GiB [default: what takes two seconds]
+    /// Amount to transfer, such as 256MiB: 1MiB to 4GiB [default: enough for two seconds]
     #[arg(long)]
     size: Option<Bytes>,
     /// Fabric to measure: rdma, dpdk, xdp, udp or tcp [default: the best that works]

@@ -27,7 +27,7 @@ const BACKUP_BYTES: u64 = 64 << 20;
 pub enum Cluster {
     /// Create a cluster; its signing key stays in this node's data directory
     Init {
-        /// Name of the cluster, for people
+        /// Display name of the cluster
         #[arg(long, default_value = "")]
         name: String,
     },

@@ -10,14 +10,14 @@ use crate::node::Node;
 pub enum Daemon {
     /// Run velod, which stores and transfers content
     Data(Parent),
-    /// Run velo-control, which knows the cluster and serves the HTTP API
+    /// Run velo-control, which manages the cluster and serves the HTTP API
     Control(Parent),
 }
 
 /// Who started it.
 #[derive(Debug, clap::Args)]
 pub struct Parent {
-    /// Ends when this process, which must be the parent, ends
+    /// Exit when this process exits; it must be the parent
     #[arg(long, hide = true, value_name = "PID")]
     with_parent: Option<i32>,
 }

@@ -23,7 +23,7 @@ pub struct Drain {
     /// Longest time to wait; afterwards the node stays drained
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// Let the node take part again
+    /// Let the node accept transfers again
     #[arg(long, conflicts_with = "timeout")]
     undo: bool,
 }

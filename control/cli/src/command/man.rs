@@ -11,7 +11,7 @@ use crate::node::Node;
 #[derive(Debug, clap::Args)]
 #[command(hide = true)]
 pub struct Man {
-    /// The folder for the pages
+    /// Directory for the pages
     folder: PathBuf,
 }
 

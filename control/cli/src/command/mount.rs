@@ -31,15 +31,15 @@ const ANSWER: Duration = Duration::from_secs(30);
 
 /// Mount content by id, name or URL, and use it before it has arrived
 ///
-/// A single file appears in the directory under its own name. The mount is read-only without --writable. What is read is fetched first, and the rest follows. The command serves the mount until Ctrl-C, SIGTERM or `umount DIR`.
+/// A single file appears in the directory under its own name. The mount is read-only without --writable. Velo first fetches the data that programs read, then the rest. The command serves the mount until Ctrl-C, SIGTERM or `umount DIR`.
 ///
-/// What a URL names is read as a whole first, because only then its content is known.
+/// A URL is downloaded completely before it is mounted, because its content is unknown until then.
 #[derive(Debug, clap::Args)]
 pub struct Mount {
-    /// An id (or the first 8 digits of one or more), a name, or a URL
+    /// Content: an id, at least 8 digits of one, a name, or a URL
     #[arg(value_name = "ID|REF|URL")]
     what: String,
-    /// Where to mount it: a directory that exists
+    /// Mount point: an existing directory
     dir: PathBuf,
     /// Fetch only the files that are read, and those that programs read first in earlier mounts
     #[arg(long)]
@@ -47,7 +47,7 @@ pub struct Mount {
     /// How long a read waits for its content before it fails
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// Allow programs to change files, and keep the changes in this directory, for later mounts of the same content, too
+    /// Allow programs to change files. This directory keeps the changes, also for later mounts of the same content
     #[arg(long, value_name = "CHANGES")]
     writable: Option<PathBuf>,
     /// Return when the mount is ready, and serve it in the background

@@ -17,17 +17,17 @@ use crate::vm;
 
 /// Remove content that this node does not need, and say how much space that frees
 ///
-/// Velo removes cached content that has no name: what `velo get` left in the store, imports by URL, and the rest of cancelled transfers.
+/// Velo removes cached content that has no name: what `velo get` left in the store, imports by URL, and the remains of cancelled transfers.
 /// It never removes pinned content, unless it is an old version and --old-versions is given. Other nodes keep their copies.
 #[derive(Debug, clap::Args)]
 pub struct Prune {
     /// Also remove cached content that has a name; it can be fetched again while another node has it
     #[arg(long)]
     all: bool,
-    /// Also remove what a name meant before its present version, even if it is pinned on this node
+    /// Also remove the content of old versions of names, even if it is pinned on this node
     #[arg(long)]
     old_versions: bool,
-    /// Only say what would be removed
+    /// Only show what would be removed
     #[arg(long)]
     dry_run: bool,
 }

@@ -22,10 +22,10 @@ use crate::{put, readers, vm};
 pub struct Put {
     /// The file or directory. Links inside are kept as links, unless --follow-links is given
     path: PathBuf,
-    /// Also let this name mean it
+    /// Name for the content
     #[arg(long, value_name = "REF")]
     name: Option<String>,
-    /// An earlier version of it: nodes that have that one fetch only what differs. In a directory, large files are compared with those of
+    /// Earlier version of the content: nodes that have it fetch only the differences. In a directory, large files are compared with those of
     /// the same path
     #[arg(long, value_name = "ID|REF")]
     base: Option<String>,
@@ -34,12 +34,12 @@ pub struct Put {
     /// Also store it in the origin (the key origin.url)
     #[arg(long)]
     origin: bool,
-    /// Put what links inside the directory point to, as files and directories, instead of the links. A snapshot in the cache of Hugging
-    /// Face has nothing but links to files outside of it
+    /// Store the targets of links inside the directory instead of the links. A snapshot in the cache of Hugging
+    /// Face contains only links to files outside of it
     #[arg(short = 'L', long)]
     follow_links: bool,
     /// Leave files of more than 1 MiB where they are instead of copying them: they are read once and sent to others from there. When such a file
-    /// changes or goes, this node has it no more
+    /// is changed or deleted, this node loses that content
     #[arg(long, conflicts_with = "base")]
     in_place: bool,
     /// Keep modification times; without this, equal directories have equal ids

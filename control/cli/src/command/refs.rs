@@ -14,7 +14,7 @@ use crate::output;
 pub enum Refs {
     /// List all names
     Ls {
-        /// List only names that begin with this
+        /// List only names that begin with this prefix
         prefix: Option<String>,
     },
     /// Show the versions of a name
@@ -29,7 +29,7 @@ pub enum Refs {
         /// Content: an id, at least 8 digits of one, or another name
         #[arg(value_name = "ID|NAME")]
         what: String,
-        /// Change the name only if this is its present version; 0 creates the name only if it does not exist
+        /// Change the name only if this is its current version; 0 creates the name only if it does not exist
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
     },
@@ -37,7 +37,7 @@ pub enum Refs {
     Rm {
         /// Name
         name: String,
-        /// Remove the name only if this is its present version
+        /// Remove the name only if this is its current version
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
     },

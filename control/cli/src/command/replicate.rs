@@ -28,7 +28,7 @@ pub struct Replicate {
     /// Number of copies in the cluster
     #[arg(long, value_name = "N", required_unless_present = "zone")]
     copies: Option<u16>,
-    /// Least number of copies in a zone; may be given for several zones
+    /// Minimum number of copies in a zone; may be given for several zones
     #[arg(long, value_name = "ZONE=N", value_parser = zone)]
     zone: Vec<(String, u16)>,
 }

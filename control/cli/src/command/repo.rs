@@ -93,7 +93,7 @@ pub enum Repo {
     Promote {
         /// Name of the repository
         name: RepositoryName,
-        /// Do so even if the present primary does not answer. Pushes that only it has will be kept under refs/velo/conflict/
+        /// Promote this node even if the current primary does not answer. Pushes that only it has will be kept under refs/velo/conflict/
         #[arg(long)]
         force: bool,
     },

@@ -53,7 +53,7 @@ pub enum Vm {
         what: String,
         /// File to write, or a directory for it
         dest: PathBuf,
-        /// File with an earlier version, to which nobody writes meanwhile [default: versions in the store, and DEST]
+        /// File with an earlier version; it must not change during the command [default: versions in the store, and DEST]
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
         /// Keep running, and get every new version of the name
@@ -93,7 +93,7 @@ pub enum Vm {
     /// Serve the memory of a guest that Firecracker resumes from a snapshot, before the memory has arrived
     ///
     /// The command waits until Firecracker connects to SOCKET. Pages that the guest touches come first, and the rest follows. When all memory is
-    /// there, the guest needs the command no more, and it exits.
+    /// loaded, the guest no longer needs the command, and the command exits.
     Serve {
         /// Memory file of the snapshot: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]

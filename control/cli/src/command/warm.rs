@@ -26,11 +26,11 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 ///   velo warm s3://BUCKET/PREFIX --nodes 4      to four nodes, spread over the zones; the same command chooses the same nodes
 ///
 /// The exit status is 0 if all these nodes have all of the content. The copies are cache: a node that runs out of space deletes the oldest.
-/// `velo replicate` makes copies that stay. After Ctrl-C, the same command goes on where it was.
+/// `velo replicate` creates permanent copies. After Ctrl-C, the same command resumes.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Warm {
-    /// An id (or the first 8 digits of one or more), a name, or a URL
+    /// Content: an id, at least 8 digits of one, a name, or a URL
     #[arg(value_name = "ID|NAME|URL")]
     what: String,
     /// Which nodes: `all`, a number of nodes, or a zone

@@ -30,8 +30,8 @@ pub struct Format {
     /// Name of a snapshot inside the image, to store instead of its present state
     #[arg(long, value_name = "NAME")]
     snapshot: Option<String>,
-    /// A dirty bitmap that QEMU began when the disk was as the base is: only what it marks is read. IMAGE is a qcow2 file that no
-    /// machine uses, or what QEMU exports (nbd+unix:///EXPORT?socket=PATH or nbd://HOST/EXPORT) while its guest is paused, or of a backup
+    /// Dirty bitmap that QEMU started when the disk equalled the base. Velo reads only the marked ranges. IMAGE is a qcow2 file that no
+    /// VM uses, or a QEMU export (nbd+unix:///EXPORT?socket=PATH or nbd://HOST/EXPORT) of a paused guest or of a backup
     #[arg(long, value_name = "NAME", requires = "base", conflicts_with_all = ["snapshot"])]
     bitmap: Option<String>,
 }

@@ -82,8 +82,8 @@ function showNow(moment) {
   say(at("about"), `zone ${moment.zone}, velo ${moment.version}`);
   figure(at("receiving"), `${bytes(sum(moment.rates.received))}/s`);
   figure(at("sending"), `${bytes(sum(moment.rates.sent))}/s`);
-  say(at("received"), `${bytes(moment.received_bytes)} since velod began`);
-  say(at("sent"), `${bytes(moment.sent_bytes)} since velod began`);
+  say(at("received"), `${bytes(moment.received_bytes)} since velod started`);
+  say(at("sent"), `${bytes(moment.sent_bytes)} since velod started`);
   figure(at("up"), `${moment.members_up} of ${moment.members}`);
   const missing = moment.members - moment.members_up;
   say(at("down"), missing ? `${many(missing, "node")} not reachable` : "all nodes");
@@ -171,7 +171,7 @@ function showTransfers(transfers, now) {
     say(words, progress(transfer, now));
     return row;
   });
-  if (!rows.length) rows.push(old.get("none") ?? make("p", { className: "quiet" }, ...words("No transfers in the last minutes. `velo get NAME DIR` starts one.")));
+  if (!rows.length) rows.push(old.get("none") ?? make("p", { className: "quiet" }, ...words("No transfers in the last few minutes. `velo get NAME DIR` starts one.")));
   if (!shown.length) rows[0].dataset.job = "none";
   if (others) {
     const row = old.get("others") ?? make("p", { className: "quiet" });
@@ -293,7 +293,7 @@ function chart(figure, rates) {
     const all = points.map((point) => point.rates[kind] ?? 0);
     return make("li", {}, make("i", { className: kind }), `${kind}, peak ${bytes(Math.max(...all))}/s`);
   }));
-  if (!kinds.length) legend.append(make("li", { className: "quiet" }, "no traffic in this time"));
+  if (!kinds.length) legend.append(make("li", { className: "quiet" }, "no traffic in this period"));
   figure.replaceChildren(figure.firstElementChild, picture, legend);
 }
 
