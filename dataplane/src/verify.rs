@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use velo_fabric::pool::{Buffer, Pool};
+use velo_fabric::pool::Buffer;
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
 use velo_object::Verified;
 use velo_socket::Error;
@@ -76,8 +76,6 @@ pub(crate) struct Verifier {
     /// From the engine and from each worker.
     pub(crate) inputs: Vec<Consumer<Check>>,
     pub(crate) verdicts: Producer<Verdict>,
-    /// Where the buffers come from.
-    pub(crate) pool: Pool,
     pub(crate) sleeper: Sleeper,
     pub(crate) busy: Arc<Busy>,
 }
@@ -100,9 +98,6 @@ impl Verifier {
             }
             if self.inputs.iter().all(Consumer::is_abandoned) && self.inputs.iter().all(Consumer::is_empty) {
                 return;
-            }
-            if self.pool.make_ready() {
-                continue;
             }
             let has_work = || self.inputs.iter().any(|input| !input.is_empty());
             // It must not end: those who feed it would wait for ever.

@@ -9,7 +9,8 @@ use std::io;
 use std::ptr::{self, NonNull};
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use rustix::mm::{self, Advice, MapFlags, ProtFlags};
 
@@ -17,8 +18,8 @@ use rustix::mm::{self, Advice, MapFlags, ProtFlags};
 pub const BUFFER_BYTES: usize = 1 << 20;
 
 const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// What is backed with memory before it is needed: as much as a quick transfer has on its way.
-const READY_BYTES: usize = 32 << 20;
+/// A pool that was not used for this long returns its memory to the system.
+const UNUSED: Duration = Duration::from_secs(15);
 /// The end of the list of free buffers.
 const NONE: u32 = u32::MAX;
 
@@ -104,7 +105,7 @@ impl Pool {
             takes: AtomicU64::new(0),
             returns: AtomicU64::new(0),
             misses: AtomicU64::new(0),
-            ready_bytes: AtomicUsize::new(if options.populate { usize::MAX / 2 } else { 0 }),
+            resident: AtomicBool::new(huge || options.populate || cfg!(miri)),
         };
         Ok(Self { slab: Arc::new(slab) })
     }
@@ -120,15 +121,24 @@ impl Pool {
         Some(Buffer { slab: self.slab.clone(), index, len: BUFFER_BYTES, given_up: false })
     }
 
-    /// Has the kernel back some more of the buffers that are taken first, so that the first transfer need not wait for that: it takes longer than
-    /// to fill them. To be called by who has nothing to do; false when enough are.
-    pub fn make_ready(&self) -> bool {
-        let bytes = (self.capacity() * BUFFER_BYTES).min(READY_BYTES);
-        if self.slab.ready_bytes.load(Ordering::Relaxed) >= bytes {
-            return false;
+    /// Returns the memory of all buffers to the system. False if one of them is in use.
+    fn release(&self) -> bool {
+        let slab = &self.slab;
+        if slab.resident.load(Ordering::Acquire) {
+            return true;
         }
-        let from = self.slab.ready_bytes.fetch_add(HUGE_PAGE_BYTES, Ordering::Relaxed);
-        from < bytes && self.slab.memory.populate(from, HUGE_PAGE_BYTES)
+        let mut free: Vec<u32> = std::iter::from_fn(|| slab.pop()).collect();
+        let all = free.len() == self.capacity();
+        if all {
+            let (start, bytes) = (slab.memory.start.as_ptr().cast(), self.capacity() * BUFFER_BYTES);
+            // SAFETY: the range lies in the mapping, and this thread has taken every buffer in it. It reads as zeros afterwards. If the
+            // kernel refuses, the memory stays.
+            let _ = unsafe { mm::madvise(start, bytes, Advice::LinuxDontNeed) };
+            // Neighbours share a huge page, so they are taken after each other.
+            free.sort_unstable();
+        }
+        free.into_iter().rev().for_each(|index| slab.push(index));
+        all
     }
 
     /// Whether it lies in huge pages.
@@ -141,8 +151,9 @@ impl Pool {
         self.slab.next.len()
     }
 
-    /// Where its memory is, and how many bytes.
+    /// Where its memory is, and how many bytes, for a device. The pool keeps its pages from now on: the device would not see new ones.
     pub(crate) fn memory(&self) -> (usize, usize) {
+        self.slab.resident.store(true, Ordering::Release);
         (self.slab.memory.start.as_ptr() as usize, self.capacity() * BUFFER_BYTES)
     }
 
@@ -162,6 +173,26 @@ impl Pool {
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool").field("huge", &self.slab.huge).field("counters", &self.counters()).finish()
+    }
+}
+
+/// Returns the memory of a [`Pool`] to the system when the pool is not used.
+#[derive(Debug, Default)]
+pub struct IdleWatch {
+    takes: u64,
+    /// When the pool was last seen in use. None: it has no memory to return.
+    used: Option<Instant>,
+}
+
+impl IdleWatch {
+    /// Looks at the pool. The thread that takes its buffers must call this, because the pool is empty while its memory is returned.
+    pub fn look(&mut self, pool: &Pool, now: Instant) {
+        let takes = pool.slab.takes.load(Ordering::Relaxed);
+        if std::mem::replace(&mut self.takes, takes) != takes {
+            self.used = Some(now);
+        } else if self.used.is_some_and(|used| now.duration_since(used) >= UNUSED) {
+            self.used = (!pool.release()).then_some(now);
+        }
     }
 }
 
@@ -240,8 +271,8 @@ struct Slab {
     takes: AtomicU64,
     returns: AtomicU64,
     misses: AtomicU64,
-    /// See [`Pool::make_ready`].
-    ready_bytes: AtomicUsize,
+    /// Whether its pages are never returned to the system.
+    resident: AtomicBool,
 }
 
 impl Slab {
@@ -315,19 +346,11 @@ impl Mapping {
             let _ = unsafe { mm::madvise(mapping.start.as_ptr().cast(), rounded, Advice::LinuxHugepage) };
         }
         if options.populate {
-            mapping.populate(0, rounded);
+            // SAFETY: as above. If the kernel refuses, the pages come on first use.
+            let _ =
+                unsafe { mm::madvise(mapping.start.as_ptr().cast(), rounded, Advice::LinuxPopulateWrite) };
         }
         Ok((mapping, false))
-    }
-
-    /// Makes the pages of a range present; false where the kernel cannot, and they come on first use.
-    fn populate(&self, from: usize, len: usize) -> bool {
-        let end = self.mapped_bytes - (self.start.as_ptr().addr() - self.base.addr());
-        if cfg!(miri) || from + len > end {
-            return false;
-        }
-        // SAFETY: the range lies in the mapping; the advice changes no content, and may be given while others use it.
-        unsafe { mm::madvise(self.start.as_ptr().add(from).cast(), len, Advice::LinuxPopulateWrite).is_ok() }
     }
 
     /// Its first byte.
@@ -362,7 +385,6 @@ fn free_huge_pages() -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
     use std::thread;
 
     use super::*;
@@ -393,6 +415,36 @@ mod tests {
         let again = pool.take().unwrap();
         assert_eq!((again.index, again.len(), again.as_ref()[BUFFER_BYTES - 1]), (index, BUFFER_BYTES, 77));
         drop(a);
+    }
+
+    /// The first byte of a buffer that was filled with 7, after the pool has not been used for `unused`.
+    fn after_rest(unused: Duration, before: impl FnOnce(&Pool) -> Option<Buffer>) -> u8 {
+        let pool = Pool::with(PoolOptions { bytes: 4 << 20, huge_pages: false, populate: false }).unwrap();
+        let kept = before(&pool);
+        pool.take().unwrap().as_mut()[0] = 7;
+        let (mut watch, now) = (IdleWatch::default(), Instant::now());
+        watch.look(&pool, now);
+        watch.look(&pool, now + unused);
+        let free: Vec<_> = std::iter::from_fn(|| pool.take()).collect();
+        assert_eq!(free.len() + kept.iter().count(), 4, "no buffer is lost");
+        free[0].as_ref()[0]
+    }
+
+    #[test]
+    #[cfg(not(miri))]
+    fn an_unused_pool_returns_its_memory() {
+        assert_eq!(after_rest(UNUSED, |_| None), 0);
+    }
+
+    #[test]
+    fn memory_stays_while_a_thread_or_a_device_may_use_it() {
+        assert_eq!(after_rest(UNUSED / 2, |_| None), 7);
+        assert_eq!(after_rest(UNUSED, Pool::take), 7);
+        let register = |pool: &Pool| {
+            pool.memory();
+            None
+        };
+        assert_eq!(after_rest(UNUSED, register), 7);
     }
 
     #[test]

@@ -9,11 +9,12 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use bytes::Bytes;
 use velo_object::{BlobId, NodeId};
 
-use crate::pool::{Buffer, Pool};
+use crate::pool::{Buffer, IdleWatch, Pool};
 use crate::ring::{Consumer, Producer, Sleeper, ring};
 use crate::{PathId, Refusal, Serve, Served, ServedContent, What};
 
@@ -144,6 +145,7 @@ impl Supply for Inline {
 pub struct Threads {
     serve: Arc<dyn Serve>,
     pool: Pool,
+    idle: IdleWatch,
     /// What waits for a buffer or a thread.
     waiting: VecDeque<Ask>,
     /// What each path has of the buffers. No path has more than its share, so that a reader that stops takes nothing from the others.
@@ -215,15 +217,16 @@ impl Threads {
             let own = Sleeper::new()?;
             let (jobs, their_jobs) = ring(JOBS_PER_LANE, own.waker());
             let (their_answers, answers) = ring(JOBS_PER_LANE, sleeper.waker());
-            let (serve, pool) = (serve.clone(), pool.clone());
+            let serve = serve.clone();
             let thread = thread::Builder::new()
                 .name(format!("velo-read-{i}"))
-                .spawn(move || read(&*serve, &pool, their_jobs, their_answers, &own, copies))?;
+                .spawn(move || read(&*serve, their_jobs, their_answers, &own, copies))?;
             let busy = VecDeque::with_capacity(JOBS_PER_LANE);
             lanes.push(Lane { jobs: Some(jobs), answers, busy, thread: Some(thread) });
         }
         let waiting = VecDeque::with_capacity(ASKS_MAX);
-        Ok(Self { serve, pool, waiting, held: HashMap::with_capacity(ASKS_MAX), lanes, sleeper })
+        let (idle, held) = (IdleWatch::default(), HashMap::with_capacity(ASKS_MAX));
+        Ok(Self { serve, pool, idle, waiting, held, lanes, sleeper })
     }
 
     /// A path has a buffer less.
@@ -312,6 +315,7 @@ impl Supply for Threads {
     fn arm(&mut self) -> bool {
         // A buffer may have come back since the last poll.
         self.hand_on();
+        self.idle.look(&self.pool, Instant::now());
         self.sleeper.arm(|| self.lanes.iter().any(|lane| !lane.answers.is_empty()))
     }
 
@@ -335,7 +339,6 @@ impl Drop for Threads {
 /// What one thread does until the worker is gone.
 fn read(
     serve: &dyn Serve,
-    pool: &Pool,
     mut jobs: Consumer<Job>,
     mut answers: Producer<Answer>,
     sleeper: &Sleeper,
@@ -352,9 +355,6 @@ fn read(
         }
         if jobs.is_abandoned() && jobs.is_empty() {
             return;
-        }
-        if pool.make_ready() {
-            continue;
         }
         let has_work = || !jobs.is_empty() || jobs.is_abandoned();
         if let Err(error) = sleeper.sleep_unless(has_work, &[], None)

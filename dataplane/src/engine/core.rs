@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use velo_fabric::PathId;
+use velo_fabric::pool::{IdleWatch, Pool};
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
-use velo_fabric::{PathId, pool::Pool};
 use velo_object::{BlobId, NodeId};
 use velo_socket::JobId;
 use velo_store::Store;
@@ -100,6 +101,7 @@ pub(super) struct Engine {
     pub(super) sessions: Box<dyn Peers>,
     pub(super) planner: Planner,
     pub(super) pool: Pool,
+    idle_pool: IdleWatch,
     pub(super) store: Store,
     pub(super) tasks: TaskQueue,
     /// For queue pairs alone.
@@ -185,6 +187,7 @@ impl Engine {
             sessions: parts.sessions,
             planner: parts.planner,
             pool: parts.pool,
+            idle_pool: IdleWatch::default(),
             store: parts.store,
             tasks: parts.tasks,
             pair_tasks: parts.pair_tasks,
@@ -351,6 +354,7 @@ impl Engine {
         self.look_at_turns(now);
         self.find_waiting_jobs(now);
         self.forget_old_jobs(now);
+        self.idle_pool.look(&self.pool, Instant::now());
         let metrics = &self.shared.metrics;
         *metrics.planner.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = self.planner.counters();
         let up = self.peers.values().filter(|peer| peer.up);

@@ -166,13 +166,7 @@ impl DataPlane {
             verifier_ports.push(VerifierPort { checks, late: VecDeque::new(), verdicts: heard });
             let busy = Arc::<Busy>::default();
             metrics.verifiers.write().unwrap_or_else(PoisonError::into_inner).push(busy.clone());
-            verifiers.push(Verifier {
-                inputs: vec![input],
-                verdicts,
-                pool: pool.clone(),
-                sleeper: own,
-                busy,
-            });
+            verifiers.push(Verifier { inputs: vec![input], verdicts, sleeper: own, busy });
         }
         let serve = Arc::new(StoreServe {
             store: store.clone(),
