@@ -128,6 +128,9 @@ fn main() -> ExitCode {
 /// Reads the command line. Empty variables of the environment count as unset; an empty argument is a mistake, as of a script.
 fn read_arguments(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let mut command = Cli::command();
+    if std::env::var_os("VELO_INSTANCE").is_some_and(|number| number.is_empty()) {
+        command = command.mut_arg("instance", |instance| instance.env(None::<&'static str>));
+    }
     let matches = command.try_get_matches_from_mut(arguments)?;
     for (name, flag) in [("config", "--config"), ("data_dir", "--data-dir")] {
         let is_empty = matches.get_one::<OsString>(name).is_some_and(|path| path.is_empty());

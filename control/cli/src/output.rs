@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io::{BufWriter, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde::Serialize;
@@ -46,7 +47,7 @@ impl Output {
         if text.is_empty() {
             return Ok(());
         }
-        let text = match columns() {
+        let text = match columns(std::io::stdout()) {
             Some(columns) => table::wrap(&text, columns),
             None => text,
         };
@@ -81,19 +82,19 @@ impl Output {
     /// Something that the user may like to know, on standard error.
     pub fn note(&self, text: impl Display) {
         if !self.quiet && !self.json {
-            let _ = writeln!(std::io::stderr(), "{text}");
+            tell(&text.to_string());
         }
     }
 
     /// Something that the user should know, on standard error, also with -q.
     pub fn warn(&self, text: impl Display) {
-        let _ = writeln!(std::io::stderr(), "warning: {text}");
+        tell(&format!("warning: {text}"));
     }
 
     /// Why it failed.
     pub fn failure(&self, error: &anyhow::Error, status: u8) {
         let message = format!("{error:#}");
-        let _ = writeln!(std::io::stderr(), "error: {message}");
+        tell(&format!("error: {message}"));
         if self.json {
             failed(status, &message);
         }
@@ -103,6 +104,14 @@ impl Output {
 /// The answer with `--json` where there is nothing but an error.
 pub fn failed(status: u8, message: &str) {
     let _ = line(&json!({ "ok": false, "status": status, "error": message }).to_string());
+}
+
+/// Writes a message to standard error. On a terminal, long lines are broken between words.
+fn tell(text: &str) {
+    let _ = match columns(std::io::stderr()) {
+        Some(columns) => write!(std::io::stderr(), "{}", table::wrap(text, columns)),
+        None => writeln!(std::io::stderr(), "{text}"),
+    };
 }
 
 /// One line on standard output.
@@ -167,10 +176,10 @@ pub fn seconds(seconds: f64) -> String {
     }
 }
 
-/// ` (0.25 ms, 0.01 % lost)`: how a path does, where that is known.
+/// ` (0.25 ms, 0.01 % retries)`: how a path does, where that is known.
 pub fn link(rtt_us: Option<u64>, loss_ppm: Option<u64>) -> String {
     let rtt = rtt_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0));
-    let loss = loss_ppm.map(|ppm| format!("{:.2} % lost", ppm as f64 / 10_000.0));
+    let loss = loss_ppm.map(|ppm| format!("{:.2} % retries", ppm as f64 / 10_000.0));
     let known: Vec<_> = rtt.into_iter().chain(loss).collect();
     if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
 }
@@ -183,12 +192,11 @@ pub fn date(ms: u64) -> String {
 
 /// Columns under headings, as wide as the terminal at most; numbers (columns in `right`) are aligned to the right.
 pub fn table(headings: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
-    table::lay_out(headings, right, rows, columns())
+    table::lay_out(headings, right, rows, columns(std::io::stdout()))
 }
 
 /// The columns of the terminal that shows the answer. None where there is no terminal, and with `--long`: then nothing is made shorter.
-fn columns() -> Option<usize> {
-    let out = std::io::stdout();
+fn columns(out: impl IsTerminal + AsFd) -> Option<usize> {
     if is_long() || !out.is_terminal() {
         return None;
     }
@@ -238,7 +246,7 @@ mod tests {
         assert_eq!(count(1_020_000, "file"), "1,020,000 files");
         assert_eq!(seconds(250.0), "4 min 10 s");
         assert_eq!((duration(26), duration(250)), ("26 s".to_owned(), "4 min 10 s".to_owned()));
-        assert_eq!(link(Some(250), Some(100)), " (0.25 ms, 0.01 % lost)");
+        assert_eq!(link(Some(250), Some(100)), " (0.25 ms, 0.01 % retries)");
         assert_eq!(link(None, None), "");
         assert_eq!(date(0), "1970-01-01 00:00:00");
     }

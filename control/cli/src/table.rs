@@ -73,10 +73,11 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
 }
 
 /// Breaks lines that are longer than `columns` at words. What follows is indented like the text behind the line's key, if it has one.
+/// An indented `velo` command stays on one line, because users copy it into a shell.
 pub fn wrap(text: &str, columns: usize) -> String {
     let mut wrapped = String::with_capacity(text.len());
     for line in text.lines() {
-        if width(line) <= columns {
+        if width(line) <= columns || line.starts_with("  velo ") {
             wrapped.extend([line, "\n"]);
             continue;
         }
@@ -159,6 +160,12 @@ mod tests {
         assert!(text.contains('…') && text.lines().count() > 3, "{text}");
         let whole = lay_out(&["name", "size", "state"], &[1], &rows, None);
         assert!(whole.contains("with-a-tag:v1") && whole.lines().count() == 3, "{whole}");
+    }
+
+    #[test]
+    fn a_command_to_copy_stays_on_one_line() {
+        let text = "run on each:\n  velo up --join 10.0.0.1:7440 --token 0123456789\n";
+        assert_eq!(wrap(text, 20), text);
     }
 
     #[test]

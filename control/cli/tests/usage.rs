@@ -67,6 +67,15 @@ fn a_wrong_command_line_is_an_object_where_json_was_asked_for() {
 }
 
 #[test]
+fn doctor_names_rate_limits() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let said = |arguments: &[&str]| String::from_utf8(velo(dir.path(), arguments).stdout).expect("UTF-8");
+    assert!(!said(&["doctor"]).contains("net.limits"));
+    let limited = said(&["--set", "net.limits.upload=20Mbit/s", "doctor"]);
+    assert!(limited.contains("`net.limits.upload` is 20Mbit/s"), "{limited}");
+}
+
+#[test]
 fn common_words_lead_to_the_right_command() {
     check(&["delete", "x"], 2, "'rm'");
     check(&["ref", "list"], 2, "'ls'");
@@ -80,6 +89,7 @@ fn empty_variables_count_as_unset_and_empty_arguments_do_not() {
     command
         .env("VELO_CONFIG", "")
         .env("VELO_DATA_DIR", "")
+        .env("VELO_INSTANCE", "")
         .env("VELO_NODE_DATA_DIR", dir.path().join("node"));
     let output = command.args(["--json", "cluster", "init"]).output().expect("velo starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

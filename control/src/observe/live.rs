@@ -283,7 +283,7 @@ impl Live {
         // Their numbers begin at the time.
         let since = now_ms().saturating_sub(ENDED_FOR.as_millis() as u64);
         ended.retain(|job| job.job + job.elapsed_ms >= since);
-        shown.extend(ended.split_off(ended.len().saturating_sub(ENDED)));
+        shown.extend(last_ended(ended, |job| job.total_bytes));
         shown.reverse();
         shown.sort_by_key(|job| !goes_on(job));
         let transfer = |job: JobStatus| {
@@ -292,7 +292,7 @@ impl Live {
             let pace = match old {
                 Some((_, pace)) if pace > 0.0 => pace + NEWEST * (newest / took - pace),
                 Some(_) => newest / took,
-                None => newest * 1000.0 / (job.elapsed_ms.max(1) as f64),
+                None => first_pace(newest, job.elapsed_ms),
             };
             next.jobs.insert(job.job, (job.done_bytes, pace));
             let name = known.and_then(|known| known.names.get(&job.job).cloned());
@@ -337,5 +337,42 @@ impl Live {
             (None, [first, ..]) => first.to_string(),
             (None, []) => String::new(),
         }
+    }
+}
+
+/// The last small transfers and the last large ones, in their order. Many small ones must not displace a model that has just arrived.
+fn last_ended<T>(mut ended: Vec<T>, bytes: impl Fn(&T) -> u64) -> Vec<T> {
+    const LARGE_BYTES: u64 = 1_000_000;
+    let (mut small, mut large) = (0, 0);
+    ended.reverse();
+    ended.retain(|job| {
+        let seen = if bytes(job) < LARGE_BYTES { &mut small } else { &mut large };
+        *seen += 1;
+        *seen <= ENDED
+    });
+    ended.reverse();
+    ended
+}
+
+/// The first estimate of a transfer's bytes per second. A burst in its first milliseconds would distort the average for a long time.
+fn first_pace(bytes: f64, elapsed_ms: u64) -> f64 {
+    bytes / Duration::from_millis(elapsed_ms).max(EVERY).as_secs_f64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_transfers_do_not_displace_a_large_one() {
+        let sizes: Vec<u64> = [126_000_000].into_iter().chain(1..=200).collect();
+        let kept = last_ended(sizes, |bytes| *bytes);
+        assert_eq!((kept.len(), kept[0], kept[ENDED]), (ENDED + 1, 126_000_000, 200));
+    }
+
+    #[test]
+    fn a_first_burst_is_not_taken_for_the_pace() {
+        assert!(first_pace(2e6, 10) <= 1e6);
+        assert!((first_pace(8e6, 4_000) - 2e6).abs() < 1.0);
     }
 }

@@ -21,7 +21,7 @@ use crate::vm;
 
 /// Get content by id, name or URL and write it to DEST
 ///
-/// What a URL names is read from there once for the whole cluster and then goes from node to node:
+/// The cluster reads a URL once. Its nodes then get the content from each other:
 ///
 ///   velo get s3://BUCKET/PREFIX DEST         a file, or all under a prefix; credentials: AWS_ACCESS_KEY_ID and so on in
 ///                                            the environment of the daemon, another service: the key origin.endpoint
@@ -39,8 +39,8 @@ use crate::vm;
 ///   velo get hf://ORG/MODEL --hf-cache
 ///                           into the cache of the Hugging Face library, where programs find it without a download
 ///
-/// A file appears under its name only when it is whole. After Ctrl-C the same command goes on where it was. Several may write to one
-/// DEST at a time. Nothing becomes more readable than its source, and what replaces a file keeps its owner and permissions.
+/// A file appears under its name only when it is complete. After Ctrl-C, the same command resumes. Several commands can write to one
+/// DEST at the same time. No file becomes more readable than its source. A replaced file keeps its owner and permissions.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Get {
@@ -62,10 +62,10 @@ pub struct Get {
     /// Keep large files only at DEST, and pass them on to other nodes from there, where the file system allows it
     #[arg(long, conflicts_with_all = ["link", "no_keep"])]
     in_place: bool,
-    /// Begin even if it looks as if it would not fit (it may be sparse)
+    /// Skip the check for free space, for example for sparse content
     #[arg(long)]
     force: bool,
-    /// How urgent it is: of several transfers to this node the most urgent goes first
+    /// Priority among the transfers to this node
     #[arg(long, value_name = "PRIORITY", default_value = "normal", value_parser = priority())]
     priority: Priority,
     /// How long to wait for a node that has what is missing, for instance 10min

@@ -1,6 +1,6 @@
 //! `velo status`: how this node does.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
 use velo_control::client::{JobView, PeerView, RefView, SessionView, StatusView};
@@ -116,7 +116,10 @@ impl Status {
         for session in &status.sessions {
             line("connection", connection(session, names));
         }
-        for job in jobs.iter().filter(|job| matches!(job.state.as_str(), "running" | "waiting")) {
+        // Jobs for the same content share one transfer.
+        let mut shown = HashSet::new();
+        let going_on = jobs.iter().filter(|job| matches!(job.state.as_str(), "running" | "waiting"));
+        for job in going_on.filter(|job| shown.insert(&job.roots)) {
             let what: Vec<String> = job.roots.iter().map(|id| names.content(id)).collect();
             let (done, total) = (output::bytes(job.done_bytes), output::bytes(job.total_bytes));
             let state = match job.state.as_str() {

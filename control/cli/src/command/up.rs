@@ -100,7 +100,7 @@ fn offer(node: &Node) -> anyhow::Result<bool> {
         return Ok(false);
     }
     eprint!(
-        "This node belongs to no cluster. Create a new one here? (To join another node, answer no and use --join.) [y/N] "
+        "This node belongs to no cluster. Create a new one here?\n(To join another node, answer no and use --join.) [y/N] "
     );
     let mut line = String::new();
     stdin.lock().read_line(&mut line)?;

@@ -21,7 +21,24 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
         vec![huge_pages(node), locked_memory(node, velod), descriptors(velod), socket_buffers()];
     findings.extend(cores(node));
     findings.extend(disk(node.data_dir()));
+    findings.extend(rate_limits(&node.config.net.limits));
     findings
+}
+
+/// In every measurement, a rate limit looks like a slow network.
+fn rate_limits(limits: &velo_config::Limits) -> Option<Finding> {
+    let all = [
+        ("upload", limits.upload),
+        ("upload_per_peer", limits.upload_per_peer),
+        ("download", limits.download),
+        ("interactive", limits.interactive),
+        ("normal", limits.normal),
+        ("background", limits.background),
+    ];
+    let set = all.iter().filter(|(_, rate)| rate.0 > 0);
+    let set: Vec<String> = set.map(|(key, rate)| format!("`net.limits.{key}` is {rate}")).collect();
+    let fix = "if transfers are too slow, raise the limit and restart the node";
+    (!set.is_empty()).then(|| Finding::new(Verdict::Hint, "rate limits", set.join(", "), fix))
 }
 
 fn number(path: &str) -> Option<u64> {

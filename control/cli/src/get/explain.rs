@@ -133,6 +133,12 @@ impl Explanation {
                 output::seconds(write_seconds),
             );
         }
+        // The upload limit of a source counts as waiting for peers.
+        let remote = self.parts.iter().filter(|part| WAITS[..2].iter().any(|(_, what)| part.what == *what));
+        let remote: f64 = remote.map(|part| part.seconds).sum();
+        if remote > 1.0 && remote > self.seconds / 2.0 {
+            text += "\nThe sources, the network or a rate limit set the speed. `velo doctor` shows the limits of a node: run it here and on the sources.";
+        }
         if self.others {
             text += "\nother transfers ran at the same time: they are in these figures, too";
         }
@@ -169,6 +175,7 @@ mod tests {
                 && (part("writing") - 0.3).abs() < 1e-9
         );
         assert!(!explained.others);
+        assert!(explained.text().contains("rate limit"));
         let nothing_came = explain(&before, &before, phases.into_iter(), &Traffic::default());
         assert!((nothing_came.seconds - 4.5).abs() < 1e-9 && nothing_came.parts.len() == 2);
     }

@@ -212,7 +212,7 @@ function showMembers() {
     const row = old.get(member.node) ?? make("tr", {}, ...Array.from({ length: 7 }, (_, cell) => make("td", { className: CELLS[cell] })));
     row.dataset.node = member.node;
     const link = links.get(member.node);
-    const loss = link?.loss_ppm >= 50 ? `, ${(link.loss_ppm / 10000).toFixed(2)} % lost` : "";
+    const loss = link?.loss_ppm >= 50 ? `, ${(link.loss_ppm / 10000).toFixed(2)} % retries` : "";
     const cells = [
       member.this ? `${member.name} (this)` : member.name,
       member.state,
