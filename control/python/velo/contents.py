@@ -138,6 +138,18 @@ def open_in(source: Source, tree: Tree, path: str) -> Extent:
     return bring_entries(source, tree, [follow(source, tree, path)])[0]
 
 
+def read_start(source: Source, tree: Tree, path: str, size: int) -> bytes:
+    """The first bytes of a file of a tree, if possible without waiting for the rest."""
+    target = f"/v1/trees/{in_url(tree.id)}/{quote(follow(source, tree, path).shown)}"
+    try:
+        extent = _copy(source.node, target, {"Range": f"bytes=0-{size - 1}"})
+    except NotFoundError:
+        # The API gives up early.
+        extent = open_in(source, tree, path)
+    with File(extent) as file:
+        return file.read(size)
+
+
 def follow(source: Source, tree: Tree, path: str) -> Entry:
     """The file at a path of a tree, also if links lead there."""
 
@@ -202,9 +214,9 @@ def bring(source: Source, blob: str) -> Extent:
     return Extent(*opened[:3])
 
 
-def _copy(node: Node, target: str) -> Extent:
+def _copy(node: Node, target: str, headers: Optional[Dict[str, str]] = None) -> Extent:
     """Reads a content over HTTP into a file without a name, where velod hands out no descriptor."""
-    connection, answer = node.request("GET", target)
+    connection, answer = node.request("GET", target, headers=headers)
     try:
         size = int(answer.headers["Content-Length"])
         with tempfile.TemporaryFile() as file:

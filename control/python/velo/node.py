@@ -52,7 +52,7 @@ class Node:
             connection.close()
 
     def request(
-        self, method: str, target: str, body: Optional[bytes] = None
+        self, method: str, target: str, body: Optional[bytes] = None, headers: Optional[Dict[str, str]] = None
     ) -> Tuple[http.client.HTTPConnection, http.client.HTTPResponse]:
         """Begins a request of the HTTP API. The caller reads the answer and closes the connection.
 
@@ -62,7 +62,7 @@ class Node:
         host, _, port = address.rpartition(":")
         # A connection for each request: threads and forked processes share none.
         connection = http.client.HTTPConnection(host.strip("[]"), int(port), timeout=_TIMEOUT_S)
-        headers = {"Authorization": f"Bearer {token}"}
+        headers = {**(headers or {}), "Authorization": f"Bearer {token}"}
         if body is not None:
             headers["Content-Type"] = "application/json"
         try:

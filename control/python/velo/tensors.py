@@ -124,14 +124,7 @@ class _Weights(NamedTuple):
                 raise NotFoundError(f"{place.id} is a file and has no {place.path!r} in it", "not_found")
             return cls(None, [Entry(what, "file", 0, place.id, what)])
         tree = Tree.read(source, place.id)
-        paths = [place.path]
-        entry = tree.entries.get(place.path)
-        if entry is None or entry.kind == "directory":
-            paths = _in_folder(tree, place.path)
-            if not paths:
-                raise NotFoundError(f"{what} has no safetensors files", "not_found")
-        if paths[0].endswith(_INDEX):
-            paths = _indexed(source, tree, paths[0])
+        paths = weight_paths(source, tree, place.path, what)
         return cls(tree, [contents.follow(source, tree, path) for path in paths])
 
     def bring(self, source: Source) -> List[Extent]:
@@ -139,6 +132,17 @@ class _Weights(NamedTuple):
         if self.tree is None:
             return [contents.bring(source, file.id or "") for file in self.files]
         return contents.bring_entries(source, self.tree, self.files)
+
+
+def weight_paths(source: Source, tree: Tree, path: str, what: str) -> List[str]:
+    """The safetensors files that a file, an index or a folder of a tree stands for. Errors call it ``what``."""
+    entry = tree.entries.get(path)
+    paths = _in_folder(tree, path) if entry is None or entry.kind == "directory" else [path]
+    if paths and paths[0].endswith(_INDEX):
+        paths = _indexed(source, tree, paths[0])
+    if not paths:
+        raise NotFoundError(f"{what} has no safetensors files", "not_found")
+    return paths
 
 
 def _in_folder(tree: Tree, folder: str) -> List[str]:
@@ -155,7 +159,7 @@ def _indexed(source: Source, tree: Tree, index: str) -> List[str]:
             names = set(json.load(file)["weight_map"].values())
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise InvalidError(f"the index {index} cannot be read: {error!r}", "invalid") from error
-    return sorted(posixpath.join(posixpath.dirname(index), str(name)) for name in names)
+    return sorted(posixpath.normpath(posixpath.join(posixpath.dirname(index), str(name))) for name in names)
 
 
 def _arriving(source: Source, velod: Velod, entries: List[Entry], make: Make) -> Iterator[Tuple[str, Any]]:
