@@ -35,6 +35,10 @@ def wait_until(what: str, condition: Callable[[], Any]) -> None:
         time.sleep(0.02)
 
 
+def received_bytes(node: velo.Node) -> int:
+    return sum(value for name, value in node.ask("GET", "/v1/status")["counters"] if name.startswith("fabric_received_bytes"))
+
+
 class Running:
     """A node and its process."""
 

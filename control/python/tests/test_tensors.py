@@ -1,12 +1,13 @@
 import json
 import os
+import resource
 import struct
 from pathlib import Path
 from typing import Any, Dict
 
 import numpy
 import pytest
-from cluster import wait_until
+from cluster import received_bytes, wait_until
 from conftest import Put
 from safetensors.numpy import load_file, save_file
 
@@ -150,3 +151,49 @@ def test_a_stream_that_ends_early_ends_its_transfer(put: Put, second: Node, tmp_
         return bool(states) and states <= {"complete", "cancelled"}
 
     wait_until("the transfer ends", ended)
+
+
+def test_a_tensor_in_several_files_is_refused(first: Node, tmp_path: Path) -> None:
+    """Otherwise a model would get the values that happen to arrive last."""
+    for step in range(2):
+        save_file({"layer": numpy.full(100_000, step)}, tmp_path / f"step-{step}.safetensors")
+    id = velo.put(tmp_path, node=first)
+    with pytest.raises(velo.InvalidError, match="several files"):
+        velo.load_file(id, node=first)
+    with pytest.raises(velo.InvalidError, match="several files"):
+        list(velo.stream_file(id, "numpy", node=first))
+
+
+def test_one_of_several_indexes_must_be_named(first: Node, tmp_path: Path) -> None:
+    for name in ("actor", "critic"):
+        save_file({name: numpy.ones(3)}, tmp_path / f"{name}.safetensors")
+        (tmp_path / f"{name}.safetensors.index.json").write_text(json.dumps({"weight_map": {name: f"{name}.safetensors"}}))
+    id = velo.put(tmp_path, node=first)
+    with pytest.raises(velo.InvalidError, match="several indexes"):
+        velo.load_file(id, node=first)
+    assert list(velo.load_file(f"{id}/critic.safetensors.index.json", node=first)) == ["critic"]
+
+
+def test_a_restart_uses_neither_network_nor_disk(put: Put, second: Node, tmp_path: Path, new_name: str) -> None:
+    size = 32 << 20
+    save_file({"large": numpy.frombuffer(os.urandom(size), "uint8")}, tmp_path / "large.safetensors")
+    put(tmp_path, new_name)
+
+    def start() -> int:
+        return sum(int(tensor.sum()) for _, tensor in velo.stream_file(new_name, "numpy", node=second))
+
+    def moved_bytes() -> int:
+        return received_bytes(second) + 512 * resource.getrusage(resource.RUSAGE_SELF).ru_inblock
+
+    total, before = start(), moved_bytes()
+    assert start() == total
+    assert moved_bytes() - before < size / 8
+
+
+def test_tensors_do_not_change_with_a_file_that_was_put_in_place(first: Node, tmp_path: Path) -> None:
+    values = numpy.random.default_rng(9).normal(size=9_000_000)
+    save_file({"layer": values}, tmp_path / "model.safetensors")
+    found = dict(velo.stream_file(velo.put(tmp_path, in_place=True, node=first), "numpy", node=first))
+    with (tmp_path / "model.safetensors").open("r+b") as file:
+        file.write(bytes(1 << 20))
+    assert numpy.array_equal(found["layer"], values)

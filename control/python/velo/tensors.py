@@ -11,7 +11,7 @@ import json
 import os
 import posixpath
 import time
-from typing import TYPE_CHECKING, Any, Dict, Iterator, List, Literal, NamedTuple, Optional, Tuple, overload
+from typing import TYPE_CHECKING, Any, Dict, Generator, Iterator, List, Literal, NamedTuple, Optional, Tuple, overload
 
 from . import contents, transfers
 from .contents import Extent
@@ -75,13 +75,7 @@ def load_file(
     """
     make = maker(framework)
     source = Source(node or Node(), wait, progress)
-    tensors: Dict[str, Any] = {}
-    for file in contents.map_private(_Weights.find(source, what).bring(source)):
-        for tensor in read_header(file.memory):
-            if tensor.name in tensors:
-                raise InvalidError(f"several files of {what} have the tensor {tensor.name}: load one of them", "invalid")
-            tensors[tensor.name] = make(file, tensor)
-    return tensors
+    return dict(_unique(what, _complete(source, _Weights.find(source, what), make)))
 
 
 def stream_file(
@@ -95,18 +89,35 @@ def stream_file(
     """Gives the same tensors as :func:`load_file` one by one with their names, each as soon as it has arrived."""
     make = maker(framework)
     source = Source(node or Node(), wait, progress)
-    weights = _Weights.find(source, what)
+    with contextlib.closing(_stream(source, _Weights.find(source, what), make)) as tensors:
+        yield from _unique(what, tensors)
+
+
+def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str, Any]]:
+    seen = set()
+    for name, tensor in tensors:
+        if name in seen:
+            raise InvalidError(f"several files of {what} have the tensor {name}: load one of them", "invalid")
+        seen.add(name)
+        yield name, tensor
+
+
+def _complete(source: Source, weights: _Weights, make: Make) -> Iterator[Tuple[str, Any]]:
+    for file in contents.map_private(weights.bring(source)):
+        for tensor in read_header(file.memory):
+            yield tensor.name, make(file, tensor)
+
+
+def _stream(source: Source, weights: _Weights, make: Make) -> Generator[Tuple[str, Any], None, None]:
     velod: Optional[Velod] = None
     with contextlib.suppress(OtherRelease):
         velod = Velod(source.node.socket)
     # What is small comes at once.
     streamed = [file for file in weights.files if velod and (weights.tree is None or file.size > contents.PACKED_BYTES)]
     at_once = weights._replace(files=[file for file in weights.files if file not in streamed])
-    for mapped in contents.map_private(at_once.bring(source)):
-        for tensor in read_header(mapped.memory):
-            yield tensor.name, make(mapped, tensor)
-    if velod:
-        with velod:
+    with velod or contextlib.nullcontext():
+        yield from _complete(source, at_once, make)
+        if velod:
             yield from _arriving(source, velod, streamed, make)
 
 
@@ -148,8 +159,11 @@ def weight_paths(source: Source, tree: Tree, path: str, what: str) -> List[str]:
 def _in_folder(tree: Tree, folder: str) -> List[str]:
     """The index of a folder if it has one, else its files."""
     here = [path for path in tree.entries if posixpath.dirname(path) == folder]
-    indexes = sorted(fnmatch.filter(here, f"*{_INDEX}"), key=lambda path: posixpath.basename(path) != f"model{_INDEX}")
-    return indexes[:1] or fnmatch.filter(here, "*.safetensors")
+    usual = posixpath.join(folder, f"model{_INDEX}")
+    indexes = [usual] if usual in here else fnmatch.filter(here, f"*{_INDEX}")
+    if len(indexes) > 1:
+        raise InvalidError(f"{tree.id} has several indexes: load one of {', '.join(indexes)}", "invalid")
+    return indexes or fnmatch.filter(here, "*.safetensors")
 
 
 def _indexed(source: Source, tree: Tree, index: str) -> List[str]:
