@@ -48,7 +48,7 @@ def follow(
     """
     make = safetensors.maker(framework)
     source = Source(node or Node(), wait)
-    present, old = None, _Version({}, None)
+    present, old = None, _Version({}, None, memoryview(b""))
     lost_since: Optional[float] = None
     while True:
         try:
@@ -70,9 +70,11 @@ def follow(
 
 
 class _Version:
-    def __init__(self, tensors: Dict[str, Described], file: Optional[Mapped]) -> None:
+    def __init__(self, tensors: Dict[str, Described], file: Optional[Mapped], published: memoryview) -> None:
         self.tensors = tensors
         self.file = file
+        # A second mapping, because the caller may change the tensors in `file`.
+        self.published = published
 
     @classmethod
     def fetch(cls, source: Source, id: str) -> _Version:
@@ -87,16 +89,16 @@ class _Version:
                 if error.code != "failed":
                     raise
                 _log.info("%s is fetched without a delta: %s", id, error)
-        (file,) = contents.map_private([contents.bring(source, id)])
-        return cls({tensor.name: tensor for tensor in safetensors.read_header(file.memory)}, file)
+        extent = contents.bring(source, id)
+        with contents.File(extent) as opened:
+            file, published = Mapped(extent.map(writable=True), extent.offset), opened.mmap()
+        return cls({tensor.name: tensor for tensor in safetensors.read_header(published)}, file, published)
 
     def has_same(self, other: _Version, tensor: Described) -> bool:
         """Whether another version has the same tensor."""
         before = other.tensors.get(tensor.name)
-        if self.file is None or other.file is None or before is None:
+        if before is None or (before.type, before.shape) != (tensor.type, tensor.shape):
             return False
-        if (before.type, before.shape) != (tensor.type, tensor.shape):
-            return False
-        ours, theirs = self.file.memory[tensor.start : tensor.end], other.file.memory[before.start : before.end]
+        ours, theirs = self.published[tensor.start : tensor.end], other.published[before.start : before.end]
         parts = range(0, len(ours), _COMPARED_BYTES)
         return all(bytes(ours[at : at + _COMPARED_BYTES]) == bytes(theirs[at : at + _COMPARED_BYTES]) for at in parts)
