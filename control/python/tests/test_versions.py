@@ -5,7 +5,7 @@ from typing import Any, Dict, Optional
 
 import numpy
 import pytest
-from cluster import wait_until
+from cluster import received_bytes, wait_until
 from safetensors.numpy import load as load_bytes
 
 import velo
@@ -17,10 +17,6 @@ def weights() -> Dict[str, Any]:
     tensors: Dict[str, Any] = {f"layer.{at}": random.normal(size=(1000, 1000)).astype("float32") for at in range(8)}
     tensors["steps"] = numpy.int64(1).reshape(())
     return tensors
-
-
-def received_bytes(node: Node) -> int:
-    return sum(value for name, value in node.ask("GET", "/v1/status")["counters"] if name.startswith("fabric_received_bytes"))
 
 
 def test_what_is_written_can_be_read() -> None:
@@ -62,3 +58,21 @@ def test_followers_get_what_changed(
     for name, tensor in changed.items():
         numpy.testing.assert_array_equal(found[name], tensor)
     assert received_bytes(second) - received < 0.15 * size
+
+
+def test_followers_may_change_their_tensors(first: Node, new_name: str) -> None:
+    velo.publish({"same": numpy.ones(4), "doubled": numpy.ones(4)}, new_name, node=first)
+    versions = velo.follow(new_name, "numpy", every=0.01, node=first)
+    for tensor in next(versions).values():
+        tensor *= 2
+    velo.publish({"same": numpy.ones(4), "doubled": numpy.full(4, 2.0)}, new_name, node=first)
+    assert list(next(versions)) == ["doubled"]
+
+
+def test_a_state_dict_of_torch(first: Node, second: Node, new_name: str) -> None:
+    torch = pytest.importorskip("torch")
+    tensors = torch.nn.BatchNorm1d(4).to(torch.bfloat16).state_dict()
+    matrix = torch.rand(3, 5, requires_grad=True)
+    tensors.update(tied=matrix, transposed=matrix.T, column=matrix[:, 1], corner=matrix[:1, 1], empty=torch.empty(0, 3))
+    found = velo.load_file(velo.publish(tensors, new_name, node=first), "torch", node=second)
+    torch.testing.assert_close(found, dict(tensors), rtol=0, atol=0)
