@@ -64,3 +64,28 @@ def test_pandas_and_pyarrow_read_names(put: Put, second: Node, tmp_path: Path, n
     assert (len(table), set(table["part"])) == (50_000, {1})
     found = dataset.dataset(new_name, filesystem=fsspec.filesystem("velo", **options))
     assert found.count_rows(filter=dataset.field("part") == 1) == 50_000
+
+
+def test_links_are_listed_as_their_files(first: Node, tmp_path: Path, new_name: str) -> None:
+    """pyarrow silently leaves out of a data set what is listed with another type."""
+    (tmp_path / "part.csv").write_text("a,b\n1,2\n3,4\n")
+    (tmp_path / "link.csv").symlink_to("part.csv")
+    (tmp_path / "broken").symlink_to("nothing")
+    velo.put(tmp_path, new_name, node=first)
+    broken, link, part = fsspec.filesystem("velo", data_dir=first.data_dir).ls(new_name)
+    assert link == {**part, "name": f"{new_name}/link.csv"}
+    assert broken["type"] == "link"
+
+
+def test_datasets_reads_versions_by_their_ids(first: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its cache goes by URLs, so docs/python.md recommends ids."""
+    datasets = pytest.importorskip("datasets")
+    monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", False)
+    monkeypatch.setenv("VELO_DATA_DIR", str(first.data_dir))
+    (tmp_path / "data").mkdir()
+    for version in range(2):
+        (tmp_path / "data/part.csv").write_text(f"version\n{version}\n")
+        id = velo.put(tmp_path / "data")
+        found = datasets.load_dataset("csv", data_files=f"velo://{id}/part.csv", cache_dir=str(tmp_path / "cache"))
+        assert found["train"][0] == {"version": version}

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any, Dict, List, Optional, Union
 
 from fsspec.spec import AbstractFileSystem
 
 from . import contents, transfers
-from .errors import InvalidError
+from .errors import InvalidError, NotFoundError
 from .node import Node, StrPath
 from .transfers import PATIENCE_S, Source, in_url
 from .trees import Entry, Tree
@@ -88,8 +89,15 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
             for entry in tree.entries.values():
                 name = entry.path[len(start) :]
                 if entry.path.startswith(start) and name and "/" not in name:
-                    found.setdefault(name, _info(below + name, entry))
+                    found.setdefault(name, _info(below + name, self._followed(tree, entry)))
         return [found[name] for name in sorted(found)]
+
+    def _followed(self, tree: Tree, entry: Entry) -> Entry:
+        """The file that a link leads to, and any other entry as it is."""
+        if entry.kind == "symlink":
+            with contextlib.suppress(NotFoundError, InvalidError):
+                return contents.follow(self._source, tree, entry.path)
+        return entry
 
     def _open(self, path: str, mode: str = "rb", **_: Any) -> contents.File:
         if mode != "rb":
