@@ -3,6 +3,8 @@
 import json
 import sys
 
+from cluster import wait_until
+
 if __name__ == "__main__":
     from sglang import Engine
 
@@ -18,6 +20,8 @@ if __name__ == "__main__":
     tokens: list[object] = []
     for folder in sys.argv[1:]:
         if tokens:
+            # Answers arrive before the scheduler has ended their requests, and until then updates fail.
+            wait_until("SGLang is idle", lambda: engine.flush_cache().success)
             succeeded, message, *_ = engine.update_weights_from_disk(folder)
             assert succeeded, message
         answers = engine.generate(["w1 w2 w3", "w9 w200"], {"temperature": 0, "max_new_tokens": 12, "ignore_eos": True})
