@@ -5,7 +5,6 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
 
 use velo_object::{BlobId, Named, PieceSet, Pieces};
 use velo_socket::{Client, ClientError, ErrorCode, check_current};
@@ -14,16 +13,12 @@ use crate::reads::lock;
 
 /// Blobs that stay open although nobody holds them: above all packs, from which many small files are read one after another.
 const RECENT: usize = 64;
-/// How soon after a failed read the kernel repeats it.
-const REPEATED: Duration = Duration::from_secs(1);
 
 /// A blob of which something is read.
 #[derive(Debug)]
 pub(crate) struct Blob {
     pub(crate) named: Named,
     opened: Mutex<Option<Opened>>,
-    /// When a read of it last failed.
-    failed: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -43,22 +38,12 @@ pub(crate) struct FilePosition {
 
 impl Blob {
     fn new(named: Named) -> Self {
-        Self { named, opened: Mutex::default(), failed: Mutex::default() }
+        Self { named, opened: Mutex::default() }
     }
 
-    /// A read of it has failed.
-    pub(crate) fn fail(&self) {
-        *lock(&self.failed) = Some(Instant::now());
-    }
-
-    /// Whether a read that comes now may be the repetition of a failed one.
-    pub(crate) fn has_just_failed(&self) -> bool {
-        lock(&self.failed).is_some_and(|failed| failed.elapsed() < REPEATED)
-    }
-
-    /// Whether velod has handed over a file for it.
-    pub(crate) fn is_open(&self) -> bool {
-        lock(&self.opened).is_some()
+    /// The file that velod has handed over for it.
+    pub(crate) fn file(&self) -> Option<Arc<File>> {
+        lock(&self.opened).as_ref().map(|opened| Arc::clone(&opened.file))
     }
 
     /// The pieces that a range touches.
@@ -105,7 +90,7 @@ impl Blob {
         let mut opened = lock(&self.opened);
         // What is known of the same file stays true.
         let known = opened.take().filter(|before| inode(&before.file) == inode(&file));
-        let known = known.map(|before| before.ready);
+        let (file, known) = known.map_or((file, None), |before| (before.file, Some(before.ready)));
         let ready = if complete {
             None
         } else {
@@ -115,11 +100,15 @@ impl Blob {
         Ok(true)
     }
 
-    /// velod says that these pieces are here. False where the file has given way to another one: then it must be opened again.
-    pub(crate) fn arrived(&self, pieces: Range<u64>) -> bool {
+    /// velod says that these pieces are here. `asked` is the file that was open when velod was asked: the answer holds for no other one. False if
+    /// that file was replaced.
+    pub(crate) fn arrived(&self, asked: &Arc<File>, pieces: Range<u64>) -> bool {
         let mut opened = lock(&self.opened);
         let Some(Opened { file, ready, .. }) = opened.as_mut() else { return false };
         let Some(here) = ready else { return true };
+        if !Arc::ptr_eq(file, asked) {
+            return false;
+        }
         if check_current(file, &self.named.blob).is_err() {
             *opened = None;
             return false;
@@ -150,6 +139,11 @@ struct Known {
 }
 
 impl Blobs {
+    /// Closes the files that nobody reads now. An evicted file takes disk space for as long as it is open.
+    pub(crate) fn close_unused(&self) {
+        lock(&self.0).recent.clear();
+    }
+
     /// A blob, the same for all who use it.
     pub(crate) fn get(&self, named: Named) -> Arc<Blob> {
         let mut known = lock(&self.0);
@@ -192,16 +186,28 @@ mod tests {
     }
 
     #[test]
+    fn an_answer_about_a_replaced_file_does_not_hold_for_the_new_one() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [old, new] =
+            ["old", "new"].map(|name| Arc::new(File::create(dir.path().join(name)).expect("a file")));
+        let blob = Blob::new(Named { blob: BlobId::of(b"x"), size_bytes: 3 * velo_object::PIECE_BYTES });
+        let ready = Some(PieceSet::new(3));
+        *lock(&blob.opened) = Some(Opened { file: Arc::clone(&new), offset_bytes: 0, ready });
+        assert!(!blob.arrived(&old, 0..1) && blob.find(&(0..1)).is_none());
+        assert!(blob.arrived(&new, 0..1) && blob.find(&(0..1)).is_some());
+    }
+
+    #[test]
     fn nothing_can_be_read_before_velod_says_so() {
-        let dir = tempfile::tempfile().expect("a file");
+        let file = Arc::new(tempfile::tempfile().expect("a file"));
         let size_bytes = 3 * velo_object::PIECE_BYTES;
         let blob = Blob::new(Named { blob: BlobId::of(b"x"), size_bytes });
         assert!(blob.find(&(0..1)).is_none());
-        assert!(!blob.arrived(0..1), "it is not open");
+        assert!(!blob.arrived(&file, 0..1), "it is not open");
         let ready = Some(PieceSet::new(3));
-        *lock(&blob.opened) = Some(Opened { file: Arc::new(dir), offset_bytes: 0, ready });
+        *lock(&blob.opened) = Some(Opened { file: Arc::clone(&file), offset_bytes: 0, ready });
         assert!(blob.find(&(0..1)).is_none());
-        assert!(!blob.arrived(0..1), "the file has no name any more");
+        assert!(!blob.arrived(&file, 0..1), "the file has no name any more");
         assert!(lock(&blob.opened).is_none());
     }
 }

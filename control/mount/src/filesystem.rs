@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
     AccessFlags, BackingId, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx,
-    ReplyXattr, Request, StatxMask,
+    INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, Notifier, OpenFlags, ReplyAttr, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxMask,
 };
 use velo_object::PIECE_BYTES;
 
@@ -24,6 +24,8 @@ const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Reads that the kernel sends ahead of readers. Those of missing content must not keep the others back.
 const BACKGROUND: u16 = 512;
 const BLOCK: u64 = 4096;
+/// So much of a file is dropped from the kernel's cache at once. Smaller files stay there.
+const DROPPED_BYTES: u64 = 16 << 20;
 
 /// A mounted tree.
 pub(crate) struct Files {
@@ -48,6 +50,8 @@ pub(crate) struct Through {
     kept: Kept,
     /// Stored files of an earlier process that nobody reads any more. They go back with the next open, because the library needs one for that.
     unused: Mutex<Vec<u32>>,
+    /// Speaks to the kernel once the session has begun.
+    notifier: Arc<OnceLock<Notifier>>,
 }
 
 /// A stored file that the kernel reads from.
@@ -72,6 +76,29 @@ impl Files {
     /// How the kernel introduces itself when the session begins.
     pub(crate) fn kernel(&self) -> Arc<OnceLock<Kernel>> {
         Arc::clone(&self.kernel)
+    }
+
+    /// Takes the notifier of the session.
+    pub(crate) fn notifier(&self) -> Arc<OnceLock<Notifier>> {
+        Arc::clone(&self.through.notifier)
+    }
+
+    /// A file that was read through this process is closed. If it is complete, later readers use the stored file, and its content need not be in
+    /// memory twice.
+    fn drop_second_copy(&self, inode: u64) {
+        let Some(Content::Own(named)) = self.listing.content(inode) else { return };
+        if named.size_bytes < DROPPED_BYTES || !self.through.works.load(Ordering::Relaxed) {
+            return;
+        }
+        let through = Arc::clone(&self.through);
+        let looked = move |blob: &Arc<crate::blobs::Blob>| {
+            if blob.is_complete() {
+                // Without a thread the kernel drops the copy when it needs the memory.
+                let thread = std::thread::Builder::new().name("velo-mount-drop".to_owned());
+                let _ = thread.spawn(move || through.drop_cached(inode, named.size_bytes));
+            }
+        };
+        self.reads.look(named, Box::new(looked));
     }
 
     fn attributes(&self, inode: u64) -> Option<FileAttr> {
@@ -125,12 +152,36 @@ impl Through {
             None => (Kept::new()?, Opens::default()),
         };
         let opens = Mutex::new(opens);
-        Ok(Self { depth, works: AtomicBool::new(false), opens, kept, unused: Mutex::default() })
+        Ok(Self {
+            depth,
+            works: AtomicBool::new(false),
+            opens,
+            kept,
+            unused: Mutex::default(),
+            notifier: Arc::default(),
+        })
     }
 
     /// What a later process needs to know of open files.
     pub(crate) fn kept(&self) -> std::io::Result<std::fs::File> {
         self.kept.file()
+    }
+
+    /// Drops a file from the kernel's cache, until somebody opens it.
+    fn drop_cached(&self, inode: u64, size_bytes: u64) {
+        let Some(notifier) = self.notifier.get() else { return };
+        for at in (0..size_bytes).step_by(DROPPED_BYTES as usize) {
+            // Nobody can open it meanwhile. The kernel would wait for pages that are being read, and this thread could not be killed then.
+            let opens = lock(&self.opens);
+            if opens.is_open(inode)
+                || notifier.inval_inode(INodeNo(inode), at as i64, DROPPED_BYTES as i64).is_err()
+            {
+                return;
+            }
+            drop(opens);
+            // Opens of other files get the lock.
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     /// Answers the open of a file: with the stored one, if there is one and the kernel takes it.
@@ -278,8 +329,13 @@ impl Filesystem for Files {
         let (left, backing) = opens.close(inode.0);
         // Memory that was written once can be written again.
         let _ = self.through.kept.close(inode.0, left);
-        if let Some(Backing::Left(number)) = backing {
-            lock(&self.through.unused).push(number);
+        match backing {
+            Some(Backing::Left(number)) => lock(&self.through.unused).push(number),
+            Some(Backing::None) => {
+                drop(opens);
+                self.drop_second_copy(inode.0);
+            }
+            Some(Backing::Stored(_)) | None => {}
         }
     }
 

@@ -7,7 +7,7 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use velo_object::{BlobId, ObjectId};
-use velo_socket::{Client, ClientError, ErrorCode, JobId, JobState, JobStatus, Pull, Response};
+use velo_socket::{Client, ClientError, ErrorCode, JobId, JobState, JobStatus, Response};
 
 use crate::Control;
 use crate::demands::Demands;
@@ -26,6 +26,10 @@ const TELL_EVERY: Duration = Duration::from_secs(300);
 const NAMED: usize = 50_000;
 /// How long the threads get to end.
 const LEAVE: Duration = Duration::from_secs(2);
+/// How long the profile may take to be stored at the end. That needs a flush of the disk.
+const STORE_PROFILE: Duration = Duration::from_secs(30);
+/// The content is protected again when the store has not been full for this long.
+const ROOM_AGAIN: Duration = Duration::from_secs(60);
 /// How long velod may take to answer.
 const ANSWER: Duration = Duration::from_secs(30);
 
@@ -55,6 +59,8 @@ struct Shared {
 pub(crate) struct Keeper {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
+    /// Follows the profile, and stores a new one.
+    profile: Option<JoinHandle<()>>,
 }
 
 /// How the transfer of a tree has ended.
@@ -74,18 +80,17 @@ impl Keeper {
             stop: Condvar::new(),
             job: Mutex::default(),
         });
-        let mut keeper = Self { shared: Arc::clone(&shared), threads: Vec::new() };
-        let mut start = |name: &str, run: fn(&Shared)| {
+        let mut keeper = Self { shared: Arc::clone(&shared), threads: Vec::new(), profile: None };
+        let start = |name: &str, run: fn(&Shared)| {
             let own = Arc::clone(&shared);
-            keeper.threads.push(Builder::new().name(name.to_owned()).spawn(move || run(&own))?);
-            std::io::Result::Ok(())
+            Builder::new().name(name.to_owned()).spawn(move || run(&own))
         };
-        start("velo-mount-hold", Shared::hold)?;
+        keeper.threads.push(start("velo-mount-hold", Shared::hold)?);
         if fill {
-            start("velo-mount-fill", Shared::fill)?;
+            keeper.threads.push(start("velo-mount-fill", Shared::fill)?);
         }
         if shared.work.recorder.is_open() {
-            start("velo-mount-first", Shared::prefetch)?;
+            keeper.profile = Some(start("velo-mount-first", Shared::prefetch)?);
         }
         Ok(keeper)
     }
@@ -102,17 +107,30 @@ impl Drop for Keeper {
                 // The thread that watches it ends then, too.
                 let _ = client.cancel(job);
             }
+            self.shared.work.demands.cancel(client);
         }
         // One of them may wait for the control service, which takes its time.
-        let until = Instant::now() + LEAVE;
-        while !self.threads.iter().all(JoinHandle::is_finished) && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(5));
+        end_within(&self.threads, LEAVE);
+        if !end_within(self.profile.as_slice(), STORE_PROFILE) {
+            tracing::warn!("the order of reads is not kept: the node did not answer in time");
         }
         // They may have begun further transfers until now.
         if let Some(client) = &mut client {
             self.shared.work.demands.cancel(client);
         }
     }
+}
+
+/// Waits for threads. False if one still runs after `limit`.
+fn end_within(threads: &[JoinHandle<()>], limit: Duration) -> bool {
+    let until = Instant::now() + limit;
+    while !threads.iter().all(JoinHandle::is_finished) {
+        if Instant::now() >= until {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    true
 }
 
 impl Shared {
@@ -133,23 +151,20 @@ impl Shared {
     /// Holds all that the tree names, over a connection that is made again whenever velod has started again.
     fn hold(&self) {
         let mut holding: Option<Client> = None;
-        let mut told = false;
+        let mut was_full: Option<Instant> = None;
         loop {
-            if self.work.full.load(Ordering::Acquire) {
+            if self.work.full.swap(false, Ordering::AcqRel) {
                 // What was read before makes room for what is read now, and is fetched again when it is needed.
-                if !std::mem::replace(&mut told, true) {
+                if was_full.replace(Instant::now()).is_none() {
                     tracing::warn!(tree = %self.work.tree, "the store has no room for all of the content: parts of it are evicted and fetched again");
                 }
                 holding = None;
-            } else {
-                let asked = match &mut holding {
-                    Some(client) => client.stat(Vec::new()).map(drop),
-                    None => self.begin_to_hold().map(|client| holding = Some(client)),
-                };
-                if let Err(error) = asked {
-                    tracing::debug!(%error, "the content of the mount is not protected at the moment");
-                    holding = None;
-                }
+            } else if was_full.is_none_or(|at| at.elapsed() >= ROOM_AGAIN)
+                && holding.as_mut().is_none_or(|client| client.stat(Vec::new()).is_err())
+            {
+                let held = self.begin_to_hold();
+                holding =
+                    held.inspect_err(|error| tracing::debug!(%error, "the content is not protected")).ok();
             }
             if !self.pause(LOOK_EVERY) {
                 return;
@@ -183,7 +198,7 @@ impl Shared {
             match self.transfer() {
                 Ok(End::Done) => return,
                 Ok(End::Again(why)) => {
-                    tracing::warn!(tree = %self.work.tree, "the rest of the content does not come: {why}")
+                    tracing::warn!(tree = %self.work.tree, "the rest of the content is fetched later: {why}")
                 }
                 Err(error) => tracing::debug!(%error, "the transfer of the content was interrupted"),
             }
@@ -198,11 +213,8 @@ impl Shared {
         let mut client = Client::connect_as(&self.work.socket, "velo mount")?;
         let job = match self.work.control.fetch(self.work.tree) {
             Ok(job) => job,
-            Err(error) => {
-                // velod finds it at the nodes that it knows, and the control service takes part as soon as it runs.
-                tracing::debug!(%error, "a transfer begins without the control service");
-                client.pull(Pull { roots: vec![self.work.tree], ..Pull::default() })?
-            }
+            // The node is drained, or its control service is restarting. Reads have their own transfers.
+            Err(why) => return Ok(End::Again(why)),
         };
         *lock(&self.job) = Some(job);
         if *lock(&self.stopping) {
@@ -222,6 +234,7 @@ impl Shared {
                 JobState::Cancelled => return Ok(End::Done),
                 JobState::Failed(error) if error.code == ErrorCode::Full => {
                     tracing::warn!(tree = %self.work.tree, "only what is read is fetched: {error}");
+                    self.work.full.store(true, Ordering::Release);
                     return Ok(End::Done);
                 }
                 JobState::Failed(error) => return Ok(End::Again(error.message)),

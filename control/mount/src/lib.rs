@@ -7,6 +7,7 @@
 //! | `blobs` | the files of blobs that velod hands over, and which pieces of them are here |
 //! | `demands` | velod's transfers of what is read, and who supplies them with sources |
 //! | `reads` | answers reads: at once, or by a few threads that wait until content arrives |
+//! | `failures` | reads that have just failed, which the kernel repeats. No I/O |
 //! | `profile` | which parts of a tree its readers wanted first. No I/O |
 //! | `prefetch` | fetches what a profile names, and records a new one |
 //! | `supply` | puts these together for a listing |
@@ -25,6 +26,7 @@
 mod blobs;
 mod demands;
 mod error;
+mod failures;
 mod filesystem;
 mod keeper;
 mod legacy;

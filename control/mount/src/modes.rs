@@ -61,6 +61,11 @@ impl<B> Opens<B> {
         (open.count, backing)
     }
 
+    /// Whether somebody has a file open.
+    pub(crate) fn is_open(&self, inode: u64) -> bool {
+        self.0.contains_key(&inode)
+    }
+
     /// Counts the end of an open, and gives the number of those that are left. After the last one the stored file is to be taken back from the kernel.
     pub(crate) fn close(&mut self, inode: u64) -> (u32, Option<Backing<B>>) {
         let Some(open) = self.0.get_mut(&inode) else { return (0, None) };

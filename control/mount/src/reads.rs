@@ -18,6 +18,7 @@ use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::blobs::{Blob, Blobs};
 use crate::demands::Demands;
+use crate::failures::Failures;
 use crate::keeper::Work;
 use crate::listing::{Content, Listing};
 use crate::profile::Recorder;
@@ -32,8 +33,8 @@ const TURNS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(
 const REST: Duration = Duration::from_millis(100);
 /// How much of a file is taken as read when it is opened and read past this process.
 const OPENED_PIECES: u64 = 8;
-/// How long velod may take to answer, beyond what it was told to wait.
-const ANSWER: Duration = Duration::from_secs(5);
+/// How long velod may take to answer, beyond what it was told to wait. Then the question is asked again, or the read fails.
+const ANSWER: Duration = Duration::from_secs(2);
 
 /// Locks, also after a panic elsewhere: what is kept here is never half changed.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -47,22 +48,31 @@ pub(crate) type Looked = Box<dyn FnOnce(&Arc<Blob>) + Send>;
 
 /// What somebody waits for.
 enum Task {
-    Read {
-        inode: u64,
-        range: Range<u64>,
-        answer: Answer,
-        deadline: Instant,
-    },
+    Read(Waiting, Answer),
     /// Whether a blob is complete, in one look.
     Look {
         blob: Arc<Blob>,
         looked: Looked,
+        deadline: Instant,
     },
+}
+
+/// A read that waits for its content.
+struct Waiting {
+    inode: u64,
+    range: Range<u64>,
+    deadline: Instant,
+    /// Whether it repeats a read that has waited already.
+    repeats: bool,
+    /// The last obstacle that was more than a wait in vain.
+    obstacle: Option<String>,
 }
 
 /// Why a read has to wait, or cannot be answered.
 #[derive(Debug)]
 enum Trouble {
+    /// The content has not arrived yet.
+    Late,
     /// A later try may help.
     Wait(String),
     /// No other try helps.
@@ -73,6 +83,7 @@ impl From<ClientError> for Trouble {
     fn from(error: ClientError) -> Self {
         match error.code() {
             Some(ErrorCode::Mismatch) => Self::Final(error.to_string()),
+            Some(ErrorCode::TimedOut) => Self::Late,
             _ => Self::Wait(error.to_string()),
         }
     }
@@ -91,6 +102,7 @@ struct Shared {
     timeout: Duration,
     /// Inodes of small contents whose hash was checked.
     checked: Vec<AtomicU64>,
+    failures: Mutex<Failures>,
     queue: Mutex<Queue>,
     more: Condvar,
     stopping: AtomicBool,
@@ -125,6 +137,7 @@ impl Reads {
             demands: Arc::clone(demands),
             recorder: Arc::clone(recorder),
             timeout,
+            failures: Mutex::default(),
             queue: Mutex::default(),
             more: Condvar::new(),
             stopping: AtomicBool::new(false),
@@ -149,12 +162,15 @@ impl Reads {
         let mut answer = Some(answer);
         match shared.read_here(inode, &range, &mut answer) {
             Ok(true) => {}
-            Err(trouble @ Trouble::Final(_)) => shared.fail(inode, &range, &trouble, answer),
-            Ok(false) | Err(Trouble::Wait(_)) => {
+            Err(Trouble::Final(why)) => shared.fail(inode, &range, &why, answer),
+            Ok(false) | Err(Trouble::Wait(_) | Trouble::Late) => {
                 let Some(answer) = answer else { return };
                 shared.recorder.note_waiting();
-                let deadline = Instant::now() + shared.patience(inode, &range);
-                self.submit(Task::Read { inode, range, answer, deadline });
+                // A repetition asks once more: it may need less than the read that failed.
+                let now = Instant::now();
+                let repeats = lock(&shared.failures).repeats(now, inode, range.start);
+                let deadline = if repeats { now } else { now + shared.timeout };
+                self.submit(Task::Read(Waiting { inode, range, deadline, repeats, obstacle: None }, answer));
             }
         }
     }
@@ -165,7 +181,7 @@ impl Reads {
         if blob.is_complete() {
             return looked(&blob);
         }
-        self.submit(Task::Look { blob, looked });
+        self.submit(Task::Look { blob, looked, deadline: Instant::now() + ANSWER });
     }
 
     /// A complete file is read past this process from now on. The profile gets its beginning, because nobody knows which reads follow.
@@ -194,7 +210,7 @@ impl Reads {
         match task {
             // It takes a moment, and the reader has seen nothing yet.
             Task::Look { .. } => queue.tasks.push_front(task),
-            Task::Read { .. } => queue.tasks.push_back(task),
+            Task::Read(..) => queue.tasks.push_back(task),
         }
         if queue.tasks.len() > queue.idle && queue.threads < THREADS {
             queue.threads += 1;
@@ -218,8 +234,8 @@ impl Reads {
 impl Task {
     fn give_up(self) {
         match self {
-            Self::Read { answer, .. } => answer(None),
-            Self::Look { blob, looked } => looked(&blob),
+            Self::Read(_, answer) => answer(None),
+            Self::Look { blob, looked, .. } => looked(&blob),
         }
     }
 }
@@ -247,28 +263,22 @@ impl Shared {
         let mut client = None;
         while let Some(task) = self.next() {
             match task {
-                Task::Look { blob, looked } => {
-                    if let Err(trouble) = self.connected(&mut client, |client| blob.open(client)) {
+                Task::Look { blob, looked, deadline } => {
+                    if Instant::now() < deadline
+                        && let Err(trouble) = self.connected(&mut client, |client| blob.open(client))
+                    {
                         tracing::debug!(blob = %blob.named.blob, ?trouble, "a file was opened without velod");
                     }
                     looked(&blob);
                 }
-                Task::Read { inode, range, answer, deadline } => {
-                    self.turn(&mut client, inode, range, answer, deadline);
-                }
+                Task::Read(read, answer) => self.turn(&mut client, read, answer),
             }
         }
     }
 
     /// One turn of a read that waits.
-    fn turn(
-        &self,
-        client: &mut Option<Client>,
-        inode: u64,
-        range: Range<u64>,
-        answer: Answer,
-        deadline: Instant,
-    ) {
+    fn turn(&self, client: &mut Option<Client>, mut read: Waiting, answer: Answer) {
+        let (inode, range, deadline) = (read.inode, read.range.clone(), read.deadline);
         let busy = {
             let queue = lock(&self.queue);
             queue.threads >= THREADS && queue.idle == 0
@@ -277,31 +287,26 @@ impl Shared {
         let left = deadline.saturating_duration_since(began);
         let patience = TURNS[usize::from(busy)].min(left);
         let mut answer = Some(answer);
-        let mut trouble = self.bring(client, inode, &range, patience).err();
-        if trouble.is_none() {
-            match self.read_here(inode, &range, &mut answer) {
-                Ok(true) => return,
-                Ok(false) => trouble = Some(Trouble::Wait("it has gone again".to_owned())),
-                Err(other) => trouble = Some(other),
-            }
+        // A read that expired in the queue asks nothing: velod may be standing still.
+        let brought =
+            if began < deadline + ANSWER { self.bring(client, inode, &range, patience) } else { Ok(()) };
+        match brought.and_then(|()| self.read_here(inode, &range, &mut answer)) {
+            Ok(true) => return,
+            Ok(false) | Err(Trouble::Late) => {}
+            Err(Trouble::Wait(why)) => read.obstacle = Some(why),
+            Err(Trouble::Final(why)) => return self.fail(inode, &range, &why, answer),
         }
-        let trouble = trouble.unwrap_or_else(|| Trouble::Wait("it did not come".to_owned()));
-        let over = Instant::now() >= deadline || self.stopping.load(Ordering::Acquire);
-        match (trouble, answer) {
-            (Trouble::Wait(_), Some(answer)) if !over => {
-                // What fails at once would fail again at once.
-                std::thread::sleep(TURNS[1].saturating_sub(began.elapsed()));
-                // This thread goes on with whatever has waited longest.
-                lock(&self.queue).tasks.push_back(Task::Read { inode, range, answer, deadline });
+        if Instant::now() >= deadline || self.stopping.load(Ordering::Acquire) {
+            if !read.repeats {
+                lock(&self.failures).note(Instant::now(), inode, range.clone());
             }
-            (trouble, answer) => self.fail(inode, &range, &trouble, answer),
+            let why = read.obstacle.as_deref().unwrap_or("the content did not arrive in time");
+            return self.fail(inode, &range, why, answer);
         }
-    }
-
-    /// How long a read waits. The kernel repeats a failed read once, and that one has waited already.
-    fn patience(&self, inode: u64, range: &Range<u64>) -> Duration {
-        let blob = self.needed(inode, range).map(|(named, _)| self.blobs.get(named));
-        if blob.is_some_and(|blob| blob.has_just_failed()) { Duration::ZERO } else { self.timeout }
+        // What fails at once would fail again at once.
+        std::thread::sleep(TURNS[1].saturating_sub(began.elapsed()));
+        // This thread goes on with whatever has waited longest.
+        lock(&self.queue).tasks.extend(answer.map(|answer| Task::Read(read, answer)));
     }
 
     /// Asks velod something over a connection that is made again where it was lost.
@@ -317,7 +322,7 @@ impl Shared {
                 if let Some(rest) = rests.map(|until| until.saturating_duration_since(Instant::now())) {
                     std::thread::sleep(rest);
                 }
-                let connected = Client::connect_as(&self.socket, "velo mount");
+                let connected = Client::connect_within(&self.socket, "velo mount", ANSWER);
                 if connected.is_err() {
                     lock(&self.queue).rests_until = Some(Instant::now() + REST);
                 }
@@ -344,10 +349,11 @@ impl Shared {
         let Some((named, range)) = self.needed(inode, range) else { return Ok(()) };
         let blob = self.blobs.get(named);
         let brought = self.connected(client, |client| {
-            if !blob.is_open() {
+            if blob.file().is_none() {
                 blob.open(client)?;
             }
             if blob.find(&range).is_none() {
+                let asked = blob.file();
                 match client.demand(named.blob, range.clone(), Duration::ZERO) {
                     Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
                         self.demands.ensure(client, named)?;
@@ -356,9 +362,12 @@ impl Shared {
                     here => here?,
                 }
                 // Where its file has changed, or there was none, it is opened now.
-                if !blob.arrived(blob.pieces(&range)) && blob.open(client)? {
+                if !asked.is_some_and(|asked| blob.arrived(&asked, blob.pieces(&range)))
+                    && blob.open(client)?
+                    && let Some(asked) = blob.file()
+                {
                     client.demand(named.blob, range.clone(), patience)?;
-                    blob.arrived(blob.pieces(&range));
+                    blob.arrived(&asked, blob.pieces(&range));
                 }
             }
             if blob.is_complete() {
@@ -368,6 +377,7 @@ impl Shared {
         });
         if brought.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::Full)) {
             self.full.store(true, Ordering::Release);
+            self.blobs.close_unused();
         }
         Ok(brought?)
     }
@@ -405,7 +415,9 @@ impl Shared {
             Ok(true)
         };
         let range = range.start.min(size_bytes)..range.end.min(size_bytes);
-        let Some((stored, needed)) = self.needed(inode, &range).filter(|_| !range.is_empty()) else {
+        // Another thread may check the hash meanwhile. This read still needs the whole content.
+        let wanted = if check.is_some() { 0..size_bytes } else { range.clone() };
+        let Some((stored, needed)) = self.needed(inode, &wanted).filter(|_| !range.is_empty()) else {
             return give(&[]);
         };
         let blob = self.blobs.get(stored);
@@ -444,14 +456,10 @@ impl Shared {
     }
 
     /// Ends a read without its bytes, and says which content is missing.
-    fn fail(&self, inode: u64, range: &Range<u64>, trouble: &Trouble, answer: Option<Answer>) {
+    fn fail(&self, inode: u64, range: &Range<u64>, why: &str, answer: Option<Answer>) {
         if !self.stopping.load(Ordering::Acquire) {
-            let (Trouble::Wait(why) | Trouble::Final(why)) = trouble;
             let path = path_text(self.listing.path(inode));
-            let missing = self.needed(inode, range).map(|(named, _)| {
-                self.blobs.get(named).fail();
-                named.blob.to_string()
-            });
+            let missing = self.needed(inode, range).map(|(named, _)| named.blob.to_string());
             tracing::error!(
                 path,
                 missing = missing.unwrap_or_default(),

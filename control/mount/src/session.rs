@@ -65,10 +65,11 @@ pub fn mount(
     let changes = options.changes.as_ref().map(|changes| Changes::open(changes, id)).transpose()?;
     let mounted = SystemTime::now();
     let service = Service::new(id, listing, (socket, store), control, options, (mounted, None))?;
-    let (kernel, kept) = (service.files.kernel(), service.kept);
+    let (kernel, notifier, kept) = (service.files.kernel(), service.files.notifier(), service.kept);
     let is_root = rustix::process::geteuid().is_root();
     let mut session = Session::new(service.files, path, &config(options, is_root))
         .map_err(|error| refused(path.to_owned(), &error))?;
+    notifier.get_or_init(|| session.notifier());
     let legacy = match changes {
         // The layer for changes belongs to this process.
         Some(_) => None,
@@ -102,9 +103,10 @@ pub fn succeed(
     let opens = left.opens().try_clone().map_err(MountError::Serve)?;
     let mounted = left.mounted();
     let service = Service::new(id, listing, places, control, options, (mounted, Some(opens)))?;
-    let (kernel, kept) = (service.files.kernel(), service.kept);
+    let (kernel, notifier, kept) = (service.files.kernel(), service.files.notifier(), service.kept);
     let session = left.adopt(service.files, config(options, rustix::process::geteuid().is_root()));
     let session = session.map_err(MountError::Serve)?;
+    notifier.get_or_init(|| session.notifier());
     let mut legacy = legacy(id, &session, (mounted, kept), &kernel).map_err(MountError::Serve)?;
     if let Some(legacy) = &mut legacy {
         legacy.follow(left);

@@ -125,7 +125,7 @@ pub(super) async fn sources(
     State(app): State<App>,
     Body(request): Body<SourcesRequest>,
 ) -> Answer<SourcesReply> {
-    refuse_drained(&app)?;
+    // Also on a drained node: the transfer runs already, and a reader of a mount may wait for it.
     let sources = app.services.transfers.feed_job(request.job).await?;
     Ok(Json(SourcesReply { sources: sources.iter().map(NodeId::to_hex).collect() }))
 }

@@ -35,6 +35,14 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn connect_as(path: &Path, name: &str) -> Result<Self, ClientError> {
+        Self::connect_within(path, name, HELLO_TIMEOUT)
+    }
+
+    /// The same, with a limit on the wait for velod's hello.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn connect_within(path: &Path, name: &str, limit: Duration) -> Result<Self, ClientError> {
         let stream = UnixStream::connect(path).map_err(|source| {
             let path = path.to_owned();
             match source.kind() {
@@ -44,7 +52,7 @@ impl Client {
                 _ => ClientError::Connect { path, source },
             }
         })?;
-        Self::over(stream, name)
+        Self::greet(stream, name, limit)
     }
 
     /// Says hello over a connected socket.
@@ -52,10 +60,14 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn over(stream: UnixStream, name: &str) -> Result<Self, ClientError> {
+        Self::greet(stream, name, HELLO_TIMEOUT)
+    }
+
+    fn greet(stream: UnixStream, name: &str, limit: Duration) -> Result<Self, ClientError> {
         let mut connection = Connection::new(stream);
         connection
             .send_request(&Request::Hello { version: PROTOCOL_VERSION, client: name.to_owned() }, &[])?;
-        match connection.receive_response(Some(HELLO_TIMEOUT))?.0 {
+        match connection.receive_response(Some(limit))?.0 {
             Response::Hello { version: PROTOCOL_VERSION, node, pid } => {
                 Ok(Self { connection, timeout: None, node, pid })
             }

@@ -48,7 +48,7 @@ pub enum StoreError {
     #[error(
         "no room for {needed_bytes} bytes: {used_bytes} are used, of them {pinned_bytes} pinned and {staged_bytes} \
          arriving; the capacity is {capacity_bytes}, the disk has {disk_free_bytes} free: remove or unpin something, \
-         or give the store more room"
+         or raise `store.capacity` if the disk has room"
     )]
     Full {
         /// What was to be stored.

@@ -1,15 +1,14 @@
 //! What readers of a mount see when processes are killed, when content is missing, and when the mount ends.
 
 use std::fs::{self, File};
-use std::io::Read as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use velo_tests::content::{many_files, random_file, same_file};
-use velo_tests::{skip, velo_executable, wait_until};
+use velo_tests::{Node, skip, velo_executable, wait_until};
 
 use super::{MountPoint, can_mount, cluster, limited, log_of, mount, served_by, shell, stop};
 
@@ -18,32 +17,75 @@ fn readers_survive_kills_of_both_daemons() {
     if !can_mount() {
         return;
     }
-    let (cluster, source, _) = cluster(|dir| random_file(&dir.join("large"), 6, 40 << 20));
-    let node = &cluster.nodes[1];
+    let daemons = [("velod", Node::velod_pid as fn(&Node) -> i32), ("control", Node::control_pid)];
+    let (cluster, source, _) = cluster(|dir| {
+        (6..).zip(daemons).for_each(|(seed, (name, _))| random_file(&dir.join(name), seed, 20 << 20));
+    });
+    let (holder, node) = (cluster.nodes[0].velod_pid(), &cluster.nodes[1]);
     let mount_point = MountPoint::new(&cluster, "mounted");
     let Some(pid) = mount(node, &mount_point, &["--lazy", "tree"]) else { return };
-    let (mut mounted, mut plain) = (
-        File::open(mount_point.0.join("large")).expect("a mounted file"),
-        File::open(source.join("large")).expect("a file"),
-    );
-    let (mut left, mut right) = (vec![0; 1 << 20], vec![0; 1 << 20]);
-    for part in 0..40 {
-        match part {
-            3 | 20 => kill(node.velod_pid()),
-            10 => kill(node.control_pid()),
-            _ => {}
-        }
-        mounted
-            .read_exact(&mut left)
-            .unwrap_or_else(|error| panic!("part {part}: {error}\n{}", log_of(node, &mount_point)));
-        plain.read_exact(&mut right).expect("a file");
-        assert!(left == right, "part {part} differs");
+    for (name, daemon) in daemons {
+        signal(holder, Signal::STOP);
+        let reader = waiting_reader(node, &mount_point.0.join(name), &source.join(name));
+        signal(daemon(node), Signal::KILL);
+        signal(holder, Signal::CONT);
+        assert_eq!(end_of(reader), Ok(()), "{name}: {}", log_of(node, &mount_point));
     }
     stop(pid, &mount_point);
 }
 
-fn kill(pid: i32) {
-    kill_process(Pid::from_raw(pid).expect("a process"), Signal::KILL).expect("it runs");
+#[test]
+fn waiting_readers_end_when_the_holder_or_all_processes_of_the_mount_are_killed() {
+    if !can_mount() {
+        return;
+    }
+    let (mut cluster, source, _) = cluster(|dir| {
+        random_file(&dir.join("first"), 1, 3 << 20);
+        random_file(&dir.join("second"), 2, 3 << 20);
+    });
+    let [short, long] = ["short", "long"].map(|name| MountPoint::new(&cluster, name));
+    let Some(pid) = mount(&cluster.nodes[1], &short, &["--lazy", "--timeout", "3s", "tree"]) else { return };
+    let serving = mount(&cluster.nodes[1], &long, &["--lazy", "--timeout", "1h", "tree"]).expect("as before");
+    signal(cluster.nodes[0].velod_pid(), Signal::STOP);
+    let reader = waiting_reader(&cluster.nodes[1], &short.0.join("first"), &source.join("first"));
+    cluster.nodes[0].kill();
+    let why = end_of(reader).expect_err("nobody has it");
+    assert!(why.contains("Input/output error"), "{why}");
+
+    let reader = waiting_reader(&cluster.nodes[1], &long.0.join("second"), &source.join("second"));
+    for process in successor_of(serving).into_iter().chain([serving]) {
+        kill_process(process, Signal::KILL).expect("it runs");
+    }
+    let why = end_of(reader).expect_err("nobody serves it");
+    assert!(why.contains("connection abort") || why.contains("not connected"), "{why}");
+    wait_until("its processes have ended", || !long.has_processes());
+
+    cluster.nodes[0].up(&[]);
+    let first = fs::read(source.join("first")).expect("a file");
+    wait_until("the content is back", || fs::read(short.0.join("first")).is_ok_and(|read| read == first));
+    stop(pid, &short);
+}
+
+/// A process that compares a mounted file with its source, and that waits for content now.
+fn waiting_reader(node: &Node, mounted: &Path, source: &Path) -> Child {
+    let blob = velo_object::BlobId::of(&fs::read(source).expect("a file"));
+    let reader =
+        Command::new("cmp").args([mounted, source]).env("LC_ALL", "C").stderr(Stdio::piped()).spawn();
+    wait_until("the content is asked for", || {
+        node.socket().jobs().expect("velod answers").iter().any(|job| job.missing.contains(&blob))
+    });
+    reader.expect("cmp runs")
+}
+
+/// How a reader ends. Panics if it does not, as in state D.
+fn end_of(mut reader: Child) -> Result<(), String> {
+    wait_until("the reader has ended", || reader.try_wait().expect("a child").is_some());
+    let output = reader.wait_with_output().expect("it has ended");
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}
+
+pub(super) fn signal(pid: i32, signal: Signal) {
+    kill_process(Pid::from_raw(pid).expect("a process"), signal).expect("it runs");
 }
 
 /// The process that takes over if the one that serves a mount is killed. None where the kernel cannot repeat requests.
@@ -240,10 +282,6 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
     let log = log_of(node, &mount_point);
     assert!(log.contains(&missing.to_string()) && log.contains("path=\"small\""), "{log}");
     assert!(same_file(&mount_point.0.join("here"), &source.join("here")), "what is here can be read");
-    assert_eq!(
-        shell(Path::new("/"), "ps -eo stat=,args= | grep '^D.*velo-test-' | grep -v grep || true"),
-        ""
-    );
 
     // Killed with the process that would take over, it leaves a mount that nobody serves. Who had a stored file open reads on.
     let open = File::open(mount_point.0.join("here")).expect("a mounted file");

@@ -1,6 +1,7 @@
 //! `velo mount`: programs read a mounted tree as they read a copy of it, also while its content is still arriving and after processes were killed.
 
 mod endings;
+mod limits;
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -154,9 +155,21 @@ fn programs_see_what_velo_get_writes() {
     let (cluster, source, _) = cluster(everything);
     let node = &cluster.nodes[1];
     let mount_point = MountPoint::new(&cluster, "mounted");
-    let Some(pid) = mount(node, &mount_point, &["tree"]) else { return };
+    let Some(pid) = mount(node, &mount_point, &["--lazy", "tree"]) else { return };
     let copy = cluster.path("copy");
-    node.ok(&["get", "tree", copy.to_str().expect("a path")]);
+    cluster.nodes[0].ok(&["get", "tree", copy.to_str().expect("a path")]);
+
+    // First, so that nothing of these files is on the node.
+    if has_program("python3") {
+        let script = "python3 -B -c '
+import hashlib, mmap, package
+with open(\"large\", \"rb\") as file:
+    mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    print(package.VALUE, mapped[5000000:5000008].hex(), hashlib.sha256(mapped).hexdigest())'";
+        assert_eq!(shell(&mount_point.0, script), shell(&source, script));
+    } else {
+        skip("velo mount: mmap and imports need python3");
+    }
 
     // The size and time of a directory are those of its file system; all else is the same.
     let lines = "LC_ALL=C ls -lRn --time-style=+%s.%N . | grep -v '^[dt]'";
@@ -172,16 +185,6 @@ fn programs_see_what_velo_get_writes() {
     let refused = fs::write(mount_point.0.join("new"), "").expect_err("nobody writes here");
     assert_eq!(refused.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
 
-    if has_program("python3") {
-        let script = "python3 -B -c '
-import hashlib, mmap, package
-with open(\"large\", \"rb\") as file:
-    mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    print(package.VALUE, mapped[5000000:5000008].hex(), hashlib.sha256(mapped).hexdigest())'";
-        assert_eq!(shell(&mount_point.0, script), shell(&source, script));
-    } else {
-        skip("velo mount: mmap and imports need python3");
-    }
     stop(pid, &mount_point);
     assert_eq!(fs::read_dir(&mount_point.0).expect("the directory below").count(), 0);
 }
@@ -226,7 +229,7 @@ fn programs_use_a_mounted_tree_of_100_000_files() {
     });
     let node = &cluster.nodes[1];
     let mount_point = MountPoint::new(&cluster, "mounted");
-    let Some(pid) = mount(node, &mount_point, &["tree"]) else { return };
+    let Some(pid) = mount(node, &mount_point, &["--lazy", "tree"]) else { return };
     let read = format!("'{}' -c \"{READ}\"", python.display());
     assert_eq!(shell(&mount_point.0, &read), shell(&source, &read));
     for script in [

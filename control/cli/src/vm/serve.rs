@@ -91,7 +91,7 @@ impl Serve<'_> {
         let bytes = output::bytes(memory.progress().bytes);
         self.node.output.note(format!("serving {bytes} of memory to process {pid}"));
         let mut told = false;
-        while !memory.has_ended() {
+        while !memory.has_ended().context("stop the guest and resume it again, because it lacks memory")? {
             if self.interrupt.is_set() && !std::mem::replace(&mut told, true) {
                 self.node.output.warn(
                     "copying the remaining memory first, because the guest would hang without it; press Ctrl-C again to exit immediately",

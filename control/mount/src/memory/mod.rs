@@ -97,6 +97,8 @@ struct Shared {
     lazy: AtomicBool,
     /// The process has ended, or it needs nobody any more.
     ended: AtomicBool,
+    /// Why the guest cannot be served any more.
+    failure: Mutex<Option<io::Error>>,
     stopping: AtomicBool,
 }
 
@@ -128,6 +130,7 @@ impl Memory {
             stepped: Condvar::new(),
             lazy: AtomicBool::new(fetching.lazy),
             ended: AtomicBool::new(false),
+            failure: Mutex::default(),
             stopping: AtomicBool::new(false),
         });
         let start = |name: &str, run: fn(&Arc<Shared>)| {
@@ -149,8 +152,12 @@ impl Memory {
     }
 
     /// Whether the guest has ended, or has all of its memory.
-    pub fn has_ended(&self) -> bool {
-        self.shared.ended.load(Ordering::Acquire)
+    ///
+    /// # Errors
+    /// [`MemoryError::System`] if the guest cannot be served any more.
+    pub fn has_ended(&self) -> Result<bool, MemoryError> {
+        let ended = self.shared.ended.load(Ordering::Acquire);
+        lock(&self.shared.failure).take().map_or(Ok(ended), |error| Err(error.into()))
     }
 
     /// Fills all memory, also where only touched pages were to be filled.
@@ -181,15 +188,18 @@ impl Shared {
         self.stepped.notify_all();
     }
 
+    /// The guest cannot be served any more.
+    fn fail(&self, error: io::Error) {
+        lock(&self.failure).get_or_insert(error);
+        self.end();
+    }
+
     /// Reads what the kernel tells, and answers it.
     fn answer_all(self: &Arc<Self>) {
         while self.goes_on() {
             match self.events() {
                 Ok(faults) => faults.into_iter().for_each(|address| self.answer(address)),
-                Err(error) => {
-                    tracing::error!(%error, "the faults of the guest cannot be read: it hangs as soon as it needs further memory");
-                    return self.end();
-                }
+                Err(error) => return self.fail(error),
             }
         }
     }
@@ -275,13 +285,10 @@ impl Shared {
                         // It looks again, and the other thread hears of it.
                         Event::Fault(address) => self.userfault.wake_at(address),
                     }),
-                    Err(_) => return self.end(),
+                    Err(error) => return self.fail(error),
                 },
                 Ok(Copied::Gone) => return self.end(),
-                Err(error) => {
-                    tracing::error!(%error, address = window.address, "memory of the guest cannot be filled");
-                    return self.end();
-                }
+                Err(error) => return self.fail(error),
             }
         }
     }
@@ -292,7 +299,8 @@ impl Shared {
         match self.userfault.copy(page.start, &zeros) {
             // Where events wait to be read, the guest asks again after them.
             Ok(Copied::Busy | Copied::Exists) => self.userfault.wake(page),
-            Ok(Copied::Gone) | Err(_) => self.end(),
+            Ok(Copied::Gone) => self.end(),
+            Err(error) => self.fail(error),
             Ok(Copied::Bytes(_)) => {}
         }
     }

@@ -1,0 +1,46 @@
+//! [`Failures`]: reads that have just failed. The kernel repeats a failed read once, and its reader must not wait twice.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// How soon after a failed read the kernel repeats it.
+const REPEATED: Duration = Duration::from_secs(1);
+
+/// When, in which inode and where reads failed after their whole timeout. The oldest comes first.
+#[derive(Debug, Default)]
+pub(crate) struct Failures(VecDeque<(Instant, u64, Range<u64>)>);
+
+impl Failures {
+    /// A read has failed.
+    pub(crate) fn note(&mut self, now: Instant, inode: u64, range: Range<u64>) {
+        self.expire(now);
+        self.0.push_back((now, inode, range));
+    }
+
+    /// Whether a read that begins at `start` may be the repetition of a failed one.
+    pub(crate) fn repeats(&mut self, now: Instant, inode: u64, start: u64) -> bool {
+        self.expire(now);
+        self.0.iter().any(|(_, failed, range)| *failed == inode && range.contains(&start))
+    }
+
+    fn expire(&mut self, now: Instant) {
+        let old = self.0.partition_point(|(failed, ..)| now.duration_since(*failed) >= REPEATED);
+        self.0.drain(..old);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_concerns_one_range_for_a_moment() {
+        let (mut failures, now) = (Failures::default(), Instant::now());
+        failures.note(now, 5, 100..200);
+        assert!(failures.repeats(now + REPEATED / 2, 5, 150));
+        assert!(!failures.repeats(now, 5, 200), "another part of the file");
+        assert!(!failures.repeats(now, 6, 150), "another file");
+        assert!(!failures.repeats(now + REPEATED, 5, 150), "a repetition does not prolong it");
+    }
+}
