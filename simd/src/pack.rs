@@ -172,9 +172,12 @@ pub fn unpack(packed: &[u8], most: usize) -> Result<Vec<u8>, PackError> {
     let len = header.len_within(most)?;
     let mut delta = Vec::new();
     header.with_runs(len, |runs| {
-        check_runs(runs, len)?;
-        delta.resize(len, 0);
-        for_each_literal(runs, len, |at, literal| delta[at..at + literal.len()].copy_from_slice(literal))
+        delta = vec![0; len];
+        for_each_literal(runs, len, |at, literal| match literal {
+            // Most changes of trained weights: a call of memcpy would take longer.
+            [byte] => delta[at] = *byte,
+            _ => delta[at..at + literal.len()].copy_from_slice(literal),
+        })
     })?;
     Ok(delta)
 }
@@ -303,7 +306,12 @@ fn put(to: &mut Vec<u8>, mut value: usize) {
     to.push(value as u8);
 }
 
+#[inline]
 fn get(from: &mut &[u8]) -> Result<u64, PackError> {
+    if let [byte @ ..0x80, rest @ ..] = *from {
+        *from = rest;
+        return Ok(u64::from(*byte));
+    }
     let mut value = 0;
     for shift in (0..63).step_by(7) {
         let (&byte, rest) = from.split_first().ok_or(PackError::Format("a number is cut off"))?;
