@@ -2,11 +2,13 @@
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use velo_tests::Watchdog;
 use velo_tests::services::S3_KEY;
 
 /// Where a program is, also in the places that only root has on the PATH.
@@ -33,6 +35,7 @@ pub fn run(command: &mut Command) -> anyhow::Result<()> {
 /// A server that is killed when the value goes.
 pub struct Server {
     child: Child,
+    _watchdog: Watchdog,
     /// Its processes.
     pub pids: Vec<i32>,
     /// Where it listens.
@@ -44,9 +47,11 @@ impl Server {
         let child = command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
+            .process_group(0)
             .spawn()
             .with_context(|| format!("{command:?}"))?;
-        let mut server = Self { pids: vec![child.id() as i32], child, address };
+        let mut server =
+            Self { pids: vec![child.id() as i32], _watchdog: Watchdog::of(&child), child, address };
         let began = Instant::now();
         while TcpStream::connect(address).is_err() {
             if let Some(status) = server.child.try_wait()? {

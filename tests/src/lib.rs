@@ -23,6 +23,9 @@ pub mod services;
 pub mod sim;
 #[path = "../../dataplane/fabric/tests/support/stranger.rs"]
 pub mod stranger;
+mod watchdog;
+
+pub use watchdog::Watchdog;
 
 /// How long anything that should happen may take. Generous: it only decides how soon a failure is told.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -120,7 +123,7 @@ impl Settings {
 pub struct Node {
     /// Its data directory.
     pub dir: PathBuf,
-    up: Option<Child>,
+    up: Option<(Watchdog, Child)>,
     wrapper: Vec<String>,
     /// Enters the node's network namespace.
     enter: Vec<String>,
@@ -230,10 +233,10 @@ impl Node {
             .process_group(0)
             .spawn()
             .expect("velo up starts");
-        self.up = Some(child);
+        self.up = Some((Watchdog::of(&child), child));
         let began = Instant::now();
         while self.http().is_none() || self.listen().is_none() {
-            if let Some(status) = self.up.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
+            if let Some(status) = self.up.as_mut().and_then(|(_, child)| child.try_wait().ok().flatten()) {
                 panic!("velo up ended with {status}:\n{}", self.log_tail());
             }
             assert!(began.elapsed() < PATIENCE, "velo up is not ready:\n{}", self.log_tail());
@@ -299,7 +302,7 @@ impl Node {
 
     /// Kills all processes of the node at once, as a power cut would.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.up.take() {
+        if let Some((_watchdog, mut child)) = self.up.take() {
             if let Some(pid) = Pid::from_raw(child.id() as i32) {
                 let _ = kill_process_group(pid, Signal::KILL);
             }
@@ -309,7 +312,7 @@ impl Node {
 
     /// Asks the node to stop, as an operator does, and waits for it.
     pub fn stop(&mut self) {
-        if let Some(mut child) = self.up.take() {
+        if let Some((_watchdog, mut child)) = self.up.take() {
             if let Some(pid) = Pid::from_raw(child.id() as i32) {
                 let _ = kill_process(pid, Signal::TERM);
             }
