@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use velo_tests::namespaces::{End, Hub};
-use velo_tests::services::python_in;
+use velo_tests::services::{add_torch, python_in};
 use velo_tests::{Cluster, Node, Settings, velo_executable, wait_until};
 
 use crate::report::{Bars, Report};
@@ -127,18 +127,27 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
     first.ok(&["put", &folder, "--name", NAME]);
     wait_until("the name is known", || second.run(&["stat", NAME]).status.success());
 
+    let has_torch = !quick && add_torch(python);
     let taken: Vec<Loaded> = run(program(python, first, None, &["warm", &folder, runs]))?;
     let both = ["velo", "safetensors"];
     for (until, of) in UNTIL {
         let [own, other] = both.map(|way| median_of(&taken, way, of));
         let name = format!("load {size} of this host, until {until}");
-        let against = format!("safetensors.safe_open {:.1} ms", other * 1e3);
+        let against = format!("safetensors.safe_open for numpy, which copies, {:.1} ms", other * 1e3);
         report.ratio(&name, (own * 1e3, "ms"), against, other / own, Bars::new(1.0, 1.0));
     }
     let [own, other] = both.map(|way| median_of(&taken, way, |run| run.private_bytes) / bytes as f64);
     let name = format!("load {size} of this host, memory of its own / size");
     report.at_most(&name, own, "×", 0.01, 0.0);
     report.stated("the same with safetensors.safe_open", other, "×");
+    if has_torch {
+        for (until, of) in UNTIL {
+            let [own, other] = ["velo, torch", "safetensors, torch"].map(|way| median_of(&taken, way, of));
+            let name = format!("load {size} of this host for torch, until {until}");
+            let against = format!("safetensors.safe_open for torch, which maps, {:.1} ms", other * 1e3);
+            report.ratio(&name, (own * 1e3, "ms"), against, other / own, Bars::NONE);
+        }
+    }
 
     let taken: Vec<Loaded> = run(program(python, second, None, &["cold", &folder, runs]))?;
     for (until, of) in UNTIL {
@@ -147,6 +156,10 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
         let against = format!("huggingface_hub and safetensors {other:.2} s");
         report.ratio(&name, (own, "s"), against, other / own, Bars::new(1.3, 2.0));
     }
+    let [own, other] = ["velo", "download"].map(|way| median_of(&taken, way, |run| run.open_s));
+    let (name, against) =
+        (format!("fetch {size} of another node"), format!("huggingface_hub alone {other:.2} s"));
+    report.ratio(&name, (own, "s"), against, other / own, Bars::NONE);
     Ok(())
 }
 

@@ -5,6 +5,7 @@ mod memory;
 
 use std::fs::{self, File};
 use std::io::Read as _;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +15,7 @@ use anyhow::{Context as _, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use velo_object::{ObjectId, ObjectKind};
+use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_tests::content::random_file;
 use velo_tests::{Cluster, Node, Settings, wait_until};
 
@@ -73,8 +74,6 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         read_all(report, quick)?;
     }
     if report.wants("scattered") {
-        // What was written so far would keep the disk busy.
-        rustix::fs::sync();
         scattered(report, quick)?;
     }
     if report.wants("guest") {
@@ -108,16 +107,31 @@ fn forget(cluster: &Cluster) {
         }
         all.is_empty()
     });
+    // Nobody is to wait for what the run before has left to write.
+    rustix::fs::sync();
 }
 
-/// Reads all files of a directory to their ends.
-fn read_files(dir: &Path) -> anyhow::Result<f64> {
+/// Reads a file of `size` bytes to its end. Gives the seconds.
+fn read_file(path: &Path, size: u64) -> anyhow::Result<f64> {
     let (began, mut buffer) = (Instant::now(), vec![0; MIB as usize]);
-    for entry in fs::read_dir(dir)? {
-        let mut file = File::open(entry?.path())?;
-        while file.read(&mut buffer)? > 0 {}
-    }
+    let mut file = File::open(path)?;
+    (0..size / MIB).try_for_each(|_| file.read_exact(&mut buffer))?;
     Ok(began.elapsed().as_secs_f64())
+}
+
+/// Reads one byte of a random file, and then all files. Gives the milliseconds from the first `open` to that byte.
+fn read_files(dir: &Path, source: &Path, size: u64, seed: u64) -> anyhow::Result<f64> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let (name, at) = (format!("part-{}", random.random_range(0..FILES)), random.random_range(0..size));
+    let (began, mut byte, mut expected) = (Instant::now(), [0], [0]);
+    File::open(dir.join(&name))?.read_exact_at(&mut byte, at)?;
+    let first = began.elapsed().as_secs_f64() * 1e3;
+    for number in 0..FILES {
+        read_file(&dir.join(format!("part-{number}")), size)?;
+    }
+    File::open(source.join(&name))?.read_exact_at(&mut expected, at)?;
+    ensure!(byte == expected, "{name} has another byte at {at}");
+    Ok(first)
 }
 
 fn touch_pages(file: &Path) -> anyhow::Result<f64> {
@@ -138,28 +152,25 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     }
     let (mut got, mut cold, mut first, mut other) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..count {
-        forget(&cluster);
-        let began = Instant::now();
-        node.ok(&["get", NAME, copy.to_str().context("a path in UTF-8")?]);
-        got.push(began.elapsed().as_secs_f64());
-        fs::remove_dir_all(&copy)?;
-
-        forget(&cluster);
-        let began = Instant::now();
-        let mounted = Mounted::begin(node, &dir, &["--no-profile"])?;
-        let until_mounted = began.elapsed().as_secs_f64();
-        // Whatever file a program needs first: the transfer of the others has begun.
-        let mut random = StdRng::seed_from_u64(round);
-        let file = File::open(mounted.dir.join(format!("part-{}", random.random_range(0..FILES))))?;
-        let began = Instant::now();
-        file.read_exact_at(&mut [0], random.random_range(0..size))?;
-        first.push(began.elapsed().as_secs_f64() * 1e3);
-        cold.push(until_mounted + read_files(&mounted.dir)?);
-        drop(file);
-        drop(mounted);
-
+        for mounts in [round % 2 == 1, round % 2 == 0] {
+            forget(&cluster);
+            let began = Instant::now();
+            if mounts {
+                let mounted = Mounted::begin(node, &dir, &["--no-profile"])?;
+                first.push(read_files(&mounted.dir, &source, size, round)?);
+                cold.push(began.elapsed().as_secs_f64());
+            } else {
+                node.ok(&["get", NAME, copy.to_str().context("a path in UTF-8")?]);
+                got.push(began.elapsed().as_secs_f64());
+                fs::remove_dir_all(&copy)?;
+            }
+        }
         if let Some((rclone, nginx)) = &rclone {
-            other.push(with_rclone(rclone, &format!("http://{}", nginx.address), &dir, size)?);
+            rustix::fs::sync();
+            let mounted = with_rclone(rclone, &format!("http://{}", nginx.address), &dir)?;
+            let began = Instant::now();
+            let first = read_files(&mounted.dir, &source, size, round)?;
+            other.push((began.elapsed().as_secs_f64(), first));
         }
     }
     let slowest = first.iter().copied().fold(0.0, f64::max);
@@ -170,6 +181,7 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         50.0,
         20.0,
     );
+    report.stated("the same: median", median(first), "ms");
     let (own, plain) = (median(cold), median(got));
     let bars = Bars::new(1.0 / 1.1, 1.0);
     let name = format!("{name} of another node, mounted: read everything");
@@ -182,52 +194,52 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         report.stated("the same: first byte with rclone mount, median", median(until_first), "ms");
     }
 
-    // All is here now, and in the page cache after the first look.
-    let mounted = Mounted::begin(node, &dir, &[])?;
-    let [through, plain] = [mounted.dir.join("part-0"), source.join("part-0")];
+    // The plain file is the one in the store: how fast a cached file is read depends on the size of its pages.
+    let stored = node.socket().open(BlobId::of(&fs::read(source.join("part-0"))?), false)?.0;
+    let plain = fs::read_link(format!("/proc/self/fd/{}", stored.as_raw_fd()))?;
+    for (options, bars) in [(&[][..], Bars::new(0.95, 1.0)), (&["--no-passthrough"], Bars::NONE)] {
+        let mounted = Mounted::begin(node, &dir, options)?;
+        let name = [&["mounted, complete"], options].concat().join(", ");
+        let taken = read_warm([&mounted.dir.join("part-0"), &plain], size, 4 * count)?;
+        for (how, [own, plain]) in ["read", "mmap"].into_iter().zip(taken) {
+            let against = format!("the plain file {:.1} ms", plain * 1e3);
+            let name = format!("{name}: {how} a file of {} MiB", size / MIB);
+            report.ratio(&name, (own * 1e3, "ms"), against, plain / own, bars);
+        }
+    }
+    Ok(())
+}
+
+/// Median seconds by `read` and by `mmap` for each of two files, after a first round that brings them into the page cache.
+fn read_warm(files: [&Path; 2], size: u64, rounds: u64) -> anyhow::Result<[[f64; 2]; 2]> {
     let (mut by_read, mut by_map) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
-    for round in 0..=2 * count {
-        for (at, file) in [&through, &plain].into_iter().enumerate() {
-            let (began, mut buffer) = (Instant::now(), vec![0; MIB as usize]);
-            let mut open = File::open(file)?;
-            while open.read(&mut buffer)? > 0 {}
-            let (read, mapped) = (began.elapsed().as_secs_f64(), touch_pages(file)?);
+    for round in 0..=rounds as usize {
+        for at in [round % 2, 1 - round % 2] {
+            let (read, mapped) = (read_file(files[at], size)?, touch_pages(files[at])?);
             if round > 0 {
                 by_read[at].push(read);
                 by_map[at].push(mapped);
             }
         }
     }
-    for (how, taken) in [("read", by_read), ("mmap", by_map)] {
-        let [own, plain] = taken.map(median);
-        let against = format!("the plain file {:.1} ms", plain * 1e3);
-        let name = format!("mounted, complete: {how} a file of {} MiB", size / MIB);
-        report.ratio(&name, (own * 1e3, "ms"), against, plain / own, Bars::new(0.95, 1.0));
-    }
-    Ok(())
+    Ok([by_read.map(median), by_map.map(median)])
 }
 
-/// Seconds until rclone has read everything, and milliseconds until it has the first byte.
-fn with_rclone(rclone: &Path, url: &str, dir: &Path, size: u64) -> anyhow::Result<(f64, f64)> {
-    let began = Instant::now();
+/// Mounts the files of a web server with rclone.
+fn with_rclone(rclone: &Path, url: &str, dir: &Path) -> anyhow::Result<Mounted> {
     let status = Command::new(rclone)
         .args(["mount", "--daemon", "--read-only", "--config", "/dev/null", "--http-url", url, ":http:"])
         .arg(dir)
         .status()?;
     ensure!(status.success(), "rclone mount: {status}");
-    let mounted = Mounted { dir: dir.to_owned(), process: None };
-    let until_mounted = began.elapsed().as_secs_f64();
-    let file = File::open(mounted.dir.join("part-3"))?;
-    let first = Instant::now();
-    file.read_exact_at(&mut [0], size / 2)?;
-    let first = first.elapsed().as_secs_f64() * 1e3;
-    Ok((until_mounted + read_files(&mounted.dir)?, first))
+    Ok(Mounted { dir: dir.to_owned(), process: None })
 }
 
 /// A program that needs a twentieth of a large file, in an order of its own.
 fn scattered(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let (size, name, count) = if quick { (1 << 30, "1 GiB", 1) } else { (10 << 30, "10 GiB", 5) };
-    let (cluster, _) = cluster(1, size)?;
+    let (cluster, source) = cluster(1, size)?;
+    fs::remove_dir_all(source)?;
     let (node, dir) = (&cluster.nodes[1], cluster.path("mounted"));
     let mut places: Vec<u64> = (0..size / MIB).collect();
     places.shuffle(&mut StdRng::seed_from_u64(1));
@@ -237,7 +249,7 @@ fn scattered(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let began = Instant::now();
         let mounted = Mounted::begin(node, &dir, options)?;
         let file = File::open(mounted.dir.join("part-0"))?;
-        let mut buffer = vec![0; 64 << 10];
+        let mut buffer = vec![0; MIB as usize];
         places.iter().try_for_each(|place| file.read_exact_at(&mut buffer, place * MIB))?;
         Ok(began.elapsed().as_secs_f64())
     };

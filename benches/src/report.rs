@@ -37,6 +37,9 @@ pub struct Bars {
 }
 
 impl Bars {
+    /// For a row that is information only.
+    pub const NONE: Self = Self { floor: None, goal: None };
+
     /// Both.
     pub const fn new(floor: f64, goal: f64) -> Self {
         Self { floor: Some(floor), goal: Some(goal) }

@@ -325,7 +325,7 @@ fn over_packets(report: &mut Report, scratch: &Path, sizes: &Sizes, tls: bool) -
             (gb_per_s(sizes.big_bytes, medians[1]), "GB/s"),
             format!("nginx + curl plain {:.2} GB/s", gb_per_s(sizes.big_bytes, curl)),
             curl.seconds / medians[1].seconds,
-            Bars { floor: None, goal: None },
+            Bars::NONE,
         );
     }
     Ok(())

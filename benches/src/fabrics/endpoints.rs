@@ -187,7 +187,7 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) {
         for ((kind, ..), rates) in KINDS.into_iter().zip(rates) {
             let against = format!("its copies and checksums alone, {:.1} Gbit/s", median(bound.clone()));
             let ratio = median_ratio(&rates, &bound);
-            let none = Bars { floor: None, goal: None };
+            let none = Bars::NONE;
             report.ratio(&name(kind), (median(rates), "Gbit/s"), against, ratio, none);
         }
     }

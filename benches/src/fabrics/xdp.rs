@@ -71,7 +71,7 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
         );
         for (what, rates) in [("trusted", trusted), ("sealed", sealed)] {
             let name = format!("xdp over veth, MTU {mtu}, {what}");
-            let none = Bars { floor: None, goal: None };
+            let none = Bars::NONE;
             let ratio = median_ratio(&rates, &bare);
             report.ratio(&name, (median(rates), "Gbit/s"), against.clone(), ratio, none);
         }

@@ -89,7 +89,7 @@ fn merge(report: &mut Report, effort: Effort, name: &str, count: u64) -> anyhow:
         (taken[0] * 1e3, "ms"),
         format!("hashing one changed piece {:.3} ms", taken[1] * 1e3),
         taken[1] / taken[0],
-        Bars { floor: None, goal: None },
+        Bars::NONE,
     );
     Ok(())
 }

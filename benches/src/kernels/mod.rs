@@ -215,7 +215,7 @@ fn every_kernel(report: &mut Report, effort: Effort, kernels: Kernels, buffers: 
             (speed, "GB/s"),
             format!("memcpy {memcpy:.1} GB/s"),
             speed / memcpy,
-            Bars { floor: None, goal: None },
+            Bars::NONE,
         );
     }
 }

@@ -162,7 +162,7 @@ fn against_others(
         report.ratio(&row("encode"), (own.encode_s, "s"), taken.clone(), ratio, Bars::new(10.0, 15.0));
         if images.shares_extents() {
             let (row, ratio) = (row("encode, nothing shared with the base"), other.encode_s / unshared_s);
-            report.ratio(&row, (unshared_s, "s"), taken, ratio, Bars { floor: None, goal: None });
+            report.ratio(&row, (unshared_s, "s"), taken, ratio, Bars::NONE);
         }
         let taken = format!("{name} {:.2} s", in_all(other));
         let ratio = in_all(other) / in_all(own);
@@ -177,13 +177,7 @@ fn against_others(
         let taken =
             format!("qemu-img rebase and convert {:.2} s, {:.1} MB", in_all(other), other.bytes as f64 / 1e6);
         let ratio = in_all(other) / in_all(own);
-        report.ratio(
-            &row("encode and apply"),
-            (in_all(own), "s"),
-            taken,
-            ratio,
-            Bars { floor: None, goal: None },
-        );
+        report.ratio(&row("encode and apply"), (in_all(own), "s"), taken, ratio, Bars::NONE);
     }
     let floor = if images.shares_extents() { None } else { Some(1.0) };
     let taken = format!("cp of the base {cp:.2} s");

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import json
 import os
 import shutil
@@ -51,10 +52,10 @@ def make(folder: Path, size: int) -> None:
         save_file({f"{at}": random.integers(0, 1 << 62, TENSOR_BYTES // 8) for at in names}, folder / f"{first:05}.safetensors")
 
 
-def open_files(folder: Path) -> Tensors:
+def open_files(folder: Path, framework: str = "numpy") -> Tensors:
     tensors = {}
     for path in folder.glob("*.safetensors"):
-        with safe_open(path, "numpy") as file:
+        with safe_open(path, framework) as file:
             tensors.update({name: file.get_tensor(name) for name in file.keys()})  # noqa: SIM118
     return tensors
 
@@ -76,13 +77,18 @@ def compare(runs: int, ways: Dict[str, Callable[[], Tensors]], before: Callable[
             tensors = ways[way]()
             opened = time.monotonic()
             for tensor in tensors.values():
-                numpy.bitwise_xor.reduce(tensor)
+                numpy.bitwise_xor.reduce(numpy.asarray(tensor))
             tell(way=way, open_s=opened - began, read_s=time.monotonic() - began, private_bytes=private_bytes() - own)
             del tensors, tensor
 
 
 def warm(folder: Path, runs: int) -> None:
     compare(runs, {"velo": lambda: velo.load_file(NAME), "safetensors": lambda: open_files(folder)})
+    # safetensors copies for numpy, and maps the file for torch.
+    with contextlib.suppress(ImportError):
+        importlib.import_module("torch")
+        ways = {"velo, torch": lambda: velo.load_file(NAME, "torch"), "safetensors, torch": lambda: open_files(folder, "pt")}
+        compare(3 * runs, ways)
 
 
 @contextlib.contextmanager
@@ -118,7 +124,11 @@ def cold(folder: Path, runs: int) -> None:
     with hub_elsewhere(folder) as endpoint:
 
         def download() -> Tensors:
-            return open_files(Path(snapshot_download("org/model", cache_dir=cache, endpoint=endpoint)))
+            began = time.monotonic()
+            path = Path(snapshot_download("org/model", cache_dir=cache, endpoint=endpoint))
+            taken = time.monotonic() - began
+            tell(way="download", open_s=taken, read_s=taken, private_bytes=0)
+            return open_files(path)
 
         compare(runs, {"velo": lambda: velo.load_file(NAME), "hub": download}, remove)
         remove()

@@ -142,7 +142,7 @@ pub fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<(
                 let ratio = median_ratio(&rates, &raw);
                 let rate = median(rates);
                 let name = format!("dpdk over memif, {kind}, frames of {frame_bytes}, {what}");
-                let none = Bars { floor: None, goal: None };
+                let none = Bars::NONE;
                 report.ratio(&name, (rate, "Gbit/s"), against.clone(), ratio, none);
                 let row =
                     Best { rate, ratio, against: format!("{against}, {kind}, frames of {frame_bytes}") };
