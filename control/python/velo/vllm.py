@@ -14,6 +14,7 @@ from typing import Any, Optional
 
 from . import engines, vllm_compiled
 from .engines import Checkpoint
+from .engines import prepare as prepare
 from .errors import InvalidError
 
 _log = logging.getLogger("vllm.velo")
