@@ -96,7 +96,7 @@ impl Services {
         }
         let ask: Ask = messages::decode(payload).map_err(|error| error.to_string())?;
         if !ask.within_limits() {
-            return Err("this node has too many concurrent requests".to_owned());
+            return Err("the request exceeds the size limits of this node".to_owned());
         }
         match ask {
             Ask::Sync(theirs) => {

@@ -22,13 +22,13 @@ pub(crate) const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerError {
     /// velod could not reach it, or is down itself.
-    #[error("node {0} cannot be reached: {1}")]
+    #[error("node {0} cannot be queried: {1}")]
     Unreachable(NodeId, VelodError),
     /// It answered something that makes no sense.
     #[error("node {0} sent an unexpected answer")]
     Unexpected(NodeId),
     /// No other node speaks with this one.
-    #[error("node {0} cannot be reached: the certificate of this node has expired and is being renewed")]
+    #[error("node {0} cannot be queried: the certificate of this node has expired and is being renewed")]
     Expired(NodeId),
 }
 

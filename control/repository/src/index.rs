@@ -137,7 +137,7 @@ impl PackIndex {
             }
             _ => offset.into(),
         };
-        let pack = self.packs.get(pack as usize).ok_or_else(|| damaged("it has an invalid pack name"))?;
+        let pack = self.packs.get(pack as usize).ok_or_else(|| damaged("it has an invalid pack number"))?;
         Ok(ObjectLocation::Packed { pack: pack.clone(), offset_bytes })
     }
 }

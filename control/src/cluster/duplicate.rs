@@ -116,7 +116,7 @@ impl Cluster {
         // The others hear only the latest start of a node, and that was the other one's.
         let generation = now_ms().max(record.started_ms.saturating_add(1));
         if let Err(error) = stamp::keep(&self.velod, generation).await {
-            tracing::debug!(%error, "cannot save the start counter");
+            tracing::debug!(%error, "cannot save the start time");
         }
         if let Some(gossip) = self.gossip.get() {
             gossip.renew(generation).await;

@@ -120,7 +120,7 @@ pub(crate) enum RepositoryError {
     },
     /// Too few nodes have a push.
     #[error(
-        "`{name}` accepts a push only when {} has it, but no node confirmed it within {} s in: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
+        "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
         match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, patience.as_secs()
     )]
     Unacknowledged {

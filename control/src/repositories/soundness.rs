@@ -89,7 +89,7 @@ impl Repositories {
             return;
         }
         if let Err(error) = self.make_sure_it_is_sound(&hosted).await {
-            tracing::error!(repository = %hosted.name, %error, "a replica is damaged");
+            tracing::error!(repository = %hosted.name, %error, "a replica is damaged or cannot be checked");
         }
     }
 

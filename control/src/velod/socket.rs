@@ -136,7 +136,7 @@ impl Connection {
             if let Some(header) = self.buffer.first_chunk::<4>() {
                 let len = u32::from_le_bytes(*header) as usize;
                 if len > MAX_FRAME_BYTES {
-                    return Err(VelodError::Unexpected("a frame is too long"));
+                    return Err(VelodError::Unexpected("a frame that is too long"));
                 }
                 if self.buffer.len() >= 4 + len {
                     self.buffer.advance(4);

@@ -47,7 +47,7 @@ impl fmt::Display for Token {
 /// Why a text is no token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the token is incomplete: copy all of it from the output of `velo cluster token`, starting at `velo1.`"
+    "the token is incomplete or mistyped: copy all of it from the output of `velo cluster token`, starting at `velo1.`"
 )]
 pub struct TokenError;
 

@@ -389,7 +389,7 @@ impl Engine {
         let dropped = std::mem::replace(&mut want.target, want.whole.clone());
         let staging = dropped.and_then(|target| target.staging());
         if let Some(Err(error)) = staging.map(|staging| staging.abandon()) {
-            tracing::warn!("discarding the received part of {blob}: {error}");
+            tracing::warn!("cannot discard the received part of {blob}: {error}");
         }
         self.asks.retain(|_, ask| ask.blob != blob || !matches!(ask.what, Asked::Piece { .. }));
         self.begin_again(now, blob);

@@ -353,7 +353,7 @@ impl Inner {
                     pins.by.insert(root, by.first().copied().unwrap_or(BY_CALLER));
                     drop(pins.insert(root, self.named(root)?));
                 }
-                None => tracing::warn!(?key, "ignoring a file that is not a pin"),
+                None => tracing::warn!(?key, "ignoring an invalid entry in the pin table"),
             }
         }
         let protected = Changed { more: pins.counts.keys().copied().collect(), less: Vec::new() };

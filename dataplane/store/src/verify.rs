@@ -106,7 +106,7 @@ impl Scrubbed {
     /// What becomes of it where it is damaged.
     fn end(&self) -> String {
         match self {
-            Self::Stored(..) => "moved damaged content to quarantine".to_owned(),
+            Self::Stored(..) => "moved it to quarantine".to_owned(),
             Self::Referred(reference) => {
                 format!("this node does not serve it from {} any more", reference.path().display())
             }

@@ -23,7 +23,7 @@ pub struct Drain {
     /// Longest time to wait; afterwards the node stays drained
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// Let the node accept transfers again
+    /// Let the node fetch and serve content again
     #[arg(long, conflicts_with = "timeout")]
     undo: bool,
 }
@@ -35,7 +35,7 @@ impl Drain {
         let _: Request = control.post("/v1/drain", &Request { drained: !self.undo })?;
         if self.undo {
             return node.output.answer(&json!({ "ok": true, "drained": false }), || {
-                "This node accepts transfers again.".to_owned()
+                "This node fetches and serves content again.".to_owned()
             });
         }
         let interrupt = Interrupt::catch()?;

@@ -36,7 +36,7 @@ const ANSWER: Duration = Duration::from_secs(30);
 /// A URL is downloaded completely before it is mounted, because its content is unknown until then.
 #[derive(Debug, clap::Args)]
 pub struct Mount {
-    /// Content: an id, at least 8 digits of one, a name, or a URL
+    /// Content: an id or its first 8 or more digits, a name, or a URL
     #[arg(value_name = "ID|REF|URL")]
     what: String,
     /// Mount point: an existing directory

@@ -30,7 +30,7 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Warm {
-    /// Content: an id, at least 8 digits of one, a name, or a URL
+    /// Content: an id or its first 8 or more digits, a name, or a URL
     #[arg(value_name = "ID|NAME|URL")]
     what: String,
     /// Which nodes: `all`, a number of nodes, or a zone

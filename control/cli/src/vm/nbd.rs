@@ -259,7 +259,7 @@ impl Export {
             // Errors have the highest bit: a number, and a text with its length.
             if kind >> 15 == 1 {
                 let said = payload.get(6..).unwrap_or_default();
-                bail!("the NBD server rejected the request: {}", String::from_utf8_lossy(said));
+                bail!("the NBD server reported an error: {}", String::from_utf8_lossy(said));
             }
             if kind != 0 {
                 part(kind, &payload).context("the NBD server")?;

@@ -35,7 +35,7 @@ pub(super) async fn forward(hub: &str, method: &Method, uri: &Uri, headers: &Hea
     let answer = match request.send().await {
         Ok(answer) => answer,
         Err(_) => {
-            let why = "the hub does not answer, and this node has no cached answer: try again later";
+            let why = "the hub does not answer, and this request cannot be cached: try again later";
             return refused(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unreachable", why), "");
         }
     };

@@ -19,7 +19,7 @@ pub enum PackError {
     #[error("a pack of version {:?}; this program reads version '1': upgrade it", char::from(*.0))]
     Version(u8),
     /// More bytes than a pack may have, or too few.
-    #[error("a pack of {0} bytes exceeds the limit of {MAX_PACK_BYTES}")]
+    #[error("a pack of {0} bytes is too short, or exceeds the limit of {MAX_PACK_BYTES}")]
     Size(u64),
     /// No content, or more than have room.
     #[error("a pack of {size_bytes} bytes cannot have {count} contents")]
