@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy
@@ -60,6 +61,22 @@ def test_weights_in_the_folder_are_neither_overwritten_nor_ignored(first: Node, 
     with pytest.raises(velo.InvalidError, match="contains weights"):
         prepare(id, tmp_path, node=first)
     assert all((tmp_path / path.name).read_bytes() == path.read_bytes() for path in model.iterdir())
+
+
+def test_weights_in_another_format_are_not_ignored(first: Node, model: Path, tmp_path: Path) -> None:
+    (tmp_path / "pytorch_model.bin").write_text("weights")
+    with pytest.raises(velo.InvalidError, match="contains weights"):
+        prepare(velo.put(model, node=first), tmp_path, node=first)
+
+
+def test_the_same_model_is_written_once(first: Node, model: Path, tmp_path: Path) -> None:
+    id = velo.put(model, node=first)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda _: prepare(id, tmp_path, node=first), range(4)))
+    with (tmp_path / "config.json").open() as used:
+        prepare(id, tmp_path, wait=7, node=first)
+        assert os.fstat(used.fileno()).st_nlink == 1
+    assert Checkpoint.of_folder(tmp_path) == (id, 7)
 
 
 @pytest.mark.parametrize("shard", ["missing.safetensors", "../outside.safetensors"])

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import fcntl
 import fnmatch
 import json
 import logging
+import os
 import shutil
 import sys
 import time
 from pathlib import Path
-from typing import Any, BinaryIO, Dict, Iterator, NamedTuple, Optional, Tuple
+from typing import Any, BinaryIO, Dict, Iterator, List, NamedTuple, Optional, Tuple
 
 from . import contents, tensors, transfers
 from .errors import InvalidError, VeloError
@@ -22,6 +25,8 @@ from .trees import Tree
 # Says which weights belong to a folder, and which of its files `prepare` wrote.
 _FILE = "velo.json"
 _WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.gguf", "*.h5", "*.msgpack", "*.onnx", "*.onnx_data")
+# Those that engines load besides safetensors files.
+_OTHER_WEIGHTS = ("pytorch_model*.bin", "consolidated*.pt*", "*.gguf")
 
 
 class Checkpoint(NamedTuple):
@@ -57,13 +62,12 @@ def prepare(what: str, folder: StrPath, *, wait: float = PATIENCE_S, node: Optio
     """Writes the files of a model but its weights, and which weights belong to them.
 
     Of safetensors files it writes the headers, from which engines learn which layers exist and which are quantized.
-    What an earlier call wrote to the folder is replaced.
+    What an earlier call wrote for another model is replaced.
 
     :param what: a name or an id of a directory, or a URL.
     :param wait: how many seconds to wait for a node that has the content, now and when the weights are loaded.
     """
     folder, source = Path(folder), Source(node or Node(), wait)
-    _refuse_own_weights(folder)
     place = transfers.find(source, what)
     if place.id.startswith("blob:") or place.path:
         raise InvalidError(f"{what} is no model: name its directory", "invalid")
@@ -76,6 +80,33 @@ def prepare(what: str, folder: StrPath, *, wait: float = PATIENCE_S, node: Optio
         for path, entry in tree.entries.items()
         if entry.kind != "directory" and not any(fnmatch.fnmatch(path, pattern) for pattern in (*_WEIGHTS, _FILE))
     ]
+    paths = sorted({*shards, *others})
+    with _locked(folder):
+        _refuse_own_weights(folder)
+        record = _read_record(folder) or {}
+        # An engine may be starting from the folder, so the same model is not written again.
+        if record.get("weights") != place.id or not all((folder / path).is_file() for path in paths):
+            _write_files(source, tree, folder, shards, others)
+        # The id, because the name may mean other weights later.
+        _write_record(folder, {"weights": place.id, "wait": wait, "files": paths})
+
+
+@contextlib.contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Lets the processes of a host write a folder one after the other."""
+    folder.mkdir(parents=True, exist_ok=True)
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        # Some network file systems have no locks.
+        with contextlib.suppress(OSError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _write_files(source: Source, tree: Tree, folder: Path, shards: List[str], others: List[str]) -> None:
+    """Replaces the files of an earlier model by the headers of ``shards`` and by ``others``."""
     paths, earlier = {*shards, *others}, set((_read_record(folder) or {}).get("files", ()))
     # After an interruption, the configuration of one model must not be used with the weights of another.
     _write_record(folder, {"files": sorted(paths | earlier)})
@@ -89,8 +120,6 @@ def prepare(what: str, folder: StrPath, *, wait: float = PATIENCE_S, node: Optio
         size = header_end(memoryview(contents.read_start(source, tree, path, 8)))
         with _create(folder / path) as written:
             written.write(contents.read_start(source, tree, path, size))
-    # The id, because the name may mean other weights later.
-    _write_record(folder, {"weights": place.id, "wait": wait, "files": sorted(paths)})
 
 
 def _create(path: Path) -> BinaryIO:
@@ -102,11 +131,14 @@ def _create(path: Path) -> BinaryIO:
 
 def _refuse_own_weights(folder: Path) -> None:
     """Weights in the folder must neither be overwritten nor ignored."""
+    own = [path for pattern in _OTHER_WEIGHTS for path in folder.glob(pattern)]
     for path in folder.rglob("*.safetensors"):
         with path.open("rb") as file:
             if path.stat().st_size > 8 + int.from_bytes(file.read(8), "little"):
-                message = f"{path} contains weights: use another folder for weights from Velo, and keep no {_FILE} in this one"
-                raise InvalidError(message, "invalid")
+                own.append(path)
+    if own:
+        message = f"{own[0]} contains weights: use another folder for weights from Velo, and keep no {_FILE} in this one"
+        raise InvalidError(message, "invalid")
 
 
 def _read_record(folder: Path) -> Optional[Dict[str, Any]]:
