@@ -101,6 +101,9 @@ pub struct ErrorView {
 /// To `GET /v1/status`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StatusView {
+    /// Whether it starts no transfers (`velo drain`).
+    #[serde(default)]
+    pub drained: bool,
     /// This node.
     pub node: String,
     /// Its name, for people.

@@ -78,3 +78,17 @@ fn a_file_is_on_the_disk_once_and_goes_from_node_to_node() {
     assert_same(&source, &other);
     assert!(!same_file(&dest.join("large"), &other.join("large")), "the changed file was written over");
 }
+
+#[test]
+fn a_drained_node_receives_nothing_into_the_destination() {
+    let cluster = Cluster::start(2);
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    random_file(&source, 1, 2 << 20);
+    let put = cluster.nodes[0].json(&["put", text(&source)]);
+    cluster.nodes[1].ok(&["drain"]);
+    for option in ["--in-place", "--no-keep"] {
+        let got = cluster.nodes[1].run(&["get", option, put["id"].as_str().expect("an id"), text(&dest)]);
+        let why = String::from_utf8_lossy(&got.stderr);
+        assert!(why.contains("drain --undo") && !dest.exists(), "{option}: {why}");
+    }
+}

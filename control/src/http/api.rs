@@ -124,6 +124,7 @@ pub(super) async fn status(State(app): State<App>) -> Answer<StatusView> {
         bad_pieces: session.bad_pieces,
     });
     Ok(Json(StatusView {
+        drained: services.cluster.drained.load(Ordering::Relaxed),
         node: services.node.to_hex(),
         name: services.cluster.profile.name.clone(),
         zone: services.cluster.profile.zone.clone(),

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use velo_control::client::{Holders, SourcesReply, SourcesRequest};
+use velo_control::client::{Holders, SourcesReply, SourcesRequest, StatusView};
 use velo_object::{BlobId, Entry, EntryKind, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Readers, Tree};
 use velo_socket::{Client, Pull};
 
@@ -19,6 +19,7 @@ use super::permissions::Permissions;
 use super::place::{Content, set_mtime};
 use super::temporary::{Receiving, receive as receive_into};
 use crate::beneath;
+use crate::exit::Failure;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
@@ -154,6 +155,14 @@ pub fn pull(
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
     let control = node.control()?;
+    // The control service refuses other transfers itself, but this one begins at velod.
+    if control.get::<StatusView>("/v1/status", &[])?.drained
+        && !fetch::all_here(velod, sinks.iter().map(|sink| sink.blob))?
+    {
+        return Err(Failure::unreachable(
+            "this node is drained and starts no transfers: run `velo drain --undo`",
+        ));
+    }
     let mut sources: Vec<NodeId> = Vec::new();
     for some in sinks.chunks(IDS) {
         let ids: Vec<String> = some.iter().map(|sink| sink.blob.to_string()).collect();
