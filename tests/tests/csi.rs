@@ -63,7 +63,7 @@ def refused(code, text, ask):
 Code = grpc.StatusCode
 refused(Code.NOT_FOUND, 'models/none', lambda: publish('models/none'))
 refused(Code.INVALID_ARGUMENT, '--urls', lambda: publish('https://example.com/file'))
-refused(Code.INVALID_ARGUMENT, 'no attribute', lambda: publish(name, size='7Gi'))
+refused(Code.INVALID_ARGUMENT, 'not a volume attribute', lambda: publish(name, size='7Gi'))
 refused(Code.UNIMPLEMENTED, 'CreateVolume', lambda: call(driver, '/csi.v1.Controller/CreateVolume', m.Nothing(), m.Nothing))
 # Kubelet asks again if it did not hear the answer.
 publish(name, lazy='true', timeout='20s')
