@@ -51,7 +51,8 @@ def test_an_interrupt_ends_the_command(second: Node, tmp_path: Path) -> None:
     """Ctrl-C ends a wait for content that nobody has, and leaves no transfer behind."""
     wanted = "blob:" + os.urandom(32).hex()
     script = f"import velo; velo.get({wanted!r}, {str(tmp_path / 'x')!r}, wait=600, node=velo.Node({str(second.data_dir)!r}))"
-    words = [sys.executable, "-c", script]
+    # A shell starts background jobs with Ctrl-C ignored, and their children inherit that.
+    words = [sys.executable, "-c", f"import signal; signal.signal(signal.SIGINT, signal.default_int_handler); {script}"]
     with subprocess.Popen(words, stderr=subprocess.PIPE, text=True, start_new_session=True) as process:
 
         def states() -> List[str]:
