@@ -18,9 +18,8 @@ pub fn available_bytes() -> u64 {
     available.trim_end_matches(" kB").parse::<u64>().map_or(0, |kib| kib << 10)
 }
 
-/// One line: processor, cores, memory, kernel.
-pub fn describe() -> String {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+/// The processor and its widest vectors.
+pub fn processor() -> String {
     let flags = field("/proc/cpuinfo", "flags");
     let level = if flags.contains("avx512vl") {
         "AVX-512"
@@ -29,17 +28,20 @@ pub fn describe() -> String {
     } else {
         "no AVX2"
     };
+    format!("{}, {level}", field("/proc/cpuinfo", "model name"))
+}
+
+/// One line: processor, cores, memory, kernel.
+pub fn describe() -> String {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let flags = field("/proc/cpuinfo", "flags");
     let memory_gib = field("/proc/meminfo", "MemTotal")
         .trim_end_matches(" kB")
         .parse::<u64>()
         .map_or_else(|_| "unknown".to_owned(), |kib| format!("{} GiB", (kib + (1 << 19)) >> 20));
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let virtual_machine = if flags.contains("hypervisor") { ", a virtual machine" } else { "" };
-    format!(
-        "{}, {level}, {cores} cores, {memory_gib}, Linux {}{virtual_machine}",
-        field("/proc/cpuinfo", "model name"),
-        kernel.trim()
-    )
+    format!("{}, {cores} cores, {memory_gib}, Linux {}{virtual_machine}", processor(), kernel.trim())
 }
 
 /// Today's date in UTC, `YYYY-MM-DD` (Howard Hinnant's `civil_from_days`).

@@ -11,9 +11,12 @@ mod kernels;
 mod load;
 mod machine;
 mod mount;
+mod nodes;
 mod repo;
 mod report;
+mod rounds;
 mod s3;
+mod scale;
 mod swarm;
 mod tiers;
 mod timing;
@@ -29,6 +32,8 @@ use report::Report;
 enum Area {
     /// Nodes on loopback moving real files, beside cp, nginx + curl, rsync, sendme and rqbit.
     Transfer,
+    /// A million files, 100,000 names, a sparse image of 100 GiB, and the memory of an idle node.
+    Scale,
     /// XOR, scans and checksums, beside memcpy and the limits of memory.
     Kernels,
     /// The packet fabric over every port beside iperf3 and the bare loop of the port; rings and pools.
@@ -61,6 +66,7 @@ impl Area {
     fn measure(self) -> (&'static str, bool, Measure) {
         match self {
             Self::Transfer => ("transfer", false, transfer::measure),
+            Self::Scale => ("scale", false, scale::measure),
             Self::Kernels => ("kernels", true, kernels::measure),
             Self::Fabrics => ("fabrics", true, fabrics::measure),
             Self::Rdma => ("rdma", false, fabrics::rdma::measure),

@@ -1,10 +1,11 @@
 //! Rows: one figure each, with what it was held against.
 
-use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+
+use crate::machine;
 
 /// One figure.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -59,7 +60,7 @@ impl Report {
     /// An empty report; begins the table on standard output.
     pub fn new(json: bool, only: Option<String>, quick: bool) -> Self {
         if !json {
-            println!("{}\n", crate::machine::describe());
+            println!("{}\n", machine::describe());
             println!(
                 "{:<52} {:>9} {:<6} {:>7} {:>6} {:>6}  against",
                 "name", "value", "unit", "ratio", "bar", "goal"
@@ -133,36 +134,55 @@ impl Report {
         self.rows.iter().all(|row| row.ok)
     }
 
-    /// Writes `benches/results/AREA.md`. Where only a part was measured, its rows there are renewed, or added; a quick run leaves the file alone.
+    /// Writes the section of this kind of processor in `benches/results/AREA.md`. Where only a part was measured, its rows there are renewed, or
+    /// added. A quick run leaves the file alone.
     pub fn write(&self, area: &str) -> anyhow::Result<()> {
         if self.rows.is_empty() || self.quick {
             return Ok(());
         }
         let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("results");
-        let file = dir.join(format!("{area}.md"));
-        let (today, machine) = (crate::machine::today(), crate::machine::describe());
-        let rows: Vec<String> = self.rows.iter().map(table_line).collect();
         fs::create_dir_all(&dir)?;
-        let mut text = format!(
-            "# {area}\n\nMade by `cargo run --release -p velo-benches -- {area}` on {today}.\n\nMachine: {machine}.\n\nA ratio says how many times better than what stands beside it; both were measured in this run.\n\n",
-        );
-        text.push_str("| what | value | unit | against | ratio | floor | goal | ok |\n|---|---|---|---|---|---|---|---|\n");
-        if let Some(only) = &self.only {
-            let mut text = renewed(&fs::read_to_string(&file).unwrap_or(text), &rows);
-            let note = format!("\nMeasured by itself on {today} (`--only {only:?}`), on {machine}.\n");
-            if !text.contains(&note) {
-                text.push_str(&note);
-            }
-            return Ok(fs::write(file, text)?);
+        let file = dir.join(format!("{area}.md"));
+        let old = fs::read_to_string(&file).unwrap_or_else(|_| {
+            format!(
+                "# {area}\n\nMade by `cargo run --release -p velo-benches -- {area}`. A ratio says how many times better than what stands beside it; both were measured in the same run.\n"
+            )
+        });
+        let processor = machine::processor();
+        let text = with_section(&old, &processor, |old| self.section(old));
+        Ok(fs::write(file, text)?)
+    }
+
+    fn section(&self, old: Option<&str>) -> String {
+        let measured = format!("{}: {}", machine::today(), machine::describe());
+        let rows: Vec<String> = self.rows.iter().map(table_line).collect();
+        if let (Some(only), Some(old)) = (&self.only, old) {
+            let note = format!("\nRows of `--only {only:?}` were measured on ");
+            let kept: Vec<&str> =
+                old.split_inclusive("\n\n").filter(|part| !part.starts_with(&note[1..])).collect();
+            return format!("{}{note}{measured}.\n", renewed(kept.concat().trim_end(), &rows));
         }
-        rows.iter().try_for_each(|row| writeln!(text, "{row}"))?;
+        let mut text = format!(
+            "Measured on {measured}.\n\n| what | value | unit | against | ratio | floor | goal | ok |\n|---|---|---|---|---|---|---|---|\n{}\n",
+            rows.join("\n")
+        );
         if !self.notes.is_empty() {
             text.push_str("\nNotes:\n");
-            self.notes.iter().try_for_each(|note| writeln!(text, "- {note}"))?;
+            text.extend(self.notes.iter().map(|note| format!("- {note}\n")));
         }
-        fs::write(file, text)?;
-        Ok(())
+        text
     }
+}
+
+/// The text with a new section under this heading. `make` gets the old one. Other sections stay.
+fn with_section(text: &str, heading: &str, make: impl FnOnce(Option<&str>) -> String) -> String {
+    let mut parts: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
+    let head = format!("{heading}\n\n");
+    match parts.iter_mut().skip(1).find(|part| part.starts_with(&head)) {
+        Some(part) => *part = format!("{head}{}", make(Some(&part[head.len()..]))),
+        None => parts.push(format!("{head}{}", make(None))),
+    }
+    parts.join("\n## ")
 }
 
 fn table_line(row: &Row) -> String {
@@ -217,7 +237,16 @@ fn line(row: &Row) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::renewed;
+    use super::{renewed, with_section};
+
+    #[test]
+    fn results_of_other_processors_stay() {
+        let one = with_section("# area\n", "one", |old| format!("{old:?}\n"));
+        let two = with_section(&one, "two", |_| "2\n".into());
+        assert_eq!(two, "# area\n\n## one\n\nNone\n\n## two\n\n2\n");
+        let again = with_section(&two, "one", |old| format!("{}1\n", old.unwrap_or_default()));
+        assert_eq!(again, "# area\n\n## one\n\nNone\n1\n\n## two\n\n2\n");
+    }
 
     #[test]
     fn rows_of_a_part_take_the_place_of_the_old_ones() {

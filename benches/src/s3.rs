@@ -17,9 +17,9 @@ use velo_tests::content::random_file;
 use velo_tests::services::{S3_KEY, python, s3_endpoint, s3_of_files};
 
 use crate::report::{Bars, Report};
+use crate::rounds::{Contender, gb_per_s, rounds};
 use crate::timing::{Taken, processor_seconds};
 use crate::tools;
-use crate::transfer::{Contender, gb_per_s, rounds};
 
 /// What clients such as boto3 ask for at once.
 const RANGE_BYTES: u64 = 8 << 20;

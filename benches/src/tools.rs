@@ -175,6 +175,15 @@ impl Isolated {
         }
     }
 
+    /// Its name and version.
+    pub fn version(self) -> String {
+        let said = Command::new(self.program()).arg("--version").output();
+        said.map_or_else(
+            |_| self.program().into(),
+            |said| String::from_utf8_lossy(&said.stdout).trim().into(),
+        )
+    }
+
     /// Seconds that the receiver takes for `file`, from its start to its end; what the sender does before is not counted.
     pub fn receive(self, scratch: &Path, file: &Path) -> anyhow::Result<f64> {
         find(self.program()).with_context(|| format!("{} is not installed", self.program()))?;

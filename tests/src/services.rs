@@ -91,6 +91,15 @@ pub fn python(packages: &[&str]) -> Option<PathBuf> {
 
 /// The same in an environment of this name, for packages of other versions. They are given as names without versions, or as `NAME==VERSION`.
 pub fn python_in(environment: &str, packages: &[&str]) -> Option<PathBuf> {
+    install(environment, packages, &[])
+}
+
+/// The same without the packages that these depend on.
+pub fn python_without_dependencies(environment: &str, packages: &[&str]) -> Option<PathBuf> {
+    install(environment, packages, &["--no-deps"])
+}
+
+fn install(environment: &str, packages: &[&str], options: &[&str]) -> Option<PathBuf> {
     // Two who install into one place at the same time disturb each other.
     static INSTALLING: Mutex<()> = Mutex::new(());
     let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -104,7 +113,9 @@ pub fn python_in(environment: &str, packages: &[&str]) -> Option<PathBuf> {
         return Some(python);
     }
     let made = python.is_file() || quiet(Command::new("python3").args(["-m", "venv"]).arg(&home));
-    if made && quiet(Command::new(&python).args(["-m", "pip", "install", "--quiet"]).args(packages)) {
+    if made
+        && quiet(Command::new(&python).args(["-m", "pip", "install", "--quiet"]).args(options).args(packages))
+    {
         return Some(python);
     }
     skip(&format!("the Python packages {} are missing and could not be installed", packages.join(", ")));

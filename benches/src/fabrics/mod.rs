@@ -2,6 +2,7 @@
 //! bare loop; the simulator's curves; and what rings and pools cost.
 
 mod endpoints;
+mod engines;
 mod flood;
 mod frames;
 pub mod memif;
@@ -25,6 +26,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     frames::rows(report);
     endpoints::rows(report, rounds, quick);
     sockets::rows(report, rounds, quick)?;
+    engines::rows(report, rounds, quick)?;
     flood::row(report, rounds, quick)?;
     xdp::rows(report, rounds, quick)?;
     memif::rows(report, rounds, quick)?;

@@ -18,9 +18,9 @@ use super::pin;
 /// How large the regions of both sides are, and how much is on its way between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Extent {
-    pieces: usize,
+    pub(super) pieces: usize,
     /// Reads outstanding on a path.
-    window: usize,
+    pub(super) window: usize,
 }
 
 /// Larger than the caches.

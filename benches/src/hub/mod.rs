@@ -19,8 +19,8 @@ use velo_tests::{Cluster, Node, Settings};
 
 use self::files::{COMMIT, MODEL, ModelFile};
 use crate::report::{Bars, Report};
+use crate::rounds::{Contender, rounds};
 use crate::timing::{Taken, median, timed};
-use crate::transfer::{Contender, rounds};
 
 /// Prints how long the download took, and where it lies.
 const DOWNLOAD: &str = "

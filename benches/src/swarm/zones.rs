@@ -7,8 +7,9 @@ use std::path::Path;
 use velo_tests::content::random_file;
 use velo_tests::{Cluster, Settings};
 
+use crate::nodes::{into_the_store, node_id, put};
 use crate::report::{Bars, Report};
-use crate::transfer::{gb_per_s, into_the_store, node_id, put_blob, rounds};
+use crate::rounds::{gb_per_s, rounds};
 
 /// Two nodes get the same from a third in another zone, over loopback: one has it compressed, the other does not.
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
@@ -40,7 +41,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         } else {
             log_lines(&file, bytes)?
         }
-        let id = put_blob(holder, &file)?;
+        let id = put(holder, &file, &[])?.blob;
         let medians = rounds(
             count,
             scratch.path(),

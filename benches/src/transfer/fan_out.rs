@@ -1,0 +1,63 @@
+//! One node to four at the same time on a trusted network, beside nginx and four curl.
+
+use velo_tests::content;
+
+use super::{NAME, Run, clear, cluster, get};
+use crate::nodes::{pids, put};
+use crate::report::{Bars, Report};
+use crate::rounds::{Contender, remove, rounds};
+use crate::timing::timed;
+use crate::tools;
+
+const RECEIVERS: usize = 4;
+const ROW: &str = "1 to 4 nodes, trusted, velo get";
+
+pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
+    if !report.wants(ROW) {
+        return Ok(());
+    }
+    let server = match tools::nginx(run.scratch, run.source, false) {
+        Ok(server) => server,
+        Err(missing) => {
+            report.note(format!("1 to 4 nodes is not measured: {missing}"));
+            return Ok(());
+        }
+    };
+    let file = run.source.join("quarter");
+    content::random_file(&file, 2, run.big_bytes / RECEIVERS as u64);
+    let cluster = cluster(run.scratch, 1 + RECEIVERS, None, true);
+    let id = put(&cluster.nodes[0], &file, &["--name", NAME])?;
+    let (receivers, pids) = (&cluster.nodes[1..], pids(&cluster.nodes));
+    let dest = |at: usize| run.scratch.join(format!("dest-{at}"));
+    let by_get = || {
+        let taken = timed(&pids, || at_once(|at| get(&receivers[at], &dest(at))));
+        (0..RECEIVERS).for_each(|at| clear(&receivers[at], &id.to_string(), &dest(at)));
+        taken
+    };
+    let by_curl = || {
+        let curl = |at| tools::run(&mut tools::curl(&server, false, "quarter", &dest(at)));
+        let taken = timed(&server.pids, || at_once(curl));
+        (0..RECEIVERS).for_each(|at| remove(&dest(at)));
+        taken
+    };
+    let work: Vec<Contender<'_>> = vec![("velo get", Box::new(by_get)), ("curl", Box::new(by_curl))];
+    let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
+    let (ours, theirs) = (medians[0].seconds, medians[1].seconds);
+    report.ratio(
+        ROW,
+        (ours, "s"),
+        format!("nginx + 4 curl {theirs:.2} s"),
+        theirs / ours,
+        Bars::new(1.0, 1.2),
+    );
+    Ok(())
+}
+
+/// Does the work of all receivers at the same time.
+fn at_once(work: impl Fn(usize) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
+    let work = &work;
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..RECEIVERS).map(|at| scope.spawn(move || work(at))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+    })
+}

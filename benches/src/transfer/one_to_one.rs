@@ -1,0 +1,177 @@
+//! The big file from one node to one, beside nginx and curl: throughput and processor time.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::time::Instant;
+
+use velo_object::BlobId;
+use velo_tests::Node;
+
+use super::{NAME, Run, clear, cluster, cp, get, writing};
+use crate::nodes::{into_the_store, node_id, pids, put};
+use crate::report::{Bars, Report};
+use crate::rounds::{Contender, gb_per_s, rounds};
+use crate::timing::{Taken, median, timed};
+use crate::tools::{self, Isolated};
+
+/// How the nodes are configured, and what they must reach.
+struct Setting {
+    name: &'static str,
+    /// None: the default, which is `udp` here.
+    fabric: Option<&'static str>,
+    trusted: bool,
+    /// For `velo get` beside nginx and curl: the throughput, and how many times less processor time.
+    get: Bars,
+    processor: Bars,
+    /// For a transfer into the store: beside `cp` if the network is trusted, else beside nginx and curl.
+    store: Option<Bars>,
+}
+
+const SETTINGS: [Setting; 4] = [
+    Setting {
+        name: "udp sealed (the default)",
+        fabric: None,
+        trusted: false,
+        get: Bars::new(1.0, 2.0),
+        processor: Bars::new(1.0 / 0.85, 1.5),
+        store: Some(Bars::new(1.3, 2.0)),
+    },
+    Setting {
+        name: "udp trusted",
+        fabric: None,
+        trusted: true,
+        get: Bars::new(1.2, 2.0),
+        processor: Bars::new(1.0 / 0.75, 1.5),
+        store: Some(Bars::new(0.7, 1.0)),
+    },
+    Setting {
+        name: "tcp TLS",
+        fabric: Some("tcp"),
+        trusted: false,
+        get: Bars::new(1.0, 1.5),
+        processor: Bars::NONE,
+        store: None,
+    },
+    Setting {
+        name: "tcp plain",
+        fabric: Some("tcp"),
+        trusted: true,
+        get: Bars::new(1.0, 1.4),
+        processor: Bars::new(1.0, 1.25),
+        store: None,
+    },
+];
+
+pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
+    for setting in &SETTINGS {
+        if report.wants(setting.name) {
+            setting.rows(report, run)?;
+        }
+    }
+    Ok(())
+}
+
+impl Setting {
+    fn rows(&self, report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
+        let (name, tls) = (self.name, !self.trusted);
+        let server = match tools::nginx(run.scratch, run.source, tls) {
+            Ok(server) => server,
+            Err(missing) => {
+                report.note(format!("{name} is not measured: {missing}"));
+                return Ok(());
+            }
+        };
+        let cluster = cluster(run.scratch, 2, self.fabric, self.trusted);
+        let (provider, receiver) = (&cluster.nodes[0], &cluster.nodes[1]);
+        let id = put(provider, run.big, &["--name", NAME])?;
+        let (pids, provider_id, dest) = (pids(&cluster.nodes), node_id(provider)?, run.scratch.join("dest"));
+        let by_get = || {
+            let taken = timed(&pids, || get(receiver, &dest));
+            clear(receiver, &id.to_string(), &dest);
+            taken
+        };
+        let mut work: Vec<Contender<'_>> = vec![
+            ("velo get", Box::new(by_get)),
+            ("curl", Box::new(|| writing(&mut tools::curl(&server, tls, "big", &dest), &server.pids, &dest))),
+        ];
+        if self.store.is_some() {
+            work.push(("into the store", Box::new(|| into_the_store(receiver, id.blob, provider_id, &pids))));
+        }
+        if self.store.is_some() && self.trusted {
+            work.push(("cp", Box::new(|| writing(&mut cp(run.big, &dest), &[], &dest))));
+        }
+        let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
+        cluster.assert_carried_by(self.fabric.unwrap_or("udp"));
+        // What a careful user of curl adds.
+        let hash =
+            rounds(run.rounds, run.scratch, 0, vec![("BLAKE3", Box::new(|| timed(&[], || hash(run.big))))])?;
+
+        let nginx = if tls { "nginx + curl with TLS" } else { "nginx + curl" };
+        let mut rate = |what: &str, ours: Taken, (other, theirs): (&str, Taken), bars| {
+            let [ours, theirs] = [ours, theirs].map(|taken| gb_per_s(run.big_bytes, taken));
+            let against = format!("{other} {theirs:.2} GB/s");
+            report.ratio(&format!("{name}, {what}"), (ours, "GB/s"), against, ours / theirs, bars);
+        };
+        rate("velo get", medians[0], (nginx, medians[1]), self.get);
+        if let Some(bars) = self.store {
+            let other = medians.get(3).map_or((nginx, medians[1]), |cp| ("cp", *cp));
+            rate("into the store", medians[2], other, bars);
+        }
+        let per_gb = |cpu_seconds: f64| cpu_seconds * 1e9 / run.big_bytes as f64;
+        let (ours, theirs) =
+            (per_gb(medians[0].cpu_seconds), per_gb(medians[1].cpu_seconds + hash[0].cpu_seconds));
+        report.ratio(
+            &format!("{name}, processor time of both sides"),
+            (ours, "s/GB"),
+            format!("{nginx}, and BLAKE3 {theirs:.2} s/GB"),
+            theirs / ours,
+            self.processor,
+        );
+        if self.fabric.is_none() && tls {
+            let opened =
+                (0..20).map(|_| open_first_byte(provider, id.blob)).collect::<anyhow::Result<_>>()?;
+            report.at_most(
+                "opening a stored blob until its first byte",
+                median(opened) * 1e3,
+                "ms",
+                5.0,
+                1.0,
+            );
+            drop(cluster);
+            self.beside_others(report, run, medians[0]);
+        }
+        Ok(())
+    }
+
+    /// Beside tools that take so long that they run once.
+    fn beside_others(&self, report: &mut Report, run: &Run<'_>, ours: Taken) {
+        let others = [(Isolated::Sendme, Bars::new(5.0, 10.0)), (Isolated::Rqbit, Bars::new(3.0, 5.0))];
+        for (tool, bars) in others.into_iter().filter(|_| !run.quick) {
+            match tool.receive(run.scratch, run.big) {
+                Ok(seconds) => report.ratio(
+                    &format!("{}, velo get, beside {}", self.name, tool.program()),
+                    (gb_per_s(run.big_bytes, ours), "GB/s"),
+                    format!("{} {:.2} GB/s, one run", tool.version(), run.big_bytes as f64 / 1e9 / seconds),
+                    seconds / ours.seconds,
+                    bars,
+                ),
+                Err(missing) => report.note(format!("not compared with {}: {missing:#}", tool.program())),
+            }
+        }
+    }
+}
+
+fn open_first_byte(node: &Node, blob: BlobId) -> anyhow::Result<f64> {
+    let began = Instant::now();
+    let (file, offset_bytes, ..) = node.socket().open(blob, false)?;
+    File::from(file).read_exact_at(&mut [0], offset_bytes)?;
+    Ok(began.elapsed().as_secs_f64())
+}
+
+fn hash(path: &Path) -> anyhow::Result<()> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(File::open(path)?)?;
+    std::hint::black_box(hasher.finalize());
+    Ok(())
+}
