@@ -15,6 +15,7 @@
 //! | `GET /v1/where?id=ID[&id=ID…]` | → `[`[`Holders`]`]` |
 //! | `GET /v1/tiers?what=ID\|PREFIX\|REF` | → [`TiersView`] |
 //! | `POST /v1/pull` | [`PullRequest`] → [`PullReply`] |
+//! | `POST /v1/lookup` | [`PullRequest`] → [`LookupReply`]: asks the tiers for a job that the caller will begin on velod |
 //! | `POST /v1/sources` | [`SourcesRequest`] → [`SourcesReply`]: control goes on feeding a job that the caller began on velod |
 //! | `GET /v1/jobs`, `GET /v1/jobs/ID` | → `[`[`JobView`]`]`, [`JobView`] |
 //! | `DELETE /v1/jobs/ID` | → [`JobView`] |
@@ -373,6 +374,15 @@ pub struct PullReply {
     pub job: u64,
     /// What it gets, in the order asked.
     pub ids: Vec<String>,
+}
+
+/// The answer to `POST /v1/lookup`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct LookupReply {
+    /// The first nodes that have or get something of it.
+    pub sources: Vec<String>,
+    /// The least size that they state for the first item. Nobody has proven it.
+    pub size_bytes: Option<u64>,
 }
 
 /// To `POST /v1/sources`.

@@ -107,26 +107,51 @@ pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", why))
 }
 
-pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<PullReply> {
-    refuse_drained(&app)?;
+/// What a transfer is to get.
+async fn roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiError> {
+    refuse_drained(app)?;
     if request.what.is_empty() || request.what.len() > MAX_ROOTS {
         return Err(ApiError::invalid("give 1 to 1024 ids or names"));
     }
     let mut roots: Vec<ObjectId> = Vec::with_capacity(request.what.len());
     for what in &request.what {
-        roots.push(meaning(&app, what).await?.id.parse().map_err(ApiError::invalid)?);
+        roots.push(meaning(app, what).await?.id.parse().map_err(ApiError::invalid)?);
     }
+    Ok(roots)
+}
+
+pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<PullReply> {
+    let roots = roots(&app, &request).await?;
     let ids = roots.iter().map(ToString::to_string).collect();
     let job = app.services.transfers.pull(roots, request.tables_only, request.priority).await?;
     Ok(Json(PullReply { job, ids }))
 }
 
+pub(super) async fn look_up(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<LookupReply> {
+    let roots: Vec<_> = roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
+    let (round, _) = app.services.transfers.look_up(&roots, request.tables_only).await?;
+    app.services.metrics.pulls.inc();
+    let sources = round.sources().iter().map(NodeId::to_hex).collect();
+    Ok(Json(LookupReply { sources, size_bytes: round.first_size_bytes() }))
+}
+
+#[derive(Deserialize)]
+pub(super) struct SourcesQuery {
+    #[serde(default)]
+    new: bool,
+}
+
 pub(super) async fn sources(
     State(app): State<App>,
+    Query(query): Query<SourcesQuery>,
     Body(request): Body<SourcesRequest>,
 ) -> Answer<SourcesReply> {
     // Also on a drained node: the transfer runs already, and a reader of a mount may wait for it.
-    let sources = app.services.transfers.feed_job(request.job).await?;
+    let transfers = &app.services.transfers;
+    let sources = match query.new {
+        true => transfers.feed_new_job(request.job).await.map(|()| Vec::new())?,
+        false => transfers.feed_job(request.job).await?,
+    };
     Ok(Json(SourcesReply { sources: sources.iter().map(NodeId::to_hex).collect() }))
 }
 

@@ -53,6 +53,7 @@ pub(crate) struct Round {
     held: BTreeSet<BlobId>,
     /// Who else gets it and can read it from the origin, and how many bytes of it he has read.
     readers: BTreeMap<BlobId, BTreeMap<NodeId, u64>>,
+    first_size_bytes: Option<u64>,
 }
 
 impl Round {
@@ -70,6 +71,8 @@ impl Round {
         if holdings.len() == self.asked.len() && holdings.iter().all(has) {
             self.complete.insert(node);
         }
+        let size_bytes = holdings.first().and_then(|first| first.as_ref()?.size_bytes);
+        self.first_size_bytes = self.first_size_bytes.into_iter().chain(size_bytes).min();
         for (id, holding) in self.asked.iter().zip(holdings) {
             let Some(holding) = holding else { continue };
             if holding.complete || holding.pieces > 0 {
@@ -82,6 +85,11 @@ impl Round {
                 self.readers.entry(*id).or_default().extend(read);
             }
         }
+    }
+
+    /// The least size that a node states for the first blob that was asked for.
+    pub(crate) fn first_size_bytes(&self) -> Option<u64> {
+        self.first_size_bytes
     }
 
     /// Whether somebody has something.

@@ -7,12 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use tokio::sync::mpsc::Receiver;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{BlobStat, ErrorCode, JobId, JobState, JobStatus, Priority};
 
 use super::Transfers;
-use crate::directory::Purpose;
+use crate::directory::{Answered, Purpose};
 use crate::metrics::Tier;
 use crate::transfers::feed::Round;
 use crate::velod::VelodError;
@@ -155,38 +157,9 @@ impl Transfers {
         tables_only: bool,
         priority: Priority,
     ) -> Result<JobId, VelodError> {
-        let sized = roots;
-        let (roots, sizes): (Vec<ObjectId>, Vec<Option<u64>>) = sized.iter().copied().unzip();
+        let (mut round, mut answers) = self.look_up(&roots, tables_only).await?;
+        let (roots, sizes): (Vec<ObjectId>, Vec<Option<u64>>) = roots.into_iter().unzip();
         let ids: Vec<BlobId> = roots.iter().map(|root| root.blob).collect();
-        let begun = Instant::now();
-        let mut here = self.velod.stat(ids.clone()).await?;
-        for stat in &here {
-            let found = stat.as_ref().filter(|stat| stat.complete);
-            self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), begun.elapsed());
-        }
-        // The packs of a tree may be missing where its table is here: `velo get` looks at that first.
-        let whole_tree = !tables_only && roots.iter().any(|root| root.kind == ObjectKind::Tree);
-        if self.cache.is_some() && (whole_tree || !all_complete(&here)) {
-            self.from_cache(&sized, tables_only).await;
-            here = self.velod.stat(ids.clone()).await?;
-        }
-        let mut answers = self.directory.search(&ids, Purpose::Pull);
-        let mut round = Round::of(&ids);
-        // What is here begins at once; what it names may have to be found meanwhile.
-        if !all_complete(&here) {
-            let begun = Instant::now();
-            let first = async {
-                while let Some((node, holdings)) = answers.recv().await {
-                    round.note(node, holdings.as_deref());
-                    if round.has_holder() {
-                        return;
-                    }
-                }
-            };
-            let _ = tokio::time::timeout(FIRST_HOLDER, first).await;
-            // Its bytes are counted when they have come.
-            self.metrics.looked(Tier::L3, round.has_holder().then_some(0), begun.elapsed());
-        }
         // A caller that goes drops this future. What velod has begun must be fed all the same, so a task does the rest.
         let this = Arc::clone(self);
         let beginning = tasks::spawn(async move {
@@ -207,6 +180,48 @@ impl Transfers {
             .unwrap_or_else(|error| Err(VelodError::Down(format!("cannot start the job: {error}"))))
     }
 
+    /// Asks the tiers before a job begins: small content comes from the cache, and members are asked until the first has something.
+    ///
+    /// # Errors
+    /// [`VelodError`].
+    pub(crate) async fn look_up(
+        self: &Arc<Self>,
+        roots: &[(ObjectId, Option<u64>)],
+        tables_only: bool,
+    ) -> Result<(Round, Receiver<Answered>), VelodError> {
+        let ids: Vec<BlobId> = roots.iter().map(|(root, _)| root.blob).collect();
+        let begun = Instant::now();
+        let mut here = self.velod.stat(ids.clone()).await?;
+        for stat in &here {
+            let found = stat.as_ref().filter(|stat| stat.complete);
+            self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), begun.elapsed());
+        }
+        // The packs of a tree may be missing where its table is here: `velo get` looks at that first.
+        let whole_tree = !tables_only && roots.iter().any(|(root, _)| root.kind == ObjectKind::Tree);
+        if self.cache.is_some() && (whole_tree || !all_complete(&here)) {
+            self.from_cache(roots, tables_only).await;
+            here = self.velod.stat(ids.clone()).await?;
+        }
+        let mut answers = self.directory.search(&ids, Purpose::Pull);
+        let mut round = Round::of(&ids);
+        // What is here begins at once; what it names may have to be found meanwhile.
+        if !all_complete(&here) {
+            let begun = Instant::now();
+            let first = async {
+                while let Some((node, holdings)) = answers.recv().await {
+                    round.note(node, holdings.as_deref());
+                    if round.has_holder() {
+                        return;
+                    }
+                }
+            };
+            let _ = tokio::time::timeout(FIRST_HOLDER, first).await;
+            // Its bytes are counted when they have come.
+            self.metrics.looked(Tier::L3, round.has_holder().then_some(0), begun.elapsed());
+        }
+        Ok((round, answers))
+    }
+
     /// Feeds a job that somebody else began on velod. The sources that it has so far.
     ///
     /// # Errors
@@ -215,21 +230,37 @@ impl Transfers {
         let status = self.job(job).await?;
         self.pulls.touch(job);
         if goes_on(&status) && self.pulls.begin(job, &status.roots) {
-            // As above: whoever asked may go, and the job is fed all the same.
-            let this = Arc::clone(self);
-            let first_round = tasks::spawn(async move {
-                let ids: Vec<BlobId> = status.roots.iter().map(|root| root.blob).collect();
-                let mut answers = this.directory.search(&ids, Purpose::Pull);
-                let mut round = Round::of(&ids);
-                this.add_pullers(job, &ids).await;
-                this.finish_round(job, &mut answers, &mut round).await;
-                tasks::spawn(async move { this.feed(job, round).await });
-            });
-            if let Err(error) = first_round.await {
+            if let Err(error) = self.begin_feeding(status).await {
                 tracing::warn!(%error, job, "cannot find sources for a job");
             }
         }
         Ok(self.pulls.sources(job))
+    }
+
+    /// Feeds a job that somebody has just begun on velod, and waits for no member. One that has ended already is counted and fills the cache.
+    ///
+    /// # Errors
+    /// As [`Self::feed_job`].
+    pub(crate) async fn feed_new_job(self: &Arc<Self>, job: JobId) -> Result<(), VelodError> {
+        let status = self.job(job).await?;
+        if self.pulls.begin(job, &status.roots) {
+            drop(self.begin_feeding(status));
+        }
+        Ok(())
+    }
+
+    /// The task ends after the first round of questions. Whoever asked may go, and the job is fed all the same.
+    fn begin_feeding(self: &Arc<Self>, status: JobStatus) -> JoinHandle<()> {
+        let this = Arc::clone(self);
+        tasks::spawn(async move {
+            let (job, ids): (_, Vec<BlobId>) =
+                (status.job, status.roots.iter().map(|root| root.blob).collect());
+            let mut answers = this.directory.search(&ids, Purpose::Pull);
+            let mut round = Round::of(&ids);
+            this.add_pullers(job, &ids).await;
+            this.finish_round(job, &mut answers, &mut round).await;
+            tasks::spawn(async move { this.feed(job, round).await });
+        })
     }
 
     /// Feeds all jobs that go on, also those that a control plane before this one began.
@@ -270,12 +301,7 @@ impl Transfers {
     }
 
     /// Hands the job every source as it answers.
-    pub(crate) async fn finish_round(
-        &self,
-        job: JobId,
-        answers: &mut tokio::sync::mpsc::Receiver<crate::directory::Answered>,
-        round: &mut Round,
-    ) {
+    pub(crate) async fn finish_round(&self, job: JobId, answers: &mut Receiver<Answered>, round: &mut Round) {
         self.hand_on(job, round).await;
         while let Some((node, holdings)) = answers.recv().await {
             round.note(node, holdings.as_deref());

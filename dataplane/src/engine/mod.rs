@@ -18,6 +18,7 @@ mod peers;
 mod ports;
 mod pulls;
 mod quarantine;
+mod readers;
 mod reads;
 mod start;
 mod task;

@@ -75,7 +75,7 @@ impl Engine {
             if job.missing.insert(blob) {
                 want.later.push(Later { job: id, sink, table });
             }
-            return;
+            return self.give_way_to_readers(self.now(), blob);
         }
         if table && !want.table_of.contains(&id) {
             want.table_of.push(id);
@@ -109,8 +109,14 @@ impl Engine {
 
     pub(super) fn task_done(&mut self, now: u64, done: Done) {
         match done {
-            Done::Opened { serial, blob, opened } => self.opened(now, serial, blob, opened),
-            Done::Outboard { tag, blob, result } => self.outboard_done(now, tag, blob, result),
+            Done::Opened { serial, blob, opened } => {
+                self.opened(now, serial, blob, opened);
+                self.give_way_to_readers(now, blob);
+            }
+            Done::Outboard { tag, blob, result } => {
+                self.outboard_done(now, tag, blob, result);
+                self.give_way_to_readers(now, blob);
+            }
             Done::Committed { serial, blob, result } => {
                 if self.wants.get(&blob).is_none_or(|want| want.serial != serial) {
                     return;
@@ -295,7 +301,7 @@ impl Engine {
     }
 
     /// Jobs that waited for another's transfer of a blob want it now.
-    fn want_again(&mut self, blob: BlobId, kind: StageKind, size: Option<u64>, jobs: Vec<Later>) {
+    pub(super) fn want_again(&mut self, blob: BlobId, kind: StageKind, size: Option<u64>, jobs: Vec<Later>) {
         for Later { job: id, sink, table } in jobs {
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             job.missing.remove(&blob);

@@ -261,6 +261,8 @@ fn open(
         Some(_) => None,
         None => {
             let here = if kind == StageKind::Pack { store.has_file(&blob) } else { store.has(&blob) };
+            // Another job may just have received it into a file of its caller's.
+            let here = here.and_then(|here| if here { Ok(true) } else { store.keep_received(&blob) });
             let stat = if here.map_err(of_store)? { store.stat(&blob).map_err(of_store)? } else { None };
             stat.map(|stat| stat.size_bytes)
         }

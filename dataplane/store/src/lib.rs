@@ -16,6 +16,7 @@
 mod arrivals;
 mod book;
 mod copy;
+mod copying;
 mod dir;
 mod error;
 mod files;

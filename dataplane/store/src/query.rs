@@ -137,7 +137,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Damaged`], [`StoreError::Io`].
     pub fn outboard(&self, id: &BlobId) -> Result<Option<Outboard>, StoreError> {
-        match self.0.find(id, || self.staging(id))? {
+        match self.0.find_to_serve(id, || self.staging(id))? {
             Some(Found::Complete(_)) => self.0.outboard(id),
             Some(Found::Referred(reference)) => self.0.referred_outboard(&reference),
             Some(Found::Partial(staging)) => Ok(staging.outboard()),
@@ -154,6 +154,7 @@ impl Store {
     pub fn wait(&self, id: &BlobId, range: Range<u64>, deadline: Instant) -> Result<(), StoreError> {
         // Opened first: while it waits, it only looks.
         drop(self.staging_unless_busy(id));
+        self.copy_range(id, range.clone(), Some(deadline))?;
         let arrived = || match self.is_here(id, &range) {
             Ok(false) => None,
             Ok(true) => Some(Ok(())),

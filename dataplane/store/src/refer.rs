@@ -97,6 +97,14 @@ impl Store {
         files.iter().filter(|one| references.is_at(&one.blob, &one.file)).map(|one| one.blob).collect()
     }
 
+    /// Copies a blob into the store that was just received into a caller's file. False where there is none.
+    ///
+    /// # Errors
+    /// [`StoreError::Full`], [`StoreError::Io`].
+    pub fn keep_received(&self, id: &BlobId) -> Result<bool, StoreError> {
+        self.0.references.held(id).map_or(Ok(false), |held| self.0.copy_referred(&held))
+    }
+
     /// Lets files go that were received for callers who do not name them any more.
     pub fn let_go(&self, blobs: &[BlobId]) {
         self.0.references.let_go(blobs);
@@ -318,7 +326,12 @@ impl Inner {
         if self.index.file(id)?.is_some() {
             return Ok(true);
         }
-        let Some(reference) = self.references.find(id) else { return Ok(false) };
+        self.references.find(id).map_or(Ok(false), |reference| self.copy_referred(&reference))
+    }
+
+    /// False where the file turns out to have changed.
+    fn copy_referred(&self, reference: &Reference) -> Result<bool, StoreError> {
+        let id = &reference.id;
         tracing::info!(blob = %id, path = %reference.path().display(), "the store gets a copy of this file");
         match reference.open().and_then(|file| self.copy_in(&file, *id)) {
             Ok(()) => Ok(true),

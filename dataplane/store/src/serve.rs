@@ -91,7 +91,8 @@ impl Store {
 
     /// A blob as a read-only file of its own, to be handed to a local reader. With `partial`, also one that is still
     /// arriving, once its size is certain: [`Store::wait`] says when a range of it may be read. Holes that have arrived
-    /// read as zeros. Of a file outside the store, which its owner may change, the store gets a copy first: that takes as long as it takes.
+    /// read as zeros. Of a file outside the store, which its owner may change, the store gets a copy. Without `partial` this waits until
+    /// the copy is complete.
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Io`].
@@ -99,9 +100,13 @@ impl Store {
         let inner = &self.0;
         let staging = match inner.find(id, || partial.then(|| self.staging(id)).flatten())? {
             Some(Found::Complete(located)) => return inner.open_complete(&located),
-            Some(Found::Referred(_)) => {
-                inner.bring_in(id)?;
-                return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?);
+            Some(Found::Referred(reference)) => {
+                let copy = if partial { self.begin_copy(&reference)? } else { None };
+                let Some(staging) = copy else {
+                    inner.bring_in(id)?;
+                    return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?);
+                };
+                staging
             }
             Some(Found::Partial(staging)) => staging,
             None => return Err(StoreError::NotFound(*id)),

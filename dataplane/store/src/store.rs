@@ -10,6 +10,7 @@ use velo_object::{BlobId, Tree};
 use crate::arrivals::Arrivals;
 use crate::book::Book;
 use crate::copy::Pass;
+use crate::copying::Copies;
 use crate::dir::{Dir, Lock};
 use crate::files::Files;
 use crate::flush::Disk;
@@ -71,6 +72,7 @@ pub(crate) struct Inner {
     pub looked_at: Mutex<Option<BlobId>>,
     /// Held while a reference becomes a copy in the store.
     pub bringing: Mutex<()>,
+    pub copies: Mutex<Copies>,
     /// Whether an outboard is being made anew.
     pub mending: AtomicBool,
     pub space: Arc<Space>,
@@ -135,6 +137,7 @@ impl Store {
             references,
             looked_at: Mutex::default(),
             bringing: Mutex::new(()),
+            copies: Mutex::default(),
             mending: AtomicBool::new(false),
             space,
             shared,

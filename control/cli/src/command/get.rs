@@ -10,7 +10,7 @@ use velo_object::ObjectKind;
 use velo_socket::Priority;
 
 use crate::exit::Failure;
-use crate::get::{self, Explain, Traffic, elsewhere, hub_cache, naming};
+use crate::get::{self, Explain, Keep, Traffic, elsewhere, hub_cache, naming};
 use crate::imported;
 use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
@@ -39,6 +39,8 @@ use crate::vm;
 ///   velo get hf://ORG/MODEL --hf-cache
 ///                           into the cache of the Hugging Face library, where programs find it without a download
 ///
+/// Large files are on the disk once: the node passes them on to other nodes from DEST, until they are changed or deleted.
+///
 /// A file appears under its name only when it is complete. After Ctrl-C, the same command resumes. Several commands can write to one
 /// DEST at the same time. No file becomes more readable than its source. A replaced file keeps its owner and permissions.
 #[derive(Debug, clap::Args)]
@@ -59,9 +61,12 @@ pub struct Get {
     /// Receive straight into DEST and keep nothing in the store
     #[arg(long)]
     no_keep: bool,
-    /// Keep large files only at DEST, and pass them on to other nodes from there, where the file system allows it
+    /// Also move large files to DEST that the store has as cache, so that they are on the disk once
     #[arg(long, conflicts_with_all = ["link", "no_keep"])]
     in_place: bool,
+    /// Keep a copy in the store, so that the node still has the content after DEST is changed or deleted
+    #[arg(long, conflicts_with_all = ["no_keep", "in_place", "hf_cache"])]
+    keep_copy: bool,
     /// Skip the check for free space, for example for sparse content
     #[arg(long)]
     force: bool,
@@ -94,17 +99,17 @@ impl Get {
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
-        let options = get::Options {
-            link: self.link,
-            no_keep: self.no_keep,
-            in_place: self.in_place,
-            force: self.force,
-        };
         let patience = self.wait.unwrap_or(job::PATIENCE);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, patience };
         let (mut known, mut left_out) = (None, Vec::new());
+        let mut keep = self.keep();
         if elsewhere::is_url(&self.what) {
+            let before = committed(node)?;
             let imported = elsewhere::import(node, &self.what, &interrupt, &mut progress)?;
+            // An import passes through the store. What the store had before stays there.
+            if keep == Keep::Received && committed(node)? != before {
+                keep = Keep::Moved;
+            }
             if !self.no_keep {
                 imported::remember(&mut node.velod()?, imported.id, &self.what)?;
             }
@@ -130,6 +135,7 @@ impl Get {
                 got.text(&dest)
             });
         }
+        let options = get::Options { link: self.link, keep, force: self.force };
         let get = get::Get { node, options, limits, progress: &mut progress };
         let mut done = get.run(&self.what, &dest)?;
         if let Some(id) = imported.filter(|_| self.no_keep) {
@@ -148,6 +154,15 @@ impl Get {
             }
             said
         })
+    }
+
+    fn keep(&self) -> Keep {
+        match self {
+            Self { no_keep: true, .. } => Keep::Nothing,
+            Self { in_place: true, .. } => Keep::Moved,
+            Self { link: true, .. } | Self { keep_copy: true, .. } => Keep::InStore,
+            _ => Keep::Received,
+        }
     }
 
     /// Places a repository of Hugging Face where its Python library keeps what it has downloaded.
@@ -173,6 +188,12 @@ impl Get {
         let answered = (&done, imported.left_out.as_slice());
         answer(node, explain, progress, &Traffic::default(), answered, || done.text())
     }
+}
+
+/// How many files have come into the store since velod started.
+fn committed(node: &Node) -> anyhow::Result<Option<u64>> {
+    let counters = node.velod()?.status()?.counters;
+    Ok(counters.into_iter().find(|(name, _)| name == "store_committed_total").map(|(_, count)| count))
 }
 
 fn text(dest: &Path, done: &get::Summary) -> String {

@@ -8,26 +8,25 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use velo_control::client::{Holders, SourcesReply, SourcesRequest, StatusView};
-use velo_object::{BlobId, Entry, EntryKind, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Readers, Tree};
-use velo_socket::{Client, Pull};
+use velo_control::client::{LookupReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_object::{BlobId, Entry, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, Readers, Tree};
+use velo_socket::{Client, Priority, Pull};
 
 use super::destination::{Destination, rename_over};
 use super::fetch::{self, Traffic};
-use super::in_place::{self, Whole, is_elsewhere};
+use super::in_place::Whole;
 use super::permissions::Permissions;
 use super::place::{Content, set_mtime};
 use super::temporary::{Receiving, receive as receive_into};
+use super::{Get, Keep};
 use crate::beneath;
-use crate::exit::Failure;
+use crate::exit;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
 
 /// The most descriptors in one job, below the socket's limit.
 const SINKS: usize = 200;
-/// The most ids in one question to control.
-const IDS: usize = 40;
 
 /// A file that a blob is received into, and the entry that it becomes.
 #[derive(Debug)]
@@ -88,62 +87,128 @@ impl Sink {
     }
 }
 
-/// Whether velod is to write a blob into its file itself: the store has nothing of it, or with `keep` has it as cache, which then goes. With `keep`,
-/// what another transfer has begun to bring into the store is used.
-pub fn is_for(velod: &mut Client, blob: BlobId, keep: bool) -> anyhow::Result<bool> {
-    Ok(match velod.stat_one(blob)? {
-        None => true,
-        Some(stat) if stat.complete => is_elsewhere(&stat) || (keep && !stat.pinned),
-        Some(stat) => !keep || stat.have.count() == 0,
-    })
+/// What [`receive`] has done.
+#[derive(Debug, Default)]
+pub struct Received {
+    /// Files that further entries are copied from.
+    pub contents: HashMap<BlobId, Content>,
+    /// The indexes of the entries that are still to be written.
+    pub left: Vec<usize>,
+    /// What came over the network.
+    pub traffic: Traffic,
 }
 
-/// Receives the large blobs of the entries `indexes` that are not in the store. `keep`: the node has them there from now on. Gives their
-/// contents by id, and the indexes of the entries that are still to be written.
-#[expect(clippy::too_many_arguments, reason = "all that one `velo get` has")]
-pub fn receive(
-    node: &Node,
-    velod: &mut Client,
-    tree: &Tree<Vec<u8>>,
-    indexes: &[usize],
-    destination: &mut Destination,
-    keep: bool,
-    limits: Limits<'_>,
-    progress: &mut Progress,
-) -> anyhow::Result<(HashMap<BlobId, Content>, Vec<usize>, Traffic)> {
-    let (mut seen, mut left, mut first) = (HashSet::new(), Vec::new(), Vec::new());
-    for &index in indexes {
-        let entry = tree.entry(index);
-        let large = entry.has_content() && !entry.is_packed() && (!keep || entry.size_bytes > PIECE_BYTES);
-        let direct = large && seen.insert(entry.blob) && is_for(velod, entry.blob, keep)?;
-        if direct { first.push(index) } else { left.push(index) }
+impl Get<'_> {
+    /// Has velod write the large files among the entries `indexes`. If the node keeps them in place, it gets the rest of the tree in the same job.
+    pub(super) fn receive(
+        &mut self,
+        velod: &mut Client,
+        (id, tree): (ObjectId, &Tree<Vec<u8>>),
+        indexes: &[usize],
+        destination: &mut Destination,
+        keep: Keep,
+    ) -> anyhow::Result<Received> {
+        let (mut seen, mut direct, mut received) = (HashSet::new(), Vec::new(), Received::default());
+        for &index in indexes {
+            let entry = tree.entry(index);
+            let large = entry.has_content() && !entry.is_packed();
+            let large = large && (keep == Keep::Nothing || entry.size_bytes > PIECE_BYTES);
+            if large && seen.insert(entry.blob) && keep.writes_directly(velod.stat_one(entry.blob)?.as_ref())
+            {
+                direct.push(entry);
+            } else {
+                received.left.push(index);
+            }
+        }
+        let needed: HashSet<BlobId> = received.left.iter().map(|&index| tree.entry(index).blob).collect();
+        let mut jobs = direct.chunks(SINKS).peekable();
+        while let Some(some) = jobs.next() {
+            let mut sinks = Vec::with_capacity(some.len());
+            for &Entry { path, readers, kind, blob, size_bytes, mtime_ns, .. } in some {
+                let (parent, name) = beneath::split(path);
+                let (dir, name) = (destination.directory(parent)?, OsStr::from_bytes(name));
+                sinks.push(Sink::open(readers, dir, name, kind, blob, Some(size_bytes), mtime_ns)?);
+            }
+            let mut job = Job::of(&sinks);
+            // Nodes that get the same tree find each other by its id.
+            if keep.is_in_place() && jobs.peek().is_none() {
+                job.roots = vec![(id, None)];
+                job.is_local = fetch::tree_is_here(velod, tree)?;
+            } else {
+                job.roots.insert(0, (id, None));
+                (job.tables_only, job.is_local) = (true, are_here(velod, &sinks)?);
+            }
+            let found = job.look_up(self.node)?;
+            received.traffic.join(&job.run(self.node, velod, &found, self.limits, self.progress)?);
+            for sink in &sinks {
+                let content = sink.finish()?;
+                received.contents.extend(needed.contains(&sink.blob).then_some((sink.blob, content)));
+            }
+            if keep.is_in_place() {
+                self.keep(velod, &sinks.iter().map(Sink::whole).collect::<Vec<_>>());
+            }
+        }
+        Ok(received)
     }
-    let mut contents = HashMap::new();
-    let mut traffic = Traffic::default();
-    for some in first.chunks(SINKS) {
-        let mut sinks = Vec::with_capacity(some.len());
-        for &index in some {
-            let entry: Entry<'_> = tree.entry(index);
-            let (parent, name) = beneath::split(entry.path);
-            let dir = destination.directory(parent)?;
-            let name = OsStr::from_bytes(name);
-            let size = Some(entry.size_bytes);
-            let Entry { readers, kind, blob, mtime_ns, .. } = entry;
-            sinks.push(Sink::open(readers, dir, name, kind, blob, size, mtime_ns)?);
-        }
-        traffic.join(&pull(node, velod, &sinks, limits, progress)?);
-        for sink in &sinks {
-            // Held open only while another entry may need it.
-            contents.insert(sink.blob, sink.finish()?);
-        }
-        if keep {
-            let whole: Vec<_> = sinks.iter().map(Sink::whole).collect();
-            in_place::keep(node, velod, &whole)?;
-        }
-        let needed: HashSet<BlobId> = left.iter().map(|&index| tree.entry(index).blob).collect();
-        contents.retain(|blob, _| needed.contains(blob));
+}
+
+/// A job that this command begins on velod itself, because only it can pass the files.
+#[derive(Debug)]
+pub(super) struct Job<'a> {
+    /// What it gets, with sizes that a verified tree states.
+    pub roots: Vec<(ObjectId, Option<u64>)>,
+    pub tables_only: bool,
+    pub sinks: &'a [Sink],
+    /// Whether this node has everything.
+    pub is_local: bool,
+}
+
+impl<'a> Job<'a> {
+    /// Of the blobs of these files.
+    pub fn of(sinks: &'a [Sink]) -> Self {
+        let root = |sink: &Sink| (ObjectId { kind: ObjectKind::Blob, blob: sink.blob }, sink.size_bytes);
+        Self { roots: sinks.iter().map(root).collect(), tables_only: false, sinks, is_local: false }
     }
-    Ok((contents, left, traffic))
+
+    /// Has the control service ask the tiers. It refuses that on a drained node.
+    pub fn look_up(&self, node: &Node) -> anyhow::Result<LookupReply> {
+        if self.is_local {
+            return Ok(LookupReply::default());
+        }
+        let what = self.roots.iter().map(|(root, _)| root.to_string()).collect();
+        let request = PullRequest { what, tables_only: self.tables_only, priority: Priority::Normal };
+        match node.control()?.post("/v1/lookup", &request) {
+            // A daemon of an earlier release lacks the route. It finds the sources when the job has begun.
+            Err(error) if exit::status(&error) == exit::NOT_FOUND => Ok(LookupReply::default()),
+            found => found,
+        }
+    }
+
+    /// Begins it and waits for its end.
+    pub fn run(
+        &self,
+        node: &Node,
+        velod: &mut Client,
+        found: &LookupReply,
+        limits: Limits<'_>,
+        progress: &mut Progress,
+    ) -> anyhow::Result<Traffic> {
+        let (roots, sizes) = self.roots.iter().copied().unzip();
+        let job = velod.pull(Pull {
+            roots,
+            tables_only: self.tables_only,
+            sources: found.sources.iter().map(|source| source.parse()).collect::<Result<_, _>>()?,
+            priority: limits.priority,
+            sinks: self.sinks.iter().map(|sink| (sink.blob, sink.file.as_fd())).collect(),
+            sizes,
+        })?;
+        // Nodes that get it later help too. Without that the job goes on with those it knows.
+        let fed = node.control()?.post::<SourcesReply>("/v1/sources?new=true", &SourcesRequest { job });
+        if let Err(error) = fed {
+            node.output.warn(format!("{error:#}; only the nodes that have it now are asked"));
+        }
+        fetch::watch(node, job, limits, progress)
+    }
 }
 
 /// Has velod receive into these files.
@@ -154,38 +219,10 @@ pub fn pull(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
-    let control = node.control()?;
-    // The control service refuses other transfers itself, but this one begins at velod.
-    if control.get::<StatusView>("/v1/status", &[])?.drained
-        && !fetch::all_here(velod, sinks.iter().map(|sink| sink.blob))?
-    {
-        return Err(Failure::unreachable(
-            "this node is drained and starts no transfers: run `velo drain --undo`",
-        ));
-    }
-    let mut sources: Vec<NodeId> = Vec::new();
-    for some in sinks.chunks(IDS) {
-        let ids: Vec<String> = some.iter().map(|sink| sink.blob.to_string()).collect();
-        let query: Vec<(&str, &str)> = ids.iter().map(|id| ("id", id.as_str())).collect();
-        let holders: Vec<Holders> = control.get("/v1/where", &query)?;
-        for holder in holders.iter().flat_map(|holders| &holders.holders) {
-            let id: NodeId = holder.node.parse()?;
-            if !sources.contains(&id) && id != velod.node() {
-                sources.push(id);
-            }
-        }
-    }
-    let job = velod.pull(Pull {
-        roots: sinks.iter().map(|sink| ObjectId { kind: ObjectKind::Blob, blob: sink.blob }).collect(),
-        tables_only: false,
-        sources,
-        priority: limits.priority,
-        sinks: sinks.iter().map(|sink| (sink.blob, sink.file.as_fd())).collect(),
-        sizes: sinks.iter().map(|sink| sink.size_bytes).collect(),
-    })?;
-    // Nodes that get it later help too. Without that the job goes on with those it knows.
-    if let Err(error) = control.post::<SourcesReply>("/v1/sources", &SourcesRequest { job }) {
-        node.output.warn(format!("{error:#}; only the nodes that have it now are asked"));
-    }
-    fetch::watch(node, job, limits, progress)
+    let job = Job { is_local: are_here(velod, sinks)?, ..Job::of(sinks) };
+    job.run(node, velod, &job.look_up(node)?, limits, progress)
+}
+
+fn are_here(velod: &mut Client, sinks: &[Sink]) -> anyhow::Result<bool> {
+    fetch::all_here(velod, sinks.iter().map(|sink| sink.blob))
 }

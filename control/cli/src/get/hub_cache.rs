@@ -329,7 +329,7 @@ impl Repository<'_> {
         if is_stored
             && content.size_bytes > PIECE_BYTES
             && in_place::is_possible(self.node, &self.blobs)
-            && direct::is_for(velod, blob, true)?
+            && super::Keep::Moved.writes_directly(velod.stat_one(blob)?.as_ref())
         {
             self.moved.push((blob, tag.to_owned()));
             return Ok(Some(Placed::Written));

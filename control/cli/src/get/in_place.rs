@@ -9,6 +9,7 @@ use anyhow::Context;
 use velo_object::{BlobId, PIECE_BYTES, Tree};
 use velo_socket::{BlobStat, Client, ClientError, ErrorCode, MAX_DESCRIPTORS, Referred};
 
+use super::Get;
 use super::destination::{Destination, regular};
 use crate::node::Node;
 
@@ -58,29 +59,39 @@ pub fn keep(node: &Node, velod: &mut Client, files: &[Whole<'_>]) -> anyhow::Res
     Ok(())
 }
 
-/// Has the node keep what it misses of a tree and the destination has already: all entries but those with `indexes`.
-pub fn keep_unchanged(
-    node: &Node,
-    velod: &mut Client,
-    tree: &Tree<Vec<u8>>,
-    indexes: &[usize],
-    destination: &Destination,
-) -> anyhow::Result<()> {
-    let differing: HashSet<usize> = indexes.iter().copied().collect();
-    let unchanged = (0..tree.len()).filter(|index| !differing.contains(index)).map(|index| tree.entry(index));
-    let large: Vec<_> =
-        unchanged.filter(|entry| entry.has_content() && entry.size_bytes > PIECE_BYTES).collect();
-    let absent: HashSet<BlobId> =
-        super::absent(velod, large.iter().map(|entry| entry.blob))?.into_iter().collect();
-    let missing: Vec<_> = large.iter().filter(|entry| absent.contains(&entry.blob)).collect();
-    for some in missing.chunks(MAX_DESCRIPTORS) {
-        let open = |entry: &&&velo_object::Entry<'_>| {
-            regular(destination.fd(), entry.path).map(|(file, _)| (entry.blob, File::from(file)))
-        };
-        let files: Vec<(BlobId, File)> = some.iter().filter_map(|entry| open(&entry)).collect();
-        let whole: Vec<Whole<'_>> =
-            files.iter().map(|(blob, file)| Whole { blob: *blob, file, mtime_ns: 0 }).collect();
-        keep(node, velod, &whole)?;
+impl Get<'_> {
+    /// As [`keep`]. The user has the files in any case, so a failure is only a warning.
+    pub(super) fn keep(&self, velod: &mut Client, files: &[Whole<'_>]) {
+        if let Err(error) = keep(self.node, velod, files) {
+            self.node.output.warn(format!("{error:#}"));
+        }
     }
-    Ok(())
+
+    /// Has the node keep what it misses of a tree and the destination has already: all entries but those with `indexes`.
+    pub(super) fn keep_unchanged(
+        &self,
+        velod: &mut Client,
+        tree: &Tree<Vec<u8>>,
+        indexes: &[usize],
+        destination: &Destination,
+    ) -> anyhow::Result<()> {
+        let differing: HashSet<usize> = indexes.iter().copied().collect();
+        let unchanged =
+            (0..tree.len()).filter(|index| !differing.contains(index)).map(|index| tree.entry(index));
+        let large: Vec<_> =
+            unchanged.filter(|entry| entry.has_content() && entry.size_bytes > PIECE_BYTES).collect();
+        let absent: HashSet<BlobId> =
+            super::absent(velod, large.iter().map(|entry| entry.blob))?.into_iter().collect();
+        let missing: Vec<_> = large.iter().filter(|entry| absent.contains(&entry.blob)).collect();
+        for some in missing.chunks(MAX_DESCRIPTORS) {
+            let open = |entry: &&&velo_object::Entry<'_>| {
+                regular(destination.fd(), entry.path).map(|(file, _)| (entry.blob, File::from(file)))
+            };
+            let files: Vec<(BlobId, File)> = some.iter().filter_map(|entry| open(&entry)).collect();
+            let whole: Vec<Whole<'_>> =
+                files.iter().map(|(blob, file)| Whole { blob: *blob, file, mtime_ns: 0 }).collect();
+            self.keep(velod, &whole);
+        }
+        Ok(())
+    }
 }

@@ -7,9 +7,11 @@ mod direct;
 pub mod elsewhere;
 mod explain;
 mod fetch;
+mod file;
 mod folding;
 pub mod hub_cache;
 mod in_place;
+mod keep;
 pub mod naming;
 mod permissions;
 mod place;
@@ -18,19 +20,14 @@ pub mod special;
 mod temporary;
 mod write;
 
-use std::collections::HashMap;
-use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use serde::Serialize;
-use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Tree};
+use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_socket::Client;
 
-use crate::exit::Failure;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::output;
@@ -38,8 +35,7 @@ use crate::progress::Progress;
 use crate::{readers, vm};
 use content::{Brought, Contents};
 use destination::Closed;
-use place::Placement;
-use write::Written;
+use direct::Received;
 
 pub use content::{open, table};
 pub use destination::Destination;
@@ -47,6 +43,7 @@ pub use direct::{Sink, pull as pull_into};
 pub use explain::{Explain, Explanation};
 pub use fetch::{Traffic, fetch};
 pub use in_place::is_elsewhere;
+pub use keep::Keep;
 pub use plan::threads;
 
 /// Left free whatever is written.
@@ -57,10 +54,8 @@ const SPARE_BYTES: u64 = 1 << 20;
 pub struct Options {
     /// Read-only hard links to the store instead of copies.
     pub link: bool,
-    /// Keep nothing in the store.
-    pub no_keep: bool,
-    /// Large files at the destination may be this node's copies, so that nothing is on the disk twice.
-    pub in_place: bool,
+    /// Where the node is to have large files, if the destination allows it.
+    pub keep: Keep,
     /// Begin even if it does not look as if it fits.
     pub force: bool,
 }
@@ -132,12 +127,15 @@ impl Get<'_> {
         let readers = readers::recall(velod, id)?;
         let mut destination = Destination::open_for(dest, readers, Closed::of(&tree))?;
         folding::check(&tree, &destination)?;
-        let indexes = self.compare(velod, &tree, &destination)?;
+        let keep = self.keep_at(&destination);
+        let indexes = self.compare(velod, &tree, &destination, keep)?;
+        if keep.is_in_place() {
+            self.keep_unchanged(velod, &tree, &indexes, &destination)?;
+        }
         let here = fetch::tree_is_here(velod, &tree)?;
         self.check_space(velod, &tree, &indexes, &destination)?;
 
-        let (no_keep, in_place) = (self.options.no_keep, self.is_in_place(&destination));
-        let (mut received, mut left) = (HashMap::new(), indexes.clone());
+        let no_keep = keep == Keep::Nothing;
         let mut fetched = Vec::new();
         if no_keep {
             let packs = absent(velod, tree.packs().map(|pack| pack.blob))?;
@@ -156,28 +154,13 @@ impl Get<'_> {
             traffic.join(&self.make(velod, tree.blobs().map(|blob| blob.blob), dest)?);
         }
         self.progress.phase("getting");
-        if no_keep || in_place {
-            let (limits, progress) = (self.limits, &mut *self.progress);
-            let some = direct::receive(
-                self.node,
-                velod,
-                &tree,
-                &indexes,
-                &mut destination,
-                !no_keep,
-                limits,
-                progress,
-            )?;
-            traffic.join(&some.2);
-            (received, left) = (some.0, some.1);
-        }
-        if !no_keep && !here {
-            if in_place {
-                in_place::keep_unchanged(self.node, velod, &tree, &indexes, &destination)?;
-            }
-            if !fetch::tree_is_here(velod, &tree)? {
-                traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
-            }
+        let Received { contents: received, left, traffic: direct } =
+            self.receive(velod, (id, &tree), &indexes, &mut destination, keep)?;
+        traffic.join(&direct);
+        // Files that the node could not keep at the destination are not fetched a second time.
+        let is_done = no_keep || here || (keep.is_in_place() && left.len() < indexes.len());
+        if !is_done && !fetch::tree_is_here(velod, &tree)? {
+            traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
         }
         let direct_bytes = bytes_of(&tree, &indexes) - bytes_of(&tree, &left);
         let transfer_seconds = begun.elapsed().as_secs_f64();
@@ -195,7 +178,7 @@ impl Get<'_> {
             self.limits.interrupt,
             self.progress,
         )?;
-        if self.options.no_keep {
+        if no_keep {
             fetched.extend(brought.again());
             forget(velod, fetched);
         }
@@ -215,9 +198,12 @@ impl Get<'_> {
         })
     }
 
-    /// Whether large files at the destination are to be this node's copies.
-    fn is_in_place(&self, destination: &Destination) -> bool {
-        self.options.in_place && in_place::is_possible(self.node, destination)
+    /// Where the node will have the large files of this destination.
+    fn keep_at(&self, destination: &Destination) -> Keep {
+        match self.options.keep {
+            keep if keep.is_in_place() && !in_place::is_possible(self.node, destination) => Keep::InStore,
+            keep => keep,
+        }
     }
 
     /// The entries that have to be written. What killed runs left for them goes.
@@ -226,6 +212,7 @@ impl Get<'_> {
         velod: &mut Client,
         tree: &Tree<Vec<u8>>,
         destination: &Destination,
+        keep: Keep,
     ) -> anyhow::Result<Vec<usize>> {
         // In a new directory nothing is worth a look.
         if plan::is_empty(destination.fd())? {
@@ -233,8 +220,7 @@ impl Get<'_> {
         }
         self.progress.phase("comparing");
         let interrupt = self.limits.interrupt;
-        let resumes = self.options.no_keep || self.is_in_place(destination);
-        plan::remove_leftovers(tree, destination.fd(), resumes, interrupt)?;
+        plan::remove_leftovers(tree, destination.fd(), keep.is_direct(), interrupt)?;
         plan::differing(tree, destination.fd(), velod, interrupt, self.progress)
     }
 
@@ -279,131 +265,6 @@ impl Get<'_> {
         }
         fits(needed, free, &destination.show(b""))
     }
-
-    fn blob(&mut self, velod: &mut Client, id: ObjectId, dest: &Path) -> anyhow::Result<Summary> {
-        let begun = Instant::now();
-        if naming::is_folder(dest) {
-            let dest = dest.display();
-            return Err(Failure::usage(format!("{dest} is a directory and {id} is a file: name the file")));
-        }
-        if special::is_special(dest) {
-            return self.stream(velod, id, dest, begun);
-        }
-        let dest = &special::behind_links(dest);
-        let readers = readers::recall(velod, id)?;
-        let name = dest.file_name().ok_or_else(|| Failure::usage("DEST must name a file"))?;
-        let parent = dest.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let mut destination = Destination::open(parent.unwrap_or(Path::new(".")))?;
-        let in_place = self.is_in_place(&destination);
-        let dir = destination.directory(b"")?;
-        temporary::sweep(dir.as_fd(), |leftover| {
-            let resumes = (self.options.no_keep || in_place) && leftover.shared && leftover.holds(&id.blob);
-            leftover.is_for(name.as_bytes()) && !resumes
-        })?;
-        // A single file has no permissions of its own: it can be run if the one that it replaces could.
-        let mut kind = EntryKind::File;
-        if let Some(metadata) = dest.symlink_metadata().ok().filter(std::fs::Metadata::is_file) {
-            let file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
-            self.progress.phase("comparing");
-            let Limits { interrupt, .. } = self.limits;
-            if plan::is_there(velod, &file, id.blob, readers, interrupt, self.progress)? {
-                let written = Written::default();
-                return Ok(summary_of_blob(id, metadata.len(), written, Traffic::default(), begun));
-            }
-            if metadata.permissions().mode() & 0o100 != 0 {
-                kind = EntryKind::Executable;
-            }
-        }
-        let mut traffic = Traffic::default();
-        if !self.options.no_keep && !fetch::all_here(velod, [id.blob])? {
-            self.progress.phase("getting");
-            traffic = self.make(velod, [id.blob], parent.unwrap_or(Path::new(".")))?;
-        }
-        if (self.options.no_keep || in_place) && direct::is_for(velod, id.blob, in_place)? {
-            self.progress.phase("getting");
-            let size = self.size_elsewhere(&id.blob)?.filter(|_| !self.options.force);
-            if let Some(size) = size {
-                fits(size.saturating_add(SPARE_BYTES), destination.free_bytes()?, &destination.show(b""))?;
-            }
-            let sinks = [Sink::open(readers, dir, name, kind, id.blob, None, 0)?];
-            traffic.join(&direct::pull(self.node, velod, &sinks, self.limits, self.progress)?);
-            let size = sinks[0].finish()?.size_bytes;
-            if in_place {
-                in_place::keep(self.node, velod, &[sinks[0].whole()])?;
-            } else {
-                // The origin gives it by way of the store.
-                forget(velod, vec![id.blob]);
-            }
-            let written = Written { entries: 1, linked: 0, bytes: size };
-            return Ok(summary_of_blob(id, size, written, traffic, begun));
-        }
-        if !fetch::all_here(velod, [id.blob])? {
-            self.progress.phase("getting");
-            traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
-        }
-        let transfer_seconds = begun.elapsed().as_secs_f64();
-        let content = Brought::to(self.node, self.limits).open(velod, id.blob)?;
-        let size = content.size_bytes;
-        let stored = velod.stat_one(id.blob)?.map_or(size, |stat| stat.stored_bytes.min(size));
-        let shared = self.options.link || destination.shares_extents_with(&self.node.paths().store_dir());
-        if !shared && !self.options.force {
-            fits(stored.saturating_add(SPARE_BYTES), destination.free_bytes()?, &destination.show(b""))?;
-        }
-        self.progress.phase("writing");
-        self.progress.total(size);
-        self.progress.set(0, "");
-        let placement = Placement {
-            dir,
-            name: name.to_owned(),
-            shown: dest.display().to_string(),
-            kind,
-            blob: id.blob,
-            mtime_ns: 0,
-            readers,
-            content,
-            link: self.options.link,
-        };
-        let written = write::write_one(&placement, self.limits.interrupt, self.progress)?;
-        Ok(Summary { transfer_seconds, ..summary_of_blob(id, size, written, traffic, begun) })
-    }
-
-    /// Writes a blob into a device or a pipe.
-    fn stream(
-        &mut self,
-        velod: &mut Client,
-        id: ObjectId,
-        dest: &Path,
-        begun: Instant,
-    ) -> anyhow::Result<Summary> {
-        let was_here = fetch::all_here(velod, [id.blob])?;
-        let mut traffic = Traffic::default();
-        if !was_here {
-            self.progress.phase("getting");
-            traffic = fetch(self.node, &[id], false, self.limits, self.progress)?;
-        }
-        let transfer_seconds = begun.elapsed().as_secs_f64();
-        let content = Brought::to(self.node, self.limits).open(velod, id.blob)?;
-        let size = content.size_bytes;
-        self.progress.phase("writing");
-        self.progress.total(size);
-        self.progress.set(0, "");
-        special::write_into(dest, &content, self.limits.interrupt, |bytes| self.progress.add(bytes))?;
-        if self.options.no_keep && !was_here {
-            forget(velod, vec![id.blob]);
-        }
-        let written = Written { entries: 1, linked: 0, bytes: size };
-        Ok(Summary { transfer_seconds, ..summary_of_blob(id, size, written, traffic, begun) })
-    }
-
-    /// The least size of a blob that somebody who has it states: whether it fits can be guessed from it, and no more, for nobody
-    /// has proven it.
-    fn size_elsewhere(&self, blob: &BlobId) -> anyhow::Result<Option<u64>> {
-        let id = blob.to_string();
-        let found: Vec<velo_control::client::Holders> =
-            self.node.control()?.get("/v1/where", &[("id", id.as_str())])?;
-        let holders = found.iter().flat_map(|found| &found.holders).filter(|holder| holder.complete);
-        Ok(holders.filter_map(|holder| holder.size_bytes).min())
-    }
 }
 
 /// Those that are not complete here.
@@ -435,22 +296,6 @@ pub fn forget_import(velod: &mut Client, id: ObjectId) {
 fn forget(velod: &mut Client, blobs: Vec<BlobId>) {
     for some in blobs.chunks(4096) {
         let _ = velod.forget(some.to_vec());
-    }
-}
-
-fn summary_of_blob(id: ObjectId, bytes: u64, written: Written, traffic: Traffic, begun: Instant) -> Summary {
-    Summary {
-        ok: true,
-        id: id.to_string(),
-        entries: 1,
-        bytes,
-        written_entries: written.entries,
-        written_bytes: written.bytes,
-        linked_entries: written.linked,
-        unchanged_entries: u64::from(written.entries + written.linked == 0),
-        traffic,
-        transfer_seconds: begun.elapsed().as_secs_f64(),
-        seconds: 0.0,
     }
 }
 

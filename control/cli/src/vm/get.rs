@@ -177,7 +177,7 @@ impl Get<'_> {
             return Ok(self.got(target, size, "pieces", 0, traffic, begun));
         }
         // A machine will write to the file, and the next version needs this one.
-        let options = get::Options { link: false, no_keep: false, in_place: false, force: self.force };
+        let options = get::Options { link: false, keep: get::Keep::InStore, force: self.force };
         let get = get::Get { node: self.node, options, limits: self.limits, progress: self.progress };
         let done = get.run(&target.to_string(), dest)?;
         Ok(Got {
