@@ -17,7 +17,6 @@ pub mod host {
 mod hot;
 pub mod identity;
 mod join;
-mod large_pages;
 pub mod local;
 mod metrics;
 mod numbers;

@@ -12,7 +12,6 @@ use velo_store::{Store, StoreOptions};
 
 use crate::engine::{DataPlane, DataPlaneOptions};
 use crate::identity::{Identity, RevokedNodes};
-use crate::large_pages;
 use crate::local::LocalSocket;
 use crate::ready::ReadyFile;
 use crate::service;
@@ -101,9 +100,6 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
             rehashed = recovery.rehashed,
             "the store was not shut down cleanly; its index was rebuilt"
         );
-    }
-    if let Some(advice) = large_pages::advice(&config.paths().store_dir()) {
-        tracing::info!("{advice}");
     }
     for blob in &recovery.damaged {
         tracing::error!(%blob, "damaged content is in quarantine: get it again");

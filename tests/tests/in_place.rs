@@ -1,11 +1,12 @@
-//! Content that is on the disk once: `velo get --in-place` and `velo put --in-place` leave large files to their owner, and nodes pass them on from there.
+//! Content that is on the disk once: `velo get` and `velo put --in-place` leave large files to their owner, and nodes pass them on from there.
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
-use velo_tests::{Cluster, Node, skip};
+use velo_tests::services::{http, nginx};
+use velo_tests::{Cluster, Node, Settings, skip, wait_until};
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("a path in UTF-8")
@@ -43,12 +44,12 @@ fn a_file_is_on_the_disk_once_and_goes_from_node_to_node() {
     assert!(used(&cluster.nodes[0]) < 4 << 20, "the large file was copied");
 
     let dest = cluster.path("dest");
-    cluster.nodes[1].ok(&["get", "--in-place", &id, text(&dest)]);
+    cluster.nodes[1].ok(&["get", &id, text(&dest)]);
     assert_same(&source, &dest);
     assert!(used(&cluster.nodes[1]) < 4 << 20, "the large file is on the disk twice");
     // Nothing is read or written again.
     let before = fs::metadata(dest.join("large")).expect("the file");
-    let again = cluster.nodes[1].json(&["get", "--in-place", &id, text(&dest)]);
+    let again = cluster.nodes[1].json(&["get", &id, text(&dest)]);
     assert_eq!((&again["written_entries"], &again["received_bytes"]), (&0.into(), &0.into()));
     let after = fs::metadata(dest.join("large")).expect("the file");
     assert_eq!((before.ino(), before.ctime_nsec()), (after.ino(), after.ctime_nsec()));
@@ -58,14 +59,14 @@ fn a_file_is_on_the_disk_once_and_goes_from_node_to_node() {
     cluster.nodes[1].stop();
     cluster.nodes[1].up(&[]);
     let third = cluster.path("third");
-    cluster.nodes[2].ok(&["get", "--in-place", &id, text(&third)]);
+    cluster.nodes[2].ok(&["get", &id, text(&third)]);
     assert_same(&source, &third);
 
     // A pin asks for a copy that lasts.
     cluster.nodes[2].ok(&["pin", &id]);
     assert!(used(&cluster.nodes[2]) >= 8 << 20);
     fs::remove_file(third.join("large")).expect("removed");
-    cluster.nodes[2].ok(&["get", "--in-place", &id, text(&third)]);
+    cluster.nodes[2].ok(&["get", &id, text(&third)]);
     assert_same(&source, &third);
 
     // What its owner changes is the node's no more, and a new one comes from elsewhere.
@@ -86,9 +87,120 @@ fn a_drained_node_receives_nothing_into_the_destination() {
     random_file(&source, 1, 2 << 20);
     let put = cluster.nodes[0].json(&["put", text(&source)]);
     cluster.nodes[1].ok(&["drain"]);
-    for option in ["--in-place", "--no-keep"] {
+    for option in ["--in-place", "--no-keep", "--keep-copy", "--force"] {
         let got = cluster.nodes[1].run(&["get", option, put["id"].as_str().expect("an id"), text(&dest)]);
         let why = String::from_utf8_lossy(&got.stderr);
         assert!(why.contains("drain --undo") && !dest.exists(), "{option}: {why}");
     }
+}
+
+fn put(node: &Node, source: &Path) -> String {
+    node.json(&["put", text(source)])["id"].as_str().expect("an id").to_owned()
+}
+
+/// A range of a blob, as a program on the node reads it.
+fn read(node: &Node, id: &str, first: usize, last: usize) -> Vec<u8> {
+    let url = format!("http://{}/v1/blobs/{id}", node.http().expect("it runs"));
+    let (token, range) = (format!("Bearer {}", node.token()), format!("bytes={first}-{last}"));
+    let (status, _, body) = http("GET", &url, &[("Authorization", &token), ("Range", &range)], b"");
+    assert_eq!(status, 206, "{}", String::from_utf8_lossy(&body));
+    body
+}
+
+#[test]
+fn a_copy_in_the_store_is_made_on_request_and_moves_on_request() {
+    let cluster = Cluster::start(2);
+    if !is_possible(&cluster) {
+        return;
+    }
+    let source = cluster.path("source");
+    random_file(&source, 1, 8 << 20);
+    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    for (at, (option, stored)) in
+        [("--keep-copy", true), ("--force", true), ("--in-place", false), ("--force", false)]
+            .iter()
+            .enumerate()
+    {
+        let dest = cluster.path(&format!("dest-{at}"));
+        let got = node.json(&["get", option, &id, text(&dest)]);
+        assert!(same_file(&source, &dest));
+        assert_eq!(got["received_bytes"], if at == 0 { 8 << 20 } else { 0 }, "{option}");
+        assert_eq!(used(node) >= 8 << 20, *stored, "{option}");
+    }
+}
+
+#[test]
+fn what_a_url_names_is_on_the_disk_once() {
+    let cluster = Cluster::start(1);
+    let root = cluster.path("served");
+    fs::create_dir(&root).expect("a folder");
+    random_file(&root.join("weights"), 1, 8 << 20);
+    let Some(server) = nginx(&root, &cluster.path(""), "").filter(|_| is_possible(&cluster)) else { return };
+    for name in ["first", "second"] {
+        let dest = cluster.path(name);
+        cluster.nodes[0].ok(&["get", &format!("{}/weights", server.url()), text(&dest)]);
+        assert!(same_file(&root.join("weights"), &dest));
+        assert!(used(&cluster.nodes[0]) < 1 << 20, "{name}: the file is on the disk twice");
+    }
+}
+
+#[test]
+fn more_large_files_than_one_job_takes_arrive_once_each() {
+    let cluster = Cluster::start(2);
+    if !is_possible(&cluster) {
+        return;
+    }
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    many_files(&source, 1, 20, 4096);
+    for at in 0..210 {
+        // Little data, but more than one piece.
+        let path = source.join(format!("large-{at}"));
+        random_file(&path, at, 4096);
+        fs::File::options().write(true).open(&path).expect("a file").set_len((1 << 20) + 1).expect("room");
+    }
+    fs::copy(source.join("large-0"), source.join("the-same")).expect("room");
+    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let got = node.json(&["get", &id, text(&dest)]);
+    assert_same(&source, &dest);
+    assert_eq!((node.counter("store_in_place"), &got["duplicate_pieces"]), (210, &0.into()));
+}
+
+#[test]
+fn a_reader_does_not_wait_behind_a_transfer_into_a_destination() {
+    // The whole file takes 40 s, which is longer than a reader waits.
+    let extra = "[net.limits]\ndownload = \"20Mbit/s\"\n".to_owned();
+    let cluster = Cluster::start_with(2, &Settings { extra, ..Settings::default() });
+    if !is_possible(&cluster) {
+        return;
+    }
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    random_file(&source, 1, 96 << 20);
+    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let mut get = node.command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
+    wait_until("the transfer has begun", || node.counter("pieces_verified_total") > 1);
+    let content = fs::read(&source).expect("the file");
+    assert!(read(node, &id, 70 << 20, (70 << 20) + 99) == content[70 << 20..(70 << 20) + 100]);
+    assert!(node.counter("pieces_verified_total") < 96, "the reader waited for the whole file");
+    // The rest comes from this host.
+    node.ok(&["put", text(&source)]);
+    assert!(get.wait().expect("it is ours").success(), "{}", node.log_tail());
+    assert!(same_file(&source, &dest));
+}
+
+#[test]
+fn programs_read_what_the_node_keeps_at_a_destination() {
+    let mut cluster = Cluster::start(2);
+    if !is_possible(&cluster) {
+        return;
+    }
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    random_file(&source, 1, 40 << 20);
+    let id = put(&cluster.nodes[0], &source);
+    cluster.nodes[1].ok(&["get", &id, text(&dest)]);
+    cluster.nodes[0].stop();
+    let (node, content) = (&cluster.nodes[1], fs::read(&source).expect("the file"));
+    assert!(read(node, &id, 30 << 20, content.len() - 1) == content[30 << 20..]);
+    wait_until("the store has a copy", || used(node) >= 40 << 20 && node.counter("store_partial") == 0);
+    fs::remove_file(&dest).expect("removed");
+    assert!(read(node, &id, 0, content.len() - 1) == content);
 }

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use velo_object::Pieces;
 
 /// A block of a file system, about: the unit in which zeros inside a piece stay holes.
-const BLOCK_BYTES: usize = 64 << 10;
+pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 
 /// The ranges of a file of `size_bytes` that may hold data, rising. One for all of it where the file is dense or the
 /// file system cannot tell.

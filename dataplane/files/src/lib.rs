@@ -7,6 +7,7 @@
 //!   neither an image nor a chain of deltas is ever held in memory or written out on the way.
 //! - [`encode()`] finds what differs between a version and a file, and writes the delta.
 //! - [`Version::write`] makes a file of a version, and writes only what differs from what the file has.
+//! - [`PieceWriter`] writes the pieces of a new file.
 //! - [`stamp`] tells whether a file is still what it was when it was read.
 //! - [`link_open_file()`] gives an open file another name.
 #![deny(unsafe_code)]
@@ -20,6 +21,7 @@ mod link;
 // As below.
 #[allow(unsafe_code)]
 pub mod memory;
+mod pieces;
 mod places;
 // Asks the kernel what neither `std` nor rustix has a safe call for.
 #[allow(unsafe_code)]
@@ -36,5 +38,6 @@ mod writeback;
 pub use encode::{Changed, Encoded, Encoding, New, changed_pieces, encode};
 pub use error::FileError;
 pub use link::link_open_file;
+pub use pieces::PieceWriter;
 pub use version::{MAX_STEPS, Version};
 pub use writeback::begin_writeback;

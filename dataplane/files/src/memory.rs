@@ -1,4 +1,33 @@
-//! Memory that was used for a while and is not needed any more.
+//! Requests to the allocator and to the kernel about memory.
+
+use std::fs::File;
+use std::os::fd::AsRawFd as _;
+
+/// A large page on x86-64, and on Arm with pages of 4 KiB.
+pub(crate) const LARGE_PAGE_BYTES: u64 = 2 << 20;
+
+/// Has the kernel put the aligned range at this offset of a file in a tmpfs into one large page. Its content stays. False if the kernel refuses.
+pub(crate) fn make_large_page(file: &File, offset_bytes: u64) -> bool {
+    /// `MADV_COLLAPSE`, which `libc` does not have for all systems.
+    const COLLAPSE: libc::c_int = 25;
+    const PAGE: usize = LARGE_PAGE_BYTES as usize;
+    let Ok(offset) = libc::off_t::try_from(offset_bytes) else { return false };
+    // SAFETY: twice the size is reserved, so an aligned page lies within it, and only there the file replaces the reservation. Nothing reads
+    // or writes the memory, and all of it is unmapped before the end.
+    unsafe {
+        let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        let reserved = libc::mmap(std::ptr::null_mut(), 2 * PAGE, libc::PROT_NONE, anonymous, -1, 0);
+        if reserved == libc::MAP_FAILED {
+            return false;
+        }
+        let page = reserved.map_addr(|address| address.next_multiple_of(PAGE));
+        let shared = libc::MAP_SHARED | libc::MAP_FIXED;
+        let made = libc::mmap(page, PAGE, libc::PROT_READ, shared, file.as_raw_fd(), offset) == page
+            && libc::madvise(page, PAGE, COLLAPSE) == 0;
+        libc::munmap(reserved, 2 * PAGE);
+        made
+    }
+}
 
 /// Has the allocator give free memory back to the system. It keeps what was freed in many small parts, which after a put of a million files is a lot.
 pub fn give_back() {

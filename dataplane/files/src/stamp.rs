@@ -68,6 +68,11 @@ fn system(file: impl AsFd) -> Option<u32> {
     rustix::fs::fstatfs(file).ok().map(|system| system.f_type as u32)
 }
 
+/// Whether a file lies in a tmpfs.
+pub(crate) fn is_in_memory(file: impl AsFd) -> bool {
+    system(file) == Some(TMPFS)
+}
+
 /// Whether the times of a file (or of files in a directory) tell of every change: only on file systems of this host, which keep times exactly.
 pub fn can_tell(file: impl AsFd) -> bool {
     let known = [EXT, XFS, BTRFS, BCACHEFS, F2FS, TMPFS];
@@ -100,7 +105,7 @@ pub fn is_written_to(file: &File) -> bool {
     }
     // Only the owner of a file gets a lease. After a flush the kernel notices the next write to a mapped page, but not in memory, where nothing is
     // flushed.
-    system(file) == Some(TMPFS) || file.sync_data().is_err()
+    is_in_memory(file) || file.sync_data().is_err()
 }
 
 #[cfg(test)]

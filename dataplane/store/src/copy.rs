@@ -5,8 +5,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use velo_files::PieceWriter;
 use velo_files::cores::{Buffers, on_all_cores};
-use velo_files::extents::{data_ranges, write_sparse};
+use velo_files::extents::{data_ranges, has_no_data};
 use velo_object::{
     BlobId, Outboard, OutboardBuilder, PIECE_BYTES, Pieces, chaining_value, hole_chaining_value,
 };
@@ -26,43 +27,6 @@ pub(crate) enum CopyError {
     Short,
     Read(io::Error),
     Write(io::Error),
-}
-
-/// Whether a piece has data, is known to be a hole, or is both.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Density {
-    Hole,
-    Sparse,
-    Dense,
-}
-
-struct Layout {
-    pieces: Pieces,
-    /// None: dense throughout.
-    density: Option<Vec<Density>>,
-}
-
-impl Layout {
-    fn of(file: &File, size_bytes: u64) -> io::Result<Self> {
-        let pieces = Pieces::new(size_bytes);
-        let ranges = data_ranges(file, size_bytes)?;
-        if ranges.len() == 1 && ranges[0] == (0..size_bytes) {
-            return Ok(Self { pieces, density: None });
-        }
-        let mut density = vec![Density::Hole; pieces.count() as usize];
-        for range in ranges {
-            for index in pieces.covering(range.clone()) {
-                let piece = pieces.range(index);
-                let whole = range.start <= piece.start && range.end >= piece.end;
-                density[index as usize] = if whole { Density::Dense } else { Density::Sparse };
-            }
-        }
-        Ok(Self { pieces, density: Some(density) })
-    }
-
-    fn density(&self, index: u64) -> Density {
-        self.density.as_ref().map_or(Density::Dense, |density| density[index as usize])
-    }
 }
 
 /// What a pass over a file works with, and what it tells of.
@@ -85,12 +49,10 @@ pub(crate) fn copy_and_hash(
     written: &(dyn Fn(u64) + Sync),
 ) -> Result<Hashed, CopyError> {
     target.set_len(size_bytes).map_err(CopyError::Write)?;
-    hash_each(source, size_bytes, pass, &|bytes, offset_bytes, density| {
-        match density {
-            Density::Dense => target.write_all_at(bytes, offset_bytes),
-            _ => write_sparse(target, bytes, offset_bytes),
-        }
-        .map_err(CopyError::Write)?;
+    let writer = PieceWriter::new(target, size_bytes);
+    hash_each(source, size_bytes, pass, &|bytes, offset_bytes| {
+        let Some(bytes) = bytes else { return writer.hole(target, offset_bytes).map_err(CopyError::Write) };
+        writer.write(target, bytes, offset_bytes).map_err(CopyError::Write)?;
         written(bytes.len() as u64);
         Ok(())
     })
@@ -98,13 +60,13 @@ pub(crate) fn copy_and_hash(
 
 /// Hashes a file of `size_bytes`.
 pub(crate) fn hash(file: &File, size_bytes: u64, pass: Pass<'_>) -> Result<Hashed, CopyError> {
-    hash_each(file, size_bytes, pass, &|_, _, _| Ok(()))
+    hash_each(file, size_bytes, pass, &|_, _| Ok(()))
 }
 
-/// What is done with bytes that begin at this place.
-type Each<'a> = dyn Fn(&[u8], u64, Density) -> Result<(), CopyError> + Sync + 'a;
+/// What is done with the piece at this offset. None: it is all zeros.
+type Each<'a> = dyn Fn(Option<&[u8]>, u64) -> Result<(), CopyError> + Sync + 'a;
 
-/// Hashes a file, and does something with what is not all zeros.
+/// Hashes a file, and does something with each piece.
 fn hash_each(
     source: &File,
     size_bytes: u64,
@@ -116,30 +78,30 @@ fn hash_each(
         let bytes = &mut buffer[..size_bytes as usize];
         read_whole(source, bytes, 0)?;
         let id = BlobId::of(bytes);
-        each(bytes, 0, Density::Sparse)?;
+        each(Some(bytes), 0)?;
         buffers.put(buffer);
         read.fetch_add(size_bytes, Relaxed);
         return Ok(Hashed { id, outboard: None });
     }
-    let layout = Layout::of(source, size_bytes).map_err(CopyError::Read)?;
+    let (pieces, data) = (Pieces::new(size_bytes), data_ranges(source, size_bytes).map_err(CopyError::Read)?);
     let piece = |buffer: &mut [u8], index: u64| -> Result<[u8; 32], CopyError> {
-        let range = layout.pieces.range(index);
+        let range = pieces.range(index);
         let len = range.end - range.start;
         read.fetch_add(len, Relaxed);
-        let density = layout.density(index);
-        if density == Density::Hole {
-            return Ok(hole_chaining_value(index, len));
+        let hole = || each(None, range.start).map(|()| hole_chaining_value(index, len));
+        if has_no_data(&data, pieces, index) {
+            return hole();
         }
         let bytes = &mut buffer[..len as usize];
         read_whole(source, bytes, range.start)?;
         if velo_simd::is_zero(bytes) {
-            return Ok(hole_chaining_value(index, len));
+            return hole();
         }
         let value = chaining_value(index, bytes);
-        each(bytes, range.start, density)?;
+        each(Some(bytes), range.start)?;
         Ok(value)
     };
-    let values = on_all_cores(layout.pieces.count(), threads, buffers, &piece)?;
+    let values = on_all_cores(pieces.count(), threads, buffers, &piece)?;
     let mut builder = OutboardBuilder::new(size_bytes);
     values.into_iter().for_each(|(index, value)| builder.set(index, value));
     let outboard = builder.finish();

@@ -6,11 +6,11 @@ use std::io::ErrorKind;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 
+use velo_files::PieceWriter;
 use velo_files::cores::on_all_cores;
-use velo_files::extents::write_sparse;
 use velo_files::stamp::{Stamp, can_tell, is_written_to, settle};
 use velo_object::{BlobId, Expected, ObjectId, Outboard, PIECE_BYTES, Pieces, Verified};
 
@@ -172,13 +172,12 @@ impl Inner {
         let holes =
             if whole && pieces.count() > 1 { Some(holes(from, size_bytes).at(&source)?) } else { None };
         sink.set_len(0).and_then(|()| sink.set_len(size_bytes)).at(destination)?;
-        // The kernel lets one in at a time.
-        let writing = Mutex::new(());
+        let writer = PieceWriter::new(sink, size_bytes);
         let copy = |buffer: &mut [u8], index: u64| -> Result<(), StoreError> {
-            if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
-                return Ok(());
-            }
             let range = pieces.range(index);
+            if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
+                return writer.hole(sink, range.start).at(destination);
+            }
             let bytes = &mut buffer[..(range.end - range.start) as usize];
             match from.read_exact_at(bytes, offset_bytes + range.start) {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
@@ -189,8 +188,7 @@ impl Inner {
             if !check(bytes, index) {
                 return Err(StoreError::Damaged(*id));
             }
-            let _alone = lock(&writing);
-            write_sparse(sink, bytes, range.start).at(destination)
+            writer.write(sink, bytes, range.start).at(destination)
         };
         on_all_cores(pieces.count(), self.threads, &self.buffers, &copy).map(drop)
     }

@@ -19,8 +19,8 @@ use crate::publish::{Arrival, check_pack};
 use crate::space::Reservation;
 use crate::store::{Inner, Shared, Store};
 use crate::{Durability, StageKind, StoreError};
-use velo_files::begin_writeback;
-use velo_files::extents::{punch, write_sparse};
+use velo_files::extents::punch;
+use velo_files::{PieceWriter, begin_writeback};
 
 /// Where a transfer stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,8 +53,8 @@ pub struct Staging {
     dirty: bool,
     /// It will be flushed before it is committed: what has come begins its way to the disk at once.
     flushed: bool,
-    /// Who writes into the file. The kernel lets one in at a time, and spins for the next on a core that others may need.
-    writing: Mutex<()>,
+    /// None: the blob was here before.
+    writer: Option<PieceWriter>,
     state: Mutex<Progress>,
     phase: Mutex<Phase>,
     reservation: Mutex<Option<Reservation>>,
@@ -92,12 +92,12 @@ impl Staging {
             pieces: Pieces::new(made.size_bytes),
             kind: made.kind,
             outboard: made.outboard,
+            writer: made.file.as_ref().map(|file| PieceWriter::new(file, made.size_bytes)),
             file: made.file,
             reader: made.reader,
             map: made.map,
             dirty: made.dirty,
             flushed,
-            writing: Mutex::new(()),
             state: Mutex::new(made.state),
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
             reservation: Mutex::new(made.reservation),
@@ -183,8 +183,8 @@ impl Staging {
             self.shared.counts.duplicate_pieces.fetch_add(1, Relaxed);
             return Ok(false);
         }
-        let file = match (&self.file, *lock(&self.phase)) {
-            (Some(file), Phase::Open) => file,
+        let (file, writer) = match (self.file.as_ref().zip(self.writer.as_ref()), *lock(&self.phase)) {
+            (Some(open), Phase::Open) => open,
             // It came by another way.
             (_, Phase::Committed) => {
                 self.shared.counts.duplicate_pieces.fetch_add(1, Relaxed);
@@ -197,14 +197,11 @@ impl Staging {
         }
         let offset = piece.offset_bytes();
         let hole = piece.is_hole();
-        let written = {
-            let _alone = lock(&self.writing);
-            match piece.bytes() {
-                Some(bytes) if self.dirty => file.write_all_at(bytes, offset),
-                Some(bytes) => write_sparse(file, bytes, offset),
-                None if self.dirty => punch(file, offset, len),
-                None => Ok(()),
-            }
+        let written = match piece.bytes() {
+            Some(bytes) if self.dirty => file.write_all_at(bytes, offset),
+            Some(bytes) => writer.write(file, bytes, offset),
+            None if self.dirty => punch(file, offset, len),
+            None => writer.hole(file, offset),
         };
         written
             .and_then(|()| self.map.as_ref().map_or(Ok(()), |map| map.set(index, hole)))

@@ -272,3 +272,53 @@ fn the_scrub_checks_files_in_place_and_leaves_them_there() {
     assert_eq!(served(&store, &id), Some(content));
     assert!(path.exists());
 }
+
+/// What a reader gets of a range, as readers ask for it.
+fn read_range(store: &Store, id: &BlobId, file: &File, start: usize, len: usize) -> Option<Vec<u8>> {
+    store.wait(id, start as u64..(start + len) as u64, Instant::now()).ok()?;
+    let mut bytes = vec![0; len];
+    file.read_exact_at(&mut bytes, start as u64).expect("it is there");
+    Some(bytes)
+}
+
+#[test]
+fn a_reader_of_a_large_file_gets_each_range_without_waiting_for_the_copy() {
+    let Some((dir, own)) = beside() else { return };
+    let store = open(&dir);
+    let mut content = noise((40 << 20) + 5, 1);
+    content[8 << 20..12 << 20].fill(0);
+    let id = put_in_place(&store, &write(&own, "model", &content));
+    let opened = store.open_blob(&id, true).expect("here");
+    assert_eq!((opened.complete, opened.size_bytes), (false, content.len() as u64));
+    for start in [(40 << 20) - 5, (8 << 20) - 5, 0] {
+        assert_eq!(
+            read_range(&store, &id, &opened.file, start, 10).as_deref(),
+            Some(&content[start..start + 10])
+        );
+    }
+    let began = Instant::now();
+    while !store.open_blob(&id, true).expect("here").complete {
+        assert!(began.elapsed() < Duration::from_secs(60), "the copy is not completed");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    assert!(read(&store, &id) == content);
+}
+
+#[test]
+fn a_reader_gets_nothing_of_a_change_during_the_copy() {
+    let Some((dir, own)) = beside() else { return };
+    let store = open(&dir);
+    let content = noise(64 << 20, 1);
+    let path = write(&own, "model", &content);
+    let id = put_in_place(&store, &path);
+    let opened = store.open_blob(&id, true).expect("here");
+    File::options()
+        .write(true)
+        .open(&path)
+        .expect("a file")
+        .write_all_at(b"mine", 63 << 20)
+        .expect("written");
+    // The copy may have been faster.
+    let found = read_range(&store, &id, &opened.file, 63 << 20, 4);
+    assert!(found.is_none_or(|found| found == content[63 << 20..][..4]));
+}

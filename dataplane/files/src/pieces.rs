@@ -1,0 +1,139 @@
+//! Writes the pieces of a new file, from any thread and in any order.
+//!
+//! A tmpfs allocates each page of 4 KiB by itself unless it is mounted with `huge=`. That takes three times as long as copying the bytes. So in a
+//! tmpfs the first piece of each pair asks for one large page for both.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustix::fs::{OFlags, fcntl_getfl};
+use velo_object::PIECE_BYTES;
+
+use crate::extents::{BLOCK_BYTES, punch, write_sparse};
+use crate::memory::{LARGE_PAGE_BYTES, make_large_page};
+use crate::stamp::is_in_memory;
+
+/// Requests for a large page that may fail in a row. Linux before 6.1 refuses all, and fragmented memory makes them slow.
+const FAILURES: u32 = 4;
+
+/// Writes into one file that has its final size and no data yet. Zeros stay holes.
+#[derive(Debug)]
+pub struct PieceWriter {
+    size_bytes: u64,
+    /// Also taken for each write: the kernel lets one in at a time, and spins for the next on a core that others may need.
+    pages: Mutex<LargePages>,
+}
+
+#[derive(Debug)]
+struct LargePages {
+    attempts_left: u32,
+    /// Pairs of which one piece has come, by their offset, and whether they have a large page.
+    begun: HashMap<u64, bool>,
+}
+
+impl PieceWriter {
+    /// For this file.
+    pub fn new(file: &File, size_bytes: u64) -> Self {
+        // Only a file that can be read can be mapped.
+        let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
+        let possible = size_bytes >= LARGE_PAGE_BYTES && is_in_memory(file) && is_readable();
+        let attempts_left = if possible { FAILURES } else { 0 };
+        Self { size_bytes, pages: Mutex::new(LargePages { attempts_left, begun: HashMap::new() }) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LargePages> {
+        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes a piece.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn write(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
+        let mut pages = self.lock();
+        let page = offset_bytes - offset_bytes % LARGE_PAGE_BYTES;
+        let zeros = || bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| velo_simd::is_zero(block));
+        match pages.begun.remove(&page) {
+            Some(true) => {
+                for (at, block) in zeros() {
+                    punch(file, offset_bytes + (at * BLOCK_BYTES) as u64, block.len() as u64)?;
+                }
+            }
+            None if pages.attempts_left > 0 && page + LARGE_PAGE_BYTES <= self.size_bytes => {
+                let mut large = false;
+                if zeros().next().is_none() {
+                    // The kernel makes no large page of an empty range.
+                    file.write_all_at(&bytes[..1], offset_bytes)?;
+                    large = make_large_page(file, page);
+                    pages.attempts_left = if large { FAILURES } else { pages.attempts_left - 1 };
+                }
+                pages.begun.insert(page, large);
+            }
+            Some(false) | None => {}
+        }
+        write_sparse(file, bytes, offset_bytes)
+    }
+
+    /// A piece is all zeros.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
+        let mut pages = self.lock();
+        let page = offset_bytes - offset_bytes % LARGE_PAGE_BYTES;
+        match pages.begun.remove(&page) {
+            Some(true) => return punch(file, offset_bytes, PIECE_BYTES),
+            None if pages.attempts_left > 0 => _ = pages.begun.insert(page, false),
+            Some(false) | None => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+
+    #[test]
+    fn content_and_holes_are_the_same_in_every_order() {
+        const PIECE: usize = PIECE_BYTES as usize;
+        let (dense, hole) = (vec![7; PIECE], vec![0; PIECE]);
+        let half = [&dense[..PIECE / 2], &hole[..PIECE / 2]].concat();
+        let pairs = [[&dense, &dense], [&dense, &hole], [&hole, &dense], [&dense, &half], [&half, &hole]];
+        let pieces: Vec<&[u8]> =
+            pairs.concat().into_iter().map(Vec::as_slice).chain([&dense[..4096]]).collect();
+        let content = pieces.concat();
+        let data_bytes = content.iter().filter(|byte| **byte != 0).count() as u64;
+        for reversed in [false, true] {
+            let file = tempfile::tempfile_in("/dev/shm").or_else(|_| tempfile::tempfile()).expect("a file");
+            file.set_len(content.len() as u64).expect("its size");
+            let writer = PieceWriter::new(&file, content.len() as u64);
+            let mut order: Vec<_> = pieces.iter().enumerate().collect();
+            if reversed {
+                order.reverse();
+            }
+            for (index, piece) in order {
+                let offset = (index * PIECE) as u64;
+                let written = if *piece == hole {
+                    writer.hole(&file, offset)
+                } else {
+                    writer.write(&file, piece, offset)
+                };
+                written.expect("room");
+            }
+            let mut found = vec![1; content.len()];
+            file.read_exact_at(&mut found, 0).expect("all of it");
+            assert!(found == content);
+            // A tmpfs that is mounted with `huge=` rounds up to large pages by itself.
+            let rounds_up = std::fs::read_to_string("/proc/mounts").is_ok_and(|all| all.contains("huge="));
+            assert!(
+                rounds_up || file.metadata().expect("a file").blocks() * 512 <= data_bytes + PIECE_BYTES / 4
+            );
+        }
+    }
+}
