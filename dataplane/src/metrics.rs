@@ -83,6 +83,12 @@ numbers! { Gauges:
     blobs_active,
     /// Reads outstanding.
     reads_in_flight,
+    /// The measured rate of UDP within the zone; 0 until it is known.
+    calibration_udp_bytes_per_second,
+    /// That of TCP.
+    calibration_tcp_bytes_per_second,
+    /// 1 if TCP is used because it is faster.
+    calibration_prefers_tcp,
     /// Peers that can be read from.
     sources,
     /// Bytes of the pieces that are kept in memory.

@@ -164,9 +164,10 @@ impl Node {
     /// Moves the node, which has not been started, to the network namespace of `end`, with these addresses of it.
     pub fn move_to(&mut self, end: &namespaces::End, settings: &Settings) {
         let Settings { trusted, fabric, extra, .. } = settings;
-        let (fabric, ip) = (fabric.unwrap_or("udp"), end.v4);
+        let fabrics = fabric.map_or(String::new(), |fabric| format!("fabrics = [\"{fabric}\"]\n"));
+        let ip = end.v4;
         let config = format!(
-            "[net]\nlisten = [\"{ip}:7440\"]\ntrusted = {trusted}\nfabrics = [\"{fabric}\"]\n\
+            "[net]\nlisten = [\"{ip}:7440\"]\ntrusted = {trusted}\n{fabrics}\
              [fabric.udp]\nlisten = \"{ip}:7442\"\n[gossip]\nlisten = \"{ip}:7440\"\n\
              [http]\nlisten = \"127.0.0.1:0\"\n{extra}"
         );

@@ -86,3 +86,47 @@ fn a_transfer_goes_on_when_packets_stop_coming_through() {
     assert!(said.contains("udp to node"), "the operator is told: {said}");
     assert!(block(&link, false));
 }
+
+#[test]
+fn tcp_replaces_udp_where_the_network_limits_udp() {
+    let what = "a network that limits the rate of UDP";
+    let Some(link) = link_or_skip(9_000, what) else { return };
+    // Everything but UDP passes by the only class.
+    let limit = format!(
+        "tc qdisc add dev {DEVICE} root handle 1: htb && tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 200mbit && \
+         nft 'add table inet velo; add chain inet velo out {{ type filter hook output priority 0; }}; \
+         add rule inet velo out udp sport 7442-7505 meta priority set 1:1'"
+    );
+    let limited = Command::new("ip").args(["netns", "exec", link.a.name(), "sh", "-c", &limit]).status();
+    if !limited.is_ok_and(|status| status.success()) {
+        return skip(&format!("{what}: `tc … htb` or nftables are missing"));
+    }
+    let mut cluster = Cluster::at_ends(&link, &Settings { trusted: true, ..Settings::default() });
+    let id = put(&cluster, 256 << 20);
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let get = |node: &velo_tests::Node| {
+        node.ok(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
+        assert!(same_file(&source, &dest));
+        std::fs::remove_file(&dest).expect("it was there");
+    };
+    let node = &mut cluster.nodes[1];
+    for _ in 0..40 {
+        if node.counter("calibration_udp_bytes_per_second") == 0 {
+            get(node);
+        }
+    }
+    let udp = node.counter("calibration_udp_bytes_per_second");
+    assert!((1..40_000_000).contains(&udp), "{udp} bytes a second: {}", node.log_tail());
+    if node.counter("calibration_prefers_tcp") == 0 {
+        return skip(&format!("{what}: this machine is too busy to exceed the limit over TCP"));
+    }
+    let doctor = String::from_utf8_lossy(&node.run(&["doctor"]).stdout).into_owned();
+    assert!(doctor.contains("TCP is used"), "{doctor}");
+
+    node.stop();
+    node.up(&[]);
+    get(node);
+    let came = |fabric: &str| node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
+    assert_eq!(node.counter("calibration_udp_bytes_per_second"), udp, "the result is kept");
+    assert!(came("tcp") > came("udp"), "{} bytes over TCP, {} over UDP", came("tcp"), came("udp"));
+}

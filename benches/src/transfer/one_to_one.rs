@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use velo_object::BlobId;
-use velo_tests::Node;
+use velo_tests::{Cluster, Node};
 
 use super::{NAME, Run, clear, cluster, cp, get, writing};
 use crate::nodes::{into_the_store, node_id, pids, put};
@@ -18,19 +18,19 @@ use crate::tools::{self, Isolated};
 /// How the nodes are configured, and what they must reach.
 struct Setting {
     name: &'static str,
-    /// None: the default, which is `udp` here.
+    /// None: the default, where the node chooses.
     fabric: Option<&'static str>,
     trusted: bool,
     /// For `velo get` beside nginx and curl: the throughput, and how many times less processor time.
     get: Bars,
     processor: Bars,
-    /// For a transfer into the store: beside `cp` if the network is trusted, else beside nginx and curl.
+    /// For a transfer over UDP into the store: beside `cp` if the network is trusted, else beside nginx and curl.
     store: Option<Bars>,
 }
 
 const SETTINGS: [Setting; 4] = [
     Setting {
-        name: "udp sealed (the default)",
+        name: "sealed (the default)",
         fabric: None,
         trusted: false,
         get: Bars::new(1.0, 2.0),
@@ -38,7 +38,7 @@ const SETTINGS: [Setting; 4] = [
         store: Some(Bars::new(1.3, 2.0)),
     },
     Setting {
-        name: "udp trusted",
+        name: "trusted",
         fabric: None,
         trusted: true,
         get: Bars::new(1.2, 2.0),
@@ -82,10 +82,12 @@ impl Setting {
                 return Ok(());
             }
         };
+        // It reads the file itself, because memory has no room for a third copy.
+        let packets = self.store.map(|_| cluster(run.scratch, 2, Some("udp"), self.trusted));
         let cluster = cluster(run.scratch, 2, self.fabric, self.trusted);
         let (provider, receiver) = (&cluster.nodes[0], &cluster.nodes[1]);
         let id = put(provider, run.big, &["--name", NAME])?;
-        let (pids, provider_id, dest) = (pids(&cluster.nodes), node_id(provider)?, run.scratch.join("dest"));
+        let (pids, dest) = (pids(&cluster.nodes), run.scratch.join("dest"));
         let by_get = || {
             let taken = timed(&pids, || get(receiver, &dest));
             clear(receiver, &id.to_string(), &dest);
@@ -95,14 +97,22 @@ impl Setting {
             ("velo get", Box::new(by_get)),
             ("curl", Box::new(|| writing(&mut tools::curl(&server, tls, "big", &dest), &server.pids, &dest))),
         ];
-        if self.store.is_some() {
-            work.push(("into the store", Box::new(|| into_the_store(receiver, id.blob, provider_id, &pids))));
+        if let Some(Cluster { nodes, .. }) = &packets {
+            put(&nodes[0], run.big, &["--in-place"])?;
+            let provider = node_id(&nodes[0])?;
+            work.push((
+                "into the store",
+                Box::new(move || into_the_store(&nodes[1], id.blob, provider, &[])),
+            ));
         }
         if self.store.is_some() && self.trusted {
             work.push(("cp", Box::new(|| writing(&mut cp(run.big, &dest), &[], &dest))));
         }
         let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
-        cluster.assert_carried_by(self.fabric.unwrap_or("udp"));
+        packets.inspect(|packets| packets.assert_carried_by("udp"));
+        if receiver.counter("calibration_prefers_tcp") == 1 {
+            report.note(format!("{name}: the node chose TCP"));
+        }
         // What a careful user of curl adds.
         let hash =
             rounds(run.rounds, run.scratch, 0, vec![("BLAKE3", Box::new(|| timed(&[], || hash(run.big))))])?;
@@ -116,7 +126,7 @@ impl Setting {
         rate("velo get", medians[0], (nginx, medians[1]), self.get);
         if let Some(bars) = self.store {
             let other = medians.get(3).map_or((nginx, medians[1]), |cp| ("cp", *cp));
-            rate("into the store", medians[2], other, bars);
+            rate("udp into the store", medians[2], other, bars);
         }
         let per_gb = |cpu_seconds: f64| cpu_seconds * 1e9 / run.big_bytes as f64;
         let (ours, theirs) =

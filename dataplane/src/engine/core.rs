@@ -12,6 +12,7 @@ use velo_socket::JobId;
 use velo_store::Store;
 use velo_swarm::Planner;
 
+use super::choice::Choice;
 use super::exchange::HeldHave;
 use super::handle::Shared;
 use super::inbox::Input;
@@ -113,6 +114,7 @@ pub(super) struct Engine {
     pub(super) packets: Vec<PacketFabric>,
     pub(super) rdma: Option<RdmaFabric>,
     pub(super) tcp_rank: u8,
+    pub(super) choice: Choice,
     pub(super) verifiers: Vec<VerifierPort>,
     pub(super) sleeper: Sleeper,
     pub(super) epoch: Instant,
@@ -173,6 +175,7 @@ pub(super) struct Parts {
     pub(super) packets: Vec<PacketFabric>,
     pub(super) rdma: Option<RdmaFabric>,
     pub(super) tcp_rank: u8,
+    pub(super) choice: Choice,
     pub(super) verifiers: Vec<VerifierPort>,
     pub(super) sleeper: Sleeper,
     pub(super) packet_paths_max: usize,
@@ -196,6 +199,7 @@ impl Engine {
             packets: parts.packets,
             rdma: parts.rdma,
             tcp_rank: parts.tcp_rank,
+            choice: parts.choice,
             verifiers: parts.verifiers,
             sleeper: parts.sleeper,
             epoch: Instant::now(),
@@ -350,6 +354,7 @@ impl Engine {
         self.look_after_crowds(now);
         self.dial(now);
         self.look_after_fabrics(now);
+        self.look_after_choice(now);
         self.fail_pathless(now);
         self.look_at_turns(now);
         self.find_waiting_jobs(now);

@@ -3,6 +3,8 @@
 //! Everybody else speaks to it through an [`EngineHandle`].
 
 mod board;
+mod calibration;
+mod choice;
 mod core;
 mod crowd;
 mod exchange;

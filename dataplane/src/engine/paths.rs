@@ -552,7 +552,7 @@ impl Engine {
         let Some(peer) = self.peers.get(&node) else { return };
         let carries = |set: &&PathSet| match peer.only {
             Some((only, _)) => set.proven && set.fabric == only,
-            None => set.proven && set.rank < tcp,
+            None => set.proven && set.rank < tcp && peer.preferred().is_none(),
         };
         let best = peer.fabrics.sets.iter().filter(carries).min_by_key(|set| set.rank);
         peer.counters.set_fabric(best.map_or(Fabric::Tcp, |set| set.fabric));

@@ -73,6 +73,8 @@ pub(super) struct Peer {
     pub(super) counters: Arc<PeerCounters>,
     /// The only fabric that it is read from over, and its rank, while that is measured.
     pub(super) only: Option<(Fabric, u8)>,
+    /// The rank of TCP, if that was measured to be faster than what comes before it.
+    pub(super) prefers: Option<u8>,
     /// What it delivered when it was last read from, in bytes per second; 0 where it was not.
     pub(super) rate: u64,
 }
@@ -100,6 +102,7 @@ impl Peer {
             to_end: BTreeSet::new(),
             counters,
             only: None,
+            prefers: None,
             rate: 0,
         }
     }
@@ -138,12 +141,17 @@ impl Peer {
 
     /// Whether something better than streams carries what is read from it.
     pub(super) fn is_carried_by_better(&self, tcp_rank: u8) -> bool {
-        self.usable().any(|path| path.rank < tcp_rank)
+        (self.prefers.is_none() || self.only.is_some()) && self.usable().any(|path| path.rank < tcp_rank)
+    }
+
+    /// The rank of streams, if they are preferred and one takes reads.
+    pub(super) fn preferred(&self) -> Option<u8> {
+        self.prefers.filter(|rank| self.usable().any(|path| path.rank == *rank))
     }
 
     /// Of the best fabric's paths the one with the fewest outstanding reads, if one takes more.
     pub(super) fn free_path(&mut self) -> Option<&mut PeerPath> {
-        let best = self.usable().map(|path| path.rank).min()?;
+        let best = self.preferred().or_else(|| self.usable().map(|path| path.rank).min())?;
         let of_best = self.paths.iter_mut().filter(|path| path.usable && path.rank == best);
         of_best.min_by_key(|path| path.reads).filter(|path| path.reads < path.most)
     }

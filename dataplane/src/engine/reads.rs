@@ -237,14 +237,14 @@ impl Engine {
             WorkerEvent::Arrived { path, tag, bytes } => {
                 self.waiting.reads = self.waiting.reads.saturating_sub(1);
                 self.waiting.checks += 1;
-                self.received(path, u64::from(bytes));
+                self.received(now, path, u64::from(bytes));
                 add(&self.shared.metrics.counters.pieces_received_total, 1);
                 // What is no longer needed is verified all the same by now: its verdict says that it was there.
                 let (Arrival::Check | Arrival::Discard) = self.planner.handle_piece_read(now, tag, bytes);
             }
             WorkerEvent::Collected { path, tag, buffer } => {
                 self.waiting.reads = self.waiting.reads.saturating_sub(1);
-                self.received(path, buffer.as_ref().len() as u64);
+                self.received(now, path, buffer.as_ref().len() as u64);
                 self.collected(now, tag, buffer.as_ref());
             }
             WorkerEvent::Failed { path, tag, error } => {
@@ -301,7 +301,10 @@ impl Engine {
         true
     }
 
-    fn received(&mut self, path: PathId, bytes: u64) {
+    fn received(&mut self, now: u64, path: PathId, bytes: u64) {
+        if let Some(place) = self.paths.get(&path).copied() {
+            self.measure(now, &place.node, place.fabric, bytes);
+        }
         if let Some(peer) = self.path_done(path).and_then(|node| self.peers.get(&node)) {
             peer.counters.received_bytes.fetch_add(bytes, Ordering::Relaxed);
         }

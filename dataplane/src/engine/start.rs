@@ -16,6 +16,7 @@ use velo_object::{NodeId, PIECE_BYTES};
 use velo_store::Store;
 use velo_swarm::{Limits, Planner, Rates};
 
+use super::choice::Choice;
 use super::core::{Engine, Parts, Settings, VerifierPort, WorkerPort};
 use super::fatal::{EndsProcess, EndsWith};
 use super::handle::{EngineHandle, Shared};
@@ -79,6 +80,10 @@ pub struct DataPlaneOptions {
     pub stall_timeout: Duration,
     /// What moves pieces, best first.
     pub fabrics: FabricChoice,
+    /// Whether TCP replaces UDP if it turns out to be faster.
+    pub calibrate: bool,
+    /// Whether content may travel in the clear.
+    pub trusted: bool,
     /// Whether pieces that cross zones may be compressed.
     pub compress: bool,
     /// How much is sent.
@@ -108,6 +113,8 @@ impl DataPlaneOptions {
             streams_per_peer: config.net.streams_per_peer.into(),
             stall_timeout: Duration::from_millis(config.net.stall_timeout_ms),
             fabrics: FabricChoice::from_config(config),
+            calibrate: config.net.fabrics == velo_config::Config::default().net.fabrics,
+            trusted: config.net.trusted,
             compress: config.net.compress,
             uploads: UploadLimits::from_config(limits),
             rates: Rates {
@@ -235,6 +242,9 @@ impl DataPlane {
         getrandom::fill(&mut seed).map_err(|error| io::Error::other(error.to_string()))?;
         let tasks = TaskQueue::start(usable.clamp(2, 4), &store, &shared)?;
         let pair_tasks = TaskQueue::start(if rdma.is_some() { PAIR_TASKS } else { 0 }, &store, &shared)?;
+        let has_only_udp = rdma.is_none() && packets.iter().map(|own| own.kind.fabric()).eq([Fabric::Udp]);
+        let calibrates = options.calibrate && has_only_udp;
+        let choice = if calibrates { Choice::load(&store, options.trusted) } else { Choice::off() };
         let handle = EngineHandle::new(shared.clone());
         let engine = Engine::new(Parts {
             settings: Settings { streams_per_peer: streams, compress: options.compress },
@@ -250,6 +260,7 @@ impl DataPlane {
             packets,
             rdma,
             tcp_rank,
+            choice,
             verifiers: verifier_ports,
             sleeper,
             packet_paths_max: packet_paths_max(&options),

@@ -10,6 +10,7 @@ use velo_object::{BlobId, NodeId, Outboard, PIECE_BYTES, PieceSet};
 use velo_socket::{Error, JobId};
 use velo_store::{Have, StageKind, Staging, Store, StoreError};
 
+use super::calibration::Rates;
 use super::handle::Shared;
 use super::inbox::Input;
 use super::pairs::{PairTask, PairsDone};
@@ -41,6 +42,8 @@ pub(super) enum Task {
     Table { blob: BlobId, jobs: Vec<JobId> },
     /// What is here of blobs that a peer is interested in.
     Haves { node: NodeId, blobs: Vec<BlobId> },
+    /// Write the rates of UDP and TCP into the book.
+    KeepRates { key: &'static str, rates: Rates },
     /// Make, connect or destroy queue pairs.
     Pairs(PairTask),
     /// Open a port that had failed, if it is up.
@@ -225,6 +228,10 @@ fn perform(store: &Store, task: Task, tell: &mut dyn FnMut(Done) -> bool) -> boo
             let indexed = store.index_pack(&blob);
             let here = indexed.and_then(|here| if here { Ok(()) } else { Err(StoreError::NotFound(blob)) });
             tell(Done::Committed { serial, blob, result: here.map_err(|error| store_error(&error)) })
+        }
+        Task::KeepRates { key, rates } => {
+            super::choice::keep(store, key, rates);
+            true
         }
         Task::Pairs(pairs) => super::pairs::perform(pairs).is_none_or(|done| tell(Done::Pairs(done))),
         Task::Renew { port, plugin, device_port, parts } => {

@@ -95,6 +95,7 @@ impl Bench {
             packets: Vec::new(),
             rdma: None,
             tcp_rank: TCP,
+            choice: super::choice::Choice::off(),
             verifiers: Vec::new(),
             packet_paths_max: 8,
             store,

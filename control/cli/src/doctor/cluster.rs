@@ -57,6 +57,7 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
     let mut fabrics: Vec<&str> = fabrics.collect();
     fabrics.dedup();
     findings.push(Finding::good("fabrics", format!("{} in use", fabrics.join(", "))));
+    findings.extend(calibration(node));
     findings.extend(services(node));
     let peers = node.control().and_then(|control| control.get("/v1/peers", &[]));
     let peers: Vec<PeerView> = peers.unwrap_or_default();
@@ -74,6 +75,17 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
     findings.extend(mtu(&others));
     findings.extend(clocks(node));
     findings
+}
+
+/// What the comparison of UDP and TCP has found.
+fn calibration(node: &Node) -> Option<Finding> {
+    let gauges = node.velod().ok()?.status().ok()?.gauges;
+    let gauge = |name: &str| gauges.iter().find(|(found, _)| found == name).map(|(_, value)| *value);
+    let udp = gauge("calibration_udp_bytes_per_second").filter(|rate| *rate > 0)?;
+    let tcp = gauge("calibration_tcp_bytes_per_second")?;
+    let used = if gauge("calibration_prefers_tcp")? == 1 { "TCP" } else { "UDP" };
+    let found = format!("UDP {}/s, TCP {}/s: {used} is used", output::bytes(udp), output::bytes(tcp));
+    Some(Finding::good("measured", found))
 }
 
 /// The cache and the origin, asked for something that they do not have.

@@ -1,0 +1,167 @@
+//! Finds out during the first large transfers whether UDP or TCP is faster within the zone. No I/O and no clock.
+//!
+//! Networks differ: some limit the rate of UDP, and some cards segment only TCP. So both take turns, in pairs of short slices. A slice counts only if
+//! reads were outstanding all the time. UDP stays unless TCP is clearly faster.
+
+use velo_config::Fabric;
+use velo_object::PIECE_BYTES;
+
+/// Bytes that a node receives before it measures. A node with few transfers has nothing to gain.
+const FIRST_BYTES: u64 = 256 << 20;
+/// After a change, the time in which reads over the other fabric end.
+const SETTLE_US: u64 = 250_000;
+/// The least that one slice lasts, and that arrives in it.
+const SLICE_US: u64 = 250_000;
+const SLICE_BYTES: u64 = 32 * PIECE_BYTES;
+const PAIRS: usize = 5;
+/// Slices in a row that the other fabric carried. Then the peers lack one of the two, and measuring ends.
+const MISSES: u32 = 8;
+/// TCP is used if its rate is at least this percentage of UDP's.
+const TCP_PERCENT: u64 = 120;
+
+/// What was measured, in bytes per second.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Rates {
+    pub(crate) udp: u64,
+    pub(crate) tcp: u64,
+}
+
+impl Rates {
+    /// The fabric that is used.
+    pub(crate) fn choice(self) -> Fabric {
+        if self.tcp / TCP_PERCENT > self.udp / 100 { Fabric::Tcp } else { Fabric::Udp }
+    }
+}
+
+/// Where the measurement stands.
+#[derive(Debug)]
+pub(super) enum Calibration {
+    Off,
+    Measuring(Trial),
+    Done(Rates),
+}
+
+/// A measurement that is under way. It continues from one transfer to the next.
+#[derive(Debug, Default)]
+pub(super) struct Trial {
+    received_bytes: u64,
+    /// The rates of the slices so far: UDP, TCP, UDP and so on.
+    rates: Vec<u64>,
+    slice: Option<Slice>,
+    misses: u32,
+}
+
+#[derive(Debug)]
+struct Slice {
+    fabric: Fabric,
+    /// Bytes count from this time on.
+    from_us: u64,
+    bytes: u64,
+    other_bytes: u64,
+}
+
+impl Calibration {
+    /// The fabric that reads within the zone are to use now.
+    pub(super) fn choice(&self) -> Fabric {
+        match self {
+            Self::Measuring(Trial { slice: Some(slice), .. }) => slice.fabric,
+            Self::Done(rates) => rates.choice(),
+            Self::Off | Self::Measuring(_) => Fabric::Udp,
+        }
+    }
+
+    /// Content has arrived from a node of the zone.
+    pub(super) fn received(&mut self, now: u64, fabric: Fabric, bytes: u64) {
+        let Self::Measuring(trial) = self else { return };
+        trial.received_bytes += bytes;
+        if let Some(slice) = trial.slice.as_mut().filter(|slice| now > slice.from_us) {
+            *(if fabric == slice.fabric { &mut slice.bytes } else { &mut slice.other_bytes }) += bytes;
+        }
+    }
+
+    /// Called several times a second. `busy`: reads are outstanding. Returns the result once.
+    pub(super) fn tick(&mut self, now: u64, busy: bool) -> Option<Rates> {
+        let Self::Measuring(trial) = self else { return None };
+        if !busy || trial.received_bytes < FIRST_BYTES {
+            trial.slice = None;
+            return None;
+        }
+        if let Some(Slice { from_us, bytes, other_bytes, .. }) = trial.slice {
+            let all = bytes + other_bytes;
+            if now < from_us + SLICE_US || all < SLICE_BYTES {
+                return None;
+            }
+            if other_bytes * 5 <= all {
+                trial.rates.push(all * 1_000_000 / (now - from_us));
+                trial.misses = 0;
+            } else {
+                trial.misses += 1;
+            }
+        }
+        if trial.misses == MISSES {
+            *self = Self::Off;
+            return None;
+        }
+        if trial.rates.len() == 2 * PAIRS {
+            let mut pairs: Vec<Rates> =
+                trial.rates.chunks(2).map(|pair| Rates { udp: pair[0].max(1), tcp: pair[1] }).collect();
+            pairs.sort_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
+            *self = Self::Done(pairs[PAIRS / 2]);
+            return Some(pairs[PAIRS / 2]);
+        }
+        let fabric = if trial.rates.len().is_multiple_of(2) { Fabric::Udp } else { Fabric::Tcp };
+        trial.slice = Some(Slice { fabric, from_us: now + SETTLE_US, bytes: 0, other_bytes: 0 });
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A minute of transfers. `network` gets the tick and the chosen fabric, and says what carries how many MB/s.
+    fn run(network: impl Fn(u64, Fabric) -> (Fabric, u64)) -> Calibration {
+        let mut calibration = Calibration::Measuring(Trial::default());
+        for tick in 1..=600 {
+            let (fabric, rate) = network(tick, calibration.choice());
+            for step in 0..10 {
+                calibration.received((tick - 1) * 100_000 + (step + 1) * 10_000, fabric, rate * 10_000);
+            }
+            calibration.tick(tick * 100_000, rate > 0);
+        }
+        calibration
+    }
+
+    fn steady(udp: u64, tcp: u64) -> impl Fn(u64, Fabric) -> (Fabric, u64) {
+        move |_, fabric| (fabric, if fabric == Fabric::Udp { udp } else { tcp })
+    }
+
+    #[test]
+    fn tcp_is_chosen_only_if_it_is_clearly_faster() {
+        for (udp, tcp, choice) in
+            [(100, 1000, Fabric::Tcp), (1000, 1100, Fabric::Udp), (1000, 300, Fabric::Udp)]
+        {
+            let Calibration::Done(rates) = run(steady(udp, tcp)) else { panic!("no result") };
+            assert_eq!(
+                (rates, rates.choice()),
+                (Rates { udp: udp * 1_000_000, tcp: tcp * 1_000_000 }, choice)
+            );
+        }
+    }
+
+    #[test]
+    fn pauses_and_one_slow_second_decide_nothing() {
+        let paused = run(|tick, fabric| (fabric, if tick % 9 == 0 { 0 } else { 1000 }));
+        assert!(matches!(paused, Calibration::Done(Rates { udp: 1_000_000_000, tcp: 1_000_000_000 })));
+        let disturbed =
+            run(|tick, fabric| (fabric, if tick < 10 && fabric == Fabric::Udp { 500 } else { 1000 }));
+        assert!(matches!(disturbed, Calibration::Done(rates) if rates.choice() == Fabric::Udp));
+    }
+
+    #[test]
+    fn measuring_ends_if_one_fabric_carries_nothing() {
+        for only in [Fabric::Udp, Fabric::Tcp] {
+            assert!(matches!(run(|_, _| (only, 1000)), Calibration::Off));
+        }
+    }
+}
