@@ -57,7 +57,7 @@ pub enum Request {
         /// How many descriptors stand beside this.
         count: u32,
     },
-    /// Ingests small contents given inline (targets of symbolic links), in tree order, into the packs. [`Response::Ingested`].
+    /// Ingests small contents given inline (the smallest files, and targets of symbolic links), in tree order, into the packs. [`Response::Ingested`].
     PutSmall {
         /// Which put.
         put: PutId,

@@ -56,9 +56,9 @@ impl Puts {
     }
 
     pub(super) fn small(&mut self, put: PutId, contents: &[Vec<u8>]) -> Result<Vec<Ingested>, Error> {
-        let put = self.get(put)?;
-        let one = |content: &Vec<u8>| put.small(content).map(ingested).map_err(|e| store_error(&e));
-        contents.iter().map(one).collect()
+        let contents: Vec<&[u8]> = contents.iter().map(Vec::as_slice).collect();
+        let all = self.get(put)?.smalls(&contents).map_err(|e| store_error(&e))?;
+        Ok(all.into_iter().map(ingested).collect())
     }
 
     pub(super) fn packs(&mut self, put: PutId) -> Result<Vec<Ingested>, Error> {

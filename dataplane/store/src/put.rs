@@ -43,7 +43,6 @@ pub struct Put {
     made_packs: Vec<Ingested>,
     /// Files that stay where they are.
     in_place: Vec<New>,
-    small: HashSet<BlobId>,
     large: HashSet<BlobId>,
 }
 
@@ -64,7 +63,6 @@ impl Store {
             spool: None,
             made_packs: Vec::new(),
             in_place: Vec::new(),
-            small: Default::default(),
             large: Default::default(),
         })
     }
@@ -246,11 +244,22 @@ impl Put {
     /// # Errors
     /// [`StoreError::NotSmall`]; [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from then on.
     pub fn small(&mut self, content: &[u8]) -> Result<Ingested, StoreError> {
-        let size_bytes = content.len() as u64;
-        if size_bytes > PACKED_FILE_BYTES {
-            return Err(StoreError::NotSmall(size_bytes));
+        self.smalls(&[content]).map(|ingested| ingested[0])
+    }
+
+    /// As [`Put::small`] for each of them. They are hashed together.
+    ///
+    /// # Errors
+    /// As [`Put::small`].
+    pub fn smalls(&mut self, contents: &[&[u8]]) -> Result<Vec<Ingested>, StoreError> {
+        if let Some(large) = contents.iter().find(|content| content.len() as u64 > PACKED_FILE_BYTES) {
+            return Err(StoreError::NotSmall(large.len() as u64));
         }
-        self.lay(BlobId::of(content), content)
+        BlobId::of_many(contents)
+            .into_iter()
+            .zip(contents)
+            .map(|(id, content)| self.lay(id, content))
+            .collect()
     }
 
     /// Lays a small content whose id is known.
@@ -262,7 +271,6 @@ impl Put {
         let mut closed = Vec::new();
         let pushed = builder.push(blob, content, |step| pack_step(inner, spool, &mut closed, step));
         let fresh = pushed.inspect_err(|_| *broken = true)?;
-        self.small.insert(blob);
         for (spooled, entries) in closed {
             self.take_pack(spooled, entries)?;
         }
@@ -302,7 +310,7 @@ impl Put {
         self.finish_packs()?;
         if root.kind == ObjectKind::Tree {
             self.check_tree(root, table)?;
-        } else if !self.has(&root.blob)? {
+        } else if !self.has_packed(&root.blob) && !self.has(&root.blob)? {
             return Err(StoreError::Missing { root, first: root.blob, count: 1 });
         }
         let known: Vec<BlobId> = self.known.iter().copied().collect();
@@ -360,12 +368,14 @@ impl Put {
         Ok(())
     }
 
-    /// Whether this put or the store has it; it then stays until the end of the put.
+    /// Whether a new pack of this put has it.
+    fn has_packed(&self, id: &BlobId) -> bool {
+        self.arrivals.iter().flat_map(|arrival| &arrival.contents).any(|entry| entry.blob == *id)
+    }
+
+    /// Whether this put has it as a file, or the store has it; it then stays until the end of the put.
     fn has(&mut self, id: &BlobId) -> Result<bool, StoreError> {
-        let here = self.large.contains(id)
-            || self.small.contains(id)
-            || self.made_packs.iter().any(|pack| pack.blob == *id);
-        Ok(here || self.has_stored(id)?)
+        Ok(self.large.contains(id) || self.has_stored(id)?)
     }
 
     /// Whether the store has it, as a file or in one that is a pack. The file is held before it is believed to be

@@ -1,6 +1,7 @@
-//! Puts a file or a directory into the store of this node: this process opens the files with its own rights, velod
-//! reads, hashes and keeps them.
+//! Puts a file or a directory into the store of this node: this process opens the files with its own rights, and velod
+//! hashes and keeps them.
 
+mod batch;
 mod walk;
 
 use std::fs::{File, Metadata};
@@ -13,21 +14,19 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use rustix::fs::FileType;
+use velo_files::cores::{Buffers, in_order};
 use velo_object::tree::path_text;
 use velo_object::{EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES, Readers, TreeBuilder};
 use velo_socket::{Client, ClientError, ErrorCode, Ingested, PutId};
 
-use crate::get::is_elsewhere;
+use crate::get::{is_elsewhere, threads};
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 use crate::readers;
+use batch::Batch;
 use walk::{Found, Kind, Root, points_outside};
 pub use walk::{Stamp, mtime_ns};
 
-/// The most files in one message.
-const BATCH_FILES: usize = velo_socket::MAX_DESCRIPTORS;
-/// A message ends with the file that reaches this many bytes, so that progress is seen.
-const BATCH_BYTES: u64 = 256 << 20;
 /// velod is asked how far it is with a message of at least so many bytes, and how often.
 const WATCHED_BYTES: u64 = 64 << 20;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -35,8 +34,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_millis(50);
 /// The most files in one question.
 const STATED: usize = 4096;
-/// The most links in one message; their targets are at most 4 KiB each.
-const BATCH_LINKS: usize = 1024;
 
 /// What was put.
 #[derive(Debug, Clone)]
@@ -149,7 +146,7 @@ fn whole(
 ) -> anyhow::Result<Summary> {
     if metadata.is_dir() {
         return Directory {
-            root: Root::open(path, options.follow_links)?,
+            root: &Root::open(path, options.follow_links)?,
             put: velod.put_begin()?,
             velod,
             mtimes: options.mtimes,
@@ -180,7 +177,7 @@ fn put_file(
     }
     progress.total(before.st_size as u64);
     let put = velod.put_begin()?;
-    let batch = Batch { put, files: &[file.as_fd()], bytes: before.st_size as u64, in_place };
+    let batch = Descriptors { put, files: &[file.as_fd()], bytes: before.st_size as u64, in_place };
     let done = one(batch.ingest(velod, 0, progress)?)?;
     let after = rustix::fs::fstat(&file).with_context(context)?;
     if Stamp::of(&before) != Stamp::of(&after) || done.size_bytes != before.st_size as u64 {
@@ -196,14 +193,14 @@ fn put_file(
 }
 
 /// Files for velod to read.
-struct Batch<'a> {
+struct Descriptors<'a> {
     put: PutId,
     files: &'a [BorrowedFd<'a>],
     bytes: u64,
     in_place: bool,
 }
 
-impl Batch<'_> {
+impl Descriptors<'_> {
     /// Hands them to velod, and shows how far it is beyond `before` bytes.
     fn ingest(
         &self,
@@ -251,7 +248,7 @@ fn read_bytes(velod: &mut Client) -> Option<u64> {
     counters.iter().find(|(name, _)| name == "store_ingested_bytes_total").map(|(_, bytes)| *bytes)
 }
 
-fn put_in_place(velod: &mut Client, batch: &Batch<'_>) -> anyhow::Result<Vec<Ingested>> {
+fn put_in_place(velod: &mut Client, batch: &Descriptors<'_>) -> anyhow::Result<Vec<Ingested>> {
     velod.put_in_place(batch.put, batch.files).map_err(|error| match error {
         ClientError::Velod(error) if error.code == ErrorCode::Invalid => {
             anyhow!("the daemon runs an earlier release and cannot leave files in place: restart it, or omit --in-place")
@@ -276,7 +273,7 @@ fn commit_blob(velod: &mut Client, put: PutId, done: Ingested) -> anyhow::Result
 }
 
 struct Directory<'a> {
-    root: Root,
+    root: &'a Root,
     put: PutId,
     velod: &'a mut Client,
     mtimes: bool,
@@ -298,19 +295,20 @@ impl Directory<'_> {
         let mut builder = TreeBuilder::new();
         let mut summary =
             Summary::of(ObjectId { kind: ObjectKind::Tree, blob: velo_object::BlobId::of(b"") });
-        let mut rest = found.as_slice();
-        while let Some(first) = rest.first() {
+        let (root, batches) = (self.root, batch::divide(&found));
+        let read = |_: &mut [u8], at: u64| match batches[at as usize] {
+            batch @ Batch::Contents(some) => batch::read(root, some).map(|contents| (batch, contents)),
+            batch @ Batch::Descriptors(_) => Ok((batch, Vec::new())),
+        };
+        in_order(batches.len() as u64, threads(), &Buffers::default(), &read, &mut |(batch, contents)| {
             self.interrupt.check()?;
-            let count = match first.kind {
-                Kind::Directory => {
-                    self.directory(first, &mut builder)?;
-                    1
-                }
-                Kind::Symlink => self.links(rest, &mut builder, &mut summary)?,
-                Kind::File { .. } => self.files(rest, &mut builder, &mut summary)?,
+            let (some, done) = match batch {
+                Batch::Contents(some) => (some, self.contents(some, contents, &mut summary)?),
+                Batch::Descriptors(some) => (some, self.files(some, summary.bytes)?),
             };
-            rest = &rest[count..];
-        }
+            self.note(some, &done, &mut builder, &mut summary)
+        })?;
+        drop(found);
         let packs: Vec<Named> = self.velod.put_packs(self.put)?.into_iter().map(named).collect();
         let tree = builder.finish(&packs)?;
         summary.id.blob = tree.id();
@@ -322,93 +320,81 @@ impl Directory<'_> {
         Ok(summary)
     }
 
-    fn directory(&self, found: &Found, builder: &mut TreeBuilder) -> anyhow::Result<()> {
-        builder.directory(&found.path, self.mtime(found))?;
-        builder.readable_by(found.readers);
-        Ok(())
-    }
-
-    fn mtime(&self, found: &Found) -> u64 {
-        if self.mtimes { found.mtime_ns } else { 0 }
-    }
-
-    /// Puts the run of links at the beginning of `rest`; gives how many entries that were.
-    fn links(
+    /// Hands velod the bytes of small files and the targets of links.
+    fn contents(
         &mut self,
-        rest: &[Found],
-        builder: &mut TreeBuilder,
+        found: &[Found],
+        contents: Vec<Vec<u8>>,
         summary: &mut Summary,
-    ) -> anyhow::Result<usize> {
-        let links: Vec<&Found> =
-            rest.iter().take(BATCH_LINKS).take_while(|found| found.kind == Kind::Symlink).collect();
-        let targets: Vec<Vec<u8>> =
-            links.iter().map(|link| self.root.read_link(link)).collect::<anyhow::Result<_>>()?;
-        for (link, target) in links.iter().zip(&targets) {
-            if points_outside(&link.path, target) {
+    ) -> anyhow::Result<Vec<Ingested>> {
+        for (link, target) in with_content(found).zip(&contents) {
+            if link.kind == Kind::Symlink && points_outside(&link.path, target) {
                 summary.links_outside += 1;
                 let shown = || format!("{} -> {}", path_text(&link.path), path_text(target));
                 summary.first_outside.get_or_insert_with(shown);
             }
         }
-        let done = self.velod.put_small(self.put, targets)?;
-        all(&done, links.len())?;
-        for (link, done) in links.iter().zip(done) {
-            builder.content(&link.path, EntryKind::Symlink, named(done), self.mtime(link))?;
-            summary.links += 1;
-            summary.bytes += done.size_bytes;
-            self.progress.add(done.size_bytes);
-        }
-        Ok(links.len())
+        Ok(self.velod.put_small(self.put, contents)?)
     }
 
-    /// Puts files from the beginning of `rest` up to the next link; directories between them are only noted.
-    fn files(
-        &mut self,
-        rest: &[Found],
-        builder: &mut TreeBuilder,
-        summary: &mut Summary,
-    ) -> anyhow::Result<usize> {
-        let mut files: Vec<(&Found, OwnedFd, Stamp)> = Vec::new();
-        let (mut count, mut bytes) = (0, 0);
-        for found in rest {
-            match found.kind {
-                Kind::Symlink => break,
-                Kind::Directory => self.directory(found, builder)?,
-                Kind::File { .. } => {
-                    if files.len() == BATCH_FILES || bytes >= BATCH_BYTES {
-                        break;
-                    }
-                    let (fd, stamp) = self.root.open_file(found)?;
-                    bytes += found.size_bytes;
-                    files.push((found, fd, stamp));
-                }
-            }
-            count += 1;
-        }
-        let descriptors: Vec<_> = files.iter().map(|(_, fd, _)| fd.as_fd()).collect();
-        let batch = Batch { put: self.put, files: &descriptors, bytes, in_place: self.in_place };
-        let done = batch.ingest(self.velod, summary.bytes, self.progress)?;
-        all(&done, files.len())?;
-        if self.in_place {
-            self.large.extend(done.iter().filter(|done| done.size_bytes > PIECE_BYTES));
-        }
-        for ((found, fd, before), done) in files.iter().zip(done) {
+    /// Has velod read files. `before`: the bytes that were put so far.
+    fn files(&mut self, found: &[Found], before: u64) -> anyhow::Result<Vec<Ingested>> {
+        let opened = with_content(found).map(|found| self.root.open_file(found));
+        let opened: Vec<(OwnedFd, Stamp)> = opened.collect::<anyhow::Result<_>>()?;
+        let descriptors: Vec<_> = opened.iter().map(|(fd, _)| fd.as_fd()).collect();
+        let bytes = found.iter().map(|found| found.size_bytes).sum();
+        let batch = Descriptors { put: self.put, files: &descriptors, bytes, in_place: self.in_place };
+        let done = batch.ingest(self.velod, before, self.progress)?;
+        for ((found, (fd, before)), done) in with_content(found).zip(&opened).zip(&done) {
             let after = rustix::fs::fstat(fd).with_context(|| self.root.show(&found.path))?;
             if Stamp::of(&after) != *before || done.size_bytes != found.size_bytes {
                 return Err(self.root.changed(found));
             }
-            let kind = match found.kind {
-                Kind::File { executable: true } => EntryKind::Executable,
-                _ => EntryKind::File,
-            };
-            builder.content(&found.path, kind, named(done), self.mtime(found))?;
-            builder.readable_by(found.readers);
-            summary.files += 1;
-            summary.bytes += done.size_bytes;
-            self.progress.add(done.size_bytes);
         }
-        Ok(count)
+        if self.in_place {
+            self.large.extend(done.iter().filter(|done| done.size_bytes > PIECE_BYTES));
+        }
+        Ok(done)
     }
+
+    /// Adds entries to the tree. `done`: the contents of those that have one.
+    fn note(
+        &mut self,
+        found: &[Found],
+        done: &[Ingested],
+        builder: &mut TreeBuilder,
+        summary: &mut Summary,
+    ) -> anyhow::Result<()> {
+        all(done, with_content(found).count())?;
+        let mtime = |found: &Found| if self.mtimes { found.mtime_ns } else { 0 };
+        let mut contents = done.iter().copied().map(named);
+        for found in found {
+            let kind = match found.kind {
+                Kind::Directory => EntryKind::Directory,
+                Kind::Symlink => EntryKind::Symlink,
+                Kind::File { executable: true } => EntryKind::Executable,
+                Kind::File { executable: false } => EntryKind::File,
+            };
+            match (kind != EntryKind::Directory).then(|| contents.next()).flatten() {
+                Some(content) => builder.content(&found.path, kind, content, mtime(found))?,
+                None => builder.directory(&found.path, mtime(found))?,
+            };
+            if kind == EntryKind::Symlink {
+                summary.links += 1;
+            } else {
+                builder.readable_by(found.readers);
+                summary.files += u64::from(kind != EntryKind::Directory);
+            }
+        }
+        let bytes = done.iter().map(|done| done.size_bytes).sum();
+        summary.bytes += bytes;
+        self.progress.add(bytes);
+        Ok(())
+    }
+}
+
+fn with_content(found: &[Found]) -> impl Iterator<Item = &Found> {
+    found.iter().filter(|found| found.kind != Kind::Directory)
 }
 
 /// velod answered for each content.

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
+use velo_files::cores::{Buffers, in_order};
 use velo_object::tree::{MAX_ENTRIES, check_path, path_text};
 use velo_object::{Readers, TreeError, path_order};
 
 use crate::beneath;
+use crate::get::threads;
 use crate::interrupt::Interrupt;
 
 /// What stands at a path.
@@ -123,53 +125,63 @@ impl Root {
     /// What cannot stand in a tree is refused by name: devices, sockets, FIFOs, names that are too long; and links that are to be followed
     /// and lead nowhere or in circles.
     pub fn walk(&self, interrupt: &Interrupt) -> anyhow::Result<Vec<Found>> {
-        let mut found = Vec::new();
-        let mut open = vec![Open { path: Vec::new(), readers: Readers::Everybody, above: Vec::new() }];
-        while let Some(Open { path, readers, mut above }) = open.pop() {
-            interrupt.check()?;
-            let dir = self.open_directory(&path)?;
-            if self.follow {
-                let stat = rustix::fs::fstat(&dir).with_context(|| self.show(&path))?;
-                let own = (stat.st_dev, stat.st_ino);
-                if above.contains(&own) {
-                    bail!(
-                        "{} is a link to a directory above it, which forms a loop: remove it",
-                        self.show(&path)
-                    );
-                }
-                above.push(own);
-            }
-            let entries =
-                Dir::read_from(&dir).with_context(|| format!("cannot read {}", self.show(&path)))?;
-            for entry in entries {
-                let entry = entry.with_context(|| format!("cannot read {}", self.show(&path)))?;
-                let name = entry.file_name();
-                if matches!(name.to_bytes(), b"." | b"..") {
-                    continue;
-                }
-                let mut child = path.clone();
-                if !child.is_empty() {
-                    child.push(b'/');
-                }
-                child.extend_from_slice(name.to_bytes());
-                check_path(&child).with_context(|| self.show(&child))?;
-                let stat = self.look(dir.as_fd(), name, &child)?;
-                let kind = self.kind(&child, &stat)?;
-                let is_directory = kind == Kind::Directory;
-                // Whoever cannot list or enter a directory does not read what is in it.
-                let readers = readers.min(Readers::of(stat.st_mode, if is_directory { 5 } else { 4 }));
-                if is_directory {
-                    open.push(Open { path: child.clone(), readers, above: above.clone() });
-                }
-                let size_bytes = if is_directory { 0 } else { stat.st_size.max(0) as u64 };
-                found.push(Found { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
-            }
-            if found.len() as u64 > MAX_ENTRIES {
-                return Err(TreeError::TooManyEntries(found.len() as u64).into());
-            }
+        let (mut found, buffers) = (Vec::new(), Buffers::default());
+        let mut level = vec![Open { path: Vec::new(), readers: Readers::Everybody, above: Vec::new() }];
+        // The directories of one depth are read on all cores.
+        while !level.is_empty() {
+            let mut next = Vec::new();
+            let list =
+                |_: &mut [u8], at: u64| interrupt.check().and_then(|()| self.list(&level[at as usize]));
+            in_order(level.len() as u64, threads(), &buffers, &list, &mut |(entries, below)| {
+                found.extend(entries);
+                next.extend(below);
+                let count = found.len() as u64;
+                if count > MAX_ENTRIES { Err(TreeError::TooManyEntries(count).into()) } else { Ok(()) }
+            })?;
+            level = next;
         }
-        found.sort_unstable_by(|a, b| path_order(&a.path, &b.path));
+        // It merges the sorted runs.
+        found.sort_by(|a: &Found, b| path_order(&a.path, &b.path));
         Ok(found)
+    }
+
+    /// The entries of one directory in their order, and the directories among them.
+    fn list(&self, Open { path, readers, above }: &Open) -> anyhow::Result<(Vec<Found>, Vec<Open>)> {
+        let (dir, mut above) = (self.open_directory(path)?, above.clone());
+        if self.follow {
+            let stat = rustix::fs::fstat(&dir).with_context(|| self.show(path))?;
+            let own = (stat.st_dev, stat.st_ino);
+            if above.contains(&own) {
+                bail!("{} is a link to a directory above it, which forms a loop: remove it", self.show(path));
+            }
+            above.push(own);
+        }
+        let (mut found, mut below) = (Vec::new(), Vec::new());
+        let unreadable = || format!("cannot read {}", self.show(path));
+        for entry in Dir::read_from(&dir).with_context(unreadable)? {
+            let entry = entry.with_context(unreadable)?;
+            let name = entry.file_name();
+            if matches!(name.to_bytes(), b"." | b"..") {
+                continue;
+            }
+            let separator: &[u8] = if path.is_empty() { b"" } else { b"/" };
+            let child = [path, separator, name.to_bytes()].concat();
+            check_path(&child).with_context(|| self.show(&child))?;
+            let stat = self.look(dir.as_fd(), name, &child)?;
+            let kind = self.kind(&child, &stat)?;
+            let is_directory = kind == Kind::Directory;
+            // Whoever cannot list or enter a directory does not read what is in it.
+            let readers = (*readers).min(Readers::of(stat.st_mode, if is_directory { 5 } else { 4 }));
+            if is_directory {
+                below.push(Open { path: child.clone(), readers, above: above.clone() });
+            }
+            let size_bytes = if is_directory { 0 } else { stat.st_size.max(0) as u64 };
+            found.push(Found { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
+        }
+        // Names in one directory have no slash, so bytes give the order of a tree.
+        found.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        below.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        Ok((found, below))
     }
 
     /// The state of an entry, or of what it points to where links are followed.

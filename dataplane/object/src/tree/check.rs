@@ -162,9 +162,9 @@ fn first_contents<B: AsRef<[u8]>>(tree: &Tree<B>) -> Result<Vec<u64>, TreeError>
     for same in order.chunk_by(|a, b| a.0 == b.0 && hash(a.1) == hash(b.1)) {
         let first = same[0].1 as usize;
         firsts[first / 64] |= 1 << (first % 64);
-        let size_bytes = tree.entry(first).size_bytes;
+        // Entries are read only for duplicates: in this order each is a cache miss.
         for &(_, index) in &same[1..] {
-            let entry = tree.entry(index as usize);
+            let (entry, size_bytes) = (tree.entry(index as usize), tree.entry(first).size_bytes);
             if entry.size_bytes != size_bytes {
                 let (blob, size_bytes) = (entry.blob, entry.size_bytes);
                 return Err(TreeError::SizeConflict { path: path_text(entry.path), blob, size_bytes });

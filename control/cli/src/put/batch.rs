@@ -1,0 +1,107 @@
+//! Divides what was found into messages for velod, and reads the smallest files beside that.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+use anyhow::Context as _;
+use velo_object::PACKED_FILE_BYTES;
+
+use super::walk::{Found, Kind, Root, Stamp};
+
+/// The most files in one message with descriptors.
+const FILES: usize = velo_socket::MAX_DESCRIPTORS;
+/// Such a message ends with the file that reaches this many bytes, so that progress is seen.
+const BYTES: u64 = 256 << 20;
+/// The most contents in one message, and their most bytes. For contents below 4 KiB on average, passing a descriptor costs more than passing the bytes.
+const CONTENTS: usize = 1024;
+const CONTENT_BYTES: u64 = 1 << 20;
+
+/// Neighbouring entries that go to velod in one message.
+#[derive(Debug, Clone, Copy)]
+pub enum Batch<'a> {
+    /// Small files and links, as their bytes. Directories between them have none.
+    Contents(&'a [Found]),
+    /// Files, as descriptors, and directories between them.
+    Descriptors(&'a [Found]),
+}
+
+/// All entries, in their order.
+pub fn divide(mut rest: &[Found]) -> Vec<Batch<'_>> {
+    let mut batches = Vec::new();
+    while !rest.is_empty() {
+        let small = longest(rest, CONTENTS, |found, bytes| {
+            found.size_bytes <= PACKED_FILE_BYTES && bytes + found.size_bytes <= CONTENT_BYTES
+        });
+        let files = longest(rest, FILES, |found, bytes| found.kind != Kind::Symlink && bytes < BYTES);
+        let (some, later) = rest.split_at(small.max(files));
+        batches.push(if small >= files { Batch::Contents(some) } else { Batch::Descriptors(some) });
+        rest = later;
+    }
+    batches
+}
+
+/// How many of the first `most` entries fit. `fits` gets each with the bytes of those before it.
+fn longest(found: &[Found], most: usize, fits: impl Fn(&Found, u64) -> bool) -> usize {
+    let mut bytes = 0;
+    let fits = |found: &&Found| {
+        let before = bytes;
+        bytes += found.size_bytes;
+        fits(found, before)
+    };
+    found.iter().take(most).take_while(fits).count()
+}
+
+/// The bytes of the files and the targets of the links.
+pub fn read(root: &Root, found: &[Found]) -> anyhow::Result<Vec<Vec<u8>>> {
+    let read = |found: &Found| match found.kind {
+        Kind::Directory => None,
+        Kind::Symlink => Some(root.read_link(found)),
+        Kind::File { .. } => Some(read_file(root, found)),
+    };
+    found.iter().filter_map(read).collect()
+}
+
+fn read_file(root: &Root, found: &Found) -> anyhow::Result<Vec<u8>> {
+    let (fd, before) = root.open_file(found)?;
+    let (file, mut content) = (File::from(fd), vec![0; found.size_bytes as usize]);
+    let read = file.read_exact_at(&mut content, 0);
+    let context = || format!("cannot read {}", root.show(&found.path));
+    if Stamp::of(&rustix::fs::fstat(&file).with_context(context)?) != before {
+        return Err(root.changed(found));
+    }
+    read.with_context(context)?;
+    Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_object::Readers;
+
+    use super::*;
+
+    #[test]
+    fn only_the_smallest_files_go_as_bytes_and_every_entry_goes_once() {
+        let entry = |kind, size_bytes| Found {
+            path: Vec::new(),
+            kind,
+            size_bytes,
+            mtime_ns: 0,
+            readers: Readers::Everybody,
+        };
+        let files = |count, size_bytes| vec![entry(Kind::File { executable: false }, size_bytes); count];
+        let all = [
+            files(1024, 100),
+            files(250, 64 << 10),
+            files(2, 1 << 30),
+            vec![entry(Kind::Symlink, 9)],
+            files(3, 0),
+        ];
+        let all = all.concat();
+        let shape = |batch: &Batch<'_>| match batch {
+            Batch::Contents(some) => (true, some.len()),
+            Batch::Descriptors(some) => (false, some.len()),
+        };
+        let shapes: Vec<_> = divide(&all).iter().map(shape).collect();
+        assert_eq!(shapes, [(true, 1024), (false, 250), (false, 1), (false, 1), (true, 4)]);
+    }
+}
