@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::Context as _;
+use velo_fabric::pool::{Pool, PoolOptions};
 use velo_object::PageBuffer;
 
 use crate::timing::{Taken, median_run};
@@ -38,6 +39,8 @@ pub fn rounds(
 /// Fills `bytes` of the tmpfs and frees them. A virtual machine gives free memory back to its host after some seconds, and
 /// the tool that takes it next would pay several times its own work for getting it back.
 fn touch_memory(scratch: &Path, bytes: u64) -> anyhow::Result<()> {
+    // Large pages come from other parts of the memory than small ones.
+    drop(Pool::with(PoolOptions { bytes: bytes.max(1 << 20), huge_pages: true, populate: true })?);
     let mut file = tempfile::tempfile_in(scratch)?;
     let zeros = PageBuffer::new(1 << 20);
     for _ in 0..bytes.div_ceil(zeros.len() as u64) {

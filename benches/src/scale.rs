@@ -110,7 +110,7 @@ fn many_names(report: &mut Report, count: usize, rounds: usize, quick: bool) -> 
     report.stated(&format!("setting {count} names, 32 at a time"), began.elapsed().as_secs_f64(), "s");
 
     let has_all = |node: &Node| {
-        while node.json(&["status"])["refs"].as_u64() < Some(count as u64) {
+        while node.json(&["status"])["status"]["refs"].as_u64().context("a number of names")? < count as u64 {
             std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())

@@ -127,6 +127,9 @@ fn a_copy_in_the_store_is_made_on_request_and_moves_on_request() {
         assert_eq!(got["received_bytes"], if at == 0 { 8 << 20 } else { 0 }, "{option}");
         assert_eq!(used(node) >= 8 << 20, *stored, "{option}");
     }
+    // Also if nothing has to be written.
+    node.ok(&["get", "--keep-copy", &id, text(&cluster.path("dest-2"))]);
+    assert!(used(node) >= 8 << 20);
 }
 
 #[test]
@@ -188,6 +191,23 @@ fn a_reader_does_not_wait_behind_a_transfer_into_a_destination() {
 }
 
 #[test]
+fn what_another_job_has_brought_into_the_store_stays_there() {
+    let extra = "[net.limits]\ndownload = \"40Mbit/s\"\n".to_owned();
+    let cluster = Cluster::start_with(2, &Settings { extra, ..Settings::default() });
+    if !is_possible(&cluster) {
+        return;
+    }
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    random_file(&source, 1, 20 << 20);
+    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let mut get = node.command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
+    wait_until("the transfer has begun", || node.counter("pieces_verified_total") > 0);
+    assert!(read(node, &id, 0, (20 << 20) - 1) == fs::read(&source).expect("the file"));
+    assert!(get.wait().expect("it is ours").success() && same_file(&source, &dest));
+    wait_until("the store has its copy", || used(node) >= 20 << 20);
+}
+
+#[test]
 fn programs_read_what_the_node_keeps_at_a_destination() {
     let mut cluster = Cluster::start(2);
     if !is_possible(&cluster) {
@@ -203,4 +223,32 @@ fn programs_read_what_the_node_keeps_at_a_destination() {
     wait_until("the store has a copy", || used(node) >= 40 << 20 && node.counter("store_partial") == 0);
     fs::remove_file(&dest).expect("removed");
     assert!(read(node, &id, 0, content.len() - 1) == content);
+}
+
+#[test]
+fn temporary_files_stay_only_while_they_are_of_use() {
+    let extra = "[net.limits]\ndownload = \"20Mbit/s\"\n".to_owned();
+    let cluster = Cluster::start_with(2, &Settings { extra, ..Settings::default() });
+    if !is_possible(&cluster) {
+        return;
+    }
+    let (source, folder, node) = (cluster.path("source"), cluster.path("folder"), &cluster.nodes[1]);
+    let names = || -> Vec<_> {
+        fs::read_dir(&folder).expect("a folder").map(|entry| entry.expect("an entry").file_name()).collect()
+    };
+    let (dest, nowhere) = (folder.join("file"), format!("blob:{}", "ab".repeat(32)));
+    assert!(!node.run(&["get", "--wait", "1s", &nowhere, text(&dest)]).status.success());
+    assert!(names().is_empty(), "{:?}", names());
+
+    random_file(&source, 1, 96 << 20);
+    let id = put(&cluster.nodes[0], &source);
+    let mut get = node.command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
+    wait_until("the transfer has begun", || node.counter("pieces_verified_total") > 1);
+    get.kill().and_then(|()| get.wait()).expect("it is ours");
+    assert_eq!(names().len(), 1, "what has arrived is kept");
+    // The next run copies it from the store.
+    node.ok(&["put", text(&source)]);
+    wait_until("velod has let the file go", || node.counter("jobs_running") == 0);
+    node.ok(&["get", &id, text(&dest)]);
+    assert_eq!(names(), ["file"]);
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
-use velo_object::{BlobId, ObjectId};
+use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::{ErrorCode, JobId, JobState, JobStatus, Priority, check_current};
 
 use super::recent::Recent;
@@ -113,7 +113,13 @@ pub(super) async fn open_here(app: &App, blob: BlobId) -> Option<Opened> {
     if let Some(opened) = app.reads.known(blob) {
         return Some(opened);
     }
-    let opened = Opened::new(blob, app.services.velod.open(blob, false).await.ok()?, None);
+    let velod = &app.services.velod;
+    let opened = Opened::new(blob, velod.open(blob, true).await.ok()?, None);
+    if !opened.complete {
+        // The node may have it outside its store, and be copying it.
+        velod.stat(vec![blob]).await.ok()?.pop()?.filter(|stat| stat.complete)?;
+        return open(app, ObjectId { kind: ObjectKind::Blob, blob }, Some(opened.size)).await.ok();
+    }
     app.reads.note(&opened);
     Some(opened)
 }

@@ -22,6 +22,7 @@ use super::{ApiError, App};
 use crate::client::*;
 use crate::directory::Purpose;
 use crate::services::Services;
+use crate::transfers::Parts;
 
 /// Things that one pull or one question may name.
 const MAX_ROOTS: usize = 1024;
@@ -129,7 +130,8 @@ pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest
 
 pub(super) async fn look_up(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<LookupReply> {
     let roots: Vec<_> = roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
-    let (round, _) = app.services.transfers.look_up(&roots, request.tables_only).await?;
+    let parts = if request.tables_only { Parts::Tables } else { Parts::Small };
+    let (round, _) = app.services.transfers.look_up(&roots, parts).await?;
     app.services.metrics.pulls.inc();
     let sources = round.sources().iter().map(NodeId::to_hex).collect();
     Ok(Json(LookupReply { sources, size_bytes: round.first_size_bytes() }))

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use velo_object::NodeId;
 
 pub(crate) use jobs::Jobs;
+pub(crate) use tiers::Parts;
 
 use self::cache::Cache;
 use self::origin::Origin;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{BlobStat, ErrorCode, JobId, JobState, JobStatus, Priority};
 
-use super::Transfers;
+use super::{Parts, Transfers};
 use crate::directory::{Answered, Purpose};
 use crate::metrics::Tier;
 use crate::transfers::feed::Round;
@@ -157,7 +157,8 @@ impl Transfers {
         tables_only: bool,
         priority: Priority,
     ) -> Result<JobId, VelodError> {
-        let (mut round, mut answers) = self.look_up(&roots, tables_only).await?;
+        let (mut round, mut answers) =
+            self.look_up(&roots, if tables_only { Parts::Tables } else { Parts::All }).await?;
         let (roots, sizes): (Vec<ObjectId>, Vec<Option<u64>>) = roots.into_iter().unzip();
         let ids: Vec<BlobId> = roots.iter().map(|root| root.blob).collect();
         // A caller that goes drops this future. What velod has begun must be fed all the same, so a task does the rest.
@@ -187,7 +188,7 @@ impl Transfers {
     pub(crate) async fn look_up(
         self: &Arc<Self>,
         roots: &[(ObjectId, Option<u64>)],
-        tables_only: bool,
+        parts: Parts,
     ) -> Result<(Round, Receiver<Answered>), VelodError> {
         let ids: Vec<BlobId> = roots.iter().map(|(root, _)| root.blob).collect();
         let begun = Instant::now();
@@ -197,9 +198,10 @@ impl Transfers {
             self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), begun.elapsed());
         }
         // The packs of a tree may be missing where its table is here: `velo get` looks at that first.
-        let whole_tree = !tables_only && roots.iter().any(|(root, _)| root.kind == ObjectKind::Tree);
+        let whole_tree =
+            parts != Parts::Tables && roots.iter().any(|(root, _)| root.kind == ObjectKind::Tree);
         if self.cache.is_some() && (whole_tree || !all_complete(&here)) {
-            self.from_cache(roots, tables_only).await;
+            self.from_cache(roots, parts).await;
             here = self.velod.stat(ids.clone()).await?;
         }
         let mut answers = self.directory.search(&ids, Purpose::Pull);

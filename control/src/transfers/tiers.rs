@@ -24,6 +24,15 @@ const AT_ONCE: usize = 16;
 /// The largest table that is looked at for its packs, in bytes.
 const TABLE_BYTES: u64 = 64 << 20;
 
+/// What a job brings into the store of a tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Parts {
+    Tables,
+    /// Its large files go elsewhere. Their outboards would reserve room in the store.
+    Small,
+    All,
+}
+
 /// Whether it is the outboard of such a content that belongs there, and not the content.
 fn has_outboard(cache: &Cache, size_bytes: u64) -> bool {
     !cache.takes(size_bytes) && cache.takes(Outboard::encoded_bytes(size_bytes).max(1))
@@ -32,19 +41,22 @@ fn has_outboard(cache: &Cache, size_bytes: u64) -> bool {
 impl Transfers {
     /// Fills L1 from L2 with what of these is small: blobs, tables, the packs that they name, and the outboards of their large files. Each root
     /// with its size, if that is known.
-    pub(crate) async fn from_cache(self: &Arc<Self>, roots: &[(ObjectId, Option<u64>)], tables_only: bool) {
+    pub(crate) async fn from_cache(self: &Arc<Self>, roots: &[(ObjectId, Option<u64>)], parts: Parts) {
         let Some(cache) = &self.cache else { return };
         for (root, _) in roots.iter().filter(|(_, size)| size.is_none_or(|size| cache.takes(size))) {
             // Of many who ask for one id at once, one asks the cache: the others then find it here.
             let _one = self.looking[usize::from(root.blob.as_bytes()[0]) % self.looking.len()].lock().await;
-            if !self.look_in_cache(cache, root.blob).await || root.kind != ObjectKind::Tree || tables_only {
+            if !self.look_in_cache(cache, root.blob).await
+                || root.kind != ObjectKind::Tree
+                || parts == Parts::Tables
+            {
                 continue;
             }
             let (packs, large) = self.parts_for_cache(cache, root.blob).await;
             for pack in packs {
                 self.look_in_cache(cache, pack).await;
             }
-            let large = futures_util::stream::iter(large);
+            let large = futures_util::stream::iter(large.into_iter().filter(|_| parts == Parts::All));
             large.for_each_concurrent(AT_ONCE, |large| self.outboard_from_cache(cache, large)).await;
         }
     }

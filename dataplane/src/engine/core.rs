@@ -105,6 +105,8 @@ pub(super) struct Engine {
     idle_pool: IdleWatch,
     pub(super) store: Store,
     pub(super) tasks: TaskQueue,
+    /// For copies into callers' files alone, which can take minutes.
+    pub(super) copy_tasks: TaskQueue,
     /// For queue pairs alone.
     pub(super) pair_tasks: TaskQueue,
     /// Those of TCP first.
@@ -169,6 +171,7 @@ pub(super) struct Parts {
     pub(super) pool: Pool,
     pub(super) store: Store,
     pub(super) tasks: TaskQueue,
+    pub(super) copy_tasks: TaskQueue,
     pub(super) pair_tasks: TaskQueue,
     pub(super) workers: Vec<WorkerPort>,
     pub(super) tcp_workers: usize,
@@ -193,6 +196,7 @@ impl Engine {
             idle_pool: IdleWatch::default(),
             store: parts.store,
             tasks: parts.tasks,
+            copy_tasks: parts.copy_tasks,
             pair_tasks: parts.pair_tasks,
             workers: parts.workers,
             tcp_workers: parts.tcp_workers,
@@ -257,6 +261,7 @@ impl Engine {
             verifier.send(Check::Stop);
         }
         self.tasks.close();
+        self.copy_tasks.close();
         self.pair_tasks.close();
     }
 
@@ -357,6 +362,7 @@ impl Engine {
         self.look_after_choice(now);
         self.fail_pathless(now);
         self.look_at_turns(now);
+        self.count_copied(now);
         self.find_waiting_jobs(now);
         self.forget_old_jobs(now);
         self.idle_pool.look(&self.pool, Instant::now());

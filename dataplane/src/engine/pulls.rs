@@ -1,5 +1,6 @@
 //! Jobs from their beginning to their end, and the blobs that they miss.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use velo_swarm::{BlobSpec, Known};
 use super::core::Engine;
 use super::handle::PullRequest;
 use super::job::Job;
-use super::task::{Done, Named, Opened, Task};
+use super::task::{Done, Named, Opened, Sink, Task};
 use super::want::{Later, Stage, Want};
 use crate::metrics::add;
 use crate::target::Target;
@@ -98,13 +99,25 @@ impl Engine {
         let Some(want) = self.wants.get_mut(blob) else { return };
         want.stage = Stage::Opening;
         let sink = want.sink.as_ref().and_then(|sink| sink.try_clone().ok());
-        self.tasks.push(Task::Open {
-            serial: want.serial,
-            blob: *blob,
-            kind: want.kind,
-            trusted_bytes: want.trusted_bytes,
-            sink,
-        });
+        let copies =
+            if sink.is_some() { self.store.can_copy(blob) } else { Ok(self.store.is_received(blob)) };
+        let tasks = if copies.unwrap_or(false) { &self.copy_tasks } else { &self.tasks };
+        want.copied = Arc::default();
+        let (serial, kind, trusted_bytes) = (want.serial, want.kind, want.trusted_bytes);
+        let sink = sink.map(|file| Sink { file, copied: Arc::downgrade(&want.copied) });
+        tasks.push(Task::Open { serial, blob: *blob, kind, trusted_bytes, sink });
+    }
+
+    /// Jobs show how far the copies into their files are.
+    pub(super) fn count_copied(&mut self, now: u64) {
+        let more = |blob: &BlobId| {
+            let want = self.wants.get(blob).filter(|want| want.stage == Stage::Opening)?;
+            let more = want.copied.load(Ordering::Relaxed).saturating_sub(want.done_bytes);
+            (more > 0).then_some((*blob, more))
+        };
+        for (blob, bytes) in self.active.iter().filter_map(more).collect::<Vec<_>>() {
+            self.account(now, blob, None, bytes);
+        }
     }
 
     pub(super) fn task_done(&mut self, now: u64, done: Done) {
@@ -147,6 +160,11 @@ impl Engine {
 
     fn opened(&mut self, now: u64, serial: u64, blob: BlobId, opened: Result<Opened, Error>) {
         let opening = |want: &&mut Want| want.serial == serial && want.stage == Stage::Opening;
+        let is_complete = matches!(opened, Ok(Opened::Complete { .. }));
+        if self.wants.get_mut(&blob).filter(opening).is_some_and(|want| want.done_bytes > 0 && !is_complete) {
+            // A copy has broken off.
+            self.begin_again(now, blob);
+        }
         let Some(want) = self.wants.get_mut(&blob).filter(opening) else { return };
         let mut spec = BlobSpec { blob, known: Known::Nothing, have: None, priority: want.priority as u8 };
         match opened {
@@ -271,6 +289,10 @@ impl Engine {
         self.tell_news();
         let Some(want) = self.wants.remove(&blob) else { return };
         let arrived = want.stage == Stage::Committing;
+        if want.stays && self.store.has_file(&blob).unwrap_or(false) {
+            // The caller's file does not take the place of the stored one.
+            self.store.let_go(&[blob]);
+        }
         add(&self.shared.metrics.counters.blobs_completed_total, u64::from(arrived));
         self.drop_blob(now, blob);
         for id in &want.jobs {
@@ -295,6 +317,9 @@ impl Engine {
             self.tasks.push(Task::Table { blob, jobs: readers });
         }
         self.want_again(blob, want.kind, want.size_bytes, want.later);
+        if let Some(next) = self.wants.get_mut(&blob) {
+            next.stays = want.stays || want.sink.is_none();
+        }
         for id in want.jobs {
             self.end_if_complete(now, id);
         }

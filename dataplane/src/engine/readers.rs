@@ -22,6 +22,10 @@ impl Engine {
         if is_staged || !matches!(want.stage, Stage::Queued | Stage::Active) {
             return;
         }
+        // Otherwise the reader would fail, and interrupt the transfer again with each attempt.
+        if want.size_bytes.is_some_and(|bytes| !self.store.may_fit(bytes)) {
+            return;
+        }
         self.begin_again(now, blob);
         self.resize(blob, None);
         self.drop_blob(now, blob);

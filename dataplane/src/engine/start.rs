@@ -52,6 +52,8 @@ const PATHS_SHARE: u64 = 16;
 const PATH_BYTES: usize = 64 << 10;
 /// The least that one of them has for what peers ask for.
 const SERVE_MIN_BYTES: u64 = 4 * PIECE_BYTES;
+/// Threads that copy blobs of this node into callers' files. Each copy uses all cores.
+const COPY_TASKS: usize = 2;
 /// Threads that make and destroy queue pairs, which is not to hold up what the store does.
 const PAIR_TASKS: usize = 2;
 /// Threads that read what peers ask of one of them, where there are cores for them.
@@ -241,6 +243,7 @@ impl DataPlane {
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).map_err(|error| io::Error::other(error.to_string()))?;
         let tasks = TaskQueue::start(usable.clamp(2, 4), &store, &shared)?;
+        let copy_tasks = TaskQueue::start(COPY_TASKS, &store, &shared)?;
         let pair_tasks = TaskQueue::start(if rdma.is_some() { PAIR_TASKS } else { 0 }, &store, &shared)?;
         let has_only_udp = rdma.is_none() && packets.iter().map(|own| own.kind.fabric()).eq([Fabric::Udp]);
         let calibrates = options.calibrate && has_only_udp;
@@ -254,6 +257,7 @@ impl DataPlane {
             pool,
             store,
             tasks,
+            copy_tasks,
             pair_tasks,
             workers: worker_ports,
             tcp_workers: worker_count,

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
 use velo_fabric::rdma::device::{DevicePort, Plugin};
@@ -31,7 +32,7 @@ const COMMITTED_TOGETHER_BYTES: u64 = 8 << 20;
 #[derive(Debug)]
 pub(super) enum Task {
     /// What is here of a blob.
-    Open { serial: u64, blob: BlobId, kind: StageKind, trusted_bytes: Option<u64>, sink: Option<File> },
+    Open { serial: u64, blob: BlobId, kind: StageKind, trusted_bytes: Option<u64>, sink: Option<Sink> },
     /// Check an outboard and stage the blob under it.
     Outboard { tag: u64, outboard: SentOutboard },
     /// Make blobs durable and visible.
@@ -48,6 +49,13 @@ pub(super) enum Task {
     Pairs(PairTask),
     /// Open a port that had failed, if it is up.
     Renew { port: usize, plugin: Plugin, device_port: DevicePort, parts: Arc<PortParts> },
+}
+
+/// A caller's file, and the counter of the bytes that were copied into it. The counter is gone if nobody waits for the file any more.
+#[derive(Debug)]
+pub(super) struct Sink {
+    pub(super) file: File,
+    pub(super) copied: Weak<AtomicU64>,
 }
 
 /// A blob whose pieces are all here.
@@ -255,16 +263,21 @@ fn open(
     blob: BlobId,
     kind: StageKind,
     trusted_bytes: Option<u64>,
-    sink: Option<File>,
+    sink: Option<Sink>,
 ) -> Result<Opened, Error> {
     let of_store = |error| store_error(&error);
     let here = match &sink {
         // What is here already goes into a sink by a copy.
-        Some(sink) if store.can_copy(&blob).map_err(of_store)? => match store.copy_to(&blob, sink) {
-            // It has gone just now.
-            Err(StoreError::NotFound(_)) => None,
-            copied => Some(copied.map_err(of_store)?),
-        },
+        Some(Sink { file, copied }) if store.can_copy(&blob).map_err(of_store)? => {
+            let step = |bytes| copied.upgrade().map(|copied| copied.fetch_add(bytes, Relaxed)).is_some();
+            let copied =
+                if step(0) { store.copy_to(&blob, file, &step) } else { Err(StoreError::Ended(blob)) };
+            match copied {
+                // It has gone just now.
+                Err(StoreError::NotFound(_)) => None,
+                copied => Some(copied.map_err(of_store)?),
+            }
+        }
         Some(_) => None,
         None => {
             let here = if kind == StageKind::Pack { store.has_file(&blob) } else { store.has(&blob) };
@@ -277,6 +290,7 @@ fn open(
     if let Some(size_bytes) = here {
         return Ok(Opened::Complete { size_bytes });
     }
+    let sink = sink.map(|sink| sink.file);
     let sunk = sink.is_some();
     if let Some(staging) = store.staging(&blob).filter(|_| !sunk) {
         let outboard = staging.outboard();

@@ -89,6 +89,7 @@ impl Bench {
             planner: Planner::new(me, Limits::default(), 1),
             pool: Pool::new(16 << 20).expect("memory"),
             tasks: TaskQueue::start(1, &store, &shared).expect("a thread"),
+            copy_tasks: TaskQueue::start(0, &store, &shared).expect("no thread"),
             pair_tasks: TaskQueue::start(0, &store, &shared).expect("no thread"),
             workers: ports,
             tcp_workers: 1,

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use velo_config::Fabric;
 use velo_object::{BlobId, NodeId};
@@ -42,6 +43,10 @@ pub(super) struct Want {
     pub(super) done_bytes: u64,
     /// Where it goes instead of the store; then only one job can have it.
     pub(super) sink: Option<File>,
+    /// The bytes that a task has copied into the sink. The task ends when this is dropped.
+    pub(super) copied: Arc<AtomicU64>,
+    /// Whether another job has brought it into the store, where it is to stay.
+    pub(super) stays: bool,
     /// Jobs that want it at another place, when this is done.
     pub(super) later: Vec<Later>,
     pub(super) jobs: Vec<JobId>,
@@ -78,6 +83,8 @@ impl Want {
             size_bytes: trusted_bytes,
             done_bytes: 0,
             sink: None,
+            copied: Arc::default(),
+            stays: false,
             later: Vec::new(),
             jobs: Vec::new(),
             table_of: Vec::new(),

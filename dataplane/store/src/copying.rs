@@ -15,7 +15,7 @@ use crate::error::At;
 use crate::query::holes;
 use crate::references::Reference;
 use crate::stage::Staging;
-use crate::store::{Store, lock};
+use crate::store::{Inner, Store, lock};
 use crate::{StageKind, StoreError};
 
 /// A file up to this size is copied before its reader gets it.
@@ -57,7 +57,7 @@ impl Store {
     fn complete_copies(&self) {
         let mut next = lock(&self.0.copies).front().copied();
         while let Some(id) = next {
-            if let Err(error) = self.copy_range(&id, 0..u64::MAX, None) {
+            if let Err(error) = self.0.copy_range(&id, 0..u64::MAX, None) {
                 tracing::warn!(blob = %id, %error, "cannot complete the copy of a file outside the store");
             }
             let mut copies = lock(&self.0.copies);
@@ -65,26 +65,30 @@ impl Store {
             next = copies.front().copied();
         }
     }
+}
 
+impl Inner {
     /// Copies the missing pieces of a range, if the blob has both a reference and an incomplete file in the store. Returns early at the deadline,
     /// and if the reference has changed: a transfer can then continue with what was copied.
-    pub(crate) fn copy_range(
+    pub fn copy_range(
         &self,
         id: &BlobId,
         range: Range<u64>,
         deadline: Option<Instant>,
     ) -> Result<(), StoreError> {
         let Some(staging) = self.open_staging(id).filter(|staging| !staging.is_sink()) else { return Ok(()) };
-        let Some(reference) = self.0.references.find(id) else { return Ok(()) };
+        let Some(reference) = self.references.find(id).or_else(|| self.references.held(id)) else {
+            return Ok(());
+        };
         let pieces = Pieces::new(staging.size_bytes());
         let missing: Vec<u64> = pieces.covering(range).filter(|index| !staging.has(*index)).collect();
         let sparse = if missing.is_empty() { None } else { reference.open_sparse() };
         let holes = sparse.and_then(|file| holes(&file, reference.size_bytes()).ok());
         for step in missing.chunks(STEP) {
-            self.0.writable()?;
+            self.writable()?;
             match self.copy_step(&reference, &staging, step, holes.as_ref()) {
                 Err(StoreError::Damaged(_)) => {
-                    self.0.references.forget(id);
+                    self.references.forget(id);
                     return Ok(());
                 }
                 Err(StoreError::NotFound(_) | StoreError::Ended(_)) => return Ok(()),
@@ -95,7 +99,11 @@ impl Store {
             }
         }
         // Readers do not wait for the flush.
-        if deadline.is_none() && staging.remaining() == 0 { staging.commit() } else { Ok(()) }
+        if deadline.is_none() && staging.remaining() == 0 {
+            staging.commit()?;
+            self.references.let_go(&[*id]);
+        }
+        Ok(())
     }
 
     fn copy_step(
@@ -127,6 +135,6 @@ impl Store {
             };
             staging.write(&verified.ok_or_else(damaged)?).map(drop)
         };
-        on_all_cores(step.len() as u64, self.0.threads, &self.0.buffers, &copy).map(drop)
+        on_all_cores(step.len() as u64, self.threads, &self.buffers, &copy).map(drop)
     }
 }

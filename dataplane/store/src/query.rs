@@ -154,7 +154,7 @@ impl Store {
     pub fn wait(&self, id: &BlobId, range: Range<u64>, deadline: Instant) -> Result<(), StoreError> {
         // Opened first: while it waits, it only looks.
         drop(self.staging_unless_busy(id));
-        self.copy_range(id, range.clone(), Some(deadline))?;
+        self.0.copy_range(id, range.clone(), Some(deadline))?;
         let arrived = || match self.is_here(id, &range) {
             Ok(false) => None,
             Ok(true) => Some(Ok(())),
@@ -294,7 +294,8 @@ impl Inner {
     fn stat_partial(&self, staging: &Staging) -> BlobStat {
         let (have, holes) = (staging.have(), staging.holes());
         let pieces = Pieces::new(staging.size_bytes());
-        let stored = have.iter().filter(|index| !holes.contains(*index)).map(|index| pieces.len(index)).sum();
+        let is_stored = |index: &u64| !staging.is_sink() && !holes.contains(*index);
+        let stored = have.iter().filter(is_stored).map(|index| pieces.len(index)).sum();
         BlobStat {
             size_bytes: staging.size_bytes(),
             complete: false,

@@ -28,6 +28,10 @@ use crate::{BlobFile, Damage, Durability, Hold, StoreError};
 /// References whose files are looked at each time that somebody asks for the figures.
 const LOOKED_AT: usize = 64;
 
+type Step<'a> = dyn Fn(u64) -> bool + Sync + 'a;
+/// Whether these are the bytes of the piece with this index.
+type Check<'a> = dyn Fn(&[u8], u64) -> bool + Sync + 'a;
+
 /// A file of a caller's that may become the only copy of a blob here.
 #[derive(Debug)]
 pub struct Offered {
@@ -97,6 +101,11 @@ impl Store {
         files.iter().filter(|one| references.is_at(&one.blob, &one.file)).map(|one| one.blob).collect()
     }
 
+    /// Whether a blob was just received into a caller's file, and is nowhere else yet.
+    pub fn is_received(&self, id: &BlobId) -> bool {
+        self.0.references.held(id).is_some()
+    }
+
     /// Copies a blob into the store that was just received into a caller's file. False where there is none.
     ///
     /// # Errors
@@ -119,16 +128,18 @@ impl Store {
     }
 
     /// Writes a complete blob into a file of a caller's, which loses what it had. What the store has by reference is verified on the way.
+    /// `step` is told the bytes of each piece, and says whether to go on.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also where the file of a reference turns out to have changed; [`StoreError::Io`].
-    pub fn copy_to(&self, id: &BlobId, sink: &File) -> Result<u64, StoreError> {
+    /// [`StoreError::NotFound`], also where the file of a reference turns out to have changed; [`StoreError::Ended`] where `step` ends it;
+    /// [`StoreError::Io`].
+    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &Step<'_>) -> Result<u64, StoreError> {
         let inner = &self.0;
         let referred = || inner.references.find(id).or_else(|| inner.references.held(id));
         let reference = if inner.locate(id)?.is_none() { referred() } else { None };
         let Some(reference) = reference else {
             let BlobFile { file, offset_bytes, size_bytes, lease, .. } = self.open_blob(id, false)?;
-            inner.copy_pieces(&file, offset_bytes, size_bytes, sink, &|_, _| true, id)?;
+            inner.copy_pieces(&file, offset_bytes, size_bytes, sink, (&|_, _| true, step), id)?;
             drop(lease);
             if size_bytes > PIECE_BYTES {
                 inner.hold_copy(*id, sink, inner.outboard(id)?.as_ref());
@@ -142,7 +153,7 @@ impl Store {
                 outboard.as_ref().map_or(Expected::Whole(*id), |outboard| Expected::Piece(outboard, index));
             Verified::check(bytes, bytes.len(), expected).is_ok()
         };
-        match inner.copy_pieces(&file, 0, size_bytes, sink, &check, id) {
+        match inner.copy_pieces(&file, 0, size_bytes, sink, (&check, step), id) {
             Err(StoreError::Damaged(_)) => {
                 inner.references.forget(id);
                 return Err(StoreError::NotFound(*id));
@@ -163,7 +174,7 @@ impl Inner {
         offset_bytes: u64,
         size_bytes: u64,
         sink: &File,
-        check: &(dyn Fn(&[u8], u64) -> bool + Sync),
+        (check, step): (&Check<'_>, &Step<'_>),
         id: &BlobId,
     ) -> Result<(), StoreError> {
         let (source, destination) = (id.to_string(), "the destination");
@@ -175,6 +186,9 @@ impl Inner {
         let writer = PieceWriter::new(sink, size_bytes);
         let copy = |buffer: &mut [u8], index: u64| -> Result<(), StoreError> {
             let range = pieces.range(index);
+            if !step(range.end - range.start) {
+                return Err(StoreError::Ended(*id));
+            }
             if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
                 return writer.hole(sink, range.start).at(destination);
             }
@@ -319,20 +333,28 @@ impl Inner {
 
     /// Has the store itself hold a blob that it has by reference. False where it has neither.
     pub fn bring_in(&self, id: &BlobId) -> Result<bool, StoreError> {
-        // One at a time: several may want the same.
-        let _alone = lock(&self.bringing);
         if self.index.file(id)?.is_some() {
             return Ok(true);
         }
         self.references.find(id).map_or(Ok(false), |reference| self.copy_referred(&reference))
     }
 
-    /// False where the file turns out to have changed.
-    fn copy_referred(&self, reference: &Reference) -> Result<bool, StoreError> {
-        let id = &reference.id;
+    /// Has the store hold the blob of this reference. False where its file turns out to have changed.
+    pub fn copy_referred(&self, reference: &Reference) -> Result<bool, StoreError> {
+        // One at a time: several may want the same.
+        let (id, _alone) = (&reference.id, lock(&self.bringing));
+        // A copy that readers use is completed and not replaced.
+        self.copy_range(id, 0..u64::MAX, None)?;
+        if self.index.file(id)?.is_some() {
+            return Ok(true);
+        }
         tracing::info!(blob = %id, path = %reference.path().display(), "the store gets a copy of this file");
         match reference.open().and_then(|file| self.copy_in(&file, *id)) {
-            Ok(()) => Ok(true),
+            Ok(()) => {
+                // Somebody wants this copy: a file that was just received does not replace it.
+                self.references.let_go(&[*id]);
+                Ok(true)
+            }
             Err(StoreError::NotFound(_)) => Ok(false),
             Err(StoreError::Mismatch { .. } | StoreError::SourceChanged { .. }) => {
                 self.references.forget(id);

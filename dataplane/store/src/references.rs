@@ -47,7 +47,7 @@ const MAGIC: [u8; 4] = *b"VRF1";
 const HEADER_BYTES: usize = 88;
 const HASH_BYTES: usize = 32;
 /// Received files that are held for their owners at one time. velo names them after each job, which has at most 250.
-const MOST_HELD: usize = 512;
+const MOST_HELD: usize = 4096;
 
 /// A blob that is somebody else's file.
 #[derive(Debug)]

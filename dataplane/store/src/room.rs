@@ -7,13 +7,24 @@ use velo_object::BlobId;
 use crate::StoreError;
 use crate::index::FileRecord;
 use crate::space::Reservation;
-use crate::store::{Inner, lock};
+use crate::store::{Inner, Store, lock};
 
 /// The most that eviction frees beyond what is needed now.
 const SLACK_BYTES: u64 = 64 << 20;
 /// How often room is made for one request. More is hardly ever gained: what is evicted may have other names, and then
 /// frees nothing.
 const EVICTIONS: usize = 3;
+
+impl Store {
+    /// Whether so many bytes would fit after evicting what may be evicted. It waits for nothing.
+    pub fn may_fit(&self, bytes: u64) -> bool {
+        let space = &self.0.space;
+        let free = space.disk_bytes().map_or(0, |(free, _)| free);
+        let below_capacity =
+            |capacity: u64| bytes <= capacity.saturating_sub(space.pinned_bytes.load(Relaxed));
+        bytes <= free + space.unpinned_bytes() && space.capacity_bytes().is_none_or(below_capacity)
+    }
+}
 
 impl Inner {
     /// Promises room, evicting what may be evicted.

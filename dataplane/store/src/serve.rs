@@ -46,7 +46,7 @@ impl Store {
     fn encoded_outboard(&self, id: &BlobId) -> Result<Arc<[u8]>, StoreError> {
         let encode =
             |outboard: Option<Outboard>| outboard.map(|o| o.encode()).ok_or(StoreError::NotFound(*id));
-        match self.0.find_to_serve(id, || self.open_staging(id))? {
+        match self.0.find_to_serve(id, || self.0.open_staging(id))? {
             Some(Found::Complete(located)) => self.0.outboards.get_or_make(id, located.size_bytes, || {
                 let stored = self.0.stored_outboard(id, &located);
                 if stored.is_none() && Pieces::new(located.size_bytes).count() > 1 {
@@ -74,7 +74,7 @@ impl Store {
                 let size_bytes = open.size_bytes;
                 (open, 0, size_bytes)
             }
-            None => match self.0.find_to_serve(id, || self.open_staging(id))? {
+            None => match self.0.find_to_serve(id, || self.0.open_staging(id))? {
                 Some(Found::Complete(located)) => {
                     (self.0.open_located(&located)?, located.offset_bytes, located.size_bytes)
                 }
@@ -98,12 +98,12 @@ impl Store {
     /// [`StoreError::NotFound`], [`StoreError::Io`].
     pub fn open_blob(&self, id: &BlobId, partial: bool) -> Result<BlobFile, StoreError> {
         let inner = &self.0;
-        let staging = match inner.find(id, || partial.then(|| self.staging(id)).flatten())? {
+        let staging = match inner.find_to_serve(id, || partial.then(|| self.staging(id)).flatten())? {
             Some(Found::Complete(located)) => return inner.open_complete(&located),
             Some(Found::Referred(reference)) => {
                 let copy = if partial { self.begin_copy(&reference)? } else { None };
                 let Some(staging) = copy else {
-                    inner.bring_in(id)?;
+                    inner.copy_referred(&reference)?;
                     return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?);
                 };
                 staging

@@ -78,22 +78,22 @@ impl Store {
     pub(crate) fn is_here(&self, id: &BlobId, range: &Range<u64>) -> Result<bool, StoreError> {
         match lock(&self.0.stagings).get(id) {
             Some(Slot::Active(staging)) if !staging.is_sink() => return Ok(staging.covers(range.clone())),
-            Some(Slot::Busy) => return Ok(false),
+            Some(Slot::Busy | Slot::Parked) => return Ok(false),
             _ => {}
         }
         self.has(id)
     }
+}
 
+impl Inner {
     /// The transfer of `id` if it is open; never waits.
-    pub(crate) fn open_staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
-        match lock(&self.0.stagings).get(id) {
+    pub fn open_staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
+        match lock(&self.stagings).get(id) {
             Some(Slot::Active(staging)) => Some(staging.clone()),
             _ => None,
         }
     }
-}
 
-impl Inner {
     /// The transfer of `id`, opened if it is only on disk; where there is none, the right to make it.
     pub fn claim(self: &Arc<Self>, id: &BlobId) -> Result<Claimed<'_>, StoreError> {
         let mut slots = lock(&self.stagings);

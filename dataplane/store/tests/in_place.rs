@@ -248,7 +248,7 @@ fn a_received_file_is_kept_where_its_owner_names_it() {
 
     // Another place gets verified bytes.
     let copy = tempfile::tempfile().expect("a file");
-    assert_eq!(store.copy_to(&id, &copy).expect("room"), content.len() as u64);
+    assert_eq!(store.copy_to(&id, &copy, &|_| true).expect("room"), content.len() as u64);
     let mut copied = vec![0; content.len()];
     copy.read_exact_at(&mut copied, 0).expect("there");
     assert_eq!(copied, content);
@@ -321,4 +321,16 @@ fn a_reader_gets_nothing_of_a_change_during_the_copy() {
     // The copy may have been faster.
     let found = read_range(&store, &id, &opened.file, 63 << 20, 4);
     assert!(found.is_none_or(|found| found == content[63 << 20..][..4]));
+}
+
+#[test]
+fn a_pin_completes_the_copy_that_a_reader_uses() {
+    let Some((dir, own)) = beside() else { return };
+    let store = open(&dir);
+    let content = noise(40 << 20, 1);
+    let id = put_in_place(&store, &write(&own, "model", &content));
+    let opened = store.open_blob(&id, true).expect("here");
+    store.pin(blob_root(id)).expect("room");
+    let inode = |file: &File| std::os::unix::fs::MetadataExt::ino(&file.metadata().expect("a file"));
+    assert_eq!(inode(&opened.file), inode(&store.open_blob(&id, false).expect("here").file));
 }

@@ -232,11 +232,12 @@ impl<'a> Sequence<'a> {
             None => (id, content),
         };
         let to = self.destination(content.contains_key(Path::new("")), random);
-        let option = ["", "", "--no-keep", "--link"][random.random_range(0..4)];
+        let option = ["", "", "--keep-copy", "--no-keep", "--link"][random.random_range(0..5)];
         let full = self.dir.join("to").join(&to);
         let words = ["--json", "get", &what, text(&full), option];
         let words = &words[..if option.is_empty() { 4 } else { 5 }];
-        self.start(at, words, Aim::Get { content, to, keeps: option != "--no-keep" })
+        // What is only at a destination goes when a later operation writes there.
+        self.start(at, words, Aim::Get { content, to, keeps: ["--keep-copy", "--link"].contains(&option) })
     }
 
     fn add_url(&mut self, size: usize, manner: Manner) -> String {
@@ -269,11 +270,18 @@ impl<'a> Sequence<'a> {
         self.import_of(&path, may_succeed, random)
     }
 
+    /// Whether the stores keep what is imported. It is the same for a whole sequence, because one import can move what another one has kept.
+    fn keeps_imports(&self) -> bool {
+        self.seed.is_multiple_of(2)
+    }
+
     fn import_of(&mut self, path: &str, may_succeed: bool, random: &mut SmallRng) -> Operation {
         let (url, first) = (self.world.server.url(path), self.world.server.versions(path));
         let (at, to) = (random.random_range(0..NODES), self.destination(true, random));
         let aim = Aim::Import { path: path.to_owned(), first, to: to.clone(), may_succeed };
-        self.start(at, &["--json", "get", &url, text(&self.dir.join("to").join(to))], aim)
+        let full = self.dir.join("to").join(to);
+        let words = ["--json", "get", &url, text(&full), "--keep-copy"];
+        self.start(at, &words[..if self.keeps_imports() { 5 } else { 4 }], aim)
     }
 
     fn push(&mut self, branch: &str, random: &mut SmallRng) -> Operation {
@@ -361,7 +369,9 @@ impl<'a> Sequence<'a> {
             let got = model::read(&self.dir.join("to").join(to));
             panic!("{id} is no version that was served: {}", model::compare(got.values().next(), &versions));
         };
-        self.model.ids.insert(id, Content::from([(PathBuf::new(), version.clone())]));
+        if self.keeps_imports() {
+            self.model.ids.insert(id, Content::from([(PathBuf::new(), version.clone())]));
+        }
         vec![(to.to_owned(), version, true)]
     }
 
@@ -413,7 +423,7 @@ impl<'a> Sequence<'a> {
     fn again(&self, at: usize, what: &str) -> Content {
         let to = self.dir.join("again");
         wait_until(&format!("node {at} gets {what}"), || {
-            let got = self.world.cluster.nodes[at].run(&["get", what, text(&to)]);
+            let got = self.world.cluster.nodes[at].run(&["get", "--keep-copy", what, text(&to)]);
             assert_ne!(got.status.code(), Some(DAMAGED), "{got:?}");
             got.status.success()
         });

@@ -17,7 +17,7 @@ use super::fetch::{self, Traffic};
 use super::in_place::Whole;
 use super::permissions::Permissions;
 use super::place::{Content, set_mtime};
-use super::temporary::{Receiving, receive as receive_into};
+use super::temporary::{Receiving, receive as receive_into, remove_if_empty};
 use super::{Get, Keep};
 use crate::beneath;
 use crate::exit;
@@ -87,7 +87,13 @@ impl Sink {
     }
 }
 
-/// What [`receive`] has done.
+impl Drop for Sink {
+    fn drop(&mut self) {
+        remove_if_empty(self.dir.as_fd(), &self.temporary, self.file.as_fd());
+    }
+}
+
+/// What [`Get::receive`] has done.
 #[derive(Debug, Default)]
 pub struct Received {
     /// Files that further entries are copied from.

@@ -36,11 +36,14 @@ impl Get<'_> {
         let parent = dest.parent().filter(|parent| !parent.as_os_str().is_empty());
         let mut destination = Destination::open(parent.unwrap_or(Path::new(".")))?;
         let keep = self.keep_at(&destination);
+        self.keep_copies(velod, [id.blob].into_iter())?;
         let dir = destination.directory(b"")?;
-        temporary::sweep(dir.as_fd(), |leftover| {
-            let resumes = keep.is_direct() && leftover.shared && leftover.holds(&id.blob);
-            leftover.is_for(name.as_bytes()) && !resumes
-        })?;
+        let sweep = |resumes: bool| {
+            temporary::sweep(dir.as_fd(), |leftover| {
+                leftover.is_for(name.as_bytes()) && !(resumes && leftover.shared && leftover.holds(&id.blob))
+            })
+        };
+        sweep(keep.is_direct())?;
         // A single file has no permissions of its own: it can be run if the one that it replaces could.
         let mut kind = EntryKind::File;
         if let Some(metadata) = dest.symlink_metadata().ok().filter(std::fs::Metadata::is_file) {
@@ -48,6 +51,7 @@ impl Get<'_> {
             self.progress.phase("comparing");
             let Limits { interrupt, .. } = self.limits;
             if plan::is_there(velod, &file, id.blob, readers, interrupt, self.progress)? {
+                sweep(false)?;
                 let written = Written::default();
                 return Ok(summary_of_blob(id, metadata.len(), written, Traffic::default(), begun));
             }
@@ -68,14 +72,19 @@ impl Get<'_> {
             let found = job.look_up(self.node)?;
             let stat = velod.stat_one(id.blob)?.filter(|stat| stat.complete);
             let size = stat.as_ref().map_or(found.size_bytes, |stat| stat.size_bytes);
-            let needed = size.filter(|_| stat.is_none() && !self.options.force).unwrap_or(0);
-            let fitting =
-                fits(needed.saturating_add(SPARE_BYTES), destination.free_bytes()?, &destination.show(b""));
+            let received = temporary::received_bytes(dir.as_fd(), name.as_bytes(), &id.blob);
+            let fitting = match size.filter(|_| stat.is_none() && !self.options.force) {
+                Some(size) => {
+                    let needed = size.saturating_sub(received).saturating_add(SPARE_BYTES);
+                    fits(needed, destination.free_bytes()?, &destination.show(b""))
+                }
+                None => Ok(()),
+            };
             // Only the store can tell how much of a file is holes.
             let by_store = fitting.is_err() || size.is_some_and(|size| size <= self.small_bytes());
             if keep == Keep::Nothing || !by_store {
-                fitting.or_else(|error| if self.options.force { Ok(()) } else { Err(error) })?;
-                let sinks = [Sink::open(readers, dir, name, kind, id.blob, None, 0)?];
+                fitting?;
+                let sinks = [Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?];
                 traffic.join(&Job::of(&sinks).run(self.node, velod, &found, self.limits, self.progress)?);
                 let size = sinks[0].finish()?.size_bytes;
                 if keep.is_in_place() {
@@ -95,6 +104,7 @@ impl Get<'_> {
             self.progress.phase("getting");
             traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
         }
+        sweep(false)?;
         let transfer_seconds = begun.elapsed().as_secs_f64();
         let content = Brought::to(self.node, self.limits).open(velod, id.blob)?;
         let size = content.size_bytes;

@@ -9,8 +9,8 @@ use anyhow::Context;
 use velo_object::{BlobId, PIECE_BYTES, Tree};
 use velo_socket::{BlobStat, Client, ClientError, ErrorCode, MAX_DESCRIPTORS, Referred};
 
-use super::Get;
 use super::destination::{Destination, regular};
+use super::{Get, Keep};
 use crate::node::Node;
 
 /// A whole file under its final name.
@@ -65,6 +65,21 @@ impl Get<'_> {
         if let Err(error) = keep(self.node, velod, files) {
             self.node.output.warn(format!("{error:#}"));
         }
+    }
+
+    /// If a copy in the store was asked for, has the store copy those of these blobs that it only refers to.
+    pub(super) fn keep_copies(
+        &self,
+        velod: &mut Client,
+        blobs: impl Iterator<Item = BlobId>,
+    ) -> anyhow::Result<()> {
+        for blob in blobs.take_while(|_| self.options.keep == Keep::InStore) {
+            self.limits.interrupt.check()?;
+            if velod.stat_one(blob)?.as_ref().is_some_and(is_elsewhere) {
+                super::content::find(velod, blob)?;
+            }
+        }
+        Ok(())
     }
 
     /// Has the node keep what it misses of a tree and the destination has already: all entries but those with `indexes`.

@@ -34,7 +34,7 @@ impl Keep {
             && stat.is_none_or(|stat| match stat.complete {
                 true => is_elsewhere(stat) || (self == Self::Moved && !stat.pinned),
                 // What another transfer has brought into the store is used.
-                false => self == Self::Nothing || stat.have.count() == 0,
+                false => self == Self::Nothing || stat.stored_bytes == 0,
             })
     }
 }

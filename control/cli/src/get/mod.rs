@@ -128,10 +128,14 @@ impl Get<'_> {
         let mut destination = Destination::open_for(dest, readers, Closed::of(&tree))?;
         folding::check(&tree, &destination)?;
         let keep = self.keep_at(&destination);
-        let indexes = self.compare(velod, &tree, &destination, keep)?;
+        let is_new = plan::is_empty(destination.fd())?;
+        // In a new directory nothing is worth a look.
+        let indexes =
+            if is_new { (0..tree.len()).collect() } else { self.compare(velod, &tree, &destination, keep)? };
         if keep.is_in_place() {
             self.keep_unchanged(velod, &tree, &indexes, &destination)?;
         }
+        self.keep_copies(velod, tree.blobs().map(|named| named.blob))?;
         let here = fetch::tree_is_here(velod, &tree)?;
         self.check_space(velod, &tree, &indexes, &destination)?;
 
@@ -157,6 +161,10 @@ impl Get<'_> {
         let Received { contents: received, left, traffic: direct } =
             self.receive(velod, (id, &tree), &indexes, &mut destination, keep)?;
         traffic.join(&direct);
+        if keep.is_direct() && !is_new {
+            // Files that were begun by an earlier run may now come from the store.
+            plan::remove_leftovers(&tree, destination.fd(), false, self.limits.interrupt)?;
+        }
         // Files that the node could not keep at the destination are not fetched a second time.
         let is_done = no_keep || here || (keep.is_in_place() && left.len() < indexes.len());
         if !is_done && !fetch::tree_is_here(velod, &tree)? {
@@ -214,10 +222,6 @@ impl Get<'_> {
         destination: &Destination,
         keep: Keep,
     ) -> anyhow::Result<Vec<usize>> {
-        // In a new directory nothing is worth a look.
-        if plan::is_empty(destination.fd())? {
-            return Ok((0..tree.len()).collect());
-        }
         self.progress.phase("comparing");
         let interrupt = self.limits.interrupt;
         plan::remove_leftovers(tree, destination.fd(), keep.is_direct(), interrupt)?;
@@ -258,9 +262,10 @@ impl Get<'_> {
             if entry.is_packed() {
                 needed = needed.saturating_add(entry.size_bytes);
             } else if entry.has_content() && !shared {
-                let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete);
+                let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_elsewhere(stat));
                 let stored = stat.map_or(entry.size_bytes, |stat| stat.stored_bytes.min(entry.size_bytes));
-                needed = needed.saturating_add(stored);
+                let received = temporary::received_bytes(destination.fd(), entry.path, &entry.blob);
+                needed = needed.saturating_add(stored.saturating_sub(received));
             }
         }
         fits(needed, free, &destination.show(b""))

@@ -19,6 +19,8 @@ use rustix::fs::{AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use velo_object::BlobId;
 
+use crate::beneath;
+
 const PREFIX: &str = ".velo-";
 const SUFFIX: &str = ".part";
 const CONTENT_DIGITS: usize = 24;
@@ -94,6 +96,25 @@ pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> 
     lock_file(lock.as_fd());
     let file = rustix::fs::openat(dir, &own, flags - OFlags::CREATE, Mode::empty())?;
     Ok(Receiving { file: File::from(file), name: own, lock })
+}
+
+/// The space that an earlier run has filled for this content. A run that resumes does not need it again.
+pub fn received_bytes(root: BorrowedFd<'_>, path: &[u8], blob: &BlobId) -> u64 {
+    let (parent, name) = beneath::split(path);
+    let dir = beneath::open(root, parent, OFlags::PATH | OFlags::DIRECTORY, Mode::empty());
+    let name = shared_name(blob, OsStr::from_bytes(name));
+    let stat = dir.and_then(|dir| rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW));
+    stat.map_or(0, |stat| stat.st_blocks as u64 * 512)
+}
+
+/// Removes a temporary file into which nothing was received.
+pub fn remove_if_empty(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) {
+    if let Ok(own) = rustix::fs::fstat(file)
+        && own.st_blocks == 0
+        && rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|named| same_file(&named, &own))
+    {
+        let _ = rustix::fs::unlinkat(dir, name, AtFlags::empty());
+    }
 }
 
 /// Says that a file is in use by a run that lives. Where the file system has no locks, nothing is said.
