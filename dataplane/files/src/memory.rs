@@ -29,6 +29,17 @@ pub(crate) fn make_large_page(file: &File, offset_bytes: u64) -> bool {
     }
 }
 
+/// Limits the free memory that the allocator keeps for each thread. By default it raises that limit to 64 MiB, and [`give_back`] cannot reach that
+/// memory. Allocations of the size of a piece stay cheap.
+pub fn keep_little() {
+    // SAFETY: calls with numbers only; they take the allocator's own locks.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 2 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 3 << 20);
+    }
+}
+
 /// Has the allocator give free memory back to the system. It keeps what was freed in many small parts, which after a put of a million files is a lot.
 pub fn give_back() {
     // SAFETY: a call with a number only; it takes the allocator's own locks.

@@ -16,6 +16,9 @@ use crate::lmdb::{Env, Environment, Flush};
 /// Addresses, not memory: what the index may grow to.
 const MAP_BYTES: usize = 16 << 30;
 
+/// After a change of so many entries, the memory that LMDB has used for it is freed: up to a page for each.
+const MANY_ENTRIES: usize = 1024;
+
 type Table = Database<Bytes, Bytes>;
 
 /// A complete blob or pack in a file.
@@ -168,6 +171,19 @@ impl Index {
         })
     }
 
+    /// A write that adds or removes these.
+    fn change(
+        &self,
+        changed: &[Indexed],
+        job: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
+    ) -> Result<(), StoreError> {
+        let written = self.write(job);
+        if changed.iter().map(|one| 1 + one.contents.len()).sum::<usize>() >= MANY_ENTRIES {
+            self.0.release_memory();
+        }
+        written
+    }
+
     /// The file that is this blob.
     pub fn file(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
         self.read(|tables, txn| Ok(tables.files.get(txn, id.as_bytes())?.and_then(FileRecord::decode)))
@@ -274,12 +290,12 @@ impl Index {
 
     /// Adds files, all at once.
     pub fn add(&self, added: &[Indexed]) -> Result<(), StoreError> {
-        self.write(|tables, txn| tables.put(txn, added))
+        self.change(added, |tables, txn| tables.put(txn, added))
     }
 
     /// Forgets files, all at once. `contents`: of those that are packs.
     pub fn remove(&self, removed: &[Indexed]) -> Result<(), StoreError> {
-        self.write(|tables, txn| {
+        self.change(removed, |tables, txn| {
             for Indexed { id, .. } in removed {
                 tables.files.delete(txn, id.as_bytes())?;
             }
@@ -303,7 +319,7 @@ impl Index {
 
     /// Replaces everything, or nothing where it fails.
     pub fn replace(&self, all: &[Indexed]) -> Result<(), StoreError> {
-        self.write(|tables, txn| {
+        self.change(all, |tables, txn| {
             tables.files.clear(txn)?;
             tables.packed.clear(txn)?;
             tables.put(txn, all)

@@ -37,7 +37,7 @@ pub(crate) struct Environment<T> {
     map_bytes: usize,
     flush: Flush,
     make_tables: MakeTables<T>,
-    /// None: it could not be opened again.
+    /// None: it is closed, or could not be opened again.
     open: RwLock<Option<(Env, T)>>,
 }
 
@@ -60,11 +60,13 @@ impl<T> Environment<T> {
     /// Does something with the tables.
     pub fn run<R>(&self, job: impl FnOnce(&Env, &T) -> heed::Result<R>) -> Result<R, StoreError> {
         let failed = |error| StoreError::Database { name: self.name, error };
-        if self.open.read().unwrap_or_else(PoisonError::into_inner).is_none() {
+        let mut open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        while open.is_none() {
+            drop(open);
             self.open_again()?;
+            open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         }
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        let Some((env, tables)) = &*open else { return Err(failed(heed::Error::Mdb(MdbError::Panic))) };
+        let (env, tables) = open.as_ref().expect("the loop has ended");
         let result = job(env, tables);
         let gave_up = result.is_err() && gave_up(env);
         drop(open);
@@ -72,6 +74,12 @@ impl<T> Environment<T> {
             tracing::error!(%error, "a database cannot be opened again after a failed write; the next access tries it");
         }
         result.map_err(failed)
+    }
+
+    /// Frees the copies of all pages that transactions have changed. LMDB keeps them for reuse until it is closed, so it is closed here. The next
+    /// access opens it.
+    pub fn release_memory(&self) {
+        *self.open.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     fn open_again(&self) -> Result<(), StoreError> {

@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use velo_files::PieceWriter;
 use velo_files::cores::on_all_cores;
@@ -27,6 +28,8 @@ use crate::{BlobFile, Damage, Durability, Hold, StoreError};
 
 /// References whose files are looked at each time that somebody asks for the figures.
 const LOOKED_AT: usize = 64;
+/// How often free memory goes back to the system.
+const TIDY_EVERY: Duration = Duration::from_secs(20);
 
 type Step<'a> = dyn Fn(u64) -> bool + Sync + 'a;
 /// Whether these are the bytes of the piece with this index.
@@ -375,9 +378,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Gives back what puts and other passes over files have used, some time after the last of them.
+    /// Gives back the memory that puts and other passes over files have used, some time after the last of them.
     pub fn tidy(&self) {
-        if self.buffers.tidy() {
+        let mut tidied = lock(&self.tidied);
+        if self.buffers.tidy() || tidied.elapsed() >= TIDY_EVERY {
+            *tidied = Instant::now();
             velo_files::memory::give_back();
         }
     }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use velo_object::{BlobId, Tree};
 
@@ -78,6 +79,8 @@ pub(crate) struct Inner {
     pub space: Arc<Space>,
     pub shared: Arc<Shared>,
     pub buffers: Buffers,
+    /// When free memory last went back to the system.
+    pub tidied: Mutex<Instant>,
     pub stagings: Mutex<HashMap<BlobId, Slot>>,
     /// Told when a slot is no longer busy.
     pub settled: Condvar,
@@ -142,6 +145,7 @@ impl Store {
             space,
             shared,
             buffers: Buffers::default(),
+            tidied: Mutex::new(Instant::now()),
             stagings: Mutex::default(),
             settled: Condvar::new(),
             pins: Mutex::default(),
