@@ -2,7 +2,8 @@
 
 Usage: engines.py mooncake|nixl-tcp|nixl-shm PIECES WINDOW BYTES
 
-The region has PIECES pieces of 1 MiB. It is read until BYTES have arrived, WINDOW pieces per call. The last line of the output has the seconds.
+The region has PIECES pieces of 1 MiB. It is read until BYTES have arrived, WINDOW pieces per call.
+The last line of the output has the seconds.
 """
 
 import ctypes
@@ -43,7 +44,9 @@ class Mooncake:
         from mooncake.engine import TransferEngine
 
         self.engine, self.region = TransferEngine(), region
-        if self.engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") or self.engine.register_memory(region.address, region.size):
+        if self.engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") or self.engine.register_memory(
+            region.address, region.size
+        ):
             sys.exit("Mooncake does not start")
 
     def describe(self) -> Any:

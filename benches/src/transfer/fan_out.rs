@@ -10,12 +10,19 @@ use crate::timing::timed;
 use crate::tools;
 
 const RECEIVERS: usize = 4;
-const ROW: &str = "1 to 4 nodes, trusted, velo get";
 
 pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
-    if !report.wants(ROW) {
-        return Ok(());
+    for (name, fabric) in
+        [("1 to 4 nodes, trusted, velo get", None), ("1 to 4 nodes, tcp plain, velo get", Some("tcp"))]
+    {
+        if report.wants(name) {
+            row(report, run, name, fabric)?;
+        }
     }
+    Ok(())
+}
+
+fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static str>) -> anyhow::Result<()> {
     let server = match tools::nginx(run.scratch, run.source, false) {
         Ok(server) => server,
         Err(missing) => {
@@ -25,7 +32,7 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     };
     let file = run.source.join("quarter");
     content::random_file(&file, 2, run.big_bytes / RECEIVERS as u64);
-    let cluster = cluster(run.scratch, 1 + RECEIVERS, None, true);
+    let cluster = cluster(run.scratch, 1 + RECEIVERS, fabric, true);
     let id = put(&cluster.nodes[0], &file, &["--name", NAME])?;
     let (receivers, pids) = (&cluster.nodes[1..], pids(&cluster.nodes));
     let dest = |at: usize| run.scratch.join(format!("dest-{at}"));
@@ -44,7 +51,7 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
     let (ours, theirs) = (medians[0].seconds, medians[1].seconds);
     report.ratio(
-        ROW,
+        name,
         (ours, "s"),
         format!("nginx + 4 curl {theirs:.2} s"),
         theirs / ours,

@@ -82,7 +82,6 @@ impl Setting {
                 return Ok(());
             }
         };
-        // It reads the file itself, because memory has no room for a third copy.
         let packets = self.store.map(|_| cluster(run.scratch, 2, Some("udp"), self.trusted));
         let cluster = cluster(run.scratch, 2, self.fabric, self.trusted);
         let (provider, receiver) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -98,7 +97,7 @@ impl Setting {
             ("curl", Box::new(|| writing(&mut tools::curl(&server, tls, "big", &dest), &server.pids, &dest))),
         ];
         if let Some(Cluster { nodes, .. }) = &packets {
-            put(&nodes[0], run.big, &["--in-place"])?;
+            put(&nodes[0], run.big, &[])?;
             let provider = node_id(&nodes[0])?;
             work.push((
                 "into the store",

@@ -567,17 +567,18 @@ fn fill_the_disk(dir: &TempDir) {
     let outboard = outboard_of(&content);
     let staging =
         store.stage(BlobId::of(&content), 3 << 20, outboard.clone(), None, StageKind::Blob).expect("room");
-    staging.write(&piece(&content, outboard.as_ref(), 0)).expect("room");
+    // These two may share a large page.
+    for index in 0..2 {
+        staging.write(&piece(&content, outboard.as_ref(), index)).expect("room");
+    }
     let ballast = dir.path().join("ballast");
     let _ = fs::write(&ballast, vec![1; 24 << 20]);
-    let error = staging.write(&piece(&content, outboard.as_ref(), 1)).expect_err("no room");
+    let error = staging.write(&piece(&content, outboard.as_ref(), 2)).expect_err("no room");
     assert!(error.is_full(), "{error}");
-    assert!(!staging.has(1));
+    assert!(!staging.has(2));
     assert_eq!(read(&store, &first).len(), 8 << 20);
     fs::remove_file(&ballast).expect("there");
-    for index in 1..3 {
-        staging.write(&piece(&content, outboard.as_ref(), index)).expect("room again");
-    }
+    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("room again");
     staging.commit().expect("room again");
     assert_eq!(read(&store, &BlobId::of(&content)), content);
     store.close().expect("flushed");

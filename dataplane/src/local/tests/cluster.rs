@@ -104,6 +104,8 @@ fn a_sink_receives_and_nothing_is_kept() {
     let mut received = vec![0; content.len()];
     sink.read_exact_at(&mut received, 0).expect("read");
     assert!(received == content);
+    // Until its caller has ended or says so, others can read it from the file.
+    assert_eq!(client.forget(vec![root.blob]).expect("an answer").0, 0, "the store had a copy");
     assert_eq!(code(client.open(root.blob, false)), ErrorCode::NotFound);
 }
 
