@@ -231,10 +231,11 @@ impl Transfers {
     pub(crate) async fn feed_job(self: &Arc<Self>, job: JobId) -> Result<Vec<NodeId>, VelodError> {
         let status = self.job(job).await?;
         self.pulls.touch(job);
-        if goes_on(&status) && self.pulls.begin(job, &status.roots) {
-            if let Err(error) = self.begin_feeding(status).await {
-                tracing::warn!(%error, job, "cannot find sources for a job");
-            }
+        if goes_on(&status)
+            && self.pulls.begin(job, &status.roots)
+            && let Err(error) = self.begin_feeding(status).await
+        {
+            tracing::warn!(%error, job, "cannot find sources for a job");
         }
         Ok(self.pulls.sources(job))
     }
