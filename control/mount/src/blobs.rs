@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Mutex, Weak};
 
 use velo_object::{BlobId, Named, PieceSet, Pieces};
-use velo_socket::{Client, ClientError, ErrorCode, check_current};
+use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::reads::lock;
 
@@ -102,22 +102,27 @@ impl Blob {
 
     /// velod says that these pieces are here. `asked` is the file that was open when velod was asked: the answer holds for no other one. False if
     /// that file was replaced.
-    pub(crate) fn arrived(&self, asked: &Arc<File>, pieces: Range<u64>) -> bool {
-        let mut opened = lock(&self.opened);
-        let Some(Opened { file, ready, .. }) = opened.as_mut() else { return false };
-        let Some(here) = ready else { return true };
-        if !Arc::ptr_eq(file, asked) {
-            return false;
+    pub(crate) fn arrived(
+        &self,
+        client: &mut Client,
+        asked: &Arc<File>,
+        pieces: Range<u64>,
+    ) -> Result<bool, ClientError> {
+        // This keeps the open file only if velod still uses it.
+        if !self.open(client)? {
+            self.forget();
         }
-        if check_current(file, &self.named.blob).is_err() {
-            *opened = None;
-            return false;
+        let mut opened = lock(&self.opened);
+        let Some(Opened { file, ready, .. }) = opened.as_mut() else { return Ok(false) };
+        let Some(here) = ready else { return Ok(true) };
+        if !Arc::ptr_eq(file, asked) {
+            return Ok(false);
         }
         pieces.for_each(|index| _ = here.insert(index));
         if here.is_full() {
             *ready = None;
         }
-        true
+        Ok(true)
     }
 
     /// The file cannot be used any more.

@@ -362,12 +362,14 @@ impl Shared {
                     here => here?,
                 }
                 // Where its file has changed, or there was none, it is opened now.
-                if !asked.is_some_and(|asked| blob.arrived(&asked, blob.pieces(&range)))
+                let arrived =
+                    asked.map_or(Ok(false), |asked| blob.arrived(client, &asked, blob.pieces(&range)))?;
+                if !arrived
                     && blob.open(client)?
                     && let Some(asked) = blob.file()
                 {
                     client.demand(named.blob, range.clone(), patience)?;
-                    blob.arrived(&asked, blob.pieces(&range));
+                    blob.arrived(client, &asked, blob.pieces(&range))?;
                 }
             }
             if blob.is_complete() {

@@ -254,6 +254,17 @@ class _Arriving:
         self.mapped = Mapped(Extent(*opened[:3]).map(writable=True), opened.offset)
         return True
 
+    def _is_current(self, velod: Velod) -> bool:
+        """Whether velod still uses the open file. Another transfer may have taken its place."""
+        try:
+            now = velod.open(self.entry.id or "", partial=True).descriptor
+        except NotFoundError:
+            return False
+        try:
+            return os.path.sameopenfile(self._descriptor, now)
+        finally:
+            os.close(now)
+
     def _has(self, velod: Velod, start: int, end: int) -> bool:
         """Whether a range can be read."""
         if self.is_complete or start == end:
@@ -262,8 +273,7 @@ class _Arriving:
             return False
         if not velod.wait(self.entry.id or "", start, min(end, self._size), 0):
             return False
-        if os.fstat(self._descriptor).st_nlink == 0:
-            # velod has deleted the file, because another transfer took the place of this one.
+        if not self._is_current(velod):
             self.close()
             self.mapped = None
             return False

@@ -329,10 +329,15 @@ impl Opened {
                 Err(VelodError::Refused(error))
                     if error.code == ErrorCode::TimedOut && began.elapsed() < NEXT_PIECE => {}
                 Err(error) => return Err(error),
-                Ok(()) => return check_current(&self.file, &self.blob).map_err(VelodError::Refused),
+                Ok(()) => break,
             }
             // The job may have been another reader's, who has gone.
             arriving.go_on().await?;
         }
+        let now = match velod.open(self.blob, true).await {
+            Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => None,
+            opened => Some(opened?.0),
+        };
+        check_current(&self.file, now, &self.blob).map_err(VelodError::Refused)
     }
 }

@@ -84,9 +84,8 @@ pub enum Request {
     },
 
     /// A read-only descriptor of a blob, and where in it the blob lies. For a partial blob only where `partial` is set: then only
-    /// ranges for which [`Request::Wait`] has answered may be read, and only if the file still has a name (a link) then: one
-    /// without gave way to another transfer, and the blob must be opened again. [`ErrorCode::NotFound`] also while the size of a
-    /// partial blob is not proven. [`Response::Opened`].
+    /// ranges for which [`Request::Wait`] has answered may be read, and only if this request gives the same file again afterwards
+    /// ([`crate::check_current`]). [`ErrorCode::NotFound`] also while the size of a partial blob is not proven. [`Response::Opened`].
     Open {
         /// Which blob.
         blob: BlobId,

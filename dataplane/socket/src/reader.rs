@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
@@ -12,18 +13,21 @@ use crate::{Client, ClientError, Error, ErrorCode};
 /// How long a read waits for its range, unless told otherwise.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whether the file of a partial blob is still the one that [`Client::wait`] answers for; to be asked after each wait.
-/// velod deletes the file of a transfer before another one takes its place: then it has no name any more.
+/// Checks that the file of a partial blob is still the one that [`Client::wait`] answers for. It must be called after each wait.
+///
+/// `now` is the file that velod hands over after the wait; none where it has none. The two are compared because velod cannot always delete a file
+/// that it gives up: its disk may have failed.
 ///
 /// # Errors
 /// [`ErrorCode::Conflict`]: the blob must be opened again. [`ErrorCode::Io`].
-pub fn check_current(file: &File, blob: &BlobId) -> Result<(), Error> {
-    match file.metadata().map(|metadata| metadata.nlink()) {
-        Ok(0) => Err(Error {
+pub fn check_current(file: &File, now: Option<OwnedFd>, blob: &BlobId) -> Result<(), Error> {
+    let identity = |file: &File| file.metadata().map(|found| (found.dev(), found.ino()));
+    match now.map_or(Ok(false), |now| Ok::<_, io::Error>(identity(file)? == identity(&now.into())?)) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Error {
             code: ErrorCode::Conflict,
-            message: format!("the received part of {blob} was evicted for another transfer: open it again"),
+            message: format!("the received part of {blob} was replaced by another transfer: open it again"),
         }),
-        Ok(_) => Ok(()),
         Err(error) => Err(Error { code: ErrorCode::Io, message: format!("the file of {blob}: {error}") }),
     }
 }
@@ -103,7 +107,11 @@ impl BlobReader {
         for index in first..=last {
             if !ready.contains(index) {
                 self.client.wait(self.blob, pieces.range(index), self.timeout)?;
-                check_current(&self.file, &self.blob)?;
+                let now = match self.client.open(self.blob, true) {
+                    Err(error) if error.code() == Some(ErrorCode::NotFound) => None,
+                    opened => Some(opened?.0),
+                };
+                check_current(&self.file, now, &self.blob)?;
                 ready.insert(index);
             }
         }
