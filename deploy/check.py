@@ -23,7 +23,13 @@ KUBERNETES = ["1.29", "1.34"]
 VALUES = {
     "as it is": {},
     "everything on": {
-        "node": {"hugePages": "1Gi", "rdma": True, "tolerations": [{"operator": "Exists"}], "nodeSelector": {"pool": "gpu"}},
+        "node": {
+            "hugePages": "1Gi",
+            "rdma": True,
+            "tolerations": [{"operator": "Exists"}],
+            "nodeSelector": {"pool": "gpu"},
+            "disks": ["/mnt/nvme0", "/mnt/nvme1"],
+        },
         "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
         "networkPolicy": {"metricsFrom": [{"namespaceSelector": {}}]},
         "config": '[log]\nformat = "json"\n',

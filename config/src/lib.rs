@@ -249,6 +249,8 @@ impl Default for Http {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Store {
+    /// Directories for content, one on each disk; none for the data directory (see [`Config::content_dirs`]).
+    pub dirs: Vec<PathBuf>,
     /// The most it may take; 0 for what the disk has (see [`Config::capacity_bytes`]).
     pub capacity: Bytes,
     /// What an acknowledged write survives.
@@ -426,6 +428,18 @@ impl Config {
             return self.node.name.clone();
         }
         rustix::system::uname().nodename().to_string_lossy().into_owned()
+    }
+
+    /// The directories that take new content, in the order of `store.dirs`. The store has a folder of its own in each, so that a mount point can be listed.
+    pub fn content_dirs(&self) -> Vec<PathBuf> {
+        let own = self.paths().store_dir();
+        let within =
+            |dir: &PathBuf| if *dir == self.node.data_dir { own.clone() } else { dir.join("velo-store") };
+        if self.store.dirs.is_empty() {
+            vec![own.clone()]
+        } else {
+            self.store.dirs.iter().map(within).collect()
+        }
     }
 
     /// The configured capacity of the store in bytes, or none for what the disk has.

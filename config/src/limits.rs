@@ -16,6 +16,7 @@ const PACKET_WORKERS_MAX: u64 = 64;
 const INTERFACE_BYTES: usize = 15;
 const EAL_MAX: usize = 64;
 const RDMA_DEVICES_MAX: usize = 16;
+const STORE_DIRS_MAX: usize = 64;
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), ConfigError> {
@@ -157,6 +158,25 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     within("net.streams_per_peer", net.streams_per_peer.into(), 1..=64)?;
     within("net.stall_timeout_ms", net.stall_timeout_ms, 100..=600_000)?;
     within("net.max_sessions", net.max_sessions.into(), 1..=65_536)?;
+    if store.dirs.len() > STORE_DIRS_MAX {
+        return fail(
+            "store.dirs",
+            format!("at most {STORE_DIRS_MAX} directories"),
+            store.dirs.len().to_string(),
+        );
+    }
+    for (at, dir) in store.dirs.iter().enumerate() {
+        if !dir.is_absolute() {
+            return fail(
+                "store.dirs",
+                "absolute paths, such as `/mnt/nvme0`".into(),
+                format!("`{}`", dir.display()),
+            );
+        }
+        if store.dirs[..at].contains(dir) {
+            return fail("store.dirs", "different directories".into(), format!("`{}` twice", dir.display()));
+        }
+    }
     if store.capacity.0 != 0 {
         size("store.capacity", store.capacity, 1 << 20..=1 << 60)?;
     }

@@ -109,6 +109,7 @@ fn wrong_values_are_refused_with_their_key_and_line() {
         ("[net]\nstreams_per_peer = -1", "net.streams_per_peer"),
         ("[net]\nstall_timeout_ms = 99999999999999999999", "net.stall_timeout_ms"),
         ("[store]\ncapacity = \"many\"", "store.capacity"),
+        ("[store]\ndirs = \"/mnt/a\"", "store.dirs"),
         ("[store]\ncapacity = 1.5", "store.capacity"),
         ("[store]\ndurability = \"maybe\"", "store.durability"),
         ("[dataplane]\nworkers = \"some\"", "dataplane.workers"),
@@ -173,4 +174,27 @@ fn wrong_values_are_refused_with_their_key_and_line() {
         Config::load(Some(Path::new("/nonexistent/velo.toml")), env(&[]), &[]),
         Err(ConfigError::Read { .. })
     ));
+}
+
+#[test]
+fn directories_for_content_are_absolute_and_differ() {
+    let load = |dirs: &str| {
+        Config::from_toml(
+            Path::new("velo.toml"),
+            &format!("[node]\ndata_dir = \"/data\"\n[store]\ndirs = {dirs}"),
+        )
+    };
+    let content_dirs = |dirs: &str| load(dirs).expect("valid").content_dirs();
+    assert_eq!(content_dirs("[]"), [Path::new("/data/store")]);
+    assert_eq!(
+        content_dirs(r#"["/mnt/a b/", "/data/"]"#),
+        ["/mnt/a b/velo-store", "/data/store"].map(Path::new)
+    );
+    let many = format!("{:?}", (0..65).map(|number| format!("/mnt/{number}")).collect::<Vec<_>>());
+    for (dirs, cause) in
+        [(r#"["mnt/a"]"#, "absolute"), (r#"["/mnt/a", "/mnt/a/"]"#, "twice"), (&many, "at most 64")]
+    {
+        let said = load(dirs).expect_err("invalid").to_string();
+        assert!(said.contains("store.dirs") && said.contains(cause), "{said}");
+    }
 }

@@ -167,6 +167,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tasks::spawn(Arc::clone(&services.cluster).record_loop());
     tasks::spawn(Arc::clone(&services.directory).directory_loop());
     tasks::spawn(Arc::clone(&services.replication).replication_loop());
+    tasks::spawn(Arc::clone(&services.replication).refill_loop());
     tasks::spawn(Arc::clone(&services.repositories).repositories_loop());
     tasks::spawn(Arc::clone(&services.transfers).try_origin());
     tasks::spawn(Arc::clone(&services.imports).limit_loop());

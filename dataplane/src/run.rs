@@ -84,6 +84,7 @@ fn make_run_dir(dir: &Path) -> anyhow::Result<()> {
 fn open_store(config: &Config) -> anyhow::Result<Store> {
     let options = StoreOptions {
         dir: config.paths().store_dir(),
+        content_dirs: config.content_dirs(),
         capacity_bytes: config.capacity_bytes(),
         durability: match config.store.durability {
             Durability::Fsync => velo_store::Durability::Fsync,

@@ -35,6 +35,12 @@ groups:
         annotations:
           summary: The store of {{ $labels.instance }} has no room
           description: Transfers to it fail. Free space on its disk, raise `store.capacity`, or unpin and remove what is not needed (`velo ls`, `velo unpin`, `velo rm`).
+      - alert: VeloDiskFailed
+        expr: velo_store_dir_failed{job="velo"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Disk {{ $labels.disk }} of {{ $labels.instance }} has failed
+          description: The node continues with its other disks. `velo status` shows the cause. Repair or replace the disk, and restart the node.
       - alert: VeloDiskFillsUp
         expr: predict_linear(velo_store_disk_free_bytes{job="velo"}[1h], 4 * 3600) < 0 and velo_store_capacity_bytes{job="velo"} == 0
         for: 15m

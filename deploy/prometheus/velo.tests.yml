@@ -91,6 +91,20 @@ tests:
               summary: The disk of b is full in less than four hours
               description: Set `store.capacity`, so that what is used least gives way in time, or free space.
 
+  - name: a disk fails
+    interval: 15s
+    input_series:
+      - {series: 'velo_store_dir_failed{job="velo",instance="a",disk="1"}', values: "0x20"}
+      - {series: 'velo_store_dir_failed{job="velo",instance="a",disk="2"}', values: "0x10 1x10"}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: VeloDiskFailed
+        exp_alerts:
+          - exp_labels: {severity: critical, job: velo, instance: a, disk: "2"}
+            exp_annotations:
+              summary: Disk 2 of a has failed
+              description: The node continues with its other disks. `velo status` shows the cause. Repair or replace the disk, and restart the node.
+
   - name: a certificate is broken
     interval: 15s
     input_series:

@@ -102,8 +102,31 @@ pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Opti
             if status.sessions.is_empty() && !live.cluster.reachable().is_empty() {
                 say(Severity::Error, "no other member can be reached: the network is down, or this node is revoked (run `velo peers` on another node)".to_owned());
             }
+            let disks = status.gauges.iter().filter(|(name, _)| name.starts_with("store_dir_failed{"));
+            let (all, failed) = disks.fold((0, 0), |(all, failed), (_, value)| (all + 1, failed + value));
+            if failed > 0 {
+                say(
+                    Severity::Error,
+                    format!(
+                        "disks of `store.dirs` have failed ({failed} of {all}): repair or replace them, and restart the node"
+                    ),
+                );
+            }
+            let incomplete = gauge(status, "store_incomplete_pins");
+            if incomplete > 0 {
+                say(
+                    Severity::Warning,
+                    format!(
+                        "pinned items have lost content with a disk ({incomplete}), and the node fetches it again: its log names those that no other \
+                         node has; put them again, or remove them with `velo rm`"
+                    ),
+                );
+            }
             let free = gauge(status, "store_disk_free_bytes");
-            if free < ROOM_BYTES && gauge(status, "store_blobs") + gauge(status, "store_partial") > 0 {
+            if free < ROOM_BYTES
+                && (failed == 0 || failed < all)
+                && gauge(status, "store_blobs") + gauge(status, "store_partial") > 0
+            {
                 say(
                     Severity::Error,
                     format!(

@@ -60,7 +60,7 @@ pub(crate) struct Replication {
     pub(crate) policies: Arc<Mutex<Policies>>,
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
-    /// Contents that policies keep here and that were found to be whole: after how many finds of damage, and their bytes.
+    /// Contents that policies keep here and that were found to be whole: after how many losses, and their bytes.
     whole: Mutex<BTreeMap<ObjectId, (u64, u64)>>,
     pub(super) news: Notify,
     /// Policies are taken over one at a time: so the book never ends with an older one than this node shows.
@@ -216,21 +216,19 @@ impl Replication {
     /// How far this node's copies are.
     pub(crate) async fn copies(&self, ids: &[ObjectId]) -> Result<Vec<Option<Seen>>, VelodError> {
         let pinned: BTreeSet<ObjectId> = self.velod.kept().await?.into_iter().collect();
-        let quarantined = self.quarantined().await?;
+        let losses = self.losses().await?;
         let mut copies = Vec::with_capacity(ids.len());
         for id in ids {
             // What was whole, and has been pinned since, still is: tables need not be read again in every round.
-            let known = lock(&self.whole)
-                .get(id)
-                .filter(|(at, _)| *at == quarantined && pinned.contains(id))
-                .copied();
+            let known =
+                lock(&self.whole).get(id).filter(|(at, _)| *at == losses && pinned.contains(id)).copied();
             let held = match known {
                 Some((_, bytes)) => Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes }),
                 None => self.extent(*id).await?,
             };
             match held {
                 Some(Extent { complete: true, total_bytes, .. }) if pinned.contains(id) => {
-                    lock(&self.whole).insert(*id, (quarantined, total_bytes));
+                    lock(&self.whole).insert(*id, (losses, total_bytes));
                 }
                 _ => _ = lock(&self.whole).remove(id),
             }
@@ -332,12 +330,16 @@ impl Replication {
     async fn fetch_kept(self: &Arc<Self>, id: ObjectId) -> Result<(), String> {
         let text = |error: VelodError| error.to_string();
         // What is here already is pinned; the rest is for others to keep.
-        if self.cluster.drained.load(Ordering::Relaxed)
-            && !self.extent(id).await.map_err(text)?.is_some_and(|held| held.complete)
-        {
+        if self.cluster.drained.load(Ordering::Relaxed) && !self.is_complete(id).await.map_err(text)? {
             return Err("this node is drained and fetches nothing (`velo drain --undo`)".to_owned());
         }
         self.velod.keep(&id, true).await.map_err(text)?;
+        self.fetch(id, || lock(&self.keeper).is_kept(&id).is_some()).await
+    }
+
+    /// Fetches something in the background, as long as it is `needed`.
+    pub(super) async fn fetch(&self, id: ObjectId, needed: impl Fn() -> bool) -> Result<(), String> {
+        let text = |error: VelodError| error.to_string();
         let job = self.transfers.bring(id, None, Priority::Background).await.map_err(text)?;
         let mut progress = self.transfers.follow(job, LOOK / 4).await.map_err(text)?;
         while progress.goes_on().await.map_err(|ended| ended.to_string())? {
@@ -345,7 +347,7 @@ impl Replication {
                 progress.cancel().await;
                 return Err("no reachable member serves it".to_owned());
             }
-            if lock(&self.keeper).is_kept(&id).is_none() {
+            if !needed() {
                 progress.cancel().await;
                 return Err("it is not needed any more".to_owned());
             }
@@ -422,6 +424,11 @@ impl Extent {
 }
 
 impl Replication {
+    /// Whether all of it is here.
+    pub(super) async fn is_complete(&self, id: ObjectId) -> Result<bool, VelodError> {
+        Ok(self.extent(id).await?.is_some_and(|held| held.complete))
+    }
+
     /// None where nothing of it is here.
     async fn extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
         let stats = self.velod.stat(vec![id.blob]).await?;
@@ -450,10 +457,10 @@ impl Replication {
         Ok(Some(all))
     }
 
-    /// How many damaged blobs were found so far: what was whole before need not be so after.
-    async fn quarantined(&self) -> Result<u64, VelodError> {
+    /// How many blobs were found damaged or were lost with a disk so far: what was whole before need not be so after.
+    async fn losses(&self) -> Result<u64, VelodError> {
         let status = self.velod.status().await?;
-        let found = status.counters.iter().find(|(name, _)| name == "store_quarantined_total");
-        Ok(found.map_or(0, |(_, count)| *count))
+        let is_loss = |name: &str| matches!(name, "store_quarantined_total" | "store_lost_total");
+        Ok(status.counters.iter().filter(|(name, _)| is_loss(name)).map(|(_, count)| count).sum())
     }
 }

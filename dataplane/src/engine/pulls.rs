@@ -136,7 +136,7 @@ impl Engine {
                 }
                 match result {
                     Ok(()) => self.all_here(now, blob),
-                    Err(error) => self.fail_want(now, blob, error),
+                    Err(error) => self.not_stored(now, blob, error),
                 }
             }
             Done::Table { jobs, result } => self.table_read(now, jobs, result),
@@ -428,6 +428,30 @@ impl Engine {
         for id in want.jobs.clone() {
             self.end_job(now, id, JobState::Failed(error.clone()));
         }
+    }
+
+    /// The store has refused a piece or the commit. If the disk has failed, the blob begins again on another one.
+    pub(super) fn not_stored(&mut self, now: u64, blob: BlobId, error: Error) {
+        let staging = self.wants.get(&blob).and_then(|want| want.target.as_ref()?.staging());
+        if !staging.is_some_and(|staging| staging.is_stranded()) {
+            return self.fail_want(now, blob, error);
+        }
+        tracing::warn!(%blob, "its disk has failed: receiving it again on another disk");
+        self.want_anew(now, blob, None);
+    }
+
+    /// Gives up the transfer of a blob, and has all its jobs want it again. `first` is the place in `later` of a job that goes before the others.
+    pub(super) fn want_anew(&mut self, now: u64, blob: BlobId, first: Option<usize>) {
+        self.begin_again(now, blob);
+        self.resize(blob, None);
+        self.drop_blob(now, blob);
+        let Some(mut want) = self.wants.remove(&blob) else { return };
+        want.target.iter().chain(&want.whole).for_each(|target| target.let_go());
+        let mut jobs: Vec<Later> = first.map(|at| want.later.remove(at)).into_iter().collect();
+        let own =
+            |job: &JobId| Later { job: *job, sink: want.sink.take(), table: want.table_of.contains(job) };
+        jobs.extend(want.jobs.iter().map(own).chain(want.later));
+        self.want_again(blob, want.kind, want.trusted_bytes, jobs);
     }
 
     pub(super) fn cancel_job(&mut self, now: u64, id: JobId) {

@@ -1,7 +1,7 @@
 //! Readers come before transfers into callers' files. A reader can only read from the store, and a blob is received at one place at a time.
 
 use velo_object::BlobId;
-use velo_socket::{JobId, Priority};
+use velo_socket::Priority;
 
 use super::core::Engine;
 use super::want::{Asked, Later, Stage};
@@ -26,15 +26,6 @@ impl Engine {
         if want.size_bytes.is_some_and(|bytes| !self.store.may_fit(bytes)) {
             return;
         }
-        self.begin_again(now, blob);
-        self.resize(blob, None);
-        self.drop_blob(now, blob);
-        let Some(mut want) = self.wants.remove(&blob) else { return };
-        want.target.iter().chain(&want.whole).for_each(|target| target.let_go());
-        let mut jobs = vec![want.later.remove(reader)];
-        let own =
-            |job: &JobId| Later { job: *job, sink: want.sink.take(), table: want.table_of.contains(job) };
-        jobs.extend(want.jobs.iter().map(own).chain(want.later));
-        self.want_again(blob, want.kind, want.trusted_bytes, jobs);
+        self.want_anew(now, blob, Some(reader));
     }
 }

@@ -446,7 +446,7 @@ impl Engine {
                 self.asks.remove(&tag);
                 self.planner.handle_failed(now, tag, Failure::Local);
                 if self.wants.get(&target.blob()).is_some_and(|want| want.receives_into(&target)) {
-                    self.fail_want(now, target.blob(), error);
+                    self.not_stored(now, target.blob(), error);
                 }
             }
         }

@@ -443,6 +443,7 @@ fn status(context: &Context) -> Status {
         ("store_evicted_total", store.evicted),
         ("store_evicted_bytes_total", store.evicted_bytes),
         ("store_quarantined_total", store.quarantined),
+        ("store_lost_total", store.lost),
         ("store_full_total", store.full),
         ("session_accepted_total", sessions.accepted.load(Ordering::Relaxed)),
         ("session_crowded_total", sessions.crowded.load(Ordering::Relaxed)),
@@ -467,10 +468,22 @@ fn status(context: &Context) -> Status {
                 ("store_packs", usage.packs),
                 ("store_packed", usage.packed),
                 ("store_partial", usage.partial),
+                ("store_incomplete_pins", usage.incomplete_pins),
             ]
             .map(|(name, value)| (name.to_owned(), value)),
         ),
         Err(failure) => notes.push(failure.to_string()),
+    }
+    for (number, disk) in (1..).zip(context.store.disks()) {
+        let failed = u64::from(disk.failure.is_some());
+        for (name, value) in
+            [("used_bytes", disk.used_bytes), ("free_bytes", disk.free_bytes), ("failed", failed)]
+        {
+            gauges.push((format!("store_dir_{name}{{disk=\"{number}\"}}"), value));
+        }
+        notes.extend(
+            disk.failure.map(|why| format!("disk {number} ({}) is out of use: {why}", disk.dir.display())),
+        );
     }
     let up = context.sessions.status();
     gauges.push(("sessions".to_owned(), up.len() as u64));

@@ -1,4 +1,4 @@
-//! The directory of a store: where things lie in it, and the lock that keeps a second process out.
+//! The directory of a volume: where things lie in it, and the lock that keeps a second process out.
 //!
 //! | path | what |
 //! |---|---|
@@ -9,11 +9,12 @@
 //! | `staging/<hex>.part`, `.map`, `.ob` | a blob that is arriving, its have-map, its outboard |
 //! | `staging/put-<n>` | what a put has written and not yet committed |
 //! | `quarantine/<hex>` | what was found damaged |
-//! | `index/`, `book/` | the two databases |
+//! | `index/`, `book/` | the two databases; only in the store's own directory |
+//! | `probe` | only in the other directories: it is written to test the disk |
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
@@ -47,33 +48,41 @@ pub(crate) struct Dir {
 }
 
 impl Dir {
+    pub fn new(root: &Path) -> Self {
+        Self { root: root.to_owned() }
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     /// Makes what is missing of the layout.
-    pub fn make(root: &Path) -> Result<Self, StoreError> {
-        let dir = Self { root: root.to_owned() };
+    pub fn make(&self) -> Result<(), StoreError> {
+        let root = self.root();
         // The one made last: where it is, all are.
-        if dir.folder("blobs").join("ff").is_dir() {
-            return Ok(dir);
+        if self.folder("blobs").join("ff").is_dir() {
+            return Ok(());
         }
         let make = |path: PathBuf| match fs::create_dir(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
             result => result.at(&path),
         };
         for name in ["packs", "staging", "quarantine", "blobs"] {
-            make(dir.folder(name))?;
+            make(self.folder(name))?;
         }
         for first in 0..=255u8 {
-            make(dir.folder("blobs").join(format!("{first:02x}")))?;
+            make(self.folder("blobs").join(format!("{first:02x}")))?;
         }
-        if let Err(error) = flush_folder(&dir.folder("blobs")).and_then(|()| flush_folder(root)) {
+        if let Err(error) = flush_folder(&self.folder("blobs")).and_then(|()| flush_folder(root)) {
             // So that the next start does not take the folders for durable.
-            let _ = fs::remove_dir(dir.folder("blobs").join("ff"));
+            let _ = fs::remove_dir(self.folder("blobs").join("ff"));
             return Err(error);
         }
         if let Some(parent) = root.parent() {
             // It may be one that we may write to and not read.
             let _ = flush_folder(parent);
         }
-        Ok(dir)
+        Ok(())
     }
 
     pub fn folder(&self, name: &str) -> PathBuf {
@@ -131,12 +140,14 @@ pub(crate) fn boot_id() -> String {
 }
 
 /// How the last process left the store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LastRun {
     /// It closed the store, and the index was flushed.
     pub clean: bool,
     /// The machine went down since, and commits of that process were not flushed; or they were not all hashed since.
     pub suspect: bool,
+    /// What follows `clean` in a store with several volumes (see [`crate::volumes`]).
+    pub seal: Option<String>,
 }
 
 /// The locked `LOCK` file: four lines, `pid`, boot id, durability, and `open`, `clean` or
@@ -182,13 +193,14 @@ impl Lock {
         let known = file.read_to_string(&mut text).is_ok();
         let fields: Vec<&str> = text.lines().collect();
         let mut last = match fields.as_slice() {
-            [_, boot, durability, state] if known => LastRun {
-                clean: *state == "clean",
-                suspect: *state == "suspect"
-                    || *state != "clean" && *durability == "process" && *boot != boot_id(),
-            },
+            [_, boot, durability, state] if known => {
+                let seal = state.strip_prefix("clean ").map(str::to_owned);
+                let clean = *state == "clean" || seal.is_some();
+                let suspect = *state == "suspect" || !clean && *durability == "process" && *boot != boot_id();
+                LastRun { clean, suspect, seal }
+            }
             // What cannot be read says nothing about flushing.
-            _ => LastRun { clean: false, suspect: !known || !text.is_empty() },
+            _ => LastRun { clean: false, suspect: !known || !text.is_empty(), seal: None },
         };
         if let [_, boot, "process", "open"] = fields.as_slice()
             && durability == Durability::Fsync
@@ -203,6 +215,11 @@ impl Lock {
         Ok((lock, last))
     }
 
+    /// Device and inode of the file.
+    pub fn identity(&self) -> Result<(u64, u64), StoreError> {
+        self.file.metadata().map(|found| (found.dev(), found.ino())).at(&self.path)
+    }
+
     /// Says that what was suspect has been hashed.
     pub fn mark_open(&self, durability: Durability) -> Result<(), StoreError> {
         self.write(durability, "open")
@@ -214,8 +231,8 @@ impl Lock {
     }
 
     /// Says that the store was closed. The index must have been flushed.
-    pub fn mark_clean(&self, durability: Durability) -> Result<(), StoreError> {
-        self.write(durability, "clean")
+    pub fn mark_clean(&self, durability: Durability, seal: Option<String>) -> Result<(), StoreError> {
+        self.write(durability, &seal.map_or_else(|| "clean".to_owned(), |seal| format!("clean {seal}")))
     }
 
     fn write(&self, durability: Durability, state: &str) -> Result<(), StoreError> {

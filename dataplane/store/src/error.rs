@@ -193,6 +193,30 @@ pub enum StoreError {
         /// What the flush said.
         error: io::Error,
     },
+    /// A disk with content has failed. The others are used.
+    #[error("the disk of {} has failed ({why}): try again, and the node uses its other disks", dir.display())]
+    DiskFailed {
+        /// The directory on it.
+        dir: PathBuf,
+        /// How it failed.
+        why: String,
+    },
+    /// A directory for content was on a file system that is missing now.
+    #[error("nothing is mounted at {} any more; mount the disk, or create {} to use the file system that is there", mount_point.display(), dir.display())]
+    NotMounted {
+        /// Where the file system was mounted.
+        mount_point: PathBuf,
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// All disks for content have failed.
+    #[error(
+        "all disks of `store.dirs` have failed: `velo status` says why; repair or replace one, and restart the node"
+    )]
+    NoDisk,
+    /// There are too many directories for content.
+    #[error("a store has at most {} directories for content", crate::MAX_DIRS)]
+    TooManyDirs,
     /// A pack of a put could not be written, so small contents of this put are missing.
     #[error("a pack of this put could not be written: begin the put again")]
     PutBroken,

@@ -17,6 +17,7 @@ use velo_files::cores::on_all_cores;
 use crate::error::At;
 use crate::publish::Arrival;
 use crate::store::{Inner, lock};
+use crate::volume::Volume;
 use crate::{Durability, StoreError};
 
 /// From this many files on, the whole file system is flushed first, which is faster than one file after the other.
@@ -26,7 +27,7 @@ const FLUSH_ALL_FROM: usize = 64;
 const REPORTING_LINUX: (u32, u32) = (5, 8);
 const OVERLAYFS: i64 = 0x794c_7630;
 
-/// The file system that the store lies on.
+/// The file system of a volume.
 #[derive(Debug)]
 pub(crate) struct Disk {
     /// Opened before the store writes anything: a descriptor hears only of writes that were lost after it was opened.
@@ -113,68 +114,75 @@ impl Inner {
         if self.durability == Durability::Process {
             return Vec::new();
         }
-        if arrivals.len() >= FLUSH_ALL_FROM {
-            // Only so that each file finds nothing left to do: it does not say whose writes were lost.
-            let _ = self.disk.flush();
+        for volume in self.shared.volumes.working() {
+            let count = arrivals.iter().filter(|arrival| arrival.volume.number == volume.number).count();
+            if count >= FLUSH_ALL_FROM {
+                // Only so that each file finds nothing left to do: it does not say whose writes were lost.
+                let _ = volume.opened().map(|opened| opened.disk.flush());
+            }
         }
         let flush = |_: &mut [u8], index: u64| -> Result<_, Infallible> {
-            Ok(self.flush_arrival(&arrivals[index as usize]).err())
+            let arrival = &arrivals[index as usize];
+            Ok(flush_arrival(arrival).inspect_err(|_| _ = arrival.volume.check()).err())
         };
         let Ok(flushed) = on_all_cores(arrivals.len() as u64, 8, &self.buffers, &flush);
         flushed.into_iter().filter_map(|(index, error)| Some((index as usize, error?))).collect()
     }
 
-    fn flush_arrival(&self, arrival: &Arrival) -> Result<(), StoreError> {
-        match &arrival.file {
-            Some(file) => file.sync_all().map_err(lost(&arrival.path)),
-            None => self.disk.flush_link(&arrival.path),
-        }?;
-        if arrival.outboard.is_some() {
-            let path = self.dir.outboard(&arrival.id, arrival.kind);
-            File::open(&path).at(&path)?.sync_all().map_err(lost(&path))?;
-        }
-        Ok(())
-    }
-
-    /// Flushes the names in folders.
-    pub fn flush_folders(&self, mut folders: Vec<PathBuf>) -> Result<(), StoreError> {
+    /// Flushes the names in folders of one volume.
+    pub fn flush_folders(&self, volume: &Volume, mut folders: Vec<PathBuf>) -> Result<(), StoreError> {
         if self.durability == Durability::Process {
             return Ok(());
         }
         folders.sort_unstable();
         folders.dedup();
-        if folders.len() >= FLUSH_ALL_FROM && self.disk.flush().is_ok() {
-            folders.truncate(left_to_flush(folders.len(), syncfs_reports(&self.disk.root)));
+        let disk = &volume.opened()?.disk;
+        if folders.len() >= FLUSH_ALL_FROM && disk.flush().is_ok() {
+            folders.truncate(left_to_flush(folders.len(), syncfs_reports(&disk.root)));
         }
         folders.iter().try_for_each(|folder| flush_folder(folder))
     }
 
     /// Has the file system end its transaction: btrfs releases deleted space only then. An error is told to nobody else
     /// any more, so whoever relies on a later flush of everything must know of it.
-    pub fn end_transaction(&self) {
-        if self.disk.flush().is_err()
+    pub fn end_transaction(&self, volume: &Volume) {
+        if let Ok(opened) = volume.opened()
+            && opened.disk.flush().is_err()
             && self.durability == Durability::Process
-            && let Err(error) = self.lock.mark_suspect(self.durability)
+            && let Err(error) = opened.lock.mark_suspect(self.durability)
         {
             tracing::warn!(%error, "a flush failed, and the failure cannot be recorded for the next start");
         }
     }
 
-    /// Flushes everything that was committed without a flush of its own.
-    pub fn flush_committed(&self) -> Result<(), StoreError> {
-        let root = self.dir.folder("");
-        self.disk.flush().map_err(lost(&root))?;
-        if self.disk.has_lost() {
+    /// Flushes everything that was committed on a volume without a flush of its own.
+    pub fn flush_committed(&self, volume: &Volume) -> Result<(), StoreError> {
+        let (root, disk) = (volume.dir.folder(""), &volume.opened()?.disk);
+        disk.flush().map_err(lost(&root))?;
+        if disk.has_lost() {
             return Err(StoreError::Lost { path: root, error: io::ErrorKind::Other.into() });
         }
-        if !syncfs_reports(&self.disk.root) {
-            for (id, record) in self.index.files(None, usize::MAX)? {
-                let path = self.dir.file(&id, record.kind);
+        if !syncfs_reports(&disk.root) {
+            let files = self.index.files(None, usize::MAX)?;
+            for (id, record) in files.iter().filter(|(_, record)| record.volume == volume.number) {
+                let path = self.path(id, record);
                 File::open(&path).at(&path)?.sync_all().map_err(lost(&path))?;
             }
         }
         Ok(())
     }
+}
+
+fn flush_arrival(arrival: &Arrival) -> Result<(), StoreError> {
+    match &arrival.file {
+        Some(file) => file.sync_all().map_err(lost(&arrival.path)),
+        None => arrival.volume.opened()?.disk.flush_link(&arrival.path),
+    }?;
+    if arrival.outboard.is_some() {
+        let path = arrival.volume.dir.outboard(&arrival.id, arrival.kind);
+        File::open(&path).at(&path)?.sync_all().map_err(lost(&path))?;
+    }
+    Ok(())
 }
 
 /// Flushes the names in one folder.

@@ -1,8 +1,9 @@
 //! The index: which complete blobs are here and where. Rebuilt from the files after an unclean start.
 //!
-//! Database `files`: 32 bytes id → [`FileRecord`] (25 bytes, little-endian). Database `packed`: 32 bytes id →
+//! Database `files`: 32 bytes id → [`FileRecord`] (25 bytes, little-endian; the first has the kind in bit 0 and the volume above it). Database `packed`: 32 bytes id →
 //! [`PackLocation`]s (40 bytes), one for each pack that has the content.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use heed::types::Bytes;
@@ -25,6 +26,8 @@ type Table = Database<Bytes, Bytes>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileRecord {
     pub kind: FileKind,
+    /// The number of the volume that has it.
+    pub volume: u8,
     pub size_bytes: u64,
     /// What it takes on disk.
     pub stored_bytes: u64,
@@ -35,7 +38,7 @@ pub(crate) struct FileRecord {
 impl FileRecord {
     fn encode(&self) -> [u8; 25] {
         let mut bytes = [0; 25];
-        bytes[0] = u8::from(self.kind == FileKind::Pack);
+        bytes[0] = u8::from(self.kind == FileKind::Pack) | self.volume << 1;
         bytes[1..9].copy_from_slice(&self.size_bytes.to_le_bytes());
         bytes[9..17].copy_from_slice(&self.stored_bytes.to_le_bytes());
         bytes[17..25].copy_from_slice(&self.used.to_le_bytes());
@@ -43,14 +46,20 @@ impl FileRecord {
     }
 
     fn is_pack(bytes: &[u8]) -> bool {
-        bytes.first() == Some(&1)
+        bytes.first().is_some_and(|first| first & 1 == 1)
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; 25] = bytes.try_into().ok()?;
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
         let kind = if Self::is_pack(bytes) { FileKind::Pack } else { FileKind::Loose };
-        Some(Self { kind, size_bytes: number(1), stored_bytes: number(9), used: number(17) })
+        Some(Self {
+            kind,
+            volume: bytes[0] >> 1,
+            size_bytes: number(1),
+            stored_bytes: number(9),
+            used: number(17),
+        })
     }
 }
 
@@ -207,18 +216,23 @@ impl Index {
 
     /// What lies in a pack, as the index knows it: looks at every location.
     pub fn contents(&self, pack: &BlobId) -> Result<Vec<PackEntry>, StoreError> {
+        let mut contents = Vec::new();
+        self.each_location(|its, entry| contents.extend((its == pack).then_some(entry)))?;
+        Ok(contents)
+    }
+
+    /// Gives each small content to `each`, with its pack.
+    fn each_location(&self, mut each: impl FnMut(&BlobId, PackEntry)) -> Result<(), StoreError> {
         self.read(|tables, txn| {
-            let mut contents = Vec::new();
             for entry in tables.packed.iter(txn)? {
                 let (key, value) = entry?;
-                let location = PackLocation::decode(value).filter(|location| location.pack == *pack);
-                contents.extend(id_of(key).zip(location).map(|(blob, location)| PackEntry {
-                    blob,
-                    offset_bytes: location.offset_bytes,
-                    len: location.len,
-                }));
+                if let Some((blob, PackLocation { pack, offset_bytes, len })) =
+                    id_of(key).zip(PackLocation::decode(value))
+                {
+                    each(&pack, PackEntry { blob, offset_bytes, len });
+                }
             }
-            Ok(contents)
+            Ok(())
         })
     }
 
@@ -303,6 +317,20 @@ impl Index {
                 tables.packed.delete_one_duplicate(txn, key, location).map(drop)
             })
         })
+    }
+
+    /// Forgets all files of a volume, and gives their ids. The packs cannot be read, so this looks at every location once.
+    pub fn remove_volume(&self, volume: u8) -> Result<Vec<BlobId>, StoreError> {
+        let mut gone = self.files(None, usize::MAX)?;
+        gone.retain(|(_, record)| record.volume == volume);
+        let mut contents: HashMap<BlobId, Vec<PackEntry>> =
+            gone.iter().map(|(id, _)| (*id, Vec::new())).collect();
+        self.each_location(|pack, entry| contents.get_mut(pack).into_iter().for_each(|all| all.push(entry)))?;
+        let indexed =
+            |(id, record)| Indexed { id, record, contents: contents.remove(&id).unwrap_or_default() };
+        let gone: Vec<Indexed> = gone.into_iter().map(indexed).collect();
+        self.remove(&gone)?;
+        Ok(gone.iter().map(|indexed| indexed.id).collect())
     }
 
     /// Writes down when files were used last.

@@ -67,7 +67,7 @@ pub(crate) fn adopt(inner: &Inner, file: &File, size_bytes: u64) -> Result<Spool
     let linked = Scratch::link(inner, file).map(|scratch| {
         let hashed = hash(file, size_bytes, inner.pass(inner.threads));
         let hashed = hashed.map_err(source_error)?;
-        let reservation = inner.reserve(0).map_err(Some)?;
+        let reservation = inner.reserve(scratch.volume(), 0).map_err(Some)?;
         Ok(Spooled { scratch, file: None, hashed, size_bytes, reservation })
     });
     let read = linked.unwrap_or_else(|| read_large(inner, file, size_bytes, inner.threads));
@@ -129,14 +129,18 @@ fn read_large(
     let allocated = file.metadata().at("the source")?.blocks() * 512;
     // Zeros between the blocks of a sparse file may cost a piece more.
     let needed_bytes = size_bytes.min(allocated + PIECE_BYTES);
-    let reservation = inner.reserve(needed_bytes)?;
-    let (scratch, target) = Scratch::create(inner)?;
-    match copy_flushing(inner, file, &target, size_bytes, threads, &reservation) {
-        Ok(hashed) => Ok(Spooled { scratch, file: Some(Arc::new(target)), hashed, size_bytes, reservation }),
-        Err(CopyError::Short) => Err(None),
-        Err(CopyError::Read(error)) => Err(error).at("the source").map_err(Some),
-        Err(CopyError::Write(error)) => Err(Some(inner.space.io(error, scratch.path(), needed_bytes))),
-    }
+    let copy = |reservation: Reservation| {
+        let (scratch, target) = Scratch::create(inner, &reservation.volume)?;
+        match copy_flushing(inner, file, &target, size_bytes, threads, &reservation) {
+            Ok(hashed) => {
+                Ok(Some(Spooled { scratch, file: Some(Arc::new(target)), hashed, size_bytes, reservation }))
+            }
+            Err(CopyError::Short) => Ok(None),
+            Err(CopyError::Read(error)) => Err(error).at("the source"),
+            Err(CopyError::Write(error)) => Err(scratch.failed(inner, error, needed_bytes)),
+        }
+    };
+    inner.place(needed_bytes, needed_bytes, copy)?.ok_or(None)
 }
 
 /// Copies and hashes; a large file is flushed while the rest of it is still being copied, so that the disk is busy

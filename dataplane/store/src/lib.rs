@@ -2,7 +2,7 @@
 //!
 //! [`Store`] is the whole of it. A blob comes in by a [`Put`] (from this host; pinned) or a [`Staging`] (from peers;
 //! cache), and both end in the same two steps: durable, then visible. What is on disk where, and in which format,
-//! stands at the head of the modules `dir`, `have_map`, `index` and `book`.
+//! stands at the head of the modules `dir`, `have_map`, `index`, `book` and `volumes`.
 //!
 //! **Architecture invariants**
 //! - A [`Staging`] takes only [`velo_object::Verified`] pieces, and only whole, verified content becomes a blob.
@@ -11,6 +11,7 @@
 //! - What a flush reports as lost is given up and never flushed again: Linux reports a lost write once.
 //! - Files of other owners, to which the store refers, are only read. Their bytes leave the store verified or go to peers, who verify them.
 //! - Eviction never takes what is pinned, leased, part of a put, or arriving. No room is an error of one operation.
+//! - A file lies on one volume. The failure of a volume costs only its files, unless it is the one with the databases.
 #![deny(unsafe_code)]
 
 mod arrivals;
@@ -19,6 +20,7 @@ mod copy;
 mod copying;
 mod dir;
 mod error;
+mod failure;
 mod files;
 mod flush;
 mod have_map;
@@ -44,6 +46,8 @@ mod stage;
 mod store;
 mod types;
 mod verify;
+mod volume;
+mod volumes;
 
 pub use book::{Book, Entries};
 pub use error::StoreError;
@@ -54,6 +58,7 @@ pub use refer::Offered;
 pub use stage::Staging;
 pub use store::Store;
 pub use types::{
-    BlobFile, BlobStat, Counters, Damage, Durability, Have, Ingested, Lease, Recovery, Removed, Served,
-    ServedContent, StageKind, StoreOptions, Usage, Verification, What,
+    BlobFile, BlobStat, Counters, Damage, DiskUsage, Durability, Have, Ingested, Lease, Recovery, Removed,
+    Served, ServedContent, StageKind, StoreOptions, Usage, Verification, What,
 };
+pub use volumes::MAX_DIRS;

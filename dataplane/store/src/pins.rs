@@ -38,6 +38,16 @@ impl PinSet {
         self.counts.contains_key(file)
     }
 
+    /// All pinned roots.
+    pub fn roots(&self) -> Vec<ObjectId> {
+        self.by.keys().copied().collect()
+    }
+
+    /// The files that a root is known to name; none where it is not pinned.
+    pub fn files(&self, root: &ObjectId) -> Vec<BlobId> {
+        self.named.get(root).cloned().unwrap_or_default()
+    }
+
     fn insert(&mut self, root: ObjectId, mut named: Named) -> Changed {
         if !named.known {
             // What it named before stays protected until it can be read again.
@@ -358,7 +368,7 @@ impl Inner {
         }
         let protected = Changed { more: pins.counts.keys().copied().collect(), less: Vec::new() };
         *lock(&self.pins) = pins;
-        self.space.pinned_bytes.store(0, Relaxed);
+        self.shared.volumes.all().iter().for_each(|volume| volume.space.pinned_bytes.store(0, Relaxed));
         self.count_changed(&protected)
     }
 
@@ -366,9 +376,9 @@ impl Inner {
     pub fn pinned_arrived(&self, added: &[Indexed]) {
         {
             let pins = lock(&self.pins);
-            let protected = added.iter().filter(|indexed| pins.protects(&indexed.id));
-            let stored: u64 = protected.map(|indexed| indexed.record.stored_bytes).sum();
-            self.space.pinned_bytes.fetch_add(stored, Relaxed);
+            for Indexed { record, .. } in added.iter().filter(|indexed| pins.protects(&indexed.id)) {
+                self.volume(record).space.pinned_bytes.fetch_add(record.stored_bytes, Relaxed);
+            }
         }
         self.roots_arrived(added);
     }
@@ -387,11 +397,12 @@ impl Inner {
         self.learn(roots);
     }
 
-    /// A damaged file is gone. Pinned roots that lay in it are looked for again: another file may have them, now or once
+    /// Files are gone. Pinned roots that lay in them are looked for again: another file may have them, now or once
     /// they are repaired. The caller holds `changing`.
-    pub fn pinned_lost(&self, file: &BlobId) {
+    pub fn pinned_lost(&self, gone: &HashSet<BlobId>) {
         let pins = lock(&self.pins);
-        let lost = pins.named.iter().filter(|(_, files)| files.first() == Some(file));
+        let lost =
+            pins.named.iter().filter(|(_, files)| files.first().is_some_and(|file| gone.contains(file)));
         let roots = lost.map(|(root, _)| *root).collect();
         drop(pins);
         self.learn(roots);
@@ -418,15 +429,15 @@ impl Inner {
     }
 
     fn count_changed(&self, changed: &Changed) -> Result<(), StoreError> {
-        let sum = |ids: &[BlobId]| -> Result<u64, StoreError> {
-            let mut stored = 0;
-            for id in ids {
-                stored += self.index.file(id)?.map_or(0, |record| record.stored_bytes);
-            }
-            Ok(stored)
+        let records = |ids: &[BlobId]| -> Result<Vec<FileRecord>, StoreError> {
+            ids.iter().filter_map(|id| self.index.file(id).transpose()).collect()
         };
-        self.space.pinned_bytes.fetch_add(sum(&changed.more)?, Relaxed);
-        self.space.pinned_bytes.fetch_sub(sum(&changed.less)?, Relaxed);
+        for record in records(&changed.more)? {
+            self.volume(&record).space.pinned_bytes.fetch_add(record.stored_bytes, Relaxed);
+        }
+        for record in records(&changed.less)? {
+            self.volume(&record).space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+        }
         Ok(())
     }
 }

@@ -11,7 +11,7 @@
 //! Eviction waits meanwhile. The outboard beside the file is checked whenever it is read, and made anew from the bytes
 //! where it is damaged: that takes long, so it is flushed though nothing would be lost with it.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -26,6 +26,7 @@ use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At;
 use crate::index::{FileRecord, Indexed};
 use crate::store::{Inner, Store, lock};
+use crate::volume::Volume;
 use velo_files::cores::on_all_cores;
 
 /// A whole, verified content in a file of `staging/`.
@@ -33,6 +34,7 @@ use velo_files::cores::on_all_cores;
 pub(crate) struct Arrival {
     pub id: BlobId,
     pub kind: FileKind,
+    pub volume: Arc<Volume>,
     pub path: PathBuf,
     /// Opened before the bytes were written, so that its flush hears of all that was lost. None: it is opened for the flush.
     pub file: Option<Arc<File>>,
@@ -66,11 +68,14 @@ impl Inner {
 
     /// Writes the outboard of an arrival, and has nobody change its bytes any more.
     pub fn prepare(&self, arrival: &Arrival) -> Result<(), StoreError> {
+        let failed =
+            |error, path: &Path, bytes| self.shared.volumes.io(Some(&arrival.volume), error, path, bytes);
         if let Some(bytes) = &arrival.outboard {
-            let path = self.dir.outboard(&arrival.id, arrival.kind);
-            fs::write(&path, bytes).map_err(|error| self.space.io(error, &path, bytes.len() as u64))?;
+            let path = arrival.volume.dir.outboard(&arrival.id, arrival.kind);
+            fs::write(&path, bytes).map_err(|error| failed(error, &path, bytes.len() as u64))?;
         }
-        fs::set_permissions(&arrival.path, fs::Permissions::from_mode(0o444)).at(&arrival.path)
+        let read_only = fs::Permissions::from_mode(0o444);
+        fs::set_permissions(&arrival.path, read_only).map_err(|error| failed(error, &arrival.path, 0))
     }
 
     /// Makes arrivals visible that were flushed.
@@ -79,6 +84,7 @@ impl Inner {
             return Ok(());
         }
         let changing = self.change()?;
+        arrivals.iter().try_for_each(|arrival| arrival.volume.usable())?;
         if let Some(Pinned { root, known }) = &pinned {
             self.still_here(*root, known)?;
         }
@@ -88,14 +94,19 @@ impl Inner {
         if let Err(error) = named {
             // As it was, so that it can be tried again.
             for arrival in arrivals.iter().filter(|arrival| new.contains(&arrival.id)) {
-                if fs::rename(self.dir.file(&arrival.id, arrival.kind), &arrival.path).is_err() {
+                if fs::rename(arrival.volume.dir.file(&arrival.id, arrival.kind), &arrival.path).is_err() {
                     self.differs();
                 }
             }
+            // Where a disk has failed, that is the cause.
+            arrivals
+                .chunk_by(|a, b| a.volume.number == b.volume.number)
+                .try_for_each(|some| some[0].volume.check())?;
             return Err(self.no_room(error));
         }
-        let stored: u64 = added.iter().map(|indexed| indexed.record.stored_bytes).sum();
-        self.space.used_bytes.fetch_add(stored, Relaxed);
+        for Indexed { record, .. } in &added {
+            self.volume(record).space.used_bytes.fetch_add(record.stored_bytes, Relaxed);
+        }
         self.pinned_arrived(&added);
         if let Some(Err(error)) = pinned.map(|pinned| self.pin_for_caller(pinned.root)) {
             self.unpublish(&added)?;
@@ -107,8 +118,12 @@ impl Inner {
             if !new.contains(&arrival.id) {
                 // It was here before. A file that stays is removed by the next start.
                 let _ = remove_file(&arrival.path);
+                let kept = self.index.file(&arrival.id).ok().flatten();
+                if kept.is_some_and(|record| record.volume != arrival.volume.number) {
+                    let _ = remove_file(&arrival.volume.dir.outboard(&arrival.id, arrival.kind));
+                }
             }
-            if arrival.path != self.dir.staged(&arrival.id, Part::Data)
+            if arrival.path != arrival.volume.dir.staged(&arrival.id, Part::Data)
                 && let Err(error) = self.supersede(&arrival.id)
             {
                 tracing::warn!(blob = %arrival.id, %error, "the blob is stored; leftover transfer files remain until the next start");
@@ -134,7 +149,7 @@ impl Inner {
 
     /// Gives arrivals their final names, durably; `added` says for which that was done.
     fn name(&self, arrivals: &[Arrival], added: &mut Vec<Indexed>) -> Result<(), StoreError> {
-        let mut folders = Vec::new();
+        let mut folders: BTreeMap<u8, Vec<PathBuf>> = BTreeMap::new();
         for arrival in arrivals {
             if let Some(record) = self.index.file(&arrival.id)? {
                 if (record.kind, arrival.kind) == (FileKind::Loose, FileKind::Pack) {
@@ -142,19 +157,22 @@ impl Inner {
                 }
                 continue;
             }
-            let path = self.dir.file(&arrival.id, arrival.kind);
+            let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
             let stored_bytes = fs::metadata(&arrival.path).at(&arrival.path)?.blocks() * 512;
             fs::rename(&arrival.path, &path).at(&path)?;
-            folders.extend(path.parent().map(Path::to_owned));
+            folders.entry(arrival.volume.number).or_default().extend(path.parent().map(Path::to_owned));
             let record = FileRecord {
                 kind: arrival.kind,
+                volume: arrival.volume.number,
                 size_bytes: arrival.size_bytes,
                 stored_bytes,
                 used: self.files.tick(),
             };
             added.push(Indexed { id: arrival.id, record, contents: arrival.contents.clone() });
         }
-        self.flush_folders(folders)
+        folders
+            .into_iter()
+            .try_for_each(|(volume, folders)| self.flush_folders(self.shared.volumes.get(volume), folders))
     }
 
     /// What came as any blob is a pack: from now on its contents are found. The caller holds `changing`. The file has
@@ -166,8 +184,9 @@ impl Inner {
         contents: Vec<PackEntry>,
     ) -> Result<(), StoreError> {
         let kinds = [FileKind::Loose, FileKind::Pack];
-        let file = kinds.map(|kind| self.dir.file(&id, kind));
-        let outboard = kinds.map(|kind| self.dir.outboard(&id, kind));
+        let volume = self.volume(&record);
+        let file = kinds.map(|kind| volume.dir.file(&id, kind));
+        let outboard = kinds.map(|kind| volume.dir.outboard(&id, kind));
         for [from, to] in [&outboard, &file] {
             remove_file(to)?;
             match fs::hard_link(from, to) {
@@ -178,7 +197,7 @@ impl Inner {
         }
         let folders = file[1].parent().map(Path::to_owned).into_iter().collect();
         let added = [Indexed { id, record: FileRecord { kind: FileKind::Pack, ..record }, contents }];
-        if let Err(error) = self.flush_folders(folders).and_then(|()| self.index.add(&added)) {
+        if let Err(error) = self.flush_folders(volume, folders).and_then(|()| self.index.add(&added)) {
             for [_, to] in [&outboard, &file] {
                 let _ = remove_file(to);
             }
@@ -198,7 +217,7 @@ impl Inner {
             StoreError::Database { error: heed::Error::Io(io), .. }
                 if io.kind() == std::io::ErrorKind::StorageFull =>
             {
-                self.space.full(0)
+                self.shared.volumes.full(0)
             }
             other => other,
         }
@@ -212,22 +231,31 @@ impl Inner {
 
     /// Deletes files that the index has forgotten, all that it can; gives their bytes. The caller holds `changing`.
     pub fn delete_files(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
-        let free_before = self.space.disk_bytes().map_or(0, |(free, _)| free);
         let (mut freed, mut failed) = (0, None);
-        for Indexed { id, record, .. } in gone {
-            self.space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
-            if lock(&self.pins).protects(id) {
-                self.space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+        for volume in self.shared.volumes.all() {
+            let mut here = gone.iter().filter(|indexed| indexed.record.volume == volume.number).peekable();
+            if here.peek().is_none() {
+                continue;
             }
-            let removed = remove_file(&self.dir.file(id, record.kind));
-            // Only now: before, somebody could have opened it again.
-            self.files.close(id);
-            match removed.and_then(|()| remove_file(&self.dir.outboard(id, record.kind))) {
-                Ok(()) => freed += record.stored_bytes,
-                Err(error) => failed = Some(error),
+            let space = &volume.space;
+            let (free_before, freed_before) = (space.disk_bytes().map_or(0, |(free, _)| free), freed);
+            for Indexed { id, record, .. } in here {
+                space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
+                if lock(&self.pins).protects(id) {
+                    space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+                }
+                let removed = remove_file(&self.path(id, record));
+                // Only now: before, somebody could have opened it again.
+                self.files.close(id);
+                match removed.and_then(|()| remove_file(&self.outboard_path(id, record))) {
+                    Ok(()) => freed += record.stored_bytes,
+                    // What was on a failed disk has gone with it.
+                    Err(_) if volume.check().is_err() => {}
+                    Err(error) => failed = Some(error),
+                }
             }
+            space.deleted(freed - freed_before, free_before);
         }
-        self.space.deleted(freed, free_before);
         if let Some(error) = failed {
             self.differs();
             return Err(error);
@@ -240,7 +268,7 @@ impl Inner {
         let contents = match record.kind {
             FileKind::Loose => Vec::new(),
             FileKind::Pack => {
-                let file = File::open(self.dir.file(&id, record.kind)).ok();
+                let file = File::open(self.path(&id, &record)).ok();
                 match file.and_then(|file| pack_index(&id, &file, record.size_bytes).ok()) {
                     Some(contents) => contents,
                     None => self.index.contents(&id)?,
@@ -279,7 +307,7 @@ impl Store {
             return Ok(true);
         }
         inner.writable()?;
-        let path = inner.dir.file(id, record.kind);
+        let path = inner.path(id, &record);
         let contents = check_pack(inner, id, &File::open(&path).at(&path)?, record.size_bytes)?;
         let _changing = inner.change()?;
         match inner.index.file(id)? {

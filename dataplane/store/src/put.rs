@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::sync::Arc;
 
+use velo_object::pack::MAX_PACK_BYTES;
 use velo_object::{
     BlobId, ObjectId, ObjectKind, Outboard, PACKED_FILE_BYTES, PIECE_BYTES, PackBuilder, PackEntry, PackStep,
     PageBuffer, Tree,
@@ -25,13 +26,17 @@ use velo_files::cores::on_all_cores;
 /// keeps their inodes.
 const KEPT_OPEN: usize = 64;
 
+/// The size that is assumed of a stream when its disk is chosen.
+const UNKNOWN_BYTES: u64 = 1 << 30;
+
 /// A put that has begun: what it ingests is not visible, and not evicted, before it is committed. Dropped without a
 /// commit, it leaves nothing.
 #[derive(Debug)]
 pub struct Put {
     inner: Arc<Inner>,
     arrivals: Vec<Arrival>,
-    reservation: Reservation,
+    /// One for each volume with arrivals.
+    reservations: Vec<Reservation>,
     /// What arrives and what the store had already; kept from eviction meanwhile.
     held: HashSet<BlobId>,
     /// Of these, what the store had.
@@ -52,10 +57,11 @@ impl Store {
     /// # Errors
     /// [`StoreError::Closed`].
     pub fn begin_put(&self) -> Result<Put, StoreError> {
+        self.0.writable()?;
         Ok(Put {
             inner: self.0.clone(),
             arrivals: Vec::new(),
-            reservation: self.0.reserve(0)?,
+            reservations: Vec::new(),
             held: HashSet::new(),
             known: HashSet::new(),
             packs: Some(PackBuilder::new()),
@@ -76,7 +82,7 @@ impl Store {
         if let Some(record) = self.0.index.file(&id)? {
             return Ok(Ingested { blob: id, size_bytes: record.size_bytes, known: true });
         }
-        self.ingest(reader, |spooled| match spooled.hashed.id {
+        self.ingest(reader, UNKNOWN_BYTES, |spooled| match spooled.hashed.id {
             found if found != id => Err(StoreError::Mismatch { expected: id, found }),
             _ => Ok(()),
         })
@@ -88,7 +94,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
     pub fn ingest_sized(&self, reader: &mut dyn Read, size_bytes: u64) -> Result<Ingested, StoreError> {
-        self.ingest(reader, |spooled| match spooled.size_bytes {
+        self.ingest(reader, size_bytes, |spooled| match spooled.size_bytes {
             after_bytes if after_bytes != size_bytes => {
                 Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes })
             }
@@ -99,10 +105,11 @@ impl Store {
     fn ingest(
         &self,
         reader: &mut dyn Read,
+        expected_bytes: u64,
         check: impl FnOnce(&Spooled) -> Result<(), StoreError>,
     ) -> Result<Ingested, StoreError> {
         let inner = &self.0;
-        let mut spool = Spool::new(inner)?;
+        let mut spool = Spool::new(inner, expected_bytes)?;
         let mut buffer = PageBuffer::new(256 << 10);
         loop {
             match reader.read(&mut buffer) {
@@ -139,6 +146,7 @@ impl Inner {
         let arrival = Arrival {
             id,
             kind: FileKind::Loose,
+            volume: scratch.volume().clone(),
             path: scratch.path().to_owned(),
             file: file.clone(),
             size_bytes,
@@ -360,7 +368,7 @@ impl Put {
         if inner.index.file(&root.blob)?.is_some() {
             self.known.insert(root.blob);
         } else if !self.large.contains(&root.blob) {
-            let mut spool = Spool::new(&inner)?;
+            let mut spool = Spool::new(&inner, bytes.len() as u64)?;
             spool.append(&inner, bytes)?;
             let spooled = spool.finish(&inner)?;
             self.take(spooled, FileKind::Loose, Vec::new())?;
@@ -438,13 +446,17 @@ impl Put {
             self.arrivals.push(Arrival {
                 id: blob,
                 kind,
+                volume: scratch.volume().clone(),
                 path: scratch.keep(),
                 file: file.filter(|_| self.arrivals.len() < KEPT_OPEN),
                 size_bytes,
                 outboard: hashed.outboard.as_ref().map(Outboard::encode),
                 contents,
             });
-            self.reservation.join(reservation);
+            match self.reservations.iter().find(|own| own.volume.number == reservation.volume.number) {
+                Some(own) => own.join(reservation),
+                None => self.reservations.push(reservation),
+            }
         }
         self.large.insert(blob);
         Ok(Ingested { blob, size_bytes, known })
@@ -461,7 +473,7 @@ fn pack_step(
         PackStep::Append(bytes) => {
             let open = match spool {
                 Some(open) => open,
-                None => spool.insert(Spool::new(inner)?),
+                None => spool.insert(Spool::new(inner, MAX_PACK_BYTES)?),
             };
             open.append(inner, bytes)
         }
@@ -477,7 +489,7 @@ fn pack_step(
 impl Drop for Put {
     fn drop(&mut self) {
         for arrival in &self.arrivals {
-            let _ = self.inner.space.remove(&arrival.path);
+            let _ = arrival.volume.space.remove(&arrival.path);
         }
         for id in &self.held {
             self.inner.files.release(id);

@@ -146,8 +146,8 @@ impl Store {
     }
 
     /// Waits until a range is here and verified, also of a blob that is not yet being received. What lies beyond the
-    /// blob's end counts as here. Who has a file of a transfer from [`Store::open_blob`] looks afterwards whether it
-    /// still has a name: if not, the transfer gave way to another, and the blob must be opened again.
+    /// blob's end counts as here. Who has a file of a transfer from [`Store::open_blob`] opens the blob again afterwards. If that
+    /// gives another file, the answer is about that one.
     ///
     /// # Errors
     /// [`StoreError::TimedOut`] at the deadline, [`StoreError::Database`], [`StoreError::Io`].
@@ -173,18 +173,22 @@ impl Store {
         inner.look_after();
         inner.tidy();
         let (files, packs) = inner.index.count()?;
-        let in_place = inner.references.len();
+        let (in_place, volumes) = (inner.references.len(), &inner.shared.volumes);
+        // It is an error that the disk with the databases does not answer.
+        volumes.home().space.disk_bytes()?;
+        let incomplete_pins = inner.incomplete_pins();
         Ok(Usage {
-            capacity_bytes: inner.space.capacity_bytes(),
-            used_bytes: inner.space.used_bytes.load(Relaxed),
-            pinned_bytes: inner.space.pinned_bytes.load(Relaxed),
-            staged_bytes: inner.space.reserved_bytes.load(Relaxed),
-            disk_free_bytes: inner.space.disk_bytes()?.0,
+            capacity_bytes: volumes.capacity_bytes,
+            used_bytes: volumes.sum(|space| &space.used_bytes),
+            pinned_bytes: volumes.sum(|space| &space.pinned_bytes),
+            staged_bytes: volumes.sum(|space| &space.reserved_bytes),
+            disk_free_bytes: volumes.free_bytes(),
             blobs: files - packs + in_place,
             in_place,
             packs,
             packed: inner.index.packed_len()?,
             partial: lock(&inner.stagings).len() as u64,
+            incomplete_pins,
         })
     }
 }
@@ -254,7 +258,8 @@ impl Inner {
     /// The open file of a located blob.
     pub fn open_located(&self, located: &Located) -> Result<Arc<OpenFile>, StoreError> {
         self.files.get_or_open(&located.file, || {
-            let open = |kind| File::open(self.dir.file(&located.file, kind));
+            self.volume(&located.record).usable().map_err(|_| StoreError::NotFound(located.file))?;
+            let open = |kind| File::open(self.volume(&located.record).dir.file(&located.file, kind));
             let mut opened = open(located.record.kind);
             if opened.is_err() && located.record.kind == FileKind::Loose {
                 // It may have become a pack just now.
@@ -264,7 +269,7 @@ impl Inner {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                     return Err(StoreError::NotFound(located.file));
                 }
-                result => result.at(self.dir.file(&located.file, located.record.kind))?,
+                result => result.at(self.path(&located.file, &located.record))?,
             };
             Ok(OpenFile { file: Arc::new(file), size_bytes: located.record.size_bytes })
         })
@@ -313,7 +318,7 @@ impl Inner {
             return Ok(PieceSet::new(pieces.count()));
         }
         // A descriptor of its own: seeking moves a position that all users of an open file share.
-        let path = self.dir.file(&located.file, located.record.kind);
+        let path = self.path(&located.file, &located.record);
         holes(&File::open(&path).at(&path)?, located.size_bytes).at(&path)
     }
 
@@ -326,7 +331,7 @@ impl Inner {
         if let Some(outboard) = self.stored_outboard(id, &located) {
             return Ok(Some(outboard));
         }
-        let path = self.dir.outboard(id, located.record.kind);
+        let path = self.outboard_path(id, &located.record);
         tracing::warn!(blob = %id, "an outboard is missing or damaged; rebuilding it");
         let outboard = self.hash_again(id, &located)?;
         if let Err(error) = fs::write(&path, outboard.encode()) {
@@ -350,7 +355,7 @@ impl Inner {
 
     /// The outboard that lies beside a complete blob, if it is sound.
     pub fn stored_outboard(&self, id: &BlobId, located: &Located) -> Option<Outboard> {
-        let bytes = fs::read(self.dir.outboard(id, located.record.kind)).ok()?;
+        let bytes = fs::read(self.outboard_path(id, &located.record)).ok()?;
         let mut outboard = Outboard::decode(*id, &bytes).ok()?;
         if outboard.size_bytes() != located.size_bytes {
             return None;

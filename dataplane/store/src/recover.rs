@@ -1,5 +1,7 @@
 //! What happens at the start: leftovers go, transfers are found, the index is made anew from the files.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -16,6 +18,7 @@ use crate::index::{FileRecord, Indexed};
 use crate::publish::pack_index;
 use crate::store::{Inner, Store};
 use crate::verify::{Watch, is_damage};
+use crate::volume::Volume;
 
 /// Removes what puts that were never committed left, and halves of transfers. Gives how many files.
 pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
@@ -78,6 +81,14 @@ pub(crate) fn names(folder: &Path) -> Result<Vec<String>, StoreError> {
     Ok(names)
 }
 
+fn folders(dir: &Dir) -> Vec<(FileKind, std::path::PathBuf)> {
+    let blobs = dir.folder("blobs");
+    let mut folders: Vec<_> =
+        (0..=255u8).map(|first| (FileKind::Loose, blobs.join(format!("{first:02x}")))).collect();
+    folders.push((FileKind::Pack, dir.folder("packs")));
+    folders
+}
+
 impl Store {
     /// Makes the index anew from the files; the book (refs, pins) stays. Files that are not what their name says by
     /// their form go to quarantine; see [`Store::verify`] for their bytes.
@@ -86,7 +97,7 @@ impl Store {
     /// [`StoreError::Io`], [`StoreError::Database`].
     pub fn rebuild(&self) -> Result<Vec<BlobId>, StoreError> {
         let _changing = self.0.change()?;
-        let damaged = self.0.rebuild_index(false).inspect_err(|_| self.0.differs())?;
+        let damaged = self.0.rebuild_index(&[]).inspect_err(|_| self.0.differs())?;
         self.0.load_figures()?;
         self.0.load_pins()?;
         Ok(damaged)
@@ -94,12 +105,51 @@ impl Store {
 }
 
 impl Inner {
-    /// See [`Store::rebuild`]. With `hash`, the bytes are checked too. Gives what went to quarantine.
-    pub fn rebuild_index(&self, hash: bool) -> Result<Vec<BlobId>, StoreError> {
+    /// See [`Store::rebuild`]. On the volumes in `hashed`, the bytes are checked too. Gives what went to quarantine.
+    pub fn rebuild_index(&self, hashed: &[u8]) -> Result<Vec<BlobId>, StoreError> {
+        let mut damaged = Vec::new();
+        let found =
+            self.on_each_volume(|volume| self.scan(volume, hashed.contains(&volume.number), &mut damaged))?;
+        let found = self.without_doubles(found);
+        self.index.replace(&found)?;
+        self.index.flush()?;
+        Ok(damaged)
+    }
+
+    /// Keeps one file of each id and deletes the others. There are two where a disk returns after its content was fetched again.
+    fn without_doubles(&self, mut volumes: Vec<Vec<Indexed>>) -> Vec<Indexed> {
+        if volumes.len() == 1 {
+            return volumes.remove(0);
+        }
+        let mut kept: HashMap<BlobId, Indexed> = HashMap::new();
+        for mut file in volumes.into_iter().flatten() {
+            match kept.entry(file.id) {
+                Entry::Vacant(place) => _ = place.insert(file),
+                Entry::Occupied(mut first) => {
+                    if (first.get().record.kind, file.record.kind) == (FileKind::Loose, FileKind::Pack) {
+                        file = first.insert(file);
+                    }
+                    // One that stays does no harm: the next rebuild finds it.
+                    let _ = remove_file(&self.path(&file.id, &file.record));
+                    let _ = remove_file(&self.outboard_path(&file.id, &file.record));
+                }
+            }
+        }
+        let mut kept: Vec<Indexed> = kept.into_values().collect();
+        kept.sort_unstable_by_key(|indexed| indexed.id);
+        kept
+    }
+
+    /// The sound files of a volume. The others go to quarantine and are added to `damaged`.
+    fn scan(
+        &self,
+        volume: &Volume,
+        hash: bool,
+        damaged: &mut Vec<BlobId>,
+    ) -> Result<Vec<Indexed>, StoreError> {
         let used = self.files.used();
         let mut found = Vec::new();
-        let mut damaged = Vec::new();
-        for (kind, folder) in self.folders() {
+        for (kind, folder) in folders(&volume.dir) {
             for name in names(&folder)? {
                 let path = folder.join(&name);
                 if let Some(hex) = name.strip_suffix(".ob") {
@@ -112,16 +162,17 @@ impl Inner {
                     tracing::warn!(path = %path.display(), "ignoring a file that does not belong to the store");
                     continue;
                 };
-                if kind == FileKind::Loose && is_there(&self.dir.file(&id, FileKind::Pack))? {
+                if kind == FileKind::Loose && is_there(&volume.dir.file(&id, FileKind::Pack))? {
                     // It was becoming a pack and has both names still.
                     remove_file(&path)?;
-                    remove_file(&self.dir.outboard(&id, kind))?;
+                    remove_file(&volume.dir.outboard(&id, kind))?;
                     continue;
                 }
                 let metadata = fs::metadata(&path).at(&path)?;
                 let size_bytes = metadata.len();
                 let record = FileRecord {
                     kind,
+                    volume: volume.number,
                     size_bytes,
                     stored_bytes: metadata.blocks() * 512,
                     used: used.get(&id).copied().unwrap_or(0),
@@ -132,16 +183,14 @@ impl Inner {
                     Ok(contents) => found.push(Indexed { id, record, contents }),
                     Err(error) if is_of_content(&error) => {
                         tracing::error!(blob = %id, %error, "moved a damaged file to quarantine");
-                        self.quarantine(&id, kind)?;
+                        self.quarantine(&id, &record)?;
                         damaged.push(id);
                     }
                     Err(error) => return Err(error),
                 }
             }
         }
-        self.index.replace(&found)?;
-        self.index.flush()?;
-        Ok(damaged)
+        Ok(found)
     }
 
     fn examine(
@@ -166,18 +215,10 @@ impl Inner {
         }
     }
 
-    fn folders(&self) -> Vec<(FileKind, std::path::PathBuf)> {
-        let blobs = self.dir.folder("blobs");
-        let mut folders: Vec<_> =
-            (0..=255u8).map(|first| (FileKind::Loose, blobs.join(format!("{first:02x}")))).collect();
-        folders.push((FileKind::Pack, self.dir.folder("packs")));
-        folders
-    }
-
     /// Moves a damaged file out of the way, if it is there; the index is not told.
-    pub fn quarantine(&self, id: &BlobId, kind: FileKind) -> Result<(), StoreError> {
-        let path = self.dir.file(id, kind);
-        match fs::rename(&path, self.dir.quarantined(id)) {
+    pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<(), StoreError> {
+        let path = self.path(id, record);
+        match fs::rename(&path, self.volume(record).dir.quarantined(id)) {
             Ok(()) => _ = self.shared.counts.quarantined.fetch_add(1, Relaxed),
             Err(error) if error.kind() == ErrorKind::NotFound && !is_there(&path)? => {}
             Err(error) => return Err(error).at(&path),
@@ -185,7 +226,7 @@ impl Inner {
         // Only now: before, somebody could have opened it again.
         self.files.close(id);
         // One that stays does no harm: it is checked whenever it is read.
-        let _ = remove_file(&self.dir.outboard(id, kind));
+        let _ = remove_file(&self.outboard_path(id, record));
         Ok(())
     }
 }

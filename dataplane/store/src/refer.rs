@@ -24,6 +24,7 @@ use crate::query::holes;
 use crate::references::{Reference, State, open_same};
 use crate::store::{Inner, Store, lock};
 use crate::verify::Watch;
+use crate::volume::{HOME, Volume};
 use crate::{BlobFile, Damage, Durability, Hold, StoreError};
 
 /// References whose files are looked at each time that somebody asks for the figures.
@@ -277,8 +278,9 @@ impl Inner {
             return None;
         }
         let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
-        let own = fs::canonicalize(self.dir.folder("")).ok()?;
-        if !path.is_absolute() || path.starts_with(own) {
+        let is_above =
+            |volume: &Arc<Volume>| fs::canonicalize(volume.dir.root()).is_ok_and(|own| path.starts_with(own));
+        if !path.is_absolute() || self.shared.volumes.working().any(is_above) {
             return None;
         }
         // In another container the same path may lead elsewhere.
@@ -313,7 +315,7 @@ impl Inner {
                 self.references.add(reference, outboard.is_some())?;
                 added.push(id);
             }
-            self.flush_folders(vec![self.references.folder().to_owned()])
+            self.flush_folders(self.shared.volumes.home(), vec![self.references.folder().to_owned()])
         });
         if written.is_err() {
             ids.iter().for_each(|id| self.references.discard(id));
@@ -440,7 +442,7 @@ impl Inner {
             Err(error) => return Err(error),
         };
         let size_bytes = reference.size_bytes();
-        let record = FileRecord { kind: FileKind::Loose, size_bytes, stored_bytes: 0, used: 0 };
+        let record = FileRecord { kind: FileKind::Loose, volume: HOME, size_bytes, stored_bytes: 0, used: 0 };
         let outboard = self.references.outboard(reference);
         let pieces = self.damaged_pieces(&id, &file, record, outboard, watch)?;
         // One that was changed meanwhile is not damaged.

@@ -11,9 +11,11 @@ use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, PieceSet, Pieces, Ver
 use crate::dir::{Part, remove_file};
 use crate::error::At;
 use crate::have_map::HaveMap;
-use crate::slots::Claimed;
+use crate::slots::{Claimed, remove_staged};
+use crate::space::Reservation;
 use crate::stage::{Made, Progress, Staging, is_readable, open_data};
 use crate::store::{Inner, Slot, Store, lock};
+use crate::volume::Volume;
 use crate::{StageKind, StoreError};
 use velo_files::cores::on_all_cores;
 use velo_files::extents::data_ranges;
@@ -80,7 +82,14 @@ impl Store {
         }
         let made = match sink {
             Some(sink) => inner.stage_sink(id, size_bytes, outboard, sink, kind)?,
-            None => inner.stage_file(id, size_bytes, outboard, kind)?,
+            None => {
+                let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
+                let reserved_bytes = if proven { size_bytes } else { size_bytes.min(PIECE_BYTES) };
+                let stage =
+                    |reservation| inner.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
+                let made = inner.place(size_bytes, reserved_bytes, stage)?;
+                Made { unreserved_bytes: size_bytes - reserved_bytes, ..made }
+            }
         };
         let staging = Staging::new(inner, made);
         claim.settle(&staging);
@@ -123,23 +132,22 @@ impl Inner {
         size_bytes: u64,
         outboard: Option<Outboard>,
         kind: StageKind,
+        reservation: Reservation,
     ) -> Result<Made, StoreError> {
-        let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
-        let reserved_bytes = if proven { size_bytes } else { size_bytes.min(PIECE_BYTES) };
-        let reservation = self.reserve(reserved_bytes)?;
-        let path = self.dir.staged(&id, Part::Data);
-        let failed = |error: std::io::Error| self.space.io(error, &path, size_bytes);
+        let volume = &reservation.volume;
+        let path = volume.dir.staged(&id, Part::Data);
+        let failed = |error: std::io::Error| self.shared.volumes.io(Some(volume), error, &path, size_bytes);
         // First: one that an earlier transfer left would speak for the new file.
-        remove_file(&self.dir.staged(&id, Part::Map))?;
+        remove_file(&volume.dir.staged(&id, Part::Map))?;
         if let Some(outboard) = &outboard {
-            fs::write(self.dir.staged(&id, Part::Outboard), outboard.encode()).map_err(failed)?;
+            fs::write(volume.dir.staged(&id, Part::Outboard), outboard.encode()).map_err(failed)?;
         }
         remove_file(&path)?;
         let file = open_data(&path, true)?;
         file.set_len(size_bytes).map_err(failed)?;
         let proven = outboard.as_ref().is_some_and(Outboard::is_confirmed);
         let map =
-            HaveMap::create(&self.dir.staged(&id, Part::Map), kind, size_bytes, proven).map_err(failed)?;
+            HaveMap::create(&volume.dir.staged(&id, Part::Map), kind, size_bytes, proven).map_err(failed)?;
         let count = Pieces::new(size_bytes).count();
         Ok(Made {
             id,
@@ -152,7 +160,7 @@ impl Inner {
             dirty: false,
             state: Progress { have: PieceSet::new(count), holes: PieceSet::new(count) },
             reservation: Some(reservation),
-            unreserved_bytes: size_bytes - reserved_bytes,
+            unreserved_bytes: 0,
         })
     }
 
@@ -196,26 +204,26 @@ impl Inner {
     }
 
     /// Opens what an earlier process left; none (and it is removed) where it is of no use.
-    pub fn load_staging(&self, id: BlobId) -> Result<Option<Made>, StoreError> {
-        let made = self.try_load(id);
+    pub fn load_staging(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<Made>, StoreError> {
+        let made = self.try_load(volume, id);
         match made {
             Ok(Some(made)) => Ok(Some(made)),
             Ok(None) => {
                 tracing::warn!(blob = %id, "removing unusable data of an earlier transfer");
-                self.remove_staged(&id)?;
+                remove_staged(volume, &id)?;
                 Ok(None)
             }
             Err(error) => Err(error),
         }
     }
 
-    fn try_load(&self, id: BlobId) -> Result<Option<Made>, StoreError> {
-        let path = self.dir.staged(&id, Part::Data);
-        let map_path = self.dir.staged(&id, Part::Map);
+    fn try_load(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<Made>, StoreError> {
+        let path = volume.dir.staged(&id, Part::Data);
+        let map_path = volume.dir.staged(&id, Part::Map);
         let Some(mut loaded) = HaveMap::load(&map_path).at(&map_path)? else { return Ok(None) };
         let size_bytes = loaded.size_bytes;
         let outboard = if Pieces::new(size_bytes).count() > 1 {
-            let path = self.dir.staged(&id, Part::Outboard);
+            let path = volume.dir.staged(&id, Part::Outboard);
             let bytes = match fs::read(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 result => result.at(&path)?,
@@ -252,7 +260,7 @@ impl Inner {
             loaded.have = proven;
         }
         let pieces = Pieces::new(size_bytes);
-        let reservation = self.space.reserve(size_bytes);
+        let reservation = Reservation::new(volume, size_bytes);
         for index in loaded.have.iter() {
             let len = pieces.len(index);
             if loaded.holes.contains(index) { reservation.not_needed(len) } else { reservation.written(len) }
@@ -309,23 +317,28 @@ impl Inner {
     /// Finds what can go on; counts it.
     pub fn load_stagings(&self) -> Result<u64, StoreError> {
         let mut slots = lock(&self.stagings);
-        for id in crate::recover::staged_ids(&self.dir)? {
-            let committed = self.index.file(&id)?.map(|record| self.dir.file(&id, record.kind));
-            if committed.is_some_and(|path| path.exists()) {
-                // It was committed; only the rest was not cleared away.
-                self.remove_staged(&id)?;
-                continue;
+        self.on_each_volume(|volume| {
+            for id in crate::recover::staged_ids(&volume.dir)? {
+                let committed = self.index.file(&id)?.map(|record| self.path(&id, &record));
+                // The blob was committed, or another disk has a transfer of it.
+                if committed.is_some_and(|path| path.exists()) || slots.contains_key(&id) {
+                    remove_staged(volume, &id)?;
+                    continue;
+                }
+                slots.insert(id, Slot::Parked(volume.number));
             }
-            slots.insert(id, Slot::Parked);
-        }
+            Ok(())
+        })?;
         Ok(slots.len() as u64)
     }
 
     /// Figures from the index, after opening it. Gives how many files there are.
     pub fn load_figures(&self) -> Result<u64, StoreError> {
         let files = self.index.files(None, usize::MAX)?;
-        let used = files.iter().map(|(_, record)| record.stored_bytes).sum();
-        self.space.used_bytes.store(used, Relaxed);
+        for volume in self.shared.volumes.all() {
+            let here = files.iter().filter(|(_, record)| record.volume == volume.number);
+            volume.space.used_bytes.store(here.map(|(_, record)| record.stored_bytes).sum(), Relaxed);
+        }
         self.files.wind(files.iter().map(|(_, record)| record.used).max().unwrap_or(0));
         Ok(files.len() as u64)
     }

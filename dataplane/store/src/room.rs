@@ -1,5 +1,6 @@
-//! Making room: cache is evicted for what arrives.
+//! Making room: a volume is chosen for what arrives, and cache is evicted for it.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use velo_object::BlobId;
@@ -8,6 +9,7 @@ use crate::StoreError;
 use crate::index::FileRecord;
 use crate::space::Reservation;
 use crate::store::{Inner, Store, lock};
+use crate::volume::Volume;
 
 /// The most that eviction frees beyond what is needed now.
 const SLACK_BYTES: u64 = 64 << 20;
@@ -18,73 +20,137 @@ const EVICTIONS: usize = 3;
 impl Store {
     /// Whether so many bytes would fit after evicting what may be evicted. It waits for nothing.
     pub fn may_fit(&self, bytes: u64) -> bool {
-        let space = &self.0.space;
-        let free = space.disk_bytes().map_or(0, |(free, _)| free);
+        let volumes = &self.0.shared.volumes;
+        let fits = |volume: &Arc<Volume>| {
+            bytes <= volume.space.disk_bytes().map_or(0, |(free, _)| free) + volume.space.unpinned_bytes()
+        };
         let below_capacity =
-            |capacity: u64| bytes <= capacity.saturating_sub(space.pinned_bytes.load(Relaxed));
-        bytes <= free + space.unpinned_bytes() && space.capacity_bytes().is_none_or(below_capacity)
+            |capacity: u64| bytes <= capacity.saturating_sub(volumes.sum(|space| &space.pinned_bytes));
+        volumes.taking().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
     }
 }
 
 impl Inner {
-    /// Promises room, evicting what may be evicted.
-    pub fn reserve(&self, bytes: u64) -> Result<Reservation, StoreError> {
-        self.writable()?;
-        let _reserving = lock(&self.reserving);
-        if bytes > 0 {
-            self.make_room(bytes)?;
+    /// Chooses a volume for a file of about `expected_bytes`, promises `bytes` of room there, and has `make` create the file. If that volume turns
+    /// out to have failed, it takes the next one.
+    pub fn place<T>(
+        &self,
+        expected_bytes: u64,
+        bytes: u64,
+        mut make: impl FnMut(Reservation) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        loop {
+            self.writable()?;
+            let reserving = lock(&self.reserving);
+            let volume = self.choose(expected_bytes)?;
+            let reservation = self.promise(&volume, bytes);
+            drop(reserving);
+            match reservation.and_then(&mut make) {
+                Err(error) if !error.is_full() && volume.check().is_err() => {}
+                made => return made,
+            }
         }
-        Ok(self.space.reserve(bytes))
     }
 
-    fn make_room(&self, bytes: u64) -> Result<(), StoreError> {
-        let commit = || self.end_transaction();
-        for _ in 0..EVICTIONS {
-            let short = self.space.short_of(bytes, &commit)?;
-            if short == 0 {
+    /// Promises room on a volume, evicting what may be evicted.
+    pub fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
+        self.writable()?;
+        let _reserving = lock(&self.reserving);
+        self.promise(volume, bytes)
+    }
+
+    fn promise(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
+        volume.usable()?;
+        if bytes > 0 {
+            self.make_room(volume, bytes)?;
+        }
+        Ok(Reservation::new(volume, bytes))
+    }
+
+    /// The volume with the most free room. If none has enough: the one with the oldest cache, among those where eviction makes enough.
+    fn choose(&self, bytes: u64) -> Result<Arc<Volume>, StoreError> {
+        let volumes: Vec<&Arc<Volume>> = self.shared.volumes.taking().collect();
+        if let [only] = volumes[..] {
+            return Ok(only.clone());
+        }
+        let free: Vec<(u64, &Arc<Volume>)> =
+            volumes.into_iter().map(|volume| (volume.space.available_bytes(), volume)).collect();
+        let (most_bytes, emptiest) = *free.iter().max_by_key(|(free, _)| *free).ok_or(StoreError::NoDisk)?;
+        if most_bytes >= bytes {
+            return Ok(emptiest.clone());
+        }
+        let possible = |(free, volume): &&(u64, &Arc<Volume>)| free + volume.space.unpinned_bytes();
+        let enough: Vec<_> = free.iter().filter(|one| possible(one) >= bytes).collect();
+        let on = |record: &FileRecord| enough.iter().find(|(_, volume)| volume.number == record.volume);
+        let oldest = self.evictable()?.iter().find_map(|(_, record)| on(record)).copied();
+        Ok(oldest.or_else(|| free.iter().max_by_key(possible)).map_or(emptiest, |(_, volume)| volume).clone())
+    }
+
+    fn make_room(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
+        let volumes = &self.shared.volumes;
+        let commit = || self.end_transaction(volume);
+        for evictions in 0..=EVICTIONS {
+            let over = volumes.over_capacity(bytes);
+            let short = volume.space.short_of(bytes, (over == 0).then_some(&commit))?;
+            if over == 0 && short == 0 {
                 return Ok(());
             }
             // Nothing is given up for what would not fit anyway.
-            if short > self.space.unpinned_bytes() || self.evict(short)? == 0 {
-                return Err(self.space.full(bytes));
-            }
-        }
-        match self.space.short_of(bytes, &commit)? {
-            0 => Ok(()),
-            _ => Err(self.space.full(bytes)),
-        }
-    }
-
-    /// Makes `bytes` of room, if it can, and a little more: removes what was used longest ago and is neither pinned,
-    /// nor being read, nor part of a put. Gives how many bytes that were.
-    fn evict(&self, bytes: u64) -> Result<u64, StoreError> {
-        // To look at all files for every small blob would be dear.
-        let slack = self.space.capacity_bytes().map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
-        let bytes = bytes + slack;
-        let _changing = self.change()?;
-        self.learn_unread();
-        let used = self.files.used();
-        let mut candidates: Vec<(u64, BlobId, FileRecord)> = {
-            let pins = lock(&self.pins);
-            let files = self.index.files(None, usize::MAX)?;
-            let free = files.into_iter().filter(|(id, _)| !pins.protects(id));
-            free.map(|(id, record)| (used.get(&id).copied().unwrap_or(record.used), id, record)).collect()
-        };
-        candidates.sort_unstable_by_key(|(used, id, _)| (*used, *id));
-        let mut freed = 0;
-        for (_, id, record) in candidates {
-            if freed >= bytes {
+            let possible = over <= volumes.unpinned_bytes() && short <= volume.space.unpinned_bytes();
+            if evictions == EVICTIONS || !possible || self.evict(over, (volume.number, short))? == 0 {
                 break;
             }
-            // Read before: in a pack there is much to be read, and all who use a file wait for what comes then.
-            let gone = [self.indexed(id, record)?];
-            if !self.files.forget_if_idle(&id, || self.index.remove(&gone))? {
-                continue;
-            }
-            freed += self.delete_files(&gone)?;
-            self.shared.counts.evicted.fetch_add(1, Relaxed);
-            self.shared.counts.evicted_bytes.fetch_add(record.stored_bytes, Relaxed);
         }
+        Err(volumes.full(bytes))
+    }
+
+    /// The files that no pin protects, those first that were used longest ago.
+    fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
+        let used = self.files.used();
+        let mut files = {
+            let pins = lock(&self.pins);
+            let mut files = self.index.files(None, usize::MAX)?;
+            files.retain(|(id, _)| !pins.protects(id));
+            files
+        };
+        files.sort_by_cached_key(|(id, record)| (used.get(id).copied().unwrap_or(record.used), *id));
+        Ok(files)
+    }
+
+    /// Frees `anywhere` bytes in the store and `there` bytes on one volume, if it can, and a little more. It removes what was used longest ago and
+    /// is neither pinned, nor being read, nor part of a put. Gives how many bytes that were.
+    fn evict(&self, anywhere: u64, (volume, there): (u8, u64)) -> Result<u64, StoreError> {
+        // To look at all files for every small blob would be dear.
+        let slack =
+            self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
+        let _changing = self.change()?;
+        self.learn_unread();
+        let (mut freed, mut rest) = (0, Vec::new());
+        for (id, record) in self.evictable()? {
+            if record.volume == volume && there > 0 && freed < there + slack {
+                freed += self.evict_one(id, record)?;
+            } else {
+                rest.push((id, record));
+            }
+        }
+        for (id, record) in rest {
+            if anywhere == 0 || freed >= anywhere + slack {
+                break;
+            }
+            freed += self.evict_one(id, record)?;
+        }
+        Ok(freed)
+    }
+
+    fn evict_one(&self, id: BlobId, record: FileRecord) -> Result<u64, StoreError> {
+        // Read before: in a pack there is much to be read, and all who use a file wait for what comes then.
+        let gone = [self.indexed(id, record)?];
+        if !self.files.forget_if_idle(&id, || self.index.remove(&gone))? {
+            return Ok(0);
+        }
+        let freed = self.delete_files(&gone)?;
+        self.shared.counts.evicted.fetch_add(1, Relaxed);
+        self.shared.counts.evicted_bytes.fetch_add(record.stored_bytes, Relaxed);
         Ok(freed)
     }
 }
@@ -100,7 +166,7 @@ mod tests {
         let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("room");
         store.close().expect("flushed");
         // Whoever asked for room just before the end comes here only now.
-        assert!(matches!(store.0.evict(1 << 20), Err(StoreError::Closed)));
+        assert!(matches!(store.0.evict(1 << 20, (0, 0)), Err(StoreError::Closed)));
         assert!(store.has(&cached.blob).expect("index"));
     }
 }

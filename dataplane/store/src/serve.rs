@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use velo_object::{BlobId, Outboard, Pieces};
 
-use crate::dir::Part;
 use crate::error::At;
 use crate::query::{Found, Located};
 use crate::references::Reference;
@@ -115,7 +114,7 @@ impl Store {
             return Err(StoreError::NotFound(*id));
         };
         let file = open_again(&reader)?;
-        if file.metadata().at(inner.dir.staged(id, Part::Data))?.nlink() == 0 {
+        if file.metadata().at(staging.path())?.nlink() == 0 {
             // This transfer was given up just now, maybe because the blob has come in another way.
             return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?);
         }

@@ -12,6 +12,7 @@ use crate::StoreError;
 use crate::dir::Part;
 use crate::stage::Staging;
 use crate::store::{Inner, Slot, Store, lock};
+use crate::volume::Volume;
 
 /// A busy slot, in the hands of one thread. Dropped, it leaves what was there before, or nothing.
 #[derive(Debug)]
@@ -68,7 +69,7 @@ impl Store {
         let found = lock(&self.0.stagings).get(id).cloned();
         match found {
             Some(Slot::Active(staging)) => Some(staging),
-            Some(Slot::Parked) => self.staging(id),
+            Some(Slot::Parked(_)) => self.staging(id),
             Some(Slot::Busy) | None => None,
         }
     }
@@ -78,7 +79,7 @@ impl Store {
     pub(crate) fn is_here(&self, id: &BlobId, range: &Range<u64>) -> Result<bool, StoreError> {
         match lock(&self.0.stagings).get(id) {
             Some(Slot::Active(staging)) if !staging.is_sink() => return Ok(staging.covers(range.clone())),
-            Some(Slot::Busy | Slot::Parked) => return Ok(false),
+            Some(Slot::Busy | Slot::Parked(_)) => return Ok(false),
             _ => {}
         }
         self.has(id)
@@ -99,21 +100,26 @@ impl Inner {
         let mut slots = lock(&self.stagings);
         let parked = loop {
             match slots.get(id) {
+                Some(Slot::Active(staging)) if staging.is_stranded() => break None,
                 Some(Slot::Active(staging)) => return Ok(Claimed::Present(staging.clone())),
                 Some(Slot::Busy) => {
                     slots = self.settled.wait(slots).unwrap_or_else(PoisonError::into_inner);
                 }
-                Some(Slot::Parked) => break true,
-                None => break false,
+                Some(Slot::Parked(volume)) => break Some(*volume),
+                None => break None,
             }
         };
         slots.insert(*id, Slot::Busy);
         drop(slots);
-        let mut claim = Claim { inner: self, id: *id, leave: parked.then_some(Slot::Parked) };
-        if !parked {
+        let mut claim = Claim { inner: self, id: *id, leave: parked.map(Slot::Parked) };
+        let Some(volume) = parked.map(|number| self.shared.volumes.get(number)) else {
             return Ok(Claimed::Vacant(claim));
-        }
-        match self.load_staging(*id)? {
+        };
+        let loaded = match volume.usable().and_then(|()| self.load_staging(volume, *id)) {
+            Err(_) if volume.check().is_err() => None,
+            loaded => loaded?,
+        };
+        match loaded {
             Some(made) => {
                 let staging = Staging::new(self, made);
                 claim.settle(&staging);
@@ -135,21 +141,14 @@ impl Inner {
                 drop(slots);
                 staging.supersede()
             }
-            Some(Slot::Parked) => {
+            Some(Slot::Parked(volume)) => {
                 slots.insert(*id, Slot::Busy);
                 drop(slots);
                 let _claim = Claim { inner: self, id: *id, leave: None };
-                self.remove_staged(id)
+                remove_staged(self.shared.volumes.get(volume), id)
             }
             Some(Slot::Busy) | None => Ok(()),
         }
-    }
-
-    /// Deletes the files of a transfer: the map first, as without it the rest is garbage that the next start removes.
-    pub fn remove_staged(&self, id: &BlobId) -> Result<(), StoreError> {
-        [Part::Map, Part::Data, Part::Outboard]
-            .into_iter()
-            .try_for_each(|part| self.space.remove(&self.dir.staged(id, part)))
     }
 
     /// Takes the slot of a transfer that ends; none where it is that of another one.
@@ -163,5 +162,14 @@ impl Inner {
             }
             _ => None,
         }
+    }
+}
+
+/// Deletes the files of a transfer: the map first, as without it the rest is garbage that the next start removes. On a failed disk they stay.
+pub(crate) fn remove_staged(volume: &Volume, id: &BlobId) -> Result<(), StoreError> {
+    let remove = |part| volume.space.remove(&volume.dir.staged(id, part));
+    match [Part::Map, Part::Data, Part::Outboard].into_iter().try_for_each(remove) {
+        Err(_) if volume.check().is_err() => Ok(()),
+        removed => removed,
     }
 }

@@ -1,7 +1,6 @@
-//! Room: what is used, what is promised to transfers, what is left.
+//! The room on one volume: what is used, what is promised to transfers, what is left.
 
 use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -12,6 +11,7 @@ use crate::StoreError;
 use crate::dir::remove_file;
 use crate::error::At;
 use crate::store::lock;
+use crate::volume::Volume;
 
 /// Left to the databases and the file system's own tables.
 const MARGIN_BYTES: u64 = 4 << 20;
@@ -33,11 +33,10 @@ struct Releasing {
     until: Instant,
 }
 
-/// The figures. Shared by the store and its transfers.
+/// The figures of a volume.
 #[derive(Debug)]
 pub(crate) struct Space {
     root: PathBuf,
-    capacity_bytes: Option<u64>,
     /// Complete files.
     pub used_bytes: AtomicU64,
     /// Of these, pinned.
@@ -47,26 +46,18 @@ pub(crate) struct Space {
     /// Of these, not yet written: the disk does not know of them.
     unwritten_bytes: AtomicU64,
     releasing: Mutex<Option<Releasing>>,
-    /// Refusals.
-    pub refused: AtomicU64,
 }
 
 impl Space {
-    pub fn new(root: &Path, capacity_bytes: Option<u64>) -> Self {
+    pub fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
-            capacity_bytes,
             used_bytes: AtomicU64::new(0),
             pinned_bytes: AtomicU64::new(0),
             reserved_bytes: AtomicU64::new(0),
             unwritten_bytes: AtomicU64::new(0),
             releasing: Mutex::new(None),
-            refused: AtomicU64::new(0),
         }
-    }
-
-    pub fn capacity_bytes(&self) -> Option<u64> {
-        self.capacity_bytes
     }
 
     /// Bytes free on the disk, and its size.
@@ -75,20 +66,24 @@ impl Space {
         Ok((disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize))
     }
 
-    /// Bytes that must be freed before `more` can be promised; 0: there is room. Waits a little where deleted space is
-    /// all that is missing. `commit` has the file system finish its transaction.
-    pub fn short_of(&self, more: u64, commit: &dyn Fn()) -> Result<u64, StoreError> {
-        let promised = self.used_bytes.load(Relaxed) + self.reserved_bytes.load(Relaxed) + more;
-        let over = self.capacity_bytes.map_or(0, |capacity| promised.saturating_sub(capacity));
-        let wanted = self.unwritten_bytes.load(Relaxed) + more + if more > 0 { MARGIN_BYTES } else { 0 };
+    /// What can be promised without eviction.
+    pub fn available_bytes(&self) -> u64 {
+        let free = self.disk_bytes().map_or(0, |(free, _)| free);
+        free.saturating_sub(self.unwritten_bytes.load(Relaxed) + MARGIN_BYTES)
+    }
+
+    /// Bytes that must be freed on the disk before `more` can be promised; 0: there is room. With `commit`, which has the file system finish its
+    /// transaction, it waits a little where deleted space is all that is missing.
+    pub fn short_of(&self, more: u64, commit: Option<&impl Fn()>) -> Result<u64, StoreError> {
+        let wanted = self.unwritten_bytes.load(Relaxed) + more + MARGIN_BYTES;
         let free = || self.disk_bytes().map(|(free, _)| free);
         // Waited for once: what is free later also depends on what was written since.
         let releasing = lock(&self.releasing).take();
-        let free = match releasing.filter(|_| over == 0) {
-            Some(expected) => wait_for_release(expected, wanted, &free, commit)?,
+        let free = match releasing.zip(commit) {
+            Some((expected, commit)) => wait_for_release(expected, wanted, &free, commit)?,
             None => free()?,
         };
-        Ok(over.max(wanted.saturating_sub(free)))
+        Ok(wanted.saturating_sub(free))
     }
 
     /// Says that files of `bytes` were deleted where `free_before_bytes` were free.
@@ -121,35 +116,6 @@ impl Space {
     pub fn unpinned_bytes(&self) -> u64 {
         self.used_bytes.load(Relaxed).saturating_sub(self.pinned_bytes.load(Relaxed))
     }
-
-    /// The promise itself. The caller has made sure that there is room.
-    pub fn reserve(self: &Arc<Self>, bytes: u64) -> Reservation {
-        self.reserved_bytes.fetch_add(bytes, Relaxed);
-        self.unwritten_bytes.fetch_add(bytes, Relaxed);
-        Reservation { space: self.clone(), bytes: AtomicU64::new(bytes), unwritten: AtomicU64::new(bytes) }
-    }
-
-    /// The error that names the sizes.
-    pub fn full(&self, needed_bytes: u64) -> StoreError {
-        self.refused.fetch_add(1, Relaxed);
-        let (disk_free_bytes, disk_bytes) = self.disk_bytes().unwrap_or_default();
-        StoreError::Full {
-            needed_bytes,
-            used_bytes: self.used_bytes.load(Relaxed),
-            pinned_bytes: self.pinned_bytes.load(Relaxed),
-            staged_bytes: self.reserved_bytes.load(Relaxed),
-            capacity_bytes: self.capacity_bytes.unwrap_or(disk_bytes),
-            disk_free_bytes,
-        }
-    }
-
-    /// An I/O error; where it says that the disk is full, with the sizes.
-    pub fn io(&self, error: io::Error, path: &Path, needed_bytes: u64) -> StoreError {
-        match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => self.full(needed_bytes),
-            _ => StoreError::Io { path: path.to_owned(), error },
-        }
-    }
 }
 
 /// Waits until `wanted` bytes are free, or all that was deleted, or nothing changes any more. Gives what is free.
@@ -179,27 +145,34 @@ fn wait_for_release(
 /// Room that is promised; given back when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    space: Arc<Space>,
+    pub volume: Arc<Volume>,
     bytes: AtomicU64,
     unwritten: AtomicU64,
 }
 
 impl Reservation {
+    /// The promise itself. The caller has made sure that there is room.
+    pub fn new(volume: &Arc<Volume>, bytes: u64) -> Self {
+        volume.space.reserved_bytes.fetch_add(bytes, Relaxed);
+        volume.space.unwritten_bytes.fetch_add(bytes, Relaxed);
+        Self { volume: volume.clone(), bytes: AtomicU64::new(bytes), unwritten: AtomicU64::new(bytes) }
+    }
+
     /// `bytes` of it are on the disk now.
     pub fn written(&self, bytes: u64) {
         let before = self.unwritten.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
         let taken = before.unwrap_or(0).min(bytes);
-        self.space.unwritten_bytes.fetch_sub(taken, Relaxed);
+        self.volume.space.unwritten_bytes.fetch_sub(taken, Relaxed);
     }
 
     /// `bytes` of it are not needed: they turned out to be a hole.
     pub fn not_needed(&self, bytes: u64) {
         self.written(bytes);
         let before = self.bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
-        self.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
+        self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
     }
 
-    /// Adds another promise to this one.
+    /// Adds another promise on the same volume to this one.
     pub fn join(&self, other: Self) {
         let bytes = other.bytes.swap(0, Relaxed);
         let unwritten = other.unwritten.swap(0, Relaxed);
@@ -210,8 +183,8 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.space.reserved_bytes.fetch_sub(*self.bytes.get_mut(), Relaxed);
-        self.space.unwritten_bytes.fetch_sub(*self.unwritten.get_mut(), Relaxed);
+        self.volume.space.reserved_bytes.fetch_sub(*self.bytes.get_mut(), Relaxed);
+        self.volume.space.unwritten_bytes.fetch_sub(*self.unwritten.get_mut(), Relaxed);
     }
 }
 
@@ -224,7 +197,7 @@ mod tests {
     #[test]
     fn the_space_of_what_was_given_up_is_expected() {
         let dir = tempfile::tempdir().expect("a directory");
-        let space = Space::new(dir.path(), None);
+        let space = Space::new(dir.path());
         let path = dir.path().join("file");
         fs::write(&path, vec![7; 4 * MARGIN_BYTES as usize]).expect("room");
         // While it is open, its space does not come back.

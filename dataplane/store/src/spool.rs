@@ -12,39 +12,52 @@ use velo_object::{BlobId, OutboardBuilder, PIECE_BYTES, PageBuffer, chaining_val
 
 use crate::StoreError;
 use crate::copy::Hashed;
-use crate::space::{Reservation, Space};
+use crate::space::Reservation;
 use crate::store::Inner;
+use crate::volume::Volume;
 
 /// A file in `staging/` that belongs to a put: removed when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Scratch(Option<PathBuf>, Arc<Space>);
+pub(crate) struct Scratch(Option<PathBuf>, Arc<Volume>);
 
 impl Scratch {
     /// Makes an empty one.
-    pub fn create(inner: &Inner) -> Result<(Self, File), StoreError> {
-        let path = inner.dir.put(inner.next_put());
+    pub fn create(inner: &Inner, volume: &Arc<Volume>) -> Result<(Self, File), StoreError> {
+        let path = volume.dir.put(inner.next_put());
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(&path)
-            .map_err(|error| inner.space.io(error, &path, 0))?;
-        Ok((Self(Some(path), Arc::clone(&inner.space)), file))
+            .map_err(|error| inner.shared.volumes.io(Some(volume), error, &path, 0))?;
+        Ok((Self(Some(path), volume.clone()), file))
     }
 
-    /// Gives another name to a file that nobody may write to: only where it is this user's, in this file system, and no
+    /// Gives another name to a file that nobody may write to: only where it is this user's, in the file system of a volume that takes new content, and no
     /// flush of it has failed.
     pub fn link(inner: &Inner, file: &File) -> Option<Self> {
         let found = file.metadata().ok()?;
         let ours = found.uid() == rustix::process::geteuid().as_raw();
         let fixed = found.is_file() && found.mode() & 0o7777 == 0o444;
-        if !fixed || !ours || inner.disk.has_lost_link(&found) {
+        if !fixed || !ours {
             return None;
         }
-        let path = inner.dir.put(inner.next_put());
-        link_open_file(file, CWD, &path).ok()?;
-        Some(Self(Some(path), Arc::clone(&inner.space)))
+        inner.shared.volumes.taking().find_map(|volume| {
+            let path = volume.dir.put(inner.next_put());
+            let linked =
+                !volume.opened().ok()?.disk.has_lost_link(&found) && link_open_file(file, CWD, &path).is_ok();
+            linked.then(|| Self(Some(path), volume.clone()))
+        })
+    }
+
+    pub fn volume(&self) -> &Arc<Volume> {
+        &self.1
+    }
+
+    /// The error of a write to it.
+    pub fn failed(&self, inner: &Inner, error: std::io::Error, needed_bytes: u64) -> StoreError {
+        inner.shared.volumes.io(Some(&self.1), error, self.path(), needed_bytes)
     }
 
     pub fn path(&self) -> &Path {
@@ -60,7 +73,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Some(path) = &self.0 {
-            let _ = self.1.remove(path);
+            let _ = self.1.space.remove(path);
         }
     }
 }
@@ -90,12 +103,15 @@ pub(crate) struct Spooled {
 }
 
 impl Spool {
-    pub fn new(inner: &Inner) -> Result<Self, StoreError> {
-        let (scratch, file) = Scratch::create(inner)?;
+    /// `expected_bytes` only decides on which disk it lies.
+    pub fn new(inner: &Inner, expected_bytes: u64) -> Result<Self, StoreError> {
+        let create =
+            |reservation: Reservation| Ok((Scratch::create(inner, &reservation.volume)?, reservation));
+        let ((scratch, file), reservation) = inner.place(expected_bytes, 0, create)?;
         Ok(Self {
             scratch,
             file,
-            reservation: inner.reserve(0)?,
+            reservation,
             buffer: inner.buffers.take(),
             filled: 0,
             values: Vec::new(),
@@ -130,7 +146,7 @@ impl Spool {
             Hashed { id: outboard.id(), outboard: Some(outboard) }
         };
         if self.ends_in_hole {
-            self.file.set_len(size_bytes).map_err(|error| inner.space.io(error, self.scratch.path(), 0))?;
+            self.file.set_len(size_bytes).map_err(|error| self.scratch.failed(inner, error, 0))?;
         }
         inner.buffers.put(self.buffer);
         let file = Some(Arc::new(self.file));
@@ -145,10 +161,10 @@ impl Spool {
         }
         self.ends_in_hole = velo_simd::is_zero(bytes);
         if !self.ends_in_hole {
-            self.reservation.join(inner.reserve(bytes.len() as u64)?);
+            self.reservation.join(inner.reserve(self.scratch.volume(), bytes.len() as u64)?);
             self.file
                 .write_all_at(bytes, index * PIECE_BYTES)
-                .map_err(|error| inner.space.io(error, self.scratch.path(), bytes.len() as u64))?;
+                .map_err(|error| self.scratch.failed(inner, error, bytes.len() as u64))?;
             self.reservation.written(bytes.len() as u64);
         }
         // Only now: where it failed, the same piece is written again.

@@ -16,8 +16,10 @@ use crate::error::At;
 use crate::flush::same;
 use crate::have_map::HaveMap;
 use crate::publish::{Arrival, check_pack};
+use crate::slots::remove_staged;
 use crate::space::Reservation;
 use crate::store::{Inner, Shared, Store};
+use crate::volume::Volume;
 use crate::{Durability, StageKind, StoreError};
 use velo_files::extents::punch;
 use velo_files::{PieceWriter, begin_writeback};
@@ -49,6 +51,8 @@ pub struct Staging {
     reader: Option<Arc<File>>,
     /// None: a sink.
     map: Option<HaveMap>,
+    /// Where its files are. None: a sink, or the blob was here before.
+    volume: Option<Arc<Volume>>,
     /// The file had other bytes where pieces are missing: a hole must be punched.
     dirty: bool,
     /// It will be flushed before it is committed: what has come begins its way to the disk at once.
@@ -75,6 +79,7 @@ pub(crate) struct Made {
     pub map: Option<HaveMap>,
     pub dirty: bool,
     pub state: Progress,
+    /// Its volume is the one with the files.
     pub reservation: Option<Reservation>,
     pub unreserved_bytes: u64,
 }
@@ -96,6 +101,7 @@ impl Staging {
             file: made.file,
             reader: made.reader,
             map: made.map,
+            volume: made.reservation.as_ref().map(|reservation| reservation.volume.clone()),
             dirty: made.dirty,
             flushed,
             state: Mutex::new(made.state),
@@ -130,6 +136,11 @@ impl Staging {
     /// Whether it goes into a caller's file and is not kept.
     pub fn is_sink(&self) -> bool {
         self.map.is_none() && self.file.is_some()
+    }
+
+    /// Whether its disk has failed. The blob must then be staged again, which takes another disk.
+    pub fn is_stranded(&self) -> bool {
+        self.volume.as_ref().is_some_and(|volume| volume.failure().is_some())
     }
 
     /// The pieces that are here, holes among them.
@@ -179,6 +190,7 @@ impl Staging {
         if piece.blob() != self.id || index >= self.pieces.count() || len != self.pieces.len(index) {
             return Err(StoreError::Stranger { blob: self.id, index });
         }
+        self.volume.as_ref().map_or(Ok(()), |volume| volume.usable())?;
         if self.has(index) {
             self.shared.counts.duplicate_pieces.fetch_add(1, Relaxed);
             return Ok(false);
@@ -205,7 +217,7 @@ impl Staging {
         };
         written
             .and_then(|()| self.map.as_ref().map_or(Ok(()), |map| map.set(index, hole)))
-            .map_err(|error| self.shared.space.io(error, &self.path(), len))?;
+            .map_err(|error| self.shared.volumes.io(self.volume.as_deref(), error, &self.path(), len))?;
         if self.flushed && !hole {
             begin_writeback(file, offset, len);
         }
@@ -229,9 +241,9 @@ impl Staging {
     /// The size is proven: room is set aside, and made, for all of it.
     fn reserve_rest(&self) -> Result<(), StoreError> {
         let mut rest = lock(&self.unreserved_bytes);
-        if *rest > 0 {
+        if let Some(volume) = self.volume.as_ref().filter(|_| *rest > 0) {
             let inner = self.inner.upgrade().ok_or(StoreError::Closed)?;
-            let more = inner.reserve(*rest)?;
+            let more = inner.reserve(volume, *rest).inspect_err(|_| _ = volume.check())?;
             if let Some(reservation) = &*lock(&self.reservation) {
                 reservation.join(more);
             }
@@ -272,15 +284,20 @@ impl Staging {
         if missing > 0 {
             return Err(StoreError::Incomplete { blob: self.id, missing });
         }
-        let (Some(file), Some(_)) = (&self.file, &self.map) else { return Ok(None) };
+        let (Some(file), Some(volume)) = (&self.file, &self.volume) else { return Ok(None) };
+        volume.usable()?;
         let (kind, contents) = match self.kind {
             StageKind::Blob => (FileKind::Loose, Vec::new()),
-            StageKind::Pack => (FileKind::Pack, check_pack(inner, &self.id, file, self.size_bytes())?),
+            StageKind::Pack => (
+                FileKind::Pack,
+                check_pack(inner, &self.id, file, self.size_bytes()).inspect_err(|_| _ = volume.check())?,
+            ),
         };
         Ok(Some(Arrival {
             id: self.id,
             kind,
-            path: inner.dir.staged(&self.id, Part::Data),
+            volume: volume.clone(),
+            path: self.path(),
             file: self.reader.clone(),
             size_bytes: self.size_bytes(),
             outboard: self.outboard.as_ref().map(Outboard::encode),
@@ -292,10 +309,10 @@ impl Staging {
         if *phase != Phase::Open {
             return;
         }
-        if self.map.is_some() {
+        if let Some(volume) = &self.volume {
             // While the transfer is still known: from then on these names may be those of another one.
             for part in [Part::Map, Part::Outboard] {
-                if let Err(error) = remove_file(&inner.dir.staged(&self.id, part)) {
+                if let Err(error) = remove_file(&volume.dir.staged(&self.id, part)) {
                     tracing::warn!(blob = %self.id, %error, "it is committed; what is left of its transfer stays until the next start");
                 }
             }
@@ -356,17 +373,12 @@ impl Staging {
         lock(&self.reservation).take();
         // While the slot is ours: from then on these names may be those of another transfer.
         let Some(_ours) = inner.reclaim(self) else { return Ok(()) };
-        if self.map.is_some() {
-            inner.remove_staged(&self.id)?;
-        }
-        Ok(())
+        self.volume.as_ref().map_or(Ok(()), |volume| remove_staged(volume, &self.id))
     }
 
-    fn path(&self) -> PathBuf {
-        match self.inner.upgrade() {
-            Some(inner) if self.map.is_some() => inner.dir.staged(&self.id, Part::Data),
-            _ => PathBuf::from("the destination"),
-        }
+    pub(crate) fn path(&self) -> PathBuf {
+        let staged = |volume: &Arc<Volume>| volume.dir.staged(&self.id, Part::Data);
+        self.volume.as_ref().map_or_else(|| PathBuf::from("the destination"), staged)
     }
 }
 

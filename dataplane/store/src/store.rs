@@ -1,27 +1,26 @@
 //! [`Store`]: opening, closing, and what its parts share.
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use velo_object::{BlobId, Tree};
+use velo_object::{BlobId, ObjectId, Tree};
 
 use crate::arrivals::Arrivals;
 use crate::book::Book;
 use crate::copy::Pass;
 use crate::copying::Copies;
-use crate::dir::{Dir, Lock};
 use crate::files::Files;
-use crate::flush::Disk;
-use crate::index::Index;
+use crate::index::{FileRecord, Index};
 use crate::outboards::Outboards;
 use crate::pins::PinSet;
 use crate::references::References;
-use crate::space::Space;
 use crate::stage::Staging;
-use crate::{Counters, Durability, Recovery, StoreError, StoreOptions};
+use crate::volume::{HOME, Volume};
+use crate::volumes::{Volumes, has_had_others, note_failed};
+use crate::{Counters, DiskUsage, Durability, MAX_DIRS, Recovery, StoreError, StoreOptions};
 use velo_files::cores::Buffers;
 
 /// The L1 store: complete blobs and packs, transfers that are under way, pins, the book. Cheap to clone; every method
@@ -39,29 +38,27 @@ pub(crate) struct Counts {
     pub evicted: AtomicU64,
     pub evicted_bytes: AtomicU64,
     pub quarantined: AtomicU64,
+    pub lost: AtomicU64,
 }
 
 /// What transfers need of the store while they run.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub space: Arc<Space>,
+    pub volumes: Volumes,
     pub counts: Counts,
     pub arrivals: Arrivals,
 }
 
-/// A transfer: on disk only, in the hands of one thread (see [`crate::slots`]), or with a [`Staging`].
+/// A transfer: on the volume with this number only, in the hands of one thread (see [`crate::slots`]), or with a [`Staging`].
 #[derive(Debug, Clone)]
 pub(crate) enum Slot {
-    Parked,
+    Parked(u8),
     Busy,
     Active(Arc<Staging>),
 }
 
 #[derive(Debug)]
 pub(crate) struct Inner {
-    pub dir: Dir,
-    pub disk: Disk,
-    pub lock: Lock,
     pub threads: usize,
     pub durability: Durability,
     pub index: Index,
@@ -76,7 +73,6 @@ pub(crate) struct Inner {
     pub copies: Mutex<Copies>,
     /// Whether an outboard is being made anew.
     pub mending: AtomicBool,
-    pub space: Arc<Space>,
     pub shared: Arc<Shared>,
     pub buffers: Buffers,
     /// When free memory last went back to the system.
@@ -87,8 +83,10 @@ pub(crate) struct Inner {
     pub pins: Mutex<PinSet>,
     /// Held from looking for room until it is promised.
     pub reserving: Mutex<()>,
-    /// See [`Inner::change`].
-    changing: Mutex<()>,
+    /// Pinned roots that may lack something since a disk failed.
+    pub incomplete: Mutex<Vec<ObjectId>>,
+    /// See [`Inner::change`]. It holds the volumes whose files are in the index.
+    changing: Mutex<Vec<Arc<Volume>>>,
     /// Index and files differ, as something failed half-way: the next start makes the index anew.
     differing: AtomicBool,
     next_put: AtomicU64,
@@ -106,31 +104,25 @@ impl Store {
     /// # Errors
     /// [`StoreError::Locked`] where another process has it, [`StoreError::Io`], [`StoreError::Database`].
     pub fn open(options: StoreOptions) -> Result<(Self, Recovery), StoreError> {
-        let root: &Path = &options.dir;
-        let (lock, last) = Lock::take(root, options.durability)?;
-        let disk = Disk::open(root)?;
-        let dir = Dir::make(root)?;
-        let orphans = crate::recover::sweep(&dir)?;
-        if !last.clean {
+        if options.content_dirs.len() > MAX_DIRS {
+            return Err(StoreError::TooManyDirs);
+        }
+        let (home, last) = Volume::open(HOME, &options.dir, options.durability)?;
+        let (dir, clean) = (home.dir.clone(), last.clean);
+        let book = Book::open(&dir.folder("book"))?;
+        let (volumes, left) = Volumes::open((home, last), &options, &book)?;
+        if !left.index_is_valid {
             crate::recover::drop_index(&dir)?;
         }
         let threads = match options.threads {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
             threads => threads,
         };
-        let space = Arc::new(Space::new(root, options.capacity_bytes));
-        let shared = Arc::new(Shared {
-            space: space.clone(),
-            counts: Counts::default(),
-            arrivals: Arrivals::default(),
-        });
+        let changing = Mutex::new(volumes.working().cloned().collect());
+        let shared = Arc::new(Shared { volumes, counts: Counts::default(), arrivals: Arrivals::default() });
         let references = References::load(&dir)?;
         let index = Index::open(&dir.folder("index"))?;
-        let book = Book::open(&dir.folder("book"))?;
         let inner = Arc::new(Inner {
-            dir,
-            disk,
-            lock,
             threads,
             durability: options.durability,
             index,
@@ -142,7 +134,6 @@ impl Store {
             bringing: Mutex::new(()),
             copies: Mutex::default(),
             mending: AtomicBool::new(false),
-            space,
             shared,
             buffers: Buffers::default(),
             tidied: Mutex::new(Instant::now()),
@@ -150,25 +141,36 @@ impl Store {
             settled: Condvar::new(),
             pins: Mutex::default(),
             reserving: Mutex::new(()),
-            changing: Mutex::new(()),
+            incomplete: Mutex::default(),
+            changing,
             differing: AtomicBool::new(false),
             next_put: AtomicU64::new(0),
             closed: AtomicBool::new(false),
         });
-        let store = Self(inner);
-        let mut recovery = Recovery { clean: last.clean, orphans, ..Recovery::default() };
-        if !last.clean {
+        let mut recovery = Recovery { clean, ..Recovery::default() };
+        recovery.orphans = inner.on_each_volume(|volume| crate::recover::sweep(&volume.dir))?.iter().sum();
+        if !left.index_is_valid {
             recovery.rebuilt = true;
-            recovery.rehashed = last.suspect;
-            recovery.damaged = store.0.rebuild_index(last.suspect)?;
-            if last.suspect {
-                store.0.lock.mark_open(options.durability)?;
-            }
+            recovery.rehashed = !left.suspect.is_empty();
+            recovery.damaged = inner.rebuild_index(&left.suspect)?;
+            inner.on_each_volume(|volume| {
+                if left.suspect.contains(&volume.number) {
+                    volume.opened()?.lock.mark_open(options.durability)?;
+                    note_failed(&inner.book, volume, false)?;
+                }
+                Ok(())
+            })?;
         }
-        recovery.resumable = store.0.load_stagings()?;
-        recovery.files = store.0.load_figures()?;
-        store.0.load_pins()?;
-        Ok((store, recovery))
+        recovery.resumable = inner.load_stagings()?;
+        recovery.files = inner.load_figures()?;
+        inner.load_pins()?;
+        if has_had_others(&inner.book)? {
+            inner.note_incomplete_pins();
+        }
+        inner.watch_volumes()?;
+        // A volume may have failed since it was opened.
+        drop(inner.change()?);
+        Ok((Self(inner), recovery))
     }
 
     /// Flushes the index and marks a clean end, so that the next start need not rebuild it. Later calls that write
@@ -178,26 +180,30 @@ impl Store {
     /// [`StoreError::Io`], [`StoreError::Database`]: the next start then recovers.
     pub fn close(&self) -> Result<(), StoreError> {
         let inner = &self.0;
-        let _changing = lock(&inner.changing);
+        let mut in_use = lock(&inner.changing);
         if inner.closed.swap(true, Relaxed) {
             return Ok(());
         }
+        inner.retire_failed(&mut in_use)?;
         let used: Vec<(BlobId, u64)> = inner.files.used().into_iter().collect();
         inner.index.touch(&used)?;
         inner.index.flush()?;
         inner.files.clear();
         if inner.durability == Durability::Process {
             // What was committed has never been flushed, and the next start will believe that it is there.
-            if let Err(error) = inner.flush_committed() {
-                inner.lock.mark_suspect(inner.durability)?;
-                return Err(error);
+            for volume in in_use.iter() {
+                if let Err(error) = inner.flush_committed(volume) {
+                    note_failed(&inner.book, volume, true)?;
+                    volume.opened()?.lock.mark_suspect(inner.durability)?;
+                    return Err(error);
+                }
             }
         }
         if inner.differing.load(Relaxed) {
             tracing::warn!("an operation failed midway: the next start rebuilds the index");
             return Ok(());
         }
-        inner.lock.mark_clean(inner.durability)
+        Volumes::mark_clean(&in_use, inner.durability)
     }
 
     /// Refs, pins, policies, jobs: what files cannot give back.
@@ -216,8 +222,14 @@ impl Store {
             evicted: counts.evicted.load(Relaxed),
             evicted_bytes: counts.evicted_bytes.load(Relaxed),
             quarantined: counts.quarantined.load(Relaxed),
-            full: self.0.space.refused.load(Relaxed),
+            lost: counts.lost.load(Relaxed),
+            full: self.0.shared.volumes.refused.load(Relaxed),
         }
+    }
+
+    /// The state of each of [`StoreOptions::content_dirs`], or of the store's own directory if there are none.
+    pub fn disks(&self) -> Vec<DiskUsage> {
+        self.0.shared.volumes.usage()
     }
 
     /// The checked table of a tree that is here.
@@ -229,6 +241,13 @@ impl Store {
     }
 }
 
+impl Drop for Inner {
+    /// Transfers and threads may keep volumes for a while. They must not keep the next process out.
+    fn drop(&mut self) {
+        self.shared.volumes.all().iter().for_each(|volume| volume.close());
+    }
+}
+
 impl Inner {
     /// Refuses to change a closed store.
     pub fn writable(&self) -> Result<(), StoreError> {
@@ -237,10 +256,44 @@ impl Inner {
 
     /// The right to change which complete files are here. Only whoever has it writes to the index, and nobody after the
     /// store was closed: the index is marked as clean then.
-    pub fn change(&self) -> Result<MutexGuard<'_, ()>, StoreError> {
-        let changing = lock(&self.changing);
+    pub fn change(&self) -> Result<MutexGuard<'_, Vec<Arc<Volume>>>, StoreError> {
+        let mut in_use = lock(&self.changing);
         self.writable()?;
-        Ok(changing)
+        self.retire_failed(&mut in_use)?;
+        Ok(in_use)
+    }
+
+    /// The volume that has a file.
+    pub fn volume(&self, record: &FileRecord) -> &Arc<Volume> {
+        self.shared.volumes.get(record.volume)
+    }
+
+    /// Where a complete blob or pack lies.
+    pub fn path(&self, id: &BlobId, record: &FileRecord) -> PathBuf {
+        self.volume(record).dir.file(id, record.kind)
+    }
+
+    /// Where its outboard lies.
+    pub fn outboard_path(&self, id: &BlobId, record: &FileRecord) -> PathBuf {
+        self.volume(record).dir.outboard(id, record.kind)
+    }
+
+    /// A step of the recovery for each volume that works. An error of the home volume or of a database ends it. Any other takes its volume out of use.
+    pub fn on_each_volume<T>(
+        &self,
+        mut step: impl FnMut(&Arc<Volume>) -> Result<T, StoreError>,
+    ) -> Result<Vec<T>, StoreError> {
+        let mut done = Vec::new();
+        for volume in self.shared.volumes.working() {
+            match step(volume) {
+                Ok(result) => done.push(result),
+                Err(error) if volume.number == HOME || matches!(error, StoreError::Database { .. }) => {
+                    return Err(error);
+                }
+                Err(error) => volume.fail(error.to_string()),
+            }
+        }
+        Ok(done)
     }
 
     /// Says that index and files may differ from now on.

@@ -21,6 +21,9 @@ pub enum Durability {
 pub struct StoreOptions {
     /// Its directory; made if it is not there.
     pub dir: PathBuf,
+    /// The directories that take new content, each on a disk of its own; at most [`crate::MAX_DIRS`]. Each is made if the one above it exists.
+    /// Empty: `dir`. What `dir` has stays in use in either case.
+    pub content_dirs: Vec<PathBuf>,
     /// The most bytes it may take on disk; none: what the disk has.
     pub capacity_bytes: Option<u64>,
     /// What a commit survives.
@@ -32,7 +35,13 @@ pub struct StoreOptions {
 impl StoreOptions {
     /// A store in `dir`: no capacity of its own, flushed commits, all cores.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into(), capacity_bytes: None, durability: Durability::Fsync, threads: 0 }
+        Self {
+            dir: dir.into(),
+            content_dirs: Vec::new(),
+            capacity_bytes: None,
+            durability: Durability::Fsync,
+            threads: 0,
+        }
     }
 }
 
@@ -195,6 +204,19 @@ pub struct Verification {
     pub damaged: Vec<Damage>,
 }
 
+/// The state of a directory for content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// The directory.
+    pub dir: PathBuf,
+    /// What complete blobs and packs take in it.
+    pub used_bytes: u64,
+    /// What its file system has free.
+    pub free_bytes: u64,
+    /// Why it is out of use.
+    pub failure: Option<String>,
+}
+
 /// What is in the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -206,7 +228,7 @@ pub struct Usage {
     pub pinned_bytes: u64,
     /// What transfers and puts that are under way have reserved.
     pub staged_bytes: u64,
-    /// What the disk has free.
+    /// What the disks for new content have free.
     pub disk_free_bytes: u64,
     /// Complete blobs in files of their own.
     pub blobs: u64,
@@ -218,6 +240,8 @@ pub struct Usage {
     pub packed: u64,
     /// Blobs that are partly here.
     pub partial: u64,
+    /// Pinned roots that lack something since a disk failed or was removed.
+    pub incomplete_pins: u64,
 }
 
 /// Monotonic counters since the store was opened.
@@ -237,6 +261,8 @@ pub struct Counters {
     pub evicted_bytes: u64,
     /// Files quarantined.
     pub quarantined: u64,
+    /// Blobs and packs that were on a disk when it failed.
+    pub lost: u64,
     /// Operations refused because there was no room.
     pub full: u64,
 }

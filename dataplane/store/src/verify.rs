@@ -135,19 +135,15 @@ fn watched<T: Send>(job: impl FnOnce() -> T + Send, mut meanwhile: impl FnMut())
 impl Inner {
     /// Hashes a file again; what of it is damaged, if anything is. It is in quarantine then.
     pub fn scrub(&self, id: BlobId, record: FileRecord, watch: &Watch) -> Result<Option<Damage>, StoreError> {
-        let path = self.dir.file(&id, record.kind);
-        let pieces = match File::open(&path) {
-            Ok(file) => {
-                let outboard = self.outboard_beside(&id, record);
-                let pieces = self.damaged_pieces(&id, &file, record, outboard, watch)?;
-                if pieces.is_empty() {
-                    return Ok(None);
-                }
-                pieces
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(error).at(path),
-        };
+        let found = self.find_damage(&id, record, watch);
+        if matches!(found, Ok(None)) {
+            return Ok(None);
+        }
+        // The files of a failed disk leave the store together, and stay where they are.
+        if self.volume(&record).check().is_err() {
+            return self.change().map(|_| None);
+        }
+        let Some(pieces) = found? else { return Ok(None) };
         let _changing = self.change()?;
         // It may have been removed meanwhile.
         if self.index.file(&id)? != Some(record) {
@@ -155,21 +151,38 @@ impl Inner {
         }
         let gone = [Indexed { id, record, contents: self.index.contents(&id)? }];
         // Moved first: a damaged file that kept its name would be taken for content when the index is made anew.
-        self.quarantine(&id, record.kind)?;
+        self.quarantine(&id, &record)?;
         self.index.remove(&gone).inspect_err(|_| self.differs())?;
-        self.space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
+        let space = &self.volume(&record).space;
+        space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
         let pinned = lock(&self.pins).protects(&id);
         if pinned {
-            self.space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
-            self.pinned_lost(&id);
+            space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+            self.pinned_lost(&[id].into());
         }
         let contents = gone[0].contents.len() as u64;
         Ok(Some(Damage { blob: id, pieces: pieces.into_iter().flatten().collect(), contents, pinned }))
     }
 
+    /// What [`Inner::damaged_pieces`] finds in a stored file; no pieces where it is missing, and none where it is sound.
+    fn find_damage(
+        &self,
+        id: &BlobId,
+        record: FileRecord,
+        watch: &Watch,
+    ) -> Result<Option<Vec<Option<u64>>>, StoreError> {
+        let path = self.path(id, &record);
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some(Vec::new())),
+            opened => opened.at(path)?,
+        };
+        let pieces = self.damaged_pieces(id, &file, record, self.outboard_beside(id, record), watch)?;
+        Ok((!pieces.is_empty()).then_some(pieces))
+    }
+
     /// The outboard that lies beside a file of the store, if it is sound.
     pub fn outboard_beside(&self, id: &BlobId, record: FileRecord) -> Option<Outboard> {
-        let stored = std::fs::read(self.dir.outboard(id, record.kind)).ok()?;
+        let stored = std::fs::read(self.outboard_path(id, &record)).ok()?;
         Outboard::decode(*id, &stored).ok().filter(|outboard| outboard.size_bytes() == record.size_bytes)
     }
 

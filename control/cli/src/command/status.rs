@@ -97,6 +97,20 @@ impl Status {
         line("HTTP API", format!("http://{}", status.http));
         line("gossip", status.gossip.clone());
         line("data", node.data_dir().display().to_string());
+        for (number, dir) in (1..).zip(&node.config.store.dirs) {
+            let figure = |name: &str| {
+                let name = format!("store_dir_{name}{{disk=\"{number}\"}}");
+                status.gauges.iter().find(|(key, _)| **key == name).map(|(_, value)| *value)
+            };
+            let state = match (figure("failed"), figure("used_bytes").zip(figure("free_bytes"))) {
+                (Some(0), Some((used, free))) => {
+                    format!("{} used, {} free", output::bytes(used), output::bytes(free))
+                }
+                (Some(_), _) => "FAILED".to_owned(),
+                (None, _) => "not in use".to_owned(),
+            };
+            line(&format!("disk {number}"), format!("{}: {state}", dir.display()));
+        }
         if status.origin {
             line("origin", "configured".to_owned());
         }

@@ -21,6 +21,7 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
         vec![huge_pages(node), locked_memory(node, velod), descriptors(velod), socket_buffers()];
     findings.extend(cores(node));
     findings.extend(disk(node.data_dir()));
+    findings.extend(node.config.store.dirs.iter().map(|dir| content_disk(dir)));
     findings.extend(rate_limits(&node.config.net.limits));
     findings
 }
@@ -169,6 +170,36 @@ fn cores(node: &Node) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+/// A directory of `store.dirs`. It may be full of cache. A running node reports a failure itself.
+fn content_disk(dir: &Path) -> Finding {
+    match rustix::fs::statvfs(dir) {
+        Ok(stat) => {
+            let (free, all) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+            let found =
+                format!("{}: {} of {} are free", dir.display(), output::bytes(free), output::bytes(all));
+            if stat.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
+                let found = format!("{} is read-only", dir.display());
+                return Finding::new(
+                    Verdict::Error,
+                    "disk",
+                    found,
+                    "mount it with write access, or remove it from `store.dirs`",
+                );
+            }
+            Finding::good("disk", found)
+        }
+        Err(error) => {
+            let found = format!("{}: {}", dir.display(), std::io::Error::from(error));
+            Finding::new(
+                Verdict::Error,
+                "disk",
+                found,
+                "create this directory, or remove it from `store.dirs`",
+            )
+        }
+    }
 }
 
 fn disk(data_dir: &Path) -> Vec<Finding> {

@@ -111,14 +111,14 @@ impl Destination {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
-    /// Whether `other` lies on the same file system, and that is one where files can share their extents.
-    pub fn shares_extents_with(&self, other: &Path) -> bool {
+    /// Whether all `others` lie on the same file system, and that is one where files can share their extents.
+    pub fn shares_extents_with(&self, others: &[PathBuf]) -> bool {
         const SHARING: [u32; 3] = [0x9123_683E, 0x5846_5342, 0xCA45_1A4E]; // btrfs, XFS, bcachefs
-        let (Ok(here), Ok(there)) = (rustix::fs::fstat(&self.root), rustix::fs::stat(other)) else {
-            return false;
-        };
+        let Ok(here) = rustix::fs::fstat(&self.root) else { return false };
+        let is_here =
+            |other: &PathBuf| rustix::fs::stat(other).is_ok_and(|there| there.st_dev == here.st_dev);
         let kind = rustix::fs::fstatfs(&self.root).map(|stat| stat.f_type as u32);
-        here.st_dev == there.st_dev && kind.is_ok_and(|kind| SHARING.contains(&kind))
+        others.iter().all(is_here) && kind.is_ok_and(|kind| SHARING.contains(&kind))
     }
 
     /// Opens the directory `path` below; makes what is missing. A file or link that stands where the tree has a

@@ -109,7 +109,7 @@ impl Get<'_> {
         let content = Brought::to(self.node, self.limits).open(velod, id.blob)?;
         let size = content.size_bytes;
         let stored = velod.stat_one(id.blob)?.map_or(size, |stat| stat.stored_bytes.min(size));
-        let shared = self.options.link || destination.shares_extents_with(&self.node.paths().store_dir());
+        let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
         if !shared && !self.options.force {
             fits(stored.saturating_add(SPARE_BYTES), destination.free_bytes()?, &destination.show(b""))?;
         }

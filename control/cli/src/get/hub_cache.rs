@@ -313,7 +313,7 @@ impl Repository<'_> {
             mtime_ns: 0,
             readers: Readers::Everybody,
             content: content.clone(),
-            link: is_stored && !self.blobs.shares_extents_with(&self.node.paths().store_dir()),
+            link: is_stored && !self.blobs.shares_extents_with(&self.node.config.content_dirs()),
         };
         let mut count = |bytes| progress.add(bytes);
         if placement.link {

@@ -26,7 +26,7 @@ pub struct Whole<'a> {
 
 /// Whether files in this directory can be the node's copies. Where extents can be shared, that is better: then the copy in the store lasts.
 pub fn is_possible(node: &Node, destination: &Destination) -> bool {
-    !destination.shares_extents_with(&node.paths().store_dir())
+    !destination.shares_extents_with(&node.config.content_dirs())
         && velo_files::stamp::can_tell(destination.fd())
 }
 

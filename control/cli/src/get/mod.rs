@@ -255,7 +255,7 @@ impl Get<'_> {
             return Ok(());
         }
         // It looks as if it did not fit: now it is worth asking what the large ones really take.
-        let shared = self.options.link || destination.shares_extents_with(&self.node.paths().store_dir());
+        let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
         let mut needed = SPARE_BYTES;
         for &index in indexes {
             let entry = tree.entry(index);

@@ -202,7 +202,7 @@ impl Get<'_> {
         let name = dest.file_name().ok_or_else(|| Failure::usage("DEST must name a file"))?;
         let parent = dest.parent().filter(|parent| !parent.as_os_str().is_empty());
         let mut destination = Destination::open(parent.unwrap_or(Path::new(".")))?;
-        let shared = destination.shares_extents_with(&self.node.paths().store_dir());
+        let shared = destination.shares_extents_with(&self.node.config.content_dirs());
         if !self.force && !shared {
             fits(bytes, destination.free_bytes()?, &destination.show(b""))?;
         }

@@ -44,7 +44,7 @@ spec:
         - name: folder
           {{- include "velo.image" . | nindent 10 }}
           # Not recursive: what is in it is the node's own already.
-          command: [chown, "{{ .Values.node.user }}:{{ .Values.node.user }}", /var/lib/velo]
+          command: [chown, "{{ .Values.node.user }}:{{ .Values.node.user }}", /var/lib/velo{{ range .Values.node.disks }}, {{ quote . }}{{ end }}]
           securityContext:
             runAsUser: 0
             allowPrivilegeEscalation: false
@@ -52,6 +52,9 @@ spec:
             capabilities: {drop: [ALL], add: [CHOWN]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/velo}
+            {{- range $number, $disk := .Values.node.disks }}
+            - {name: disk-{{ $number }}, mountPath: {{ quote $disk }}}
+            {{- end }}
         - name: join
           {{- include "velo.image" . | nindent 10 }}
           # Does nothing where this host has joined before.
@@ -71,6 +74,9 @@ spec:
           env:
             - name: VELO_NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- with .Values.node.disks }}
+            - {name: VELO_STORE_DIRS, value: {{ join "," . | quote }}}
+            {{- end }}
           ports: {{- include "velo.ports" . | nindent 12 }}
           {{- include "velo.probes" . | nindent 10 }}
           lifecycle:
@@ -99,6 +105,9 @@ spec:
             - {name: data, mountPath: /var/lib/velo}
             - {name: config, mountPath: /etc/velo}
             - {name: tmp, mountPath: /tmp}
+            {{- range $number, $disk := .Values.node.disks }}
+            - {name: disk-{{ $number }}, mountPath: {{ quote $disk }}}
+            {{- end }}
             {{- if .Values.node.rdma }}
             - {name: infiniband, mountPath: /dev/infiniband}
             {{- end }}
@@ -106,6 +115,9 @@ spec:
         - {name: data, hostPath: {path: "{{ .Values.node.hostPath }}", type: DirectoryOrCreate}}
         - {name: config, configMap: {name: "{{ .Release.Name }}"}}
         - {name: tmp, emptyDir: {}}
+        {{- range $number, $disk := .Values.node.disks }}
+        - {name: disk-{{ $number }}, hostPath: {path: {{ quote $disk }}, type: Directory}}
+        {{- end }}
         {{- if .Values.node.rdma }}
         - {name: infiniband, hostPath: {path: /dev/infiniband, type: Directory}}
         {{- end }}

@@ -1,0 +1,89 @@
+//! What follows when a volume fails: its files leave the index, its transfers end, and the pins that lost something are counted.
+//!
+//! Nothing on the volume is changed. If it works again at the next start, its files are hashed and used again.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use velo_object::ObjectId;
+
+use crate::StoreError;
+use crate::error::At;
+use crate::store::{Inner, Slot, lock};
+use crate::volume::{HOME, Volume};
+use crate::volumes::note_failed;
+
+/// The time between two tests of a disk.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+
+/// Tests a volume until it fails or the store is dropped. Each has a thread of its own, because a test may hang.
+fn watch(volume: &Volume, inner: &Weak<Inner>) {
+    while volume.stays_open(CHECK_EVERY) && volume.check().is_ok() {}
+    while let Some(inner) = volume.failure().and_then(|_| inner.upgrade()) {
+        // Taking the right to change the index retires the volume.
+        match inner.change().map(drop) {
+            Ok(()) | Err(StoreError::Closed) => return,
+            Err(error) => {
+                tracing::warn!(%error, "cannot remove the files of a failed disk from the index yet")
+            }
+        }
+        drop(inner);
+        std::thread::sleep(CHECK_EVERY);
+    }
+}
+
+impl Inner {
+    /// Starts the threads that test the volumes.
+    pub fn watch_volumes(self: &Arc<Self>) -> Result<(), StoreError> {
+        for volume in self.shared.volumes.working().filter(|volume| volume.number != HOME) {
+            let (volume, inner) = (volume.clone(), Arc::downgrade(self));
+            let thread = std::thread::Builder::new().name("velo-disk".into());
+            thread.spawn(move || watch(&volume, &inner)).at("a thread")?;
+        }
+        Ok(())
+    }
+
+    /// Retires the volumes that have failed since the last call. `in_use` is the content of the lock `changing`.
+    pub fn retire_failed(&self, in_use: &mut Vec<Arc<Volume>>) -> Result<(), StoreError> {
+        while let Some(at) = in_use.iter().position(|volume| volume.failure().is_some()) {
+            self.retire(&in_use[at])?;
+            in_use.remove(at);
+        }
+        Ok(())
+    }
+
+    fn retire(&self, volume: &Volume) -> Result<(), StoreError> {
+        note_failed(&self.book, volume, true)?;
+        let gone = self.index.remove_volume(volume.number)?;
+        gone.iter().for_each(|id| self.files.close(id));
+        lock(&self.stagings).retain(|_, slot| match slot {
+            Slot::Parked(number) => *number != volume.number,
+            Slot::Active(staging) => !staging.is_stranded(),
+            Slot::Busy => true,
+        });
+        self.pinned_lost(&gone.iter().copied().collect());
+        self.note_incomplete_pins();
+        self.shared.counts.lost.fetch_add(gone.len() as u64, Relaxed);
+        self.shared.arrivals.announce();
+        Ok(())
+    }
+
+    /// Notes all pinned roots as possibly incomplete. [`Inner::incomplete_pins`] drops those that are not.
+    pub fn note_incomplete_pins(&self) {
+        let roots = lock(&self.pins).roots();
+        *lock(&self.incomplete) = roots;
+    }
+
+    /// How many pinned roots lack something since a disk failed.
+    pub fn incomplete_pins(&self) -> u64 {
+        let mut roots = lock(&self.incomplete);
+        roots.retain(|root| self.lacks_something(root));
+        roots.len() as u64
+    }
+
+    fn lacks_something(&self, root: &ObjectId) -> bool {
+        let files = lock(&self.pins).files(root);
+        files.iter().any(|id| !matches!(self.locate(id), Ok(Some(_))) && self.references.find(id).is_none())
+    }
+}

@@ -1,0 +1,160 @@
+//! A volume: one directory with complete files and transfers, on one disk.
+//!
+//! The store's own directory is the *home* volume. It also has the databases, so the store does not survive its failure. Each other volume can fail
+//! by itself. It then stays out of use until the store is opened again.
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use rustix::io::Errno;
+
+use crate::dir::{Dir, LastRun, Lock};
+use crate::error::At;
+use crate::flush::Disk;
+use crate::space::Space;
+use crate::store::lock;
+use crate::{Durability, StoreError};
+
+/// The number of the home volume.
+pub(crate) const HOME: u8 = 0;
+
+/// The descriptors of a volume. Those of a failed one are closed, so that its file system can be unmounted.
+#[derive(Debug)]
+pub(crate) struct Opened {
+    pub disk: Disk,
+    pub lock: Lock,
+}
+
+#[derive(Debug)]
+pub(crate) struct Volume {
+    /// What the index calls it. It is valid as long as the seal is (see [`crate::volumes`]).
+    pub number: u8,
+    pub dir: Dir,
+    pub space: Space,
+    /// Device and inode of its lock file.
+    pub identity: (u64, u64),
+    opened: Mutex<Option<Arc<Opened>>>,
+    /// Told when it fails and when it is closed.
+    changed: Condvar,
+    failure: OnceLock<String>,
+}
+
+impl Volume {
+    /// Locks the directory and makes what is missing in it.
+    pub fn open(number: u8, root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
+        let (lock, last) = Lock::take(root, durability)?;
+        let disk = Disk::open(root)?;
+        let volume = Self::new(number, root, lock.identity()?, Some(Opened { disk, lock }));
+        volume.dir.make()?;
+        Ok((volume, last))
+    }
+
+    /// A volume that could not be opened.
+    pub fn failed(number: u8, root: &Path, why: String) -> Self {
+        let volume = Self::new(number, root, (0, 0), None);
+        volume.fail(why);
+        volume
+    }
+
+    fn new(number: u8, root: &Path, identity: (u64, u64), opened: Option<Opened>) -> Self {
+        Self {
+            number,
+            dir: Dir::new(root),
+            space: Space::new(root),
+            identity,
+            opened: Mutex::new(opened.map(Arc::new)),
+            changed: Condvar::new(),
+            failure: OnceLock::new(),
+        }
+    }
+
+    /// Its descriptors, unless it has failed or was closed.
+    pub fn opened(&self) -> Result<Arc<Opened>, StoreError> {
+        self.usable()?;
+        lock(&self.opened).clone().ok_or(StoreError::Closed)
+    }
+
+    /// Closes its descriptors, which releases its lock.
+    pub fn close(&self) {
+        lock(&self.opened).take();
+        self.changed.notify_all();
+    }
+
+    /// Why it is out of use.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
+    }
+
+    /// Refuses a volume that is known to have failed.
+    pub fn usable(&self) -> Result<(), StoreError> {
+        match self.failure() {
+            Some(why) => Err(StoreError::DiskFailed { dir: self.dir.root().to_owned(), why: why.to_owned() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes it out of use. It takes no lock of the store, so it may be called anywhere; [`crate::failure`] does the rest.
+    pub fn fail(&self, why: String) {
+        if self.failure.set(why).is_ok() {
+            let (dir, why) = (self.dir.root().display(), self.failure());
+            tracing::error!(%dir, why, "this disk is out of use until the node restarts");
+            self.close();
+        }
+    }
+
+    /// Tests the disk, and takes it out of use if it fails twice. An error of one operation does not show this: it may concern one file.
+    pub fn check(&self) -> Result<(), StoreError> {
+        self.usable()?;
+        if self.number != HOME
+            && let Err(error) = self.probe().or_else(|_| self.probe())
+        {
+            self.fail(error.to_string());
+        }
+        self.usable()
+    }
+
+    /// Waits, at most this long, while the volume is open. Gives whether it still is.
+    pub fn stays_open(&self, period: Duration) -> bool {
+        let waited = self.changed.wait_timeout_while(lock(&self.opened), period, |opened| opened.is_some());
+        waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
+    }
+
+    /// Checks that the directory is still the one that was opened, and that a write reaches the disk.
+    fn probe(&self) -> io::Result<()> {
+        let probed = || -> io::Result<()> {
+            let found = fs::metadata(self.dir.folder("LOCK"))?;
+            if (found.dev(), found.ino()) != self.identity {
+                return Err(io::Error::other("another directory has taken its place"));
+            }
+            let path = self.dir.folder("probe");
+            let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+            file.write_all_at(&[0; 512], 0)?;
+            file.sync_data()
+        };
+        match probed() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(io::Error::other("the directory was unmounted or deleted"))
+            }
+            Err(error) if is_shortage(&error) => Ok(()),
+            probed => probed,
+        }
+    }
+
+    /// The directory at which the file system of `path` is mounted.
+    pub fn mount_point(path: &Path) -> Result<std::path::PathBuf, StoreError> {
+        let path = fs::canonicalize(path).at(path)?;
+        let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+        let same = path.ancestors().take_while(|above| device(above) == device(&path));
+        Ok(same.last().unwrap_or(&path).to_owned())
+    }
+}
+
+/// Whether room, memory or descriptors ran out. The disk works then.
+fn is_shortage(error: &io::Error) -> bool {
+    let shortages = [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE, Errno::NOMEM];
+    Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
+}

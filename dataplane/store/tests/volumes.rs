@@ -1,0 +1,304 @@
+//! A store on several disks: where content goes, and what remains when a disk fails, returns or is replaced.
+
+mod bench;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bench::{blob_root, cache_blob, noise, outboard_of, piece, put_blob, read, stage_all, tempdir};
+use tempfile::TempDir;
+use velo_object::{BlobId, PIECE_BYTES};
+use velo_store::{Recovery, StageKind, Store, StoreError, StoreOptions};
+
+const MIB: usize = PIECE_BYTES as usize;
+
+/// A store's own directory, and small file systems as its disks.
+struct Machine {
+    scratch: TempDir,
+    disks: Vec<PathBuf>,
+}
+
+fn run(program: &str, arguments: &[&str], at: &Path) -> bool {
+    Command::new(program).args(arguments).arg(at).output().is_ok_and(|output| output.status.success())
+}
+
+fn mount(disk: &Path, mib: usize) -> bool {
+    run("mount", &["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"], disk)
+}
+
+impl Machine {
+    /// None without the right to mount.
+    fn with(sizes_mib: &[usize]) -> Option<Self> {
+        let scratch = tempdir();
+        let disks = (0..sizes_mib.len()).map(|number| scratch.path().join(format!("disk{number}"))).collect();
+        let machine = Self { scratch, disks };
+        for (disk, mib) in machine.disks.iter().zip(sizes_mib) {
+            fs::create_dir(disk).expect("a folder");
+            if !mount(disk, *mib) {
+                println!("SKIP: a store on several disks: this needs the right to mount");
+                return None;
+            }
+        }
+        Some(machine)
+    }
+
+    fn home(&self) -> PathBuf {
+        self.scratch.path().join("home")
+    }
+
+    fn dir(&self, disk: usize) -> PathBuf {
+        self.disks[disk].join("content")
+    }
+
+    fn options(&self, disks: &[usize]) -> StoreOptions {
+        let content_dirs = disks.iter().map(|disk| self.dir(*disk)).collect();
+        StoreOptions { threads: 2, content_dirs, ..StoreOptions::new(self.home()) }
+    }
+
+    fn open(&self, disks: &[usize]) -> (Store, Recovery) {
+        Store::open(self.options(disks)).expect("opens")
+    }
+
+    fn file(&self, disk: usize, id: &BlobId) -> PathBuf {
+        self.dir(disk).join("blobs").join(&id.to_hex()[..2]).join(id.to_hex())
+    }
+
+    /// The disks that have the file of a blob.
+    fn having(&self, id: &BlobId) -> Vec<usize> {
+        (0..self.disks.len()).filter(|disk| self.file(*disk, id).exists()).collect()
+    }
+
+    /// Its directory becomes an empty one, and open files stay usable.
+    fn pull(&self, disk: usize) {
+        fs::rename(self.dir(disk), self.disks[disk].join("away")).expect("renamed");
+        fs::create_dir(self.dir(disk)).expect("a folder");
+    }
+
+    fn put_back(&self, disk: usize) {
+        fs::rename(self.disks[disk].join("away"), self.dir(disk)).expect("renamed");
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.disks.iter().for_each(|disk| _ = run("umount", &["--lazy"], disk));
+    }
+}
+
+fn failed(store: &Store) -> Vec<bool> {
+    store.disks().iter().map(|disk| disk.failure.is_some()).collect()
+}
+
+fn close(store: Store) {
+    store.close().expect("flushed");
+}
+
+/// Four pinned blobs, two on each of two equal disks.
+fn four_pinned(machine: &Machine, store: &Store) -> Vec<(BlobId, Vec<u8>, usize)> {
+    let put = |seed| {
+        let content = noise(3 * MIB, seed);
+        let id = put_blob(store, &content);
+        (id, content, machine.having(&id)[0])
+    };
+    let blobs: Vec<_> = (0..4).map(put).collect();
+    assert_eq!(blobs.iter().filter(|(.., disk)| *disk == 0).count(), 2);
+    blobs
+}
+
+#[test]
+fn content_is_spread_and_found_again_in_any_order_of_the_disks() {
+    let Some(machine) = Machine::with(&[32, 32]) else { return };
+    let (store, _) = machine.open(&[]);
+    let earlier = put_blob(&store, &noise(2 * MIB, 9));
+    close(store);
+
+    let (store, recovery) = machine.open(&[0, 1]);
+    assert!(recovery.clean && recovery.rebuilt && !recovery.rehashed);
+    let blobs = four_pinned(&machine, &store);
+    let usage = store.usage().expect("figures");
+    assert_eq!((usage.used_bytes, usage.pinned_bytes), (14 * PIECE_BYTES, 14 * PIECE_BYTES));
+    assert!(store.disks().iter().all(|disk| disk.used_bytes == 6 * PIECE_BYTES));
+    assert_eq!(usage.disk_free_bytes, store.disks().iter().map(|disk| disk.free_bytes).sum::<u64>());
+    close(store);
+
+    for (order, rebuilt) in [([0, 1], false), ([1, 0], true), ([1, 0], false)] {
+        let (store, recovery) = machine.open(&order);
+        assert_eq!((recovery.rebuilt, recovery.files), (rebuilt, 5), "{order:?}");
+        assert_eq!(read(&store, &earlier), noise(2 * MIB, 9));
+        blobs.iter().for_each(|(id, content, _)| assert!(read(&store, id) == *content));
+        assert_eq!(store.usage().expect("figures").incomplete_pins, 0);
+        close(store);
+    }
+    let lock = fs::read_to_string(machine.home().join("LOCK")).expect("there");
+    assert_ne!(lock.lines().last(), Some("clean"), "earlier releases would believe this index");
+    let (store, recovery) = machine.open(&[]);
+    assert_eq!((recovery.files, store.usage().expect("figures").incomplete_pins), (1, 4));
+}
+
+#[test]
+fn the_oldest_cache_is_evicted_whichever_disk_has_it() {
+    let Some(machine) = Machine::with(&[16, 22]) else { return };
+    let (store, _) = machine.open(&[0, 1]);
+    let pinned = put_blob(&store, &noise(3 * MIB, 100));
+    let cached: Vec<BlobId> =
+        (0..30).map(|seed| stage_all(&store, &noise(3 * MIB, seed), StageKind::Blob)).collect();
+    let here: Vec<bool> = cached.iter().map(|id| store.has(id).expect("index")).collect();
+    assert!(here.is_sorted(), "the newest stay: {here:?}");
+    assert_eq!(here.iter().filter(|here| **here).count(), 7, "3 and 5 fit beside the margins");
+    assert_eq!(read(&store, &pinned), noise(3 * MIB, 100));
+
+    // The disks together have room for it, but neither has alone.
+    let large = noise(20 * MIB, 200);
+    let refused =
+        store.stage(BlobId::of(&large), large.len() as u64, outboard_of(&large), None, StageKind::Blob);
+    assert!(refused.is_err_and(|error| error.is_full()) && !store.may_fit(23 * PIECE_BYTES));
+    assert!(cached.iter().map(|id| store.has(id).expect("index")).eq(here), "nothing is evicted in vain");
+    // Only the larger disk can take this one.
+    assert_eq!(machine.having(&stage_all(&store, &noise(13 * MIB, 201), StageKind::Blob)), [1]);
+}
+
+#[test]
+fn the_capacity_is_that_of_all_disks_together() {
+    let Some(machine) = Machine::with(&[32, 32]) else { return };
+    let options = StoreOptions { capacity_bytes: Some(10 * PIECE_BYTES), ..machine.options(&[0, 1]) };
+    let (store, _) = Store::open(options).expect("opens");
+    let cached: Vec<BlobId> =
+        (0..8).map(|seed| stage_all(&store, &noise(3 * MIB, seed), StageKind::Blob)).collect();
+    let here: Vec<bool> = cached.iter().map(|id| store.has(id).expect("index")).collect();
+    assert_eq!(here, [false, false, false, false, false, true, true, true]);
+}
+
+#[test]
+fn a_failed_disk_costs_only_its_own_content_and_may_return() {
+    let Some(machine) = Machine::with(&[32, 32]) else { return };
+    let (store, _) = machine.open(&[0, 1]);
+    let blobs = four_pinned(&machine, &store);
+    let (lost, kept): (Vec<_>, Vec<_>) = blobs.iter().partition(|(.., disk)| *disk == 0);
+    machine.pull(0);
+    let scrubbed = store.verify(|_| std::ops::ControlFlow::Continue(())).expect("the other disk is checked");
+    assert_eq!((scrubbed.damaged, failed(&store)), (vec![], vec![true, false]));
+    assert!(lost.iter().all(|(id, ..)| !store.has(id).expect("index")));
+    kept.iter().for_each(|(id, content, _)| assert!(read(&store, id) == *content));
+    let usage = store.usage().expect("figures");
+    assert_eq!((usage.used_bytes, usage.pinned_bytes), (6 * PIECE_BYTES, 6 * PIECE_BYTES));
+    assert_eq!((usage.incomplete_pins, store.counters().lost, store.pins().expect("pins").len()), (2, 2, 4));
+
+    stage_all(&store, &lost[0].1, StageKind::Blob);
+    let usage = store.usage().expect("figures");
+    assert_eq!((usage.incomplete_pins, usage.pinned_bytes), (1, 9 * PIECE_BYTES));
+    close(store);
+
+    machine.put_back(0);
+    let (store, recovery) = machine.open(&[0, 1]);
+    assert!(recovery.rehashed && recovery.damaged.is_empty());
+    for (id, content, _) in &blobs {
+        assert!(read(&store, id) == *content);
+        assert_eq!(machine.having(id).len(), 1, "what was fetched again is kept once");
+    }
+    assert_eq!((store.usage().expect("figures").incomplete_pins, failed(&store)), (0, vec![false, false]));
+    close(store);
+    assert!(!machine.open(&[0, 1]).1.rebuilt, "it is hashed once");
+}
+
+#[test]
+fn what_a_returning_disk_has_damaged_is_not_used() {
+    let Some(machine) = Machine::with(&[32]) else { return };
+    let (store, _) = machine.open(&[0]);
+    let id = put_blob(&store, &noise(2 * MIB, 1));
+    machine.pull(0);
+    let refused = store.ingest_sized(&mut &b"more"[..], 4);
+    assert!(matches!(refused, Err(StoreError::NoDisk)), "{refused:?}");
+    close(store);
+    machine.put_back(0);
+    fs::remove_file(machine.file(0, &id))
+        .and_then(|()| fs::write(machine.file(0, &id), noise(2 * MIB, 2)))
+        .expect("ours");
+    let (store, recovery) = machine.open(&[0]);
+    assert_eq!((recovery.damaged, store.has(&id).expect("index")), (vec![id], false));
+}
+
+#[test]
+fn puts_and_transfers_move_to_another_disk() {
+    let Some(machine) = Machine::with(&[64, 48, 32]) else { return };
+    let (store, _) = machine.open(&[0, 1, 2]);
+    let content = noise(3 * MIB, 1);
+    let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
+    let staging =
+        store.stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob).expect("room");
+    (0..3).for_each(|index| _ = staging.write(&piece(&content, outboard.as_ref(), index)).expect("room"));
+    machine.pull(0);
+    assert!(matches!(staging.commit(), Err(StoreError::DiskFailed { .. })) && staging.is_stranded());
+    assert_eq!(machine.having(&stage_all(&store, &content, StageKind::Blob)), [1]);
+    assert_eq!(read(&store, &id), content);
+
+    machine.pull(1);
+    assert_eq!(machine.having(&put_blob(&store, &noise(2 * MIB, 2))), [2]);
+    assert_eq!(failed(&store), [true, true, false]);
+    let usage = store.usage().expect("figures");
+    assert_eq!((usage.blobs, usage.partial, usage.staged_bytes), (1, 0, 0));
+}
+
+#[test]
+fn small_files_go_with_their_pack() {
+    let Some(machine) = Machine::with(&[64, 32]) else { return };
+    let (store, _) = machine.open(&[0, 1]);
+    let small = put_blob(&store, b"small");
+    machine.pull(0);
+    cache_blob(&store, b"finds the failure");
+    assert!(!store.has(&small).expect("index"));
+    let usage = store.usage().expect("figures");
+    assert_eq!((usage.packs, usage.packed, usage.incomplete_pins), (0, 0, 1));
+    store.remove(blob_root(small)).expect("it is pinned");
+    assert_eq!(store.usage().expect("figures").incomplete_pins, 0);
+}
+
+#[test]
+fn an_unmounted_disk_is_not_mistaken_for_a_new_one() {
+    let Some(machine) = Machine::with(&[32, 32]) else { return };
+    let (store, _) = machine.open(&[0, 1]);
+    four_pinned(&machine, &store);
+    close(store);
+
+    assert!(run("umount", &[], &machine.disks[0]), "a closed store holds no descriptor");
+    let (store, recovery) = machine.open(&[0, 1]);
+    let why = store.disks().remove(0).failure.expect("it is missing");
+    assert!(why.contains("nothing is mounted at") && !machine.dir(0).exists(), "{why}");
+    assert_eq!((recovery.files, store.usage().expect("figures").incomplete_pins), (2, 2));
+    close(store);
+
+    assert!(mount(&machine.disks[0], 32));
+    let (store, _) = machine.open(&[0, 1]);
+    assert_eq!((failed(&store), store.usage().expect("figures").incomplete_pins), (vec![false, false], 2));
+    assert_eq!(machine.having(&put_blob(&store, &noise(MIB, 7))), [0]);
+}
+
+#[test]
+fn a_disk_serves_one_store_at_a_time_and_may_move_to_another() {
+    let Some(machine) = Machine::with(&[32]) else { return };
+    let other =
+        || Store::open(StoreOptions { dir: machine.scratch.path().join("other"), ..machine.options(&[0]) });
+    let (store, _) = machine.open(&[0]);
+    let first = put_blob(&store, &noise(MIB, 1));
+    assert!(matches!(other(), Err(StoreError::Locked { .. })));
+    close(store);
+
+    let (store, _) = other().expect("opens");
+    store.remove(blob_root(first)).expect("it was found");
+    let second = put_blob(&store, &noise(MIB, 2));
+    close(store);
+    let (store, _) = machine.open(&[0]);
+    assert_eq!([first, second].map(|id| store.has(&id).expect("index")), [false, true]);
+}
+
+#[test]
+fn the_files_of_a_removed_disk_can_be_copied_to_another() {
+    let Some(machine) = Machine::with(&[32, 32]) else { return };
+    let (store, _) = machine.open(&[0, 1]);
+    let blobs = four_pinned(&machine, &store);
+    close(store);
+    assert!(run("cp", &["-a", machine.dir(0).join("blobs").to_str().expect("UTF-8")], &machine.dir(1)));
+    let (store, _) = machine.open(&[1]);
+    blobs.iter().for_each(|(id, content, _)| assert!(read(&store, id) == *content));
+    assert_eq!(store.usage().expect("figures").incomplete_pins, 0);
+}
