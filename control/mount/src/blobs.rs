@@ -85,7 +85,12 @@ impl Blob {
             let message = format!("{blob} has {size} bytes where the tree says {size_bytes}");
             return Err(ClientError::Velod(velo_socket::Error { code: ErrorCode::Mismatch, message }));
         }
-        let file = Arc::new(File::from(file));
+        self.take(Arc::new(File::from(file)), offset_bytes, complete);
+        Ok(true)
+    }
+
+    /// velod uses this file now.
+    fn take(&self, file: Arc<File>, offset_bytes: u64, complete: bool) {
         let inode = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
         let mut opened = lock(&self.opened);
         // What is known of the same file stays true.
@@ -94,10 +99,9 @@ impl Blob {
         let ready = if complete {
             None
         } else {
-            known.unwrap_or_else(|| Some(PieceSet::new(Pieces::new(size).count())))
+            known.unwrap_or_else(|| Some(PieceSet::new(Pieces::new(self.named.size_bytes).count())))
         };
         *opened = Some(Opened { file, offset_bytes, ready });
-        Ok(true)
     }
 
     /// velod says that these pieces are here. `asked` is the file that was open when velod was asked: the answer holds for no other one. False if
@@ -112,17 +116,21 @@ impl Blob {
         if !self.open(client)? {
             self.forget();
         }
+        Ok(self.confirm(asked, pieces))
+    }
+
+    fn confirm(&self, asked: &Arc<File>, pieces: Range<u64>) -> bool {
         let mut opened = lock(&self.opened);
-        let Some(Opened { file, ready, .. }) = opened.as_mut() else { return Ok(false) };
-        let Some(here) = ready else { return Ok(true) };
+        let Some(Opened { file, ready, .. }) = opened.as_mut() else { return false };
+        let Some(here) = ready else { return true };
         if !Arc::ptr_eq(file, asked) {
-            return Ok(false);
+            return false;
         }
         pieces.for_each(|index| _ = here.insert(index));
         if here.is_full() {
             *ready = None;
         }
-        Ok(true)
+        true
     }
 
     /// The file cannot be used any more.
@@ -196,23 +204,13 @@ mod tests {
         let [old, new] =
             ["old", "new"].map(|name| Arc::new(File::create(dir.path().join(name)).expect("a file")));
         let blob = Blob::new(Named { blob: BlobId::of(b"x"), size_bytes: 3 * velo_object::PIECE_BYTES });
-        let ready = Some(PieceSet::new(3));
-        *lock(&blob.opened) = Some(Opened { file: Arc::clone(&new), offset_bytes: 0, ready });
-        assert!(!blob.arrived(&old, 0..1) && blob.find(&(0..1)).is_none());
-        assert!(blob.arrived(&new, 0..1) && blob.find(&(0..1)).is_some());
-    }
-
-    #[test]
-    fn nothing_can_be_read_before_velod_says_so() {
-        let file = Arc::new(tempfile::tempfile().expect("a file"));
-        let size_bytes = 3 * velo_object::PIECE_BYTES;
-        let blob = Blob::new(Named { blob: BlobId::of(b"x"), size_bytes });
-        assert!(blob.find(&(0..1)).is_none());
-        assert!(!blob.arrived(&file, 0..1), "it is not open");
-        let ready = Some(PieceSet::new(3));
-        *lock(&blob.opened) = Some(Opened { file: Arc::clone(&file), offset_bytes: 0, ready });
-        assert!(blob.find(&(0..1)).is_none());
-        assert!(!blob.arrived(&file, 0..1), "the file has no name any more");
-        assert!(lock(&blob.opened).is_none());
+        assert!(!blob.confirm(&old, 0..1), "it is not open");
+        blob.take(Arc::clone(&old), 0, false);
+        assert!(blob.find(&(0..1)).is_none(), "nothing can be read before velod says so");
+        blob.take(Arc::new(old.try_clone().expect("the same file")), 0, false);
+        assert!(blob.confirm(&old, 0..1) && blob.find(&(0..1)).is_some());
+        blob.take(Arc::clone(&new), 0, false);
+        assert!(!blob.confirm(&old, 0..1) && blob.find(&(0..1)).is_none());
+        assert!(blob.confirm(&new, 0..1) && blob.find(&(0..1)).is_some());
     }
 }
