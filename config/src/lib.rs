@@ -253,6 +253,8 @@ pub struct Store {
     pub dirs: Vec<PathBuf>,
     /// The most it may take; 0 for what the disk has (see [`Config::capacity_bytes`]).
     pub capacity: Bytes,
+    /// Whether `velo get` always behaves as with `--keep-copy`.
+    pub keep_copy: bool,
     /// What an acknowledged write survives.
     pub durability: Durability,
     /// Memory for pieces that peers ask for again and again, besides [`Dataplane::memory`]; 0 for none.

@@ -252,3 +252,21 @@ fn temporary_files_stay_only_while_they_are_of_use() {
     node.ok(&["get", &id, text(&dest)]);
     assert_eq!(names(), ["file"]);
 }
+
+#[test]
+fn a_setting_makes_every_get_keep_a_copy() {
+    let mut cluster = Cluster::start(1);
+    cluster.join(&velo_tests::Settings {
+        extra: "[store]\nkeep_copy = true\n".to_owned(),
+        ..Default::default()
+    });
+    cluster.wait_for_members();
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    random_file(&source, 1, 8 << 20);
+    let id = put(&cluster.nodes[0], &source);
+    cluster.nodes[1].ok(&["get", &id, text(&dest)]);
+    cluster.nodes[0].stop();
+    fs::remove_file(&dest).expect("it was written");
+    cluster.nodes[1].ok(&["get", &id, text(&dest)]);
+    assert!(same_file(&source, &dest));
+}

@@ -45,6 +45,8 @@ pub(super) struct Job {
     pub(super) dropped: BTreeMap<NodeId, &'static str>,
     /// What has come of its sources, where it waits or ended so.
     pub(super) tried: Vec<Tried>,
+    /// How often each blob has begun again on another disk.
+    pub(super) moved: BTreeMap<BlobId, usize>,
     /// Whether the board is behind.
     pub(super) changed: bool,
 }
@@ -73,6 +75,7 @@ impl Job {
             lacking: BTreeSet::new(),
             dropped: BTreeMap::new(),
             tried: Vec::new(),
+            moved: BTreeMap::new(),
             changed: true,
         }
     }

@@ -19,6 +19,8 @@ use crate::target::Target;
 
 /// Peers that are asked about a blob only because there is a session with them.
 pub(super) const ASKED_UNASKED: usize = 32;
+/// How often a job begins a blob again on another disk. Disks that refuse it in turn would otherwise keep the job busy for ever.
+const MOVES_MAX: usize = 8;
 /// Ended jobs that are remembered, and for how long.
 const ENDED_MAX: usize = 256;
 const ENDED_US: u64 = 3_600_000_000;
@@ -430,13 +432,20 @@ impl Engine {
         }
     }
 
-    /// The store has refused a piece or the commit. If the disk has failed, the blob begins again on another one.
+    /// The store has refused a piece or the commit. If the disk is at fault, the blob begins again on another one.
     pub(super) fn not_stored(&mut self, now: u64, blob: BlobId, error: Error) {
-        let staging = self.wants.get(&blob).and_then(|want| want.target.as_ref()?.staging());
-        if !staging.is_some_and(|staging| staging.is_stranded()) {
-            return self.fail_want(now, blob, error);
+        let Some(want) = self.wants.get(&blob) else { return };
+        let staging = want.target.as_ref().and_then(|target| target.staging());
+        let moved = want
+            .jobs
+            .first()
+            .and_then(|id| self.jobs.get_mut(id))
+            .map(|job| job.moved.entry(blob).or_default());
+        match staging.filter(|staging| staging.is_stranded()).zip(moved) {
+            Some((staging, moved)) if *moved < MOVES_MAX && staging.abandon().is_ok() => *moved += 1,
+            _ => return self.fail_want(now, blob, error),
         }
-        tracing::warn!(%blob, "its disk has failed: receiving it again on another disk");
+        tracing::warn!(%blob, %error, "receiving it again on another disk");
         self.want_anew(now, blob, None);
     }
 

@@ -474,15 +474,20 @@ fn status(context: &Context) -> Status {
         ),
         Err(failure) => notes.push(failure.to_string()),
     }
-    for (number, disk) in (1..).zip(context.store.disks()) {
+    let disks = context.store.disks();
+    let several = disks.len() > 1;
+    for (number, disk) in (1..).zip(disks) {
         let failed = u64::from(disk.failure.is_some());
         for (name, value) in
             [("used_bytes", disk.used_bytes), ("free_bytes", disk.free_bytes), ("failed", failed)]
         {
             gauges.push((format!("store_dir_{name}{{disk=\"{number}\"}}"), value));
         }
+        let name = format!("disk {number} ({})", disk.dir.display());
+        notes.extend(disk.failure.map(|why| format!("{name} is out of use: {why}")));
+        let refusal = disk.refusal.filter(|_| several);
         notes.extend(
-            disk.failure.map(|why| format!("disk {number} ({}) is out of use: {why}", disk.dir.display())),
+            refusal.map(|why| format!("{name} has refused a write, so other disks are preferred: {why}")),
         );
     }
     let up = context.sessions.status();

@@ -10,7 +10,7 @@
 //! | `staging/put-<n>` | what a put has written and not yet committed |
 //! | `quarantine/<hex>` | what was found damaged |
 //! | `index/`, `book/` | the two databases; only in the store's own directory |
-//! | `probe` | only in the other directories: it is written to test the disk |
+//! | `probe`, `owner` | only in the other directories: one is written to test the disk, the other is described in [`crate::known`] |
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};

@@ -202,13 +202,16 @@ pub enum StoreError {
         why: String,
     },
     /// A directory for content was on a file system that is missing now.
-    #[error("nothing is mounted at {} any more; mount the disk, or create {} to use the file system that is there", mount_point.display(), dir.display())]
+    #[error("nothing is mounted at {} any more; mount the disk, or make {} an empty directory to use the file system that is there", mount_point.display(), dir.display())]
     NotMounted {
         /// Where the file system was mounted.
         mount_point: PathBuf,
         /// The directory.
         dir: PathBuf,
     },
+    /// A directory for content belongs to another store. The path is that of the file which says so.
+    #[error("another node keeps its content there; give each node its own directories, or delete {} to take this one over as cache", .0.display())]
+    ForeignDisk(PathBuf),
     /// All disks for content have failed.
     #[error(
         "all disks of `store.dirs` have failed: `velo status` says why; repair or replace one, and restart the node"

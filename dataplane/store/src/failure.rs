@@ -10,9 +10,9 @@ use velo_object::ObjectId;
 
 use crate::StoreError;
 use crate::error::At;
+use crate::known::note_failed;
 use crate::store::{Inner, Slot, lock};
 use crate::volume::{HOME, Volume};
-use crate::volumes::note_failed;
 
 /// The time between two tests of a disk.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ impl Inner {
         gone.iter().for_each(|id| self.files.close(id));
         lock(&self.stagings).retain(|_, slot| match slot {
             Slot::Parked(number) => *number != volume.number,
-            Slot::Active(staging) => !staging.is_stranded(),
+            Slot::Active(staging) => !staging.has_failed_disk(),
             Slot::Busy => true,
         });
         self.pinned_lost(&gone.iter().copied().collect());
@@ -83,7 +83,10 @@ impl Inner {
     }
 
     fn lacks_something(&self, root: &ObjectId) -> bool {
-        let files = lock(&self.pins).files(root);
-        files.iter().any(|id| !matches!(self.locate(id), Ok(Some(_))) && self.references.find(id).is_none())
+        let (files, is_unread) = lock(&self.pins).files(root);
+        is_unread
+            || files
+                .iter()
+                .any(|id| !matches!(self.locate(id), Ok(Some(_))) && self.references.find(id).is_none())
     }
 }

@@ -123,7 +123,12 @@ impl Inner {
         }
         let flush = |_: &mut [u8], index: u64| -> Result<_, Infallible> {
             let arrival = &arrivals[index as usize];
-            Ok(flush_arrival(arrival).inspect_err(|_| _ = arrival.volume.check()).err())
+            Ok(flush_arrival(arrival)
+                .inspect_err(|error| {
+                    arrival.volume.refused(error);
+                    _ = arrival.volume.check();
+                })
+                .err())
         };
         let Ok(flushed) = on_all_cores(arrivals.len() as u64, 8, &self.buffers, &flush);
         flushed.into_iter().filter_map(|(index, error)| Some((index as usize, error?))).collect()
@@ -140,7 +145,7 @@ impl Inner {
         if folders.len() >= FLUSH_ALL_FROM && disk.flush().is_ok() {
             folders.truncate(left_to_flush(folders.len(), syncfs_reports(&disk.root)));
         }
-        folders.iter().try_for_each(|folder| flush_folder(folder))
+        folders.iter().try_for_each(|folder| flush_folder(folder)).inspect_err(|error| volume.refused(error))
     }
 
     /// Has the file system end its transaction: btrfs releases deleted space only then. An error is told to nobody else

@@ -2,7 +2,7 @@
 //!
 //! [`Store`] is the whole of it. A blob comes in by a [`Put`] (from this host; pinned) or a [`Staging`] (from peers;
 //! cache), and both end in the same two steps: durable, then visible. What is on disk where, and in which format,
-//! stands at the head of the modules `dir`, `have_map`, `index`, `book` and `volumes`.
+//! stands at the head of the modules `dir`, `have_map`, `index`, `book`, `volumes` and `known`.
 //!
 //! **Architecture invariants**
 //! - A [`Staging`] takes only [`velo_object::Verified`] pieces, and only whole, verified content becomes a blob.
@@ -27,6 +27,7 @@ mod have_map;
 mod hold;
 mod index;
 mod ingest;
+mod known;
 mod lmdb;
 mod outboards;
 mod pins;

@@ -3,6 +3,8 @@
 //! A pin is of a root. It protects the files of all that the root names, as one unit: a tree's table, its packs and
 //! its blobs. Pins are in the book; what they protect is worked out at the start and kept in memory.
 //!
+//! The book also lists the files of a pinned tree whose table is on another disk. They stay protected while that disk is missing.
+//!
 //! A root may be pinned by whoever put it here or asked for that, and because a policy needs a copy here: each takes away its own pin only.
 
 use std::collections::{HashMap, HashSet};
@@ -12,9 +14,12 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use crate::index::{FileRecord, Indexed};
 use crate::store::{Inner, Store, lock};
+use crate::volume::HOME;
 use crate::{Removed, StoreError};
 
 const TABLE: &str = "store.pins";
+/// For a pinned tree: the ids of the files that its table names, one after the other.
+const LISTS: &str = "store.named";
 
 /// Who pins: bits, as they stand in the book. Where nothing stands there, it is [`BY_CALLER`].
 const BY_CALLER: u8 = 1;
@@ -43,9 +48,12 @@ impl PinSet {
         self.by.keys().copied().collect()
     }
 
-    /// The files that a root is known to name; none where it is not pinned.
-    pub fn files(&self, root: &ObjectId) -> Vec<BlobId> {
-        self.named.get(root).cloned().unwrap_or_default()
+    /// The files that a pinned root is known to name, and whether its table is still to be read.
+    pub fn files(&self, root: &ObjectId) -> (Vec<BlobId>, bool) {
+        (
+            self.named.get(root).cloned().unwrap_or_default(),
+            self.open.contains(root) && root.kind == ObjectKind::Tree,
+        )
     }
 
     fn insert(&mut self, root: ObjectId, mut named: Named) -> Changed {
@@ -114,6 +122,8 @@ struct Named {
     known: bool,
     /// The root is here, but the disk could not read it.
     unread: bool,
+    /// The root is a tree that was read from another disk than the book's.
+    elsewhere: bool,
 }
 
 fn key(root: &ObjectId) -> Vec<u8> {
@@ -291,7 +301,7 @@ impl Inner {
     fn named(&self, root: ObjectId) -> Result<Named, StoreError> {
         let located = self.locate(&root.blob)?;
         let Some(located) = located else {
-            return Ok(Named { files: vec![root.blob], known: false, unread: false });
+            return self.listed(root, root.blob, false);
         };
         let mut files = vec![located.file];
         if root.kind == ObjectKind::Tree {
@@ -306,12 +316,35 @@ impl Inner {
                 ) => {
                     tracing::warn!(%root, %error, "cannot read the list of blobs of this root");
                     let unread = matches!(error, StoreError::Io { .. });
-                    return Ok(Named { files, known: false, unread });
+                    return self.listed(root, located.file, unread);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(Named { files, known: true, unread: false })
+        let elsewhere = root.kind == ObjectKind::Tree && located.record.volume != HOME;
+        Ok(Named { files, known: true, unread: false, elsewhere })
+    }
+
+    /// What the book says of a root that cannot be read from `file`.
+    fn listed(&self, root: ObjectId, file: BlobId, unread: bool) -> Result<Named, StoreError> {
+        let list = self.book.get(LISTS, &key(&root))?.unwrap_or_default();
+        let listed = list.as_chunks::<32>().0.iter().map(|id| BlobId::from_bytes(*id));
+        Ok(Named {
+            files: std::iter::once(file).chain(listed).collect(),
+            known: false,
+            unread,
+            elsewhere: false,
+        })
+    }
+
+    /// The same as [`Inner::named`] for a root that is pinned, or is about to be. The book gets its list if it needs one.
+    fn named_for_pin(&self, root: ObjectId) -> Result<Named, StoreError> {
+        let named = self.named(root)?;
+        if named.elsewhere && self.book.get(LISTS, &key(&root))?.is_none() {
+            let list: Vec<u8> = named.files[1..].iter().flat_map(|id| *id.as_bytes()).collect();
+            self.book.put_if(LISTS, &key(&root), Some(&list), None)?;
+        }
+        Ok(named)
     }
 
     /// Pins for a caller; ours holds `changing`.
@@ -320,7 +353,7 @@ impl Inner {
     }
 
     fn pin(&self, root: ObjectId, by: u8) -> Result<(), StoreError> {
-        let named = self.named(root)?;
+        let named = self.named_for_pin(root)?;
         let by = by | lock(&self.pins).by.get(&root).copied().unwrap_or_default();
         self.book.put_if(TABLE, &key(&root), Some(&[by]), None)?;
         let changed = {
@@ -342,6 +375,10 @@ impl Inner {
             lock(&self.pins).by.insert(root, left);
             return Ok(true);
         }
+        // First: the next start writes it again if the pin is still there.
+        if self.book.get(LISTS, &key(&root))?.is_some() {
+            self.book.put_if(LISTS, &key(&root), None, None)?;
+        }
         self.book.put_if(TABLE, &key(&root), None, None)?;
         let changed = {
             let mut pins = lock(&self.pins);
@@ -361,7 +398,8 @@ impl Inner {
             match std::str::from_utf8(&key).ok().and_then(|text| text.parse().ok()) {
                 Some(root) => {
                     pins.by.insert(root, by.first().copied().unwrap_or(BY_CALLER));
-                    drop(pins.insert(root, self.named(root)?));
+                    // A full disk must not keep the store from starting.
+                    drop(pins.insert(root, self.named_for_pin(root).or_else(|_| self.named(root))?));
                 }
                 None => tracing::warn!(?key, "ignoring an invalid entry in the pin table"),
             }
@@ -417,7 +455,7 @@ impl Inner {
     /// Works out what pinned roots name. Where that fails it is tried again before anything is evicted.
     fn learn(&self, roots: Vec<ObjectId>) {
         for root in roots {
-            let learnt = self.named(root).and_then(|named| {
+            let learnt = self.named_for_pin(root).and_then(|named| {
                 let changed = lock(&self.pins).insert(root, named);
                 self.count_changed(&changed)
             });

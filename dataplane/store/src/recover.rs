@@ -110,14 +110,14 @@ impl Inner {
         let mut damaged = Vec::new();
         let found =
             self.on_each_volume(|volume| self.scan(volume, hashed.contains(&volume.number), &mut damaged))?;
-        let found = self.without_doubles(found);
+        let found = self.without_doubles(found, hashed);
         self.index.replace(&found)?;
         self.index.flush()?;
         Ok(damaged)
     }
 
-    /// Keeps one file of each id and deletes the others. There are two where a disk returns after its content was fetched again.
-    fn without_doubles(&self, mut volumes: Vec<Vec<Indexed>>) -> Vec<Indexed> {
+    /// Keeps one sound file of each id and deletes the others. There are two where a disk returns after its content was fetched again.
+    fn without_doubles(&self, mut volumes: Vec<Vec<Indexed>>, hashed: &[u8]) -> Vec<Indexed> {
         if volumes.len() == 1 {
             return volumes.remove(0);
         }
@@ -126,7 +126,15 @@ impl Inner {
             match kept.entry(file.id) {
                 Entry::Vacant(place) => _ = place.insert(file),
                 Entry::Occupied(mut first) => {
-                    if (first.get().record.kind, file.record.kind) == (FileKind::Loose, FileKind::Pack) {
+                    let is_sound = |Indexed { id, record, .. }: &Indexed| {
+                        hashed.contains(&record.volume)
+                            || self.examine(id, &self.path(id, record), *record, true).is_ok()
+                    };
+                    // A pack is worth more than the same bytes as a blob.
+                    let prefers_second =
+                        (first.get().record.kind, file.record.kind) == (FileKind::Loose, FileKind::Pack);
+                    let takes_second = if prefers_second { is_sound(&file) } else { !is_sound(first.get()) };
+                    if takes_second {
                         file = first.insert(file);
                     }
                     // One that stays does no harm: the next rebuild finds it.

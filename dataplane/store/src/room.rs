@@ -31,8 +31,8 @@ impl Store {
 }
 
 impl Inner {
-    /// Chooses a volume for a file of about `expected_bytes`, promises `bytes` of room there, and has `make` create the file. If that volume turns
-    /// out to have failed, it takes the next one.
+    /// Chooses a volume for a file of about `expected_bytes`, promises `bytes` of room there, and has `make` create the file. If that volume has
+    /// failed or refuses the file, it takes the next one.
     pub fn place<T>(
         &self,
         expected_bytes: u64,
@@ -42,11 +42,13 @@ impl Inner {
         loop {
             self.writable()?;
             let reserving = lock(&self.reserving);
-            let volume = self.choose(expected_bytes)?;
+            let volume = self.choose(expected_bytes, bytes.max(1))?;
             let reservation = self.promise(&volume, bytes);
             drop(reserving);
+            let was_last_resort = volume.refusal().is_some();
             match reservation.and_then(&mut make) {
                 Err(error) if !error.is_full() && volume.check().is_err() => {}
+                Err(_) if !was_last_resort && self.shared.volumes.has_better_than(&volume) => {}
                 made => return made,
             }
         }
@@ -68,18 +70,22 @@ impl Inner {
     }
 
     /// The volume with the most free room. If none has enough: the one with the oldest cache, among those where eviction makes enough.
-    fn choose(&self, bytes: u64) -> Result<Arc<Volume>, StoreError> {
+    /// Volumes that have refused a write count only if no other one has `least_bytes`.
+    fn choose(&self, bytes: u64, least_bytes: u64) -> Result<Arc<Volume>, StoreError> {
         let volumes: Vec<&Arc<Volume>> = self.shared.volumes.taking().collect();
         if let [only] = volumes[..] {
             return Ok(only.clone());
         }
-        let free: Vec<(u64, &Arc<Volume>)> =
+        let mut free: Vec<(u64, &Arc<Volume>)> =
             volumes.into_iter().map(|volume| (volume.space.available_bytes(), volume)).collect();
+        let possible = |(free, volume): &&(u64, &Arc<Volume>)| free + volume.space.unpinned_bytes();
+        if free.iter().any(|one| one.1.refusal().is_none() && possible(&one) >= least_bytes) {
+            free.retain(|(_, volume)| volume.refusal().is_none());
+        }
         let (most_bytes, emptiest) = *free.iter().max_by_key(|(free, _)| *free).ok_or(StoreError::NoDisk)?;
         if most_bytes >= bytes {
             return Ok(emptiest.clone());
         }
-        let possible = |(free, volume): &&(u64, &Arc<Volume>)| free + volume.space.unpinned_bytes();
         let enough: Vec<_> = free.iter().filter(|one| possible(one) >= bytes).collect();
         let on = |record: &FileRecord| enough.iter().find(|(_, volume)| volume.number == record.volume);
         let oldest = self.evictable()?.iter().find_map(|(_, record)| on(record)).copied();

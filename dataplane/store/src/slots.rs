@@ -100,7 +100,7 @@ impl Inner {
         let mut slots = lock(&self.stagings);
         let parked = loop {
             match slots.get(id) {
-                Some(Slot::Active(staging)) if staging.is_stranded() => break None,
+                Some(Slot::Active(staging)) if staging.has_failed_disk() => break None,
                 Some(Slot::Active(staging)) => return Ok(Claimed::Present(staging.clone())),
                 Some(Slot::Busy) => {
                     slots = self.settled.wait(slots).unwrap_or_else(PoisonError::into_inner);

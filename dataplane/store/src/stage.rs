@@ -138,8 +138,12 @@ impl Staging {
         self.map.is_none() && self.file.is_some()
     }
 
-    /// Whether its disk has failed. The blob must then be staged again, which takes another disk.
+    /// After an error: whether its disk was at fault and another one may do. The transfer must then be abandoned, and the blob staged again.
     pub fn is_stranded(&self) -> bool {
+        self.volume.as_ref().is_some_and(|volume| self.shared.volumes.has_better_than(volume))
+    }
+
+    pub(crate) fn has_failed_disk(&self) -> bool {
         self.volume.as_ref().is_some_and(|volume| volume.failure().is_some())
     }
 

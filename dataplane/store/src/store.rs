@@ -14,12 +14,13 @@ use crate::copy::Pass;
 use crate::copying::Copies;
 use crate::files::Files;
 use crate::index::{FileRecord, Index};
+use crate::known::{has_had_others, note_failed};
 use crate::outboards::Outboards;
 use crate::pins::PinSet;
 use crate::references::References;
 use crate::stage::Staging;
 use crate::volume::{HOME, Volume};
-use crate::volumes::{Volumes, has_had_others, note_failed};
+use crate::volumes::Volumes;
 use crate::{Counters, DiskUsage, Durability, MAX_DIRS, Recovery, StoreError, StoreOptions};
 use velo_files::cores::Buffers;
 

@@ -215,6 +215,8 @@ pub struct DiskUsage {
     pub free_bytes: u64,
     /// Why it is out of use.
     pub failure: Option<String>,
+    /// How a write has failed lately. New content goes to other disks meanwhile, if it fits there.
+    pub refusal: Option<String>,
 }
 
 /// What is in the store.

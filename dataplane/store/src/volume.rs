@@ -8,12 +8,11 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 
 use crate::dir::{Dir, LastRun, Lock};
-use crate::error::At;
 use crate::flush::Disk;
 use crate::space::Space;
 use crate::store::lock;
@@ -21,6 +20,11 @@ use crate::{Durability, StoreError};
 
 /// The number of the home volume.
 pub(crate) const HOME: u8 = 0;
+
+/// How long new content avoids a volume after a write to it has failed.
+const AVOIDED: Duration = Duration::from_secs(600);
+/// The pause before a failed test is repeated.
+const PROBE_AGAIN: Duration = Duration::from_millis(250);
 
 /// The descriptors of a volume. Those of a failed one are closed, so that its file system can be unmounted.
 #[derive(Debug)]
@@ -33,6 +37,8 @@ pub(crate) struct Opened {
 pub(crate) struct Volume {
     /// What the index calls it. It is valid as long as the seal is (see [`crate::volumes`]).
     pub number: u8,
+    /// What the book calls it (see [`crate::known`]). Empty for the home volume.
+    pub id: String,
     pub dir: Dir,
     pub space: Space,
     /// Device and inode of its lock file.
@@ -41,6 +47,8 @@ pub(crate) struct Volume {
     /// Told when it fails and when it is closed.
     changed: Condvar,
     failure: OnceLock<String>,
+    /// The last write that failed, and when.
+    refusal: Mutex<Option<(String, Instant)>>,
 }
 
 impl Volume {
@@ -63,12 +71,14 @@ impl Volume {
     fn new(number: u8, root: &Path, identity: (u64, u64), opened: Option<Opened>) -> Self {
         Self {
             number,
+            id: String::new(),
             dir: Dir::new(root),
             space: Space::new(root),
             identity,
             opened: Mutex::new(opened.map(Arc::new)),
             changed: Condvar::new(),
             failure: OnceLock::new(),
+            refusal: Mutex::default(),
         }
     }
 
@@ -106,11 +116,24 @@ impl Volume {
         }
     }
 
+    /// Notes a write that failed. A disk can pass its test and still take nothing new: it may lack inodes, quota or thinly provisioned blocks.
+    pub fn refused(&self, why: &dyn std::fmt::Display) {
+        *lock(&self.refusal) = Some((why.to_string(), Instant::now()));
+    }
+
+    /// How a write has failed lately.
+    pub fn refusal(&self) -> Option<String> {
+        lock(&self.refusal).as_ref().filter(|(_, at)| at.elapsed() < AVOIDED).map(|(why, _)| why.clone())
+    }
+
     /// Tests the disk, and takes it out of use if it fails twice. An error of one operation does not show this: it may concern one file.
     pub fn check(&self) -> Result<(), StoreError> {
         self.usable()?;
         if self.number != HOME
-            && let Err(error) = self.probe().or_else(|_| self.probe())
+            && let Err(error) = self.probe().or_else(|_| {
+                std::thread::sleep(PROBE_AGAIN);
+                self.probe()
+            })
         {
             self.fail(error.to_string());
         }
@@ -142,14 +165,6 @@ impl Volume {
             Err(error) if is_shortage(&error) => Ok(()),
             probed => probed,
         }
-    }
-
-    /// The directory at which the file system of `path` is mounted.
-    pub fn mount_point(path: &Path) -> Result<std::path::PathBuf, StoreError> {
-        let path = fs::canonicalize(path).at(path)?;
-        let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-        let same = path.ancestors().take_while(|above| device(above) == device(&path));
-        Ok(same.last().unwrap_or(&path).to_owned())
     }
 }
 

@@ -3,28 +3,19 @@
 //! The index says on which volume a file is. It is valid only if the same volumes return in the same order, and nobody has used one in between.
 //! So a store with several volumes writes a *seal* into each lock file when it closes: a token of this run, the volume's number, and how many there
 //! are. Releases that know only one volume take a sealed lock file for an unclean end, and rebuild the index from the files that they know.
-//!
-//! The book has an entry for each volume but the home volume: one byte (1: it failed while it was in use), then the path of its mount point.
 
 use std::collections::HashSet;
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::SystemTime;
-
-use velo_object::BlobId;
 
 use crate::book::Book;
 use crate::dir::LastRun;
-use crate::error::At;
+use crate::known::{open_other, token};
 use crate::space::Space;
 use crate::volume::{HOME, Volume};
 use crate::{DiskUsage, Durability, StoreError, StoreOptions};
-
-const TABLE: &str = "store.disks";
 
 /// The most directories for content.
 pub const MAX_DIRS: usize = 64;
@@ -49,63 +40,6 @@ pub(crate) struct Left {
     pub suspect: Vec<u8>,
 }
 
-/// What the book knows of a volume.
-#[derive(Debug, PartialEq, Eq)]
-struct Known {
-    failed: bool,
-    mount_point: PathBuf,
-}
-
-impl Known {
-    fn key(root: &Path) -> [u8; 32] {
-        *BlobId::of(root.as_os_str().as_bytes()).as_bytes()
-    }
-
-    fn read(book: &Book, root: &Path) -> Result<Option<Self>, StoreError> {
-        let value = book.get(TABLE, &Self::key(root))?.unwrap_or_default();
-        Ok(value
-            .split_first()
-            .map(|(failed, path)| Self { failed: *failed == 1, mount_point: OsStr::from_bytes(path).into() }))
-    }
-
-    fn write(&self, book: &Book, root: &Path) -> Result<(), StoreError> {
-        let value = [&[u8::from(self.failed)], self.mount_point.as_os_str().as_bytes()].concat();
-        book.put_if(TABLE, &Self::key(root), Some(&value), None)
-    }
-}
-
-/// Notes whether a volume has failed since its files were last checked.
-pub(crate) fn note_failed(book: &Book, volume: &Volume, failed: bool) -> Result<(), StoreError> {
-    match Known::read(book, volume.dir.root())? {
-        Some(known) if known.failed != failed => Known { failed, ..known }.write(book, volume.dir.root()),
-        _ => Ok(()),
-    }
-}
-
-/// Whether this store has ever had more than its home volume.
-pub(crate) fn has_had_others(book: &Book) -> Result<bool, StoreError> {
-    Ok(!book.scan(TABLE, None, 1)?.is_empty())
-}
-
-/// Opens a volume other than the home volume. Only its own directory is created: where the one above is missing, the disk probably is, too.
-fn open_other(
-    number: u8,
-    root: &Path,
-    durability: Durability,
-    known: Option<&Known>,
-) -> Result<(Volume, LastRun, PathBuf), StoreError> {
-    let above = root.parent().unwrap_or(root);
-    let mount_point = Volume::mount_point(above)?;
-    if let Some(known) = known
-        && known.mount_point != mount_point
-        && !root.try_exists().at(root)?
-    {
-        return Err(StoreError::NotMounted { mount_point: known.mount_point.clone(), dir: root.to_owned() });
-    }
-    let (volume, last) = Volume::open(number, root, durability)?;
-    Ok((volume, last, mount_point))
-}
-
 fn seal(token: &str, number: u8, count: usize) -> Option<String> {
     (count > 1).then(|| format!("{token} {number} {count}"))
 }
@@ -124,18 +58,13 @@ impl Volumes {
                 listed.push(home.clone());
                 continue;
             }
-            let (number, known) = (all.len() as u8, Known::read(book, root)?);
-            let volume = match open_other(number, root, options.durability, known.as_ref()) {
-                Ok((volume, mut last, mount_point)) => {
-                    let now = Known { failed: known.as_ref().is_some_and(|known| known.failed), mount_point };
-                    if known.as_ref() != Some(&now) {
-                        now.write(book, root)?;
-                    }
-                    last.suspect |= now.failed;
+            let number = all.len() as u8;
+            let volume = match open_other(book, number, root, options.durability) {
+                Ok((volume, last)) => {
                     lasts.push((number, last));
                     volume
                 }
-                Err(error @ StoreError::Locked { .. }) => return Err(error),
+                Err(error @ (StoreError::Locked { .. } | StoreError::Database { .. })) => return Err(error),
                 Err(error) => Volume::failed(number, root, error.to_string()),
             };
             all.push(Arc::new(volume));
@@ -157,8 +86,7 @@ impl Volumes {
 
     /// Marks a clean end on these volumes, the home volume last. The index must describe exactly these, and must have been flushed.
     pub fn mark_clean(volumes: &[Arc<Volume>], durability: Durability) -> Result<(), StoreError> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let token = format!("{:x}-{:x}", now.as_nanos(), std::process::id());
+        let token = token();
         volumes.iter().rev().try_for_each(|volume| {
             volume.opened()?.lock.mark_clean(durability, seal(&token, volume.number, volumes.len()))
         })
@@ -185,6 +113,12 @@ impl Volumes {
     /// Those that take new content.
     pub fn taking(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.listed.iter().filter(|volume| volume.failure().is_none())
+    }
+
+    /// Whether a file that this volume has refused should be tried on another one.
+    pub fn has_better_than(&self, volume: &Volume) -> bool {
+        volume.failure().is_some()
+            || volume.refusal().is_some() && self.taking().any(|other| other.refusal().is_none())
     }
 
     /// The sum of a figure over the volumes that work.
@@ -220,15 +154,13 @@ impl Volumes {
     pub fn usage(&self) -> Vec<DiskUsage> {
         let usage = |volume: &Arc<Volume>| {
             let (dir, space) = (volume.dir.root().to_owned(), &volume.space);
-            match volume.failure() {
-                Some(why) => DiskUsage { dir, used_bytes: 0, free_bytes: 0, failure: Some(why.to_owned()) },
-                None => DiskUsage {
-                    dir,
-                    used_bytes: space.used_bytes.load(Relaxed),
-                    free_bytes: space.disk_bytes().map_or(0, |(free, _)| free),
-                    failure: None,
-                },
+            let failure = volume.failure().map(str::to_owned);
+            if failure.is_some() {
+                return DiskUsage { dir, used_bytes: 0, free_bytes: 0, failure, refusal: None };
             }
+            let (used_bytes, free_bytes) =
+                (space.used_bytes.load(Relaxed), space.disk_bytes().map_or(0, |(free, _)| free));
+            DiskUsage { dir, used_bytes, free_bytes, failure, refusal: volume.refusal() }
         };
         self.listed.iter().map(usage).collect()
     }
@@ -255,6 +187,7 @@ impl Volumes {
         path: &Path,
         needed_bytes: u64,
     ) -> StoreError {
+        volume.inspect(|volume| volume.refused(&error));
         if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
             return self.full(needed_bytes);
         }

@@ -6,9 +6,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bench::{blob_root, cache_blob, noise, outboard_of, piece, put_blob, read, stage_all, tempdir};
+use bench::{
+    blob_root, cache_blob, file_of, named, noise, outboard_of, piece, put_blob, read, stage_all, tempdir,
+};
 use tempfile::TempDir;
-use velo_object::{BlobId, PIECE_BYTES};
+use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, TreeBuilder};
 use velo_store::{Recovery, StageKind, Store, StoreError, StoreOptions};
 
 const MIB: usize = PIECE_BYTES as usize;
@@ -274,31 +276,91 @@ fn an_unmounted_disk_is_not_mistaken_for_a_new_one() {
 }
 
 #[test]
-fn a_disk_serves_one_store_at_a_time_and_may_move_to_another() {
+fn a_disk_that_is_mounted_after_the_first_start_is_used() {
     let Some(machine) = Machine::with(&[32]) else { return };
-    let other =
-        || Store::open(StoreOptions { dir: machine.scratch.path().join("other"), ..machine.options(&[0]) });
+    assert!(run("umount", &[], &machine.disks[0]));
+    close(machine.open(&[0]).0);
+    assert!(mount(&machine.disks[0], 32));
     let (store, _) = machine.open(&[0]);
-    let first = put_blob(&store, &noise(MIB, 1));
-    assert!(matches!(other(), Err(StoreError::Locked { .. })));
+    assert_eq!(failed(&store), [false]);
     close(store);
-
-    let (store, _) = other().expect("opens");
-    store.remove(blob_root(first)).expect("it was found");
-    let second = put_blob(&store, &noise(MIB, 2));
-    close(store);
-    let (store, _) = machine.open(&[0]);
-    assert_eq!([first, second].map(|id| store.has(&id).expect("index")), [false, true]);
+    assert!(run("umount", &[], &machine.disks[0]));
+    assert_eq!(failed(&machine.open(&[0]).0), [true], "what the first start left is not that disk");
 }
 
 #[test]
-fn the_files_of_a_removed_disk_can_be_copied_to_another() {
+fn a_disk_of_another_store_is_used_only_when_the_operator_hands_it_over() {
+    let Some(machine) = Machine::with(&[32]) else { return };
+    let other = || {
+        let options = StoreOptions { dir: machine.scratch.path().join("other"), ..machine.options(&[0]) };
+        Store::open(options).expect("opens")
+    };
+    let (store, _) = machine.open(&[0]);
+    let id = put_blob(&store, &noise(MIB, 1));
+    close(store);
+    let (store, _) = other();
+    assert!(store.disks()[0].failure.as_ref().is_some_and(|why| why.contains("another node")));
+    assert!(!store.has(&id).expect("index"));
+    close(store);
+    assert!(!machine.open(&[0]).1.rebuilt, "nothing was changed");
+
+    fs::remove_file(machine.dir(0).join("owner")).expect("there");
+    let (store, recovery) = other();
+    assert!(recovery.rehashed && read(&store, &id) == noise(MIB, 1));
+}
+
+#[test]
+fn of_two_files_of_a_blob_the_sound_one_stays() {
     let Some(machine) = Machine::with(&[32, 32]) else { return };
     let (store, _) = machine.open(&[0, 1]);
     let blobs = four_pinned(&machine, &store);
+    drop(store);
+    for (id, content, disk) in &blobs {
+        fs::write(machine.file(1 - disk, id), &content[..MIB]).expect("room");
+    }
+    let (store, _) = machine.open(&[0, 1]);
+    for (id, content, disk) in &blobs {
+        assert!(read(&store, id) == *content && machine.having(id) == [*disk]);
+    }
+}
+
+#[test]
+fn a_pinned_tree_stays_protected_while_the_disk_with_its_table_is_missing() {
+    let Some(machine) = Machine::with(&[24, 24]) else { return };
+    let (store, _) = machine.open(&[0, 1]);
+    let contents: Vec<Vec<u8>> = (0..4).map(|seed| noise(3 * MIB, seed)).collect();
+    let mut put = store.begin_put().expect("open");
+    let mut tree = TreeBuilder::new();
+    for (number, content) in contents.iter().enumerate() {
+        let file = put.file(&file_of(content)).expect("room");
+        tree.content(number.to_string().as_bytes(), EntryKind::File, named(&file), 0).expect("in order");
+    }
+    let table = tree.finish(&[]).expect("a tree").into_bytes();
+    let root = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(&table) };
+    put.commit(root, Some(&table)).expect("room");
     close(store);
-    assert!(run("cp", &["-a", machine.dir(0).join("blobs").to_str().expect("UTF-8")], &machine.dir(1)));
-    let (store, _) = machine.open(&[1]);
-    blobs.iter().for_each(|(id, content, _)| assert!(read(&store, id) == *content));
-    assert_eq!(store.usage().expect("figures").incomplete_pins, 0);
+
+    let other = 1 - machine.having(&root.blob)[0];
+    let (store, _) = machine.open(&[other]);
+    assert_eq!(store.usage().expect("figures").pinned_bytes, 6 * PIECE_BYTES);
+    (10..20).for_each(|seed| _ = stage_all(&store, &noise(3 * MIB, seed), StageKind::Blob));
+    close(store);
+    let (store, _) = machine.open(&[0, 1]);
+    contents.iter().for_each(|content| assert!(read(&store, &BlobId::of(content)) == *content));
+    store.remove(root).expect("it is pinned");
+    assert_eq!(store.book().scan("store.named", None, 1).expect("the book"), []);
+}
+
+#[test]
+fn a_disk_that_takes_no_new_file_does_not_keep_content_from_the_others() {
+    let Some(machine) = Machine::with(&[64, 32]) else { return };
+    let (store, _) = machine.open(&[0, 1]);
+    assert!(run("mount", &["-o", "remount,nr_inodes=400"], &machine.disks[0]));
+    let filled =
+        (0..400).take_while(|number| fs::write(machine.disks[0].join(number.to_string()), "").is_ok());
+    assert!(filled.count() < 400);
+    assert_eq!(machine.having(&put_blob(&store, &noise(2 * MIB, 1))), [1]);
+    assert_eq!(machine.having(&stage_all(&store, &noise(2 * MIB, 2), StageKind::Blob)), [1]);
+    assert_eq!(read(&store, &put_blob(&store, b"small")), b"small");
+    assert!(store.disks()[0].refusal.is_some() && failed(&store) == [false, false]);
 }

@@ -102,7 +102,7 @@ impl Get {
         let patience = self.wait.unwrap_or(job::PATIENCE);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, patience };
         let (mut known, mut left_out) = (None, Vec::new());
-        let mut keep = self.keep();
+        let mut keep = self.keep(node);
         if elsewhere::is_url(&self.what) {
             let before = committed(node)?;
             let imported = elsewhere::import(node, &self.what, &interrupt, &mut progress)?;
@@ -156,11 +156,12 @@ impl Get {
         })
     }
 
-    fn keep(&self) -> Keep {
+    fn keep(&self, node: &Node) -> Keep {
         match self {
             Self { no_keep: true, .. } => Keep::Nothing,
             Self { in_place: true, .. } => Keep::Moved,
             Self { link: true, .. } | Self { keep_copy: true, .. } => Keep::InStore,
+            _ if node.config.store.keep_copy => Keep::InStore,
             _ => Keep::Received,
         }
     }

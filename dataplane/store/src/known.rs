@@ -1,0 +1,130 @@
+//! What a store knows of its disks between runs: whose they are, where they were mounted, and which have failed.
+//!
+//! Each volume but the home volume has a file `owner` with two lines: the id of the store, and an id of its own. The book has three tables:
+//!
+//! | table | key | value |
+//! |---|---|---|
+//! | `store.id` | `id` | the id of the store |
+//! | `store.disks` | the hash of a volume's path | the id of the volume, a line feed, and the path of its mount point |
+//! | `store.failed` | the id of a volume that failed and was not hashed since | empty |
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use velo_object::BlobId;
+
+use crate::book::Book;
+use crate::dir::{LastRun, boot_id};
+use crate::error::At;
+use crate::flush::flush_folder;
+use crate::volume::Volume;
+use crate::{Durability, StoreError};
+
+const ID: &str = "store.id";
+const DISKS: &str = "store.disks";
+const FAILED: &str = "store.failed";
+const OWNER: &str = "owner";
+
+/// A word that no other call gives, on any machine.
+pub(crate) fn token() -> String {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let unique = format!("{} {} {}", boot_id(), std::process::id(), now.as_nanos());
+    BlobId::of(unique.as_bytes()).to_hex()[..32].to_owned()
+}
+
+/// Whether this store has ever had more than its home volume.
+pub(crate) fn has_had_others(book: &Book) -> Result<bool, StoreError> {
+    Ok(!book.scan(DISKS, None, 1)?.is_empty())
+}
+
+/// Notes whether a volume has failed since its files were last hashed.
+pub(crate) fn note_failed(book: &Book, volume: &Volume, failed: bool) -> Result<(), StoreError> {
+    if volume.id.is_empty() {
+        return Ok(());
+    }
+    book.put_if(FAILED, volume.id.as_bytes(), failed.then_some(&[]), None)
+}
+
+/// Opens a volume other than the home volume. Only its own directory is created: where the one above is missing, the disk probably is, too.
+pub(crate) fn open_other(
+    book: &Book,
+    number: u8,
+    root: &Path,
+    durability: Durability,
+) -> Result<(Volume, LastRun), StoreError> {
+    let mount_point = mount_point(root.parent().unwrap_or(root))?;
+    let (store, existed) = (store_id(book)?, root.try_exists().at(root)?);
+    let id = match read_owner(root)? {
+        Some((owner, _)) if owner != store => return Err(StoreError::ForeignDisk(root.join(OWNER))),
+        found => found.map(|(_, id)| id),
+    };
+    let key = BlobId::of(root.as_os_str().as_bytes());
+    let before = book.get(DISKS, key.as_bytes())?.unwrap_or_default();
+    let mut fields = before.splitn(2, |byte| *byte == b'\n');
+    if let Some((known, mounted)) = fields.next().zip(fields.next()) {
+        let mounted = Path::new(OsStr::from_bytes(mounted));
+        let is_below = mounted != mount_point && mounted.starts_with(&mount_point);
+        // The operator may have moved the volume here, or have made an empty directory for it.
+        let is_meant = id.as_ref().map_or(existed, |id| id.as_bytes() == known);
+        if is_below && !is_meant {
+            return Err(StoreError::NotMounted { mount_point: mounted.to_owned(), dir: root.to_owned() });
+        }
+    }
+    let (mut volume, mut last) = Volume::open(number, root, durability)?;
+    volume.id = id.clone().unwrap_or_else(token);
+    if id.is_none() {
+        if existed {
+            // Nothing is known of its files. The mark outlasts a start that is cut off.
+            note_failed(book, &volume, true)?;
+        }
+        write_owner(root, &store, &volume.id)?;
+    }
+    let now = [volume.id.as_bytes(), b"\n", mount_point.as_os_str().as_bytes()].concat();
+    if now != before {
+        book.put_if(DISKS, key.as_bytes(), Some(&now), None)?;
+    }
+    last.suspect |= book.get(FAILED, volume.id.as_bytes())?.is_some();
+    Ok((volume, last))
+}
+
+fn store_id(book: &Book) -> Result<String, StoreError> {
+    if let Some(id) = book.get(ID, b"id")? {
+        return Ok(String::from_utf8_lossy(&id).into_owned());
+    }
+    let id = token();
+    book.put_if(ID, b"id", Some(id.as_bytes()), None)?;
+    Ok(id)
+}
+
+/// The ids of the store and of the volume; none where the file is missing or damaged.
+fn read_owner(root: &Path) -> Result<Option<(String, String)>, StoreError> {
+    let path = root.join(OWNER);
+    let text = match fs::read_to_string(&path) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
+            return Ok(None);
+        }
+        text => text.at(&path)?,
+    };
+    let mut ids = text.lines().filter(|line| line.len() == 32).map(str::to_owned);
+    Ok(ids.next().zip(ids.next()))
+}
+
+fn write_owner(root: &Path, store: &str, volume: &str) -> Result<(), StoreError> {
+    let path = root.join(OWNER);
+    let mut file = File::create(&path).at(&path)?;
+    file.write_all(format!("{store}\n{volume}\n").as_bytes()).and_then(|()| file.sync_all()).at(&path)?;
+    flush_folder(root)
+}
+
+/// The directory at which the file system of `path` is mounted.
+fn mount_point(path: &Path) -> Result<PathBuf, StoreError> {
+    let path = fs::canonicalize(path).at(path)?;
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    let same = path.ancestors().take_while(|above| device(above) == device(&path));
+    Ok(same.last().unwrap_or(&path).to_owned())
+}
