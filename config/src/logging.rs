@@ -3,6 +3,7 @@
 
 #[cfg(feature = "otlp")]
 mod otlp;
+mod terminal;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -38,8 +39,12 @@ pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
     })?;
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match config.format {
+        LogFormat::Text if terminal::columns().is_some() => {
+            let lines = lines.with_ansi(false).event_format(Sparing::new(terminal::Terminal::new(), false));
+            init(lines.finish(), service, &config.collector)
+        }
         LogFormat::Text => {
-            let colours = std::io::stderr().is_terminal();
+            let colours = std::io::stderr().is_terminal() && terminal::allows_colours();
             let format = Format::default().with_target(false).with_ansi(colours);
             let lines = lines.with_ansi(colours).event_format(Sparing::new(format, false));
             init(lines.finish(), service, &config.collector)
