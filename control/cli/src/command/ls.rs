@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use serde_json::json;
 use velo_control::client::RefView;
-use velo_control::refs::is_internal;
+use velo_control::refs::{REPOSITORIES, is_internal};
 use velo_object::tree::path_text;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Tree};
 use velo_socket::{BlobStat, Client, Priority, Request, Response};
@@ -25,8 +25,8 @@ const PAGE: u32 = 1000;
 
 /// List the content of this node, or the files of a directory
 ///
-/// Without an argument, the list has everything on this node that was put, pinned, named or imported by URL. With a directory, it has the
-/// files in it.
+/// Without an argument, the list has everything on this node that was put, pinned, named or imported by URL, including old versions
+/// of names. With a directory, it has the files in it.
 #[derive(Debug, clap::Args)]
 pub struct Ls {
     /// Directory to list, by id or name
@@ -87,24 +87,43 @@ struct Root {
     bytes: Option<u64>,
     entries: u64,
     names: Vec<String>,
+    /// Names that meant it in an earlier version.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    former_names: Vec<FormerName>,
     pinned: bool,
     /// Whether all of it is here.
     complete: bool,
     /// Whether it is here as a delta, from which `velo vm get` makes it.
     delta: bool,
-    /// Whether only programs need it, such as a delta. The text leaves it out.
+    /// Whether only programs need it, such as a delta or a part of a repository. The text leaves it out.
     internal: bool,
     /// Where it was imported from.
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
 }
 
+/// An earlier version of a name.
+#[derive(Serialize)]
+struct FormerName {
+    name: String,
+    version: u64,
+}
+
 impl Root {
+    /// Its names, else an earlier name with its version, else its URL.
+    fn title(&self) -> Option<(String, Option<u64>)> {
+        match (self.names.as_slice(), self.former_names.first()) {
+            ([], Some(former)) => Some((former.name.clone(), Some(former.version))),
+            ([], None) => Some((self.url.clone()?, None)),
+            (names, _) => Some((names.join(" "), None)),
+        }
+    }
+
     fn row(&self) -> Vec<String> {
-        let name = match (self.names.as_slice(), &self.url) {
-            ([], Some(url)) => url.clone(),
-            ([], None) => "-".to_owned(),
-            (names, _) => names.join(" "),
+        let name = match self.title() {
+            Some((name, Some(version))) => format!("{name}, version {version}"),
+            Some((name, None)) => name,
+            None => "-".to_owned(),
         };
         let state = match self {
             Self { delta: true, .. } => "delta",
@@ -121,6 +140,10 @@ impl Root {
 #[derive(Default)]
 struct Known {
     names: BTreeMap<ObjectId, Vec<String>>,
+    /// The earlier versions of names, for each name the newest first.
+    former: BTreeMap<ObjectId, Vec<FormerName>>,
+    /// The newest update of each repository.
+    repositories: Vec<BlobId>,
     /// Content that has only names for programs, and deltas.
     internal: BTreeSet<ObjectId>,
     /// What is made from a delta, and that delta.
@@ -131,13 +154,22 @@ impl Known {
     fn ask(node: &Node) -> anyhow::Result<Self> {
         let control = node.control()?;
         let mut known = Self::default();
-        for view in control.get::<Vec<RefView>>("/v1/refs", &[])? {
-            let id = view.id.parse()?;
+        for view in control.get::<Vec<RefView>>("/v1/refs", &[("history", "true")])? {
+            let id: ObjectId = view.id.parse()?;
+            if view.name.starts_with(REPOSITORIES) {
+                known.repositories.push(id.blob);
+            }
             if is_internal(&view.name) {
                 known.internal.insert(id);
-            } else {
-                known.names.entry(id).or_default().push(view.name);
+                continue;
             }
+            for past in view.history.iter().filter(|past| past.id != view.id) {
+                // A version in which the name was removed has no id.
+                let Ok(id) = past.id.parse() else { continue };
+                let former = FormerName { name: view.name.clone(), version: past.version };
+                known.former.entry(id).or_default().push(former);
+            }
+            known.names.entry(id).or_default().push(view.name);
         }
         let blob = |blob| ObjectId { kind: ObjectKind::Blob, blob };
         for link in vm::known(&control)? {
@@ -146,6 +178,25 @@ impl Known {
         }
         known.internal.retain(|id| !known.names.contains_key(id));
         Ok(known)
+    }
+
+    /// Marks the pinned blobs of repositories as internal, unless users know them by a name or a URL.
+    fn mark_repositories(
+        &mut self,
+        velod: &mut Client,
+        pins: &BTreeSet<ObjectId>,
+        urls: &BTreeMap<ObjectId, String>,
+    ) -> anyhow::Result<()> {
+        let is_known =
+            |id| self.names.contains_key(id) || self.former.contains_key(id) || urls.contains_key(id);
+        let unnamed: Vec<ObjectId> =
+            pins.iter().filter(|id| id.kind == ObjectKind::Blob && !is_known(*id)).copied().collect();
+        let mut others = unnamed.iter().map(|id| id.blob).collect();
+        for head in &self.repositories {
+            super::repo::blobs::remove_from(&mut others, velod, *head)?;
+        }
+        self.internal.extend(unnamed.into_iter().filter(|id| !others.contains(&id.blob)));
+        Ok(())
     }
 }
 
@@ -175,8 +226,10 @@ fn roots(node: &Node) -> anyhow::Result<()> {
     });
     let pins: BTreeSet<ObjectId> = velod.pins()?.into_iter().chain(kept(&mut velod)?).collect();
     let mut urls = imported::all(&mut velod)?;
-    let all: BTreeSet<ObjectId> =
+    known.mark_repositories(&mut velod, &pins, &urls)?;
+    let current: BTreeSet<ObjectId> =
         known.names.keys().chain(&known.internal).chain(urls.keys()).chain(&pins).copied().collect();
+    let all: BTreeSet<ObjectId> = known.former.keys().chain(&current).copied().collect();
     let all: Vec<ObjectId> = all.into_iter().collect();
     let here = stats(&mut velod, &all.iter().map(|id| id.blob).collect::<Vec<_>>())?;
     let mut items = Vec::new();
@@ -201,11 +254,15 @@ fn roots(node: &Node) -> anyhow::Result<()> {
             complete =
                 stats(&mut velod, &named)?.iter().all(|stat| stat.as_ref().is_some_and(|s| s.complete));
         }
+        if !complete && !current.contains(&id) {
+            continue; // the remains of an old version
+        }
         items.push(Root {
             id: id.to_string(),
             bytes,
             entries,
             names: known.names.remove(&id).unwrap_or_default(),
+            former_names: known.former.remove(&id).unwrap_or_default(),
             pinned,
             complete,
             delta,
@@ -214,13 +271,20 @@ fn roots(node: &Node) -> anyhow::Result<()> {
         });
     }
     node.output.answer(&json!({ "ok": true, "items": items }), || {
-        let shown = items.iter().filter(|root| !root.internal);
-        let mut rows: Vec<Vec<String>> = shown.map(Root::row).collect();
-        if rows.is_empty() {
-            return "This node has no content yet: `velo put PATH --name NAME` adds some.".into();
+        let mut shown: Vec<&Root> = items.iter().filter(|root| !root.internal).collect();
+        // Old versions follow their name, the newest first. Content without a name is last.
+        shown.sort_by_cached_key(|root| {
+            let title = root.title().map(|(name, version)| (name, version.map(std::cmp::Reverse)));
+            (title.is_none(), title)
+        });
+        let rows: Vec<Vec<String>> = shown.into_iter().map(Root::row).collect();
+        match (rows.is_empty(), known.repositories.is_empty()) {
+            (true, true) => "This node has no content yet: `velo put PATH --name NAME` adds some.".into(),
+            (true, false) => {
+                "This node has no files or directories. `velo repo ls` lists Git repositories.".into()
+            }
+            (false, _) => output::table(&["name", "size", "files", "state", "id"], &[1, 2], &rows),
         }
-        rows.sort_by_key(|row| (row[0] == "-", row[0].clone()));
-        output::table(&["name", "size", "files", "state", "id"], &[1, 2], &rows)
     })
 }
 

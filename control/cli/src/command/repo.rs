@@ -1,5 +1,6 @@
 //! `velo repo`: Git repositories that are the same on all nodes.
 
+pub mod blobs;
 mod hook;
 
 use std::fs;

@@ -1,0 +1,52 @@
+//! Finds the blobs that the primary of a repository pins: the updates of its log, its snapshots, and the files that these name.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt as _;
+
+use velo_object::BlobId;
+use velo_proto::signed::{Signed, Statement};
+use velo_repository::{Snapshot, Update};
+use velo_socket::Client;
+
+use crate::get;
+
+/// The size of the largest update or snapshot.
+const ENTRY_BYTES: u64 = 128 << 20;
+/// The search ends after so many updates that are not pinned. A former primary has its pinned updates behind those of its successor.
+const UNPINNED_UPDATES: usize = 256;
+
+/// Removes the blobs of the log that ends with `head` from `blobs`. An entry that is missing or damaged ends the search.
+pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobId) -> anyhow::Result<()> {
+    let (mut next, mut last_snapshot, mut unpinned) = (Some(head), None, 0);
+    while let Some(id) = next.filter(|_| !blobs.is_empty() && unpinned < UNPINNED_UPDATES) {
+        let Some(update) = entry::<Update>(velod, id) else { break };
+        next = update.earlier.first().copied();
+        if !velod.stat_one(id)?.is_some_and(|stat| stat.pinned) {
+            unpinned += 1;
+            continue;
+        }
+        let snapshot = update.snapshot.blob;
+        let mut named: Vec<BlobId> = update.content().map(|content| content.blob).collect();
+        if last_snapshot.replace(snapshot) != Some(snapshot)
+            && let Some(snapshot) = entry::<Snapshot>(velod, snapshot)
+        {
+            named.extend(snapshot.content().map(|content| content.blob));
+        }
+        for blob in named.into_iter().chain([id, snapshot]) {
+            blobs.remove(&blob);
+        }
+    }
+    Ok(())
+}
+
+/// Reads an entry from the store. The signature is not checked, because the result only selects the rows of a list.
+fn entry<T: Statement>(velod: &mut Client, id: BlobId) -> Option<T> {
+    let content = get::open(velod, id).ok().filter(|content| content.size_bytes <= ENTRY_BYTES)?;
+    let mut bytes = vec![0; content.size_bytes as usize];
+    content.file.read_exact_at(&mut bytes, content.offset_bytes).ok()?;
+    // With the hash checked, the log cannot contain a cycle.
+    if BlobId::of(&bytes) != id {
+        return None;
+    }
+    postcard::from_bytes::<Signed>(&bytes).ok()?.read().ok()
+}
