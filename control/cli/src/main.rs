@@ -23,6 +23,7 @@ mod progress;
 mod put;
 mod readers;
 mod remote_helper;
+mod running;
 mod service;
 mod speed_test;
 mod supervise;

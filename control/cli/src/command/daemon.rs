@@ -4,6 +4,7 @@ use anyhow::Context;
 use rustix::process::{Pid, Signal};
 
 use crate::node::Node;
+use crate::running::Settings;
 
 /// Run one of the two daemons, as systemd does (`velo up` runs both)
 #[derive(Debug, clap::Subcommand)]
@@ -42,6 +43,8 @@ impl Daemon {
         match self {
             Self::Data(parent) => {
                 parent.follow()?;
+                // velod must start on a full disk, too. Without the record, commands report their own configuration.
+                let _ = Settings::record(node);
                 velod::run(node.config.clone())
             }
             Self::Control(parent) => {

@@ -3,13 +3,14 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
-use velo_control::client::{JobView, PeerView, RefView, SessionView, StatusView};
+use velo_control::client::{JobView, PeerView, RefView, SessionView, Severity, StatusView};
 use velo_control::refs::is_internal;
 
 use super::stat::short;
 use crate::control::Control;
 use crate::node::Node;
 use crate::output;
+use crate::running::Settings;
 
 /// Show the state of this node: cluster, connections, transfers, problems
 #[derive(Debug, clap::Args)]
@@ -23,17 +24,22 @@ pub struct Status {
 struct Names {
     nodes: HashMap<String, String>,
     contents: HashMap<String, String>,
+    /// The number of names that `velo ref ls` lists.
+    count: Option<u64>,
 }
 
 impl Names {
     /// Where control does not say them, ids do.
     fn ask(control: &Control) -> Self {
         let peers: Vec<PeerView> = control.get("/v1/peers", &[]).unwrap_or_default();
-        let refs: Vec<RefView> = control.get("/v1/refs", &[]).unwrap_or_default();
-        let refs = refs.into_iter().filter(|view| !is_internal(&view.name));
+        let mut refs: Option<Vec<RefView>> = control.get("/v1/refs", &[]).ok();
+        if let Some(refs) = &mut refs {
+            refs.retain(|view| !is_internal(&view.name));
+        }
         Self {
+            count: refs.as_ref().map(|refs| refs.len() as u64),
             nodes: peers.into_iter().map(|peer| (peer.node, peer.name)).collect(),
-            contents: refs.map(|view| (view.id, view.name)).collect(),
+            contents: refs.into_iter().flatten().map(|view| (view.id, view.name)).collect(),
         }
     }
 
@@ -90,14 +96,16 @@ impl Status {
                 "{}, {} up, {}{authority}",
                 output::id(&status.cluster),
                 output::count(status.members, "node"),
-                output::count(status.refs, "name"),
+                output::count(names.count.unwrap_or(status.refs), "name"),
             ),
         );
         line("running for", output::duration(status.up_ms / 1000));
         line("HTTP API", format!("http://{}", status.http));
         line("gossip", status.gossip.clone());
         line("data", node.data_dir().display().to_string());
-        for (number, dir) in (1..).zip(&node.config.store.dirs) {
+        let running = Settings::of(node);
+        let added = node.config.store.dirs.iter().filter(|dir| !running.dirs.contains(dir));
+        for (number, dir) in (1..).zip(running.dirs.iter().chain(added)) {
             let figure = |name: &str| {
                 let name = format!("store_dir_{name}{{disk=\"{number}\"}}");
                 status.gauges.iter().find(|(key, _)| **key == name).map(|(_, value)| *value)
@@ -146,7 +154,13 @@ impl Status {
             line("worker", worker.clone());
         }
         for note in &status.notes {
-            line("note", note.clone());
+            let problem = status.problems.iter().find(|problem| problem.text == *note);
+            let key = match problem.map(|problem| problem.severity) {
+                Some(Severity::Error) => "error",
+                Some(Severity::Warning) => "warning",
+                Some(Severity::Note) | None => "note",
+            };
+            line(key, note.clone());
         }
         if self.counters {
             for (name, value) in status.counters.iter().chain(&status.gauges) {
@@ -160,7 +174,7 @@ impl Status {
 fn connection(session: &SessionView, names: &Names) -> String {
     let address = if output::is_long() { format!(" at {}", session.address) } else { String::new() };
     format!(
-        "{}{address} over {}{}: {} received, {} sent",
+        "{}{address} over {}{}: {} in, {} out",
         names.node(&session.node),
         session.fabric,
         output::link(session.rtt_us, session.loss_ppm),

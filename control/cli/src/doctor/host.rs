@@ -10,9 +10,10 @@ use velo_config::{Fabric, Poll};
 use super::{Finding, Verdict};
 use crate::node::Node;
 use crate::output;
+use crate::running::Settings;
 
-/// What a UDP socket should be able to buffer: some milliseconds at 100 Gbit/s.
-const SOCKET_BYTES: u64 = 8 << 20;
+/// What a UDP socket should be able to buffer. velod asks for this size, and logs a warning if it gets less.
+const SOCKET_BYTES: u64 = 16 << 20;
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 pub(super) fn look(node: &Node) -> Vec<Finding> {
@@ -21,8 +22,10 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
         vec![huge_pages(node), locked_memory(node, velod), descriptors(velod), socket_buffers()];
     findings.extend(cores(node));
     findings.extend(disk(node.data_dir()));
-    findings.extend(node.config.store.dirs.iter().map(|dir| content_disk(dir)));
-    findings.extend(rate_limits(&node.config.net.limits));
+    let running = Settings::of(node);
+    let added = node.config.store.dirs.iter().filter(|dir| !running.dirs.contains(dir));
+    findings.extend(running.dirs.iter().chain(added).map(|dir| content_disk(dir)));
+    findings.extend(rate_limits(&running.limits));
     findings
 }
 
@@ -196,7 +199,7 @@ fn content_disk(dir: &Path) -> Finding {
                 Verdict::Error,
                 "disk",
                 found,
-                "create this directory, or remove it from `store.dirs`",
+                "mount the disk or create the directory, or remove it from `store.dirs`",
             )
         }
     }
