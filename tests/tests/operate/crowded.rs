@@ -166,6 +166,16 @@ fn the_page_has_room_for_200_members() {
     }
     browser.run("const find = document.querySelector('#find'); find.value = 'gpu-094'; find.dispatchEvent(new Event('input'))");
     assert_eq!(browser.run(rows), 1);
+    // Of the finished transfers of a name, the page shows the newest, unless that is only a small step such as the list of files.
+    let shown_job = |received: [u64; 2]| {
+        let transfers = [0, 1].map(|job| {
+            json!({ "job": job, "what": "model", "state": "complete", "total_bytes": received[job], "received_bytes": received[job], "elapsed_ms": 1 })
+        });
+        browser.run(&format!("return chosen({}, 2)[0].map((transfer) => transfer.job)", json!(transfers)))
+    };
+    assert_eq!(shown_job([30_000_000, 12_000_000]), json!([1]));
+    assert_eq!(shown_job([30_000_000, 300]), json!([0]));
+    assert_eq!(shown_job([300, 30_000_000]), json!([1]));
     // As long as a moment takes to come, and some more.
     let began = "return performance.now()";
     let before = browser.run(began).as_f64().expect("a time");

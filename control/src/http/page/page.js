@@ -102,22 +102,28 @@ function showProblems(problems) {
 
 const ended = ({ state }) => state !== "running" && state !== "waiting";
 const unnamed = ({ what }) => /^(blob|tree):/.test(what);
-const internal = ({ what }) => /^(deltas|repositories)\//.test(what);
+const internal = ({ what }) => /^(deltas\/|repositories\/|profiles\/[0-9a-f]{64}$)/.test(what);
 const called = (transfer) => (unnamed(transfer) ? `${transfer.what.startsWith("tree") ? "directory" : "file"} ${transfer.what.slice(5, 17)}` : transfer.what);
 
-// What people care about. Several transfers with one name are parts of one, such as the list of files and the files: the largest stands for them.
+// Whether a transfer takes the row of an earlier one with the same name. A small one does not displace a larger one: it is a step of the
+// same command, such as a directory's list of files.
+function replaces(later, earlier) {
+  if (!ended(earlier)) return !ended(later) && later.total_bytes >= earlier.total_bytes;
+  const small = later.received_bytes < Math.min(SMALL_BYTES, earlier.received_bytes);
+  return !(small && later.state === "complete" && earlier.state === "complete");
+}
+
+// The transfers that people care about, one for each name, and how many others there are.
 function chosen(transfers, now) {
   const best = new Map();
   let others = 0;
-  for (const transfer of transfers) {
+  for (const transfer of [...transfers].sort((one, other) => one.job - other.job)) {
     if (internal(transfer) || (transfer.state === "complete" && unnamed(transfer) && transfer.total_bytes < SMALL_BYTES)) {
       others += 1;
       continue;
     }
-    const weight = (one) => [ended(one) ? 0 : 1, one.total_bytes, one.job];
     const known = best.get(transfer.what);
-    const place = known ? weight(transfer).findIndex((part, at) => part !== weight(known)[at]) : 0;
-    if (!known || (place >= 0 && weight(transfer)[place] > weight(known)[place])) best.set(transfer.what, transfer);
+    if (!known || replaces(transfer, known)) best.set(transfer.what, transfer);
   }
   const shown = [...best.values()].sort((one, other) => ended(one) - ended(other) || other.job - one.job);
   let finished = 0;

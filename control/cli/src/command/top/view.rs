@@ -64,21 +64,31 @@ fn speed(transfer: &Transfer) -> u64 {
     }
 }
 
-/// The transfers that people care about, and how many others there are. Several with one name are parts of one, such as a directory's list
-/// of files and the files: the largest stands for them.
+/// Whether a transfer takes the row of an earlier one with the same name. A small one does not displace a larger one: it is a step of the
+/// same command, such as a directory's list of files.
+fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
+    if !has_ended(earlier) {
+        return !has_ended(later) && later.total_bytes >= earlier.total_bytes;
+    }
+    let is_small = later.received_bytes < SMALL_BYTES.min(earlier.received_bytes);
+    !(is_small && later.state == "complete" && earlier.state == "complete")
+}
+
+/// The transfers that people care about, one for each name, and how many others there are.
 fn chosen(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
     let mut by_name: BTreeMap<&str, &Transfer> = BTreeMap::new();
     let mut others = 0;
-    for transfer in transfers {
+    let mut in_order: Vec<&Transfer> = transfers.iter().collect();
+    in_order.sort_by_key(|transfer| transfer.job);
+    for transfer in in_order {
         let named = !transfer.what.starts_with("blob:") && !transfer.what.starts_with("tree:");
         let small = transfer.state == "complete" && transfer.total_bytes < SMALL_BYTES && !named;
         if small || is_internal(&transfer.what) {
             others += 1;
             continue;
         }
-        let weight = |transfer: &Transfer| (!has_ended(transfer), transfer.total_bytes, transfer.job);
         let best = by_name.entry(&transfer.what).or_insert(transfer);
-        if weight(transfer) > weight(best) {
+        if replaces(transfer, best) {
             *best = transfer;
         }
     }
