@@ -176,10 +176,10 @@ pub fn seconds(seconds: f64) -> String {
     }
 }
 
-/// ` (0.25 ms, 0.01 % retries)`: how a path does, where that is known.
+/// ` (0.25 ms, 0.01 % retries)`: how a path does, where that is known. Retries that round to zero are left out.
 pub fn link(rtt_us: Option<u64>, loss_ppm: Option<u64>) -> String {
     let rtt = rtt_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0));
-    let loss = loss_ppm.map(|ppm| format!("{:.2} % retries", ppm as f64 / 10_000.0));
+    let loss = loss_ppm.filter(|ppm| *ppm >= 50).map(|ppm| format!("{:.2} % retries", ppm as f64 / 10_000.0));
     let known: Vec<_> = rtt.into_iter().chain(loss).collect();
     if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
 }

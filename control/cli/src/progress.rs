@@ -34,12 +34,8 @@ impl Progress {
     /// Begins to show `what`, of `total` bytes (0: not known yet).
     pub fn begin(output: &Output, what: &str, total: u64) -> Self {
         let shown = !output.quiet && !output.json;
-        let bar = (shown && output.terminal).then(|| {
-            let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr_with_hz(10));
-            bar.set_prefix(what.to_owned());
-            bar.enable_steady_tick(Duration::from_millis(200));
-            bar
-        });
+        let bar = (shown && output.terminal)
+            .then(|| ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr_with_hz(10)));
         let now = Instant::now();
         let progress = Self {
             bar,
@@ -53,7 +49,12 @@ impl Progress {
             since: now,
             spent: Vec::new(),
         };
+        // The style comes first, because the prefix draws the bar.
         progress.style();
+        if let Some(bar) = &progress.bar {
+            bar.set_prefix(what.to_owned());
+            bar.enable_steady_tick(Duration::from_millis(200));
+        }
         progress
     }
 

@@ -4,13 +4,15 @@
 const LEAST_TEXT: usize = 24;
 /// Other columns are not made narrower than this.
 const LEAST: usize = 8;
+/// A narrower cell keeps only its beginning, which is the useful part of an id.
+const LEAST_WITH_END: usize = 16;
 /// What stands between two columns.
 const GAP: usize = 2;
 /// The longest key at the beginning of a line under whose text the next line begins.
 const LONGEST_KEY: usize = 26;
 
 /// Columns under headings. Numbers (columns in `right`) are aligned to the right. Where the table is wider than `columns`, text in the last
-/// column is broken at words, and long cells elsewhere end with `…`.
+/// column is broken at words, and long cells elsewhere lose their middle.
 pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns: Option<usize>) -> String {
     let natural = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| width(cell));
@@ -113,11 +115,15 @@ fn broken(text: &str, first: usize, others: usize) -> Vec<String> {
     lines
 }
 
+/// Replaces the middle of a long cell with `…`. Names often differ only at their end, such as in the tag.
 fn cut(cell: &str, columns: usize) -> String {
     if width(cell) <= columns {
         return cell.to_owned();
     }
-    cell.chars().take(columns.saturating_sub(1)).chain(['…']).collect()
+    let (chars, kept) = (cell.chars().collect::<Vec<char>>(), columns.saturating_sub(1));
+    let tail = if columns < LEAST_WITH_END { 0 } else { kept / 2 };
+    let (start, end) = (&chars[..kept - tail], &chars[chars.len() - tail..]);
+    start.iter().chain(&['…']).chain(end).collect()
 }
 
 /// The columns that a text takes: its colours take none.

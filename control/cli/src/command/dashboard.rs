@@ -15,7 +15,7 @@ impl Dashboard {
         let (address, url) = (control.address(), control.page());
         let port = address.rsplit_once(':').map_or("", |(_, port)| port);
         node.output.note(format!(
-            "The address gives full access to this node. From another machine, first run: ssh -L {port}:{address} {}",
+            "The address gives full access to this node. From another machine, first run:\n  ssh -L {port}:{address} {}",
             node.config.node_name()
         ));
         node.output.answer(&json!({ "ok": true, "url": url }), || url.clone())

@@ -178,7 +178,7 @@ impl Pruned {
         for (bytes, what) in [
             (pinned_bytes, "is pinned or in use"),
             (named_bytes, "is cache with a name: `velo prune --all` removes it"),
-            (old_versions_bytes, "belongs to old versions of names: `velo prune --old-versions` removes it"),
+            (old_versions_bytes, "is in old versions of names: `velo prune --old-versions` removes it"),
         ] {
             if bytes > 0 {
                 text.push_str(&format!("{:>8} {what}\n", output::bytes(bytes)));

@@ -101,7 +101,7 @@ impl Replicate {
                     let copies =
                         if view.desired == 1 { "1 copy" } else { &format!("{} copies", view.desired) };
                     format!(
-                        "The cluster keeps {copies} of {what}. `velo replicate status` shows the progress."
+                        "The policy asks for {copies} of {what}.\n`velo replicate status` shows the progress."
                     )
                 })
             }
