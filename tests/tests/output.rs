@@ -1,0 +1,238 @@
+//! What commands show to people: lists, findings, errors, and the log in a terminal of 80 columns.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use velo_tests::content::random_file;
+use velo_tests::repository::{Author, git};
+use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
+
+const MIB: u64 = 1 << 20;
+const COLUMNS: usize = 80;
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("a path in UTF-8")
+}
+
+fn put(node: &Node, path: &Path, name: &str) -> String {
+    node.json(&["put", text(path), "--name", name])["id"].as_str().expect("an id").to_owned()
+}
+
+/// Puts a new version of a name on the first node, and waits until the second node knows it.
+fn publish(cluster: &Cluster, name: &str, seed: u64, size_bytes: u64) -> String {
+    let file = cluster.path("source");
+    random_file(&file, seed, size_bytes);
+    let id = put(&cluster.nodes[0], &file, name);
+    wait_until("the name has arrived", || cluster.nodes[1].ok(&["--json", "ref", "ls"]).contains(&id));
+    id
+}
+
+fn items(node: &Node) -> Vec<Value> {
+    node.json(&["ls"])["items"].as_array().expect("a list").clone()
+}
+
+/// The first column of `velo ls`.
+fn listed(node: &Node) -> Vec<String> {
+    let name = |line: &str| line.split("  ").next().expect("a name").to_owned();
+    node.ok(&["ls"]).lines().skip(1).map(name).collect()
+}
+
+/// A `velo` command in a terminal of 80 columns without colours.
+fn in_terminal(node: &Node, arguments: &[&str]) -> Command {
+    let velo = node.command(arguments);
+    let words = std::iter::once(velo.get_program()).chain(velo.get_args());
+    let words: Vec<String> = words.map(|word| format!("'{}'", word.to_str().expect("UTF-8"))).collect();
+    let mut script = Command::new("script");
+    script.args(["-qfec", &format!("stty cols {COLUMNS} rows 50; exec {}", words.join(" ")), "/dev/null"]);
+    script.env("SHELL", "/bin/sh").env("TERM", "xterm").env("NO_COLOR", "1").stdin(Stdio::piped());
+    script
+}
+
+/// All that a command writes to its terminal.
+fn screen(node: &Node, arguments: &[&str]) -> String {
+    let mut script = in_terminal(node, arguments).stdout(Stdio::piped()).spawn().expect("script starts");
+    let _keyboard = script.stdin.take();
+    String::from_utf8(script.wait_with_output().expect("it ends").stdout).expect("UTF-8")
+}
+
+fn assert_fits(shown: &str) {
+    let long: Vec<&str> = shown.lines().filter(|line| line.trim_end().chars().count() > COLUMNS).collect();
+    assert!(long.is_empty(), "{long:#?} in\n{shown}");
+}
+
+#[test]
+fn ls_shows_old_versions_under_their_name() {
+    let cluster = Cluster::start(2);
+    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let ids = [1, 2, 3].map(|version| {
+        let id = publish(&cluster, "model", version, MIB);
+        if version != 2 {
+            b.ok(&["pin", &id]);
+            b.ok(&["unpin", &id]);
+        }
+        id
+    });
+    assert_eq!(listed(a), ["model", "model, version 2", "model, version 1"]);
+    assert_eq!(listed(b), ["model", "model, version 1"], "it has not fetched version 2");
+    let old = items(b).into_iter().find(|item| item["id"] == ids[0]).expect("version 1 is listed");
+    assert_eq!(old["former_names"], json!([{ "name": "model", "version": 1 }]));
+    assert_eq!((&old["names"], &old["pinned"]), (&json!([]), &json!(false)));
+    b.ok(&["prune"]);
+    assert_eq!(listed(b), ["model"]);
+}
+
+#[test]
+fn ls_and_status_hide_the_parts_of_repositories() {
+    let cluster = Cluster::start(1);
+    let (node, origin) = (&cluster.nodes[0], cluster.path("origin.git"));
+    let mut author = Author::new(&cluster.path("work.git"), 1);
+    author.write("main", 3);
+    git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
+    node.ok(&["repo", "add", text(&origin), "--name", "project"]);
+    for _ in 0..2 {
+        author.write("main", 2);
+        git(author.dir(), &["push", "--quiet", text(&origin), "main"]);
+    }
+    // A push pins its update before the name of the repository refers to it.
+    wait_until("all parts are internal", || items(node).iter().all(|item| item["internal"] == true));
+    assert!(items(node).len() >= 6, "--json lists the updates, their packs and the snapshot");
+    assert!(node.ok(&["ls"]).contains("velo repo ls"));
+    assert!(node.ok(&["status"]).contains(" 0 names"));
+
+    let file = cluster.path("unnamed");
+    random_file(&file, 1, 1000);
+    node.ok(&["put", text(&file)]);
+    assert_eq!(listed(node), ["-"], "a file without a name is no part of a repository");
+}
+
+#[test]
+fn doctor_and_status_report_the_settings_of_the_running_node() {
+    let mut cluster = Cluster::start(1);
+    let disks = ["disk1", "disk2"].map(|name| cluster.path(name));
+    disks.iter().for_each(|dir| fs::create_dir(dir).expect("a directory"));
+    let (away, dirs) = (cluster.path("away"), format!("store.dirs={},{}", text(&disks[0]), text(&disks[1])));
+    let node = &mut cluster.nodes[0];
+    let doctor = |node: &Node| String::from_utf8(node.run(&["doctor"]).stdout).expect("UTF-8");
+    assert!(!doctor(node).contains("rate limits"));
+
+    node.stop();
+    node.up(&["--set", "net.limits.upload=16Mbit/s", "--set", &dirs]);
+    let found = doctor(node);
+    assert!(found.contains("`net.limits.upload` is 16Mbit/s") && found.contains(text(&disks[1])), "{found}");
+
+    fs::rename(&disks[1], away).expect("it is renamed");
+    wait_until("status calls the failed disk an error", || {
+        let status = node.ok(&["status"]);
+        status.contains(&format!("{}: FAILED", text(&disks[1])))
+            && status.lines().any(|line| line.starts_with("error ") && line.contains("have failed (1 of 2)"))
+    });
+
+    node.stop();
+    assert!(!doctor(node).contains("rate limits"), "the record of a stopped node does not count");
+}
+
+#[test]
+fn a_failed_connection_is_reported_in_plain_words() {
+    let cluster = Cluster::start(1);
+    // A socket that is bound and does not listen refuses connections, and no other test can take its port.
+    use rustix::net::{AddressFamily, SocketType};
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
+    rustix::net::bind(&socket, &std::net::SocketAddr::from(([127, 0, 0, 1], 0))).expect("a port");
+    let address = std::net::TcpListener::from(socket);
+    let url = format!("http://{}/file", address.local_addr().expect("its address"));
+    let dest = cluster.path("dest");
+    for command in [&["get", &url, text(&dest)][..], &["--json", "warm", &url, "--nodes", "all"]] {
+        let output = cluster.nodes[0].run(command);
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+        assert_eq!(output.status.code(), Some(4), "{said}");
+        assert!(said.contains("the connection failed") && !said.contains("comes about"), "{said}");
+    }
+}
+
+#[test]
+fn top_shows_the_newest_transfer_of_a_name() {
+    let cluster = Cluster::start(2);
+    let node = &cluster.nodes[1];
+    let row = || node.ok(&["top"]).lines().find(|line| line.starts_with("model ")).unwrap_or("").to_owned();
+    // The second version is the smaller one.
+    for (size_bytes, shown) in [(3 * MIB, "3.15 MB  done"), (2 * MIB, "2.10 MB  done")] {
+        publish(&cluster, "model", size_bytes, size_bytes);
+        node.ok(&["pin", "model"]);
+        wait_until(shown, || row().contains(shown));
+    }
+}
+
+#[test]
+fn long_names_keep_their_tag_in_a_terminal() {
+    if !has_program("script") {
+        return skip("tables in a terminal: script is missing");
+    }
+    let cluster = Cluster::start(1);
+    let (node, file) = (&cluster.nodes[0], cluster.path("file"));
+    for (seed, tag) in [(1, "prod"), (2, "staging")] {
+        random_file(&file, seed, 1000);
+        put(node, &file, &format!("models/an-organisation/Meta-Llama-3.1-70B-Instruct-FP8:{tag}"));
+    }
+    let shown = screen(node, &["ls"]);
+    assert_fits(&shown);
+    assert!(["…", ":prod ", ":staging "].iter().all(|part| shown.contains(part)), "{shown}");
+}
+
+#[test]
+fn progress_begins_with_its_label() {
+    if !has_program("script") {
+        return skip("progress in a terminal: script is missing");
+    }
+    let cluster = Cluster::start(1);
+    let file = cluster.path("file");
+    random_file(&file, 1, MIB);
+    let shown = screen(&cluster.nodes[0], &["put", text(&file)]);
+    assert!(shown.contains("putting") && !shown.contains('█'), "{shown}");
+}
+
+#[test]
+fn the_log_fits_a_terminal_and_keeps_its_format_in_a_file() {
+    if !has_program("script") {
+        return skip("the log in a terminal: script is missing");
+    }
+    // The log names the data directory, and a path is never split.
+    let mut cluster =
+        Cluster::start_with(1, &Settings { within: Some("/tmp".into()), ..Settings::default() });
+    let screen = cluster.path("screen");
+    let node = &mut cluster.nodes[0];
+    let id = node.id();
+    node.stop();
+    let log = node.log();
+    let ready = log.lines().find(|line| line.contains("velod is ready")).expect("a line");
+    assert!(
+        ready.contains(&format!("Z  INFO velod is ready node={id} ")) && &ready[10..11] == "T",
+        "{ready}"
+    );
+
+    let to = File::create(&screen).expect("a file");
+    let _script = Terminal(in_terminal(node, &["up"]).stdout(to).spawn().expect("script starts"));
+    let shown = || fs::read_to_string(&screen).expect("text");
+    wait_until("the node is up", || {
+        ["velo is up", "velo-control is ready"].iter().all(|t| shown().contains(t))
+    });
+    let shown = shown();
+    assert_fits(&shown);
+    assert!(shown.contains(&format!("Z  INFO velod is ready node={} ", &id[..12])), "{shown}");
+    assert!(shown.contains(&format!("\n{:16}", "")), "long lines continue under their text: {shown}");
+    assert!(!shown.contains('\x1b'), "NO_COLOR is set: {shown}");
+}
+
+/// A running `script`. Its command gets Ctrl-C when the test ends.
+struct Terminal(std::process::Child);
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        if let Some(keyboard) = &mut self.0.stdin {
+            let _ = keyboard.write_all(b"\x03");
+        }
+        let _ = self.0.wait();
+    }
+}
