@@ -253,7 +253,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
             return Err(doubled.into());
         }
     }
-    tracing::info!("velo-control stops");
+    tracing::info!("velo-control is stopping");
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     let _ = std::fs::remove_file(paths.control_ready());
     let leaving = async {

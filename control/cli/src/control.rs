@@ -191,15 +191,10 @@ impl Control {
             return Ok(bytes);
         }
         match serde_json::from_slice::<ErrorBody>(&bytes) {
-            Ok(body) => Err(Failure::named(&body.error.code, reworded(&body.error.message))),
+            Ok(body) => Err(Failure::named(&body.error.code, body.error.message)),
             Err(_) => Err(anyhow::anyhow!("velo-control answered {path} with status {status}")),
         }
     }
-}
-
-/// An error text of velo-control in the words for users. Nodes recognise a failed connection by a fixed phrase, which cannot change.
-pub fn reworded(text: &str) -> String {
-    text.replace("no connection comes about", "the connection failed")
 }
 
 /// Whether a URL means the server that listens at `address` on this host.

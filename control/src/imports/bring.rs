@@ -22,6 +22,8 @@ use crate::velod::VelodError;
 
 /// What a node says that may not read a file: part of the message of [`RemoteError::Denied`](crate::remote::RemoteError), which older nodes send, too.
 const REFUSED: &str = "may not be read";
+/// [`NO_CONNECTION`] between nodes. Nodes of all releases match on this text, so it must not change.
+pub(super) const NO_CONNECTION_SENT: &str = "no connection comes about";
 /// How long a node that cannot read from a place is not asked about it again. Somebody may have given it credentials, or a way there, since.
 const REMEMBERED: Duration = Duration::from_secs(120);
 /// How many of them are remembered.
@@ -143,7 +145,9 @@ impl Imports {
                     }
                     Err(why) => failed(why),
                 },
-                Ok(Reply::Fetching(Fetching::Failed(why))) => failed(why),
+                Ok(Reply::Fetching(Fetching::Failed(why))) => {
+                    failed(why.replace(NO_CONNECTION_SENT, NO_CONNECTION))
+                }
                 Ok(Reply::Fetching(Fetching::InSegments)) => Said::Declined,
                 Ok(Reply::Fetching(Fetching::Waiting { read_bytes, why, seconds })) => {
                     read.fetch_max(read_bytes, Ordering::Relaxed);

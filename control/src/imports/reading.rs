@@ -16,6 +16,7 @@ use velo_socket::Ingested;
 use super::mapping::Mapping;
 use super::{ImportError, Imports, caught, version};
 use crate::directory::Purpose;
+use crate::remote::NO_CONNECTION;
 use crate::remote::{Digest, Pour, Remote, RemoteError, begun, server, shown, waiting_for};
 use crate::velod::VelodError;
 use crate::{lock, tasks};
@@ -73,7 +74,9 @@ impl Imports {
             return match failed {
                 None if reading.begun.load(Ordering::Relaxed) => reading.progress(&file.url),
                 None => Fetching::Queued(self.read_by_now(&readings)),
-                Some((_, why)) => Fetching::Failed(why),
+                Some((_, why)) => {
+                    Fetching::Failed(why.replace(NO_CONNECTION, super::bring::NO_CONNECTION_SENT))
+                }
             };
         }
         if readings.len() >= MOST {
@@ -204,7 +207,6 @@ mod tests {
     use axum::http::header;
 
     use super::*;
-    use crate::remote::NO_CONNECTION;
     use crate::remote::mock::{file, serve};
     use crate::tests::{Node, cluster};
     use velo_proto::questions::Version;

@@ -16,9 +16,8 @@ use super::waiting::retry_after;
 use super::xml::Reason;
 use super::{CONNECT, Edition, Expected, FIRST_BYTE, RemoteError, STALLED, provide_tls, shown};
 
-/// Marks the error of a server that this node cannot connect to. Nodes of all releases match on this text to pass the download on, so it must
-/// not change. The command line shows other words (`reworded` in `control/cli/src/control.rs`).
-pub(crate) const NO_CONNECTION: &str = "no connection comes about";
+/// Marks the error of a server that this node cannot connect to.
+pub(crate) const NO_CONNECTION: &str = "the connection failed";
 /// The longest answer in which a reason is looked for, in bytes.
 const MOST_REASON_BYTES: usize = 64 << 10;
 

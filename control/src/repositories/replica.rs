@@ -102,7 +102,7 @@ impl Repositories {
         lock(&hosted.shown).lost = None;
         let last = log.last.as_ref().expect("the log has an end");
         if applied.changed > 0 {
-            tracing::info!(repository = %hosted.name, sequence = last.update.sequence, refs = applied.changed, "followed");
+            tracing::info!(repository = %hosted.name, sequence = last.update.sequence, refs = applied.changed, "the replica is updated");
         }
         for kept in &applied.kept {
             tracing::warn!(repository = %hosted.name, kept, "a ref was changed here and elsewhere; its local value is kept");
@@ -208,7 +208,7 @@ impl Repositories {
         }
         let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
         let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::info!(repository = %name, refs = snapshot.refs.len(), bytes, ms, "a replica begins");
+        tracing::info!(repository = %name, refs = snapshot.refs.len(), bytes, ms, "created a replica");
         Ok(snapshot)
     }
 

@@ -345,7 +345,7 @@ fn failed(error: &std::io::Error) -> String {
     use std::io::ErrorKind;
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            "the connection broke off: its velod stopped or was killed, or the network failed".to_owned()
+            "the connection ended: its velod stopped or was killed, or the network failed".to_owned()
         }
         _ => format!("the connection failed: {error}"),
     }

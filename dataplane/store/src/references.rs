@@ -252,7 +252,7 @@ impl References {
         let state = reference.state();
         if state == State::Changed && self.forget_one(reference) {
             let path = reference.path().display();
-            tracing::info!(blob = %reference.id, %path, "this file has changed or gone: this node has the blob no more");
+            tracing::info!(blob = %reference.id, %path, "this file was changed or deleted, so the node no longer has the blob");
         }
         state
     }

@@ -51,7 +51,7 @@ impl Warm {
         let begun = Instant::now();
         let interrupt = Interrupt::catch()?;
         let control = node.control()?;
-        let mut view: WarmView = control.post("/v1/warm", &self.request(&control)).map(for_users)?;
+        let mut view: WarmView = control.post("/v1/warm", &self.request(&control))?;
         let path = format!("/v1/warm/{}", view.warm);
         if !view.down.is_empty() {
             node.output.warn(format_args!("skipped nodes that are down: {}", view.down.join(", ")));
@@ -64,7 +64,7 @@ impl Warm {
                 return Err(Failure::interrupted());
             }
             std::thread::sleep(ASK_EVERY);
-            view = control.get(&path, &[]).map(for_users)?;
+            view = control.get(&path, &[])?;
         }
         bars.show(&view.nodes);
         drop(bars);
@@ -76,16 +76,6 @@ impl Warm {
         let (hub, token) = elsewhere::hub_of_environment(control, &self.what);
         WarmRequest { what: self.what.clone(), nodes: self.nodes.clone(), hub, token }
     }
-}
-
-/// The view with its reasons in the words for users.
-fn for_users(mut view: WarmView) -> WarmView {
-    for node in &mut view.nodes {
-        for text in node.waiting.iter_mut().chain(node.error.as_mut().map(|error| &mut error.message)) {
-            *text = crate::control::reworded(text);
-        }
-    }
-    view
 }
 
 /// Why not all nodes have it, with the exit status. Where all say the same, that is the status of their reason.

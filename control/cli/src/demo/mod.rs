@@ -280,10 +280,7 @@ impl Report {
         let nodes = output::count(self.receivers.len() as u64, "node");
         let (size, took) = (output::bytes(self.size.bytes), output::seconds(self.seconds));
         text.push_str(&format!("\nVelo copied {size} ({what}) to {nodes} in {took}.\n"));
-        text.push_str(&format!(
-            "node1 sent {:.2} times the data; the nodes sent each other the rest.\n\n",
-            self.source_egress_ratio()
-        ));
+        text.push_str(&format!("node1 sent {:.2} times the data.\n\n", self.source_egress_ratio()));
         text.push_str(&self.beside_others());
         text.push_str(
             "\nNext: `velo up --init` creates a cluster and prints the command for a second machine.\n",

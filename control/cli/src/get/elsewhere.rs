@@ -57,12 +57,6 @@ pub fn import(
     progress.phase("reading");
     let mut waited = false;
     loop {
-        let reasons = view.left_out.iter_mut().map(|file| &mut file.why);
-        for text in
-            reasons.chain(&mut view.waiting).chain(view.error.as_mut().map(|error| &mut error.message))
-        {
-            *text = crate::control::reworded(text);
-        }
         progress.total(view.total_bytes);
         let files = if view.files > 1 {
             format!("{} of {} files", view.files_done, view.files)

@@ -224,7 +224,7 @@ impl Udp {
         (granted < options.receive_buffer_bytes).then(|| {
             let limit = socket::receive_buffer_limit().unwrap_or(granted);
             format!(
-                "net.core.rmem_max is {limit}: {} receives through {granted} bytes instead of {}; bursts may be lost \
+                "net.core.rmem_max is {limit}: the receive buffer of {} has {granted} bytes instead of {}; bursts may be lost \
                  (`sysctl -w net.core.rmem_max={}`)",
                 self.local, options.receive_buffer_bytes, options.receive_buffer_bytes
             )
