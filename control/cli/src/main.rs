@@ -1,45 +1,29 @@
 //! `velo`: the one executable that users run, and the daemons that it starts.
 //!
 //! This file reads the command line, runs the command and turns its result into an exit status. Every command has a file of its own in
-//! `command`.
+//! `command`. The work on files is in the crate velo-actions.
 #![forbid(unsafe_code)]
 
-mod beneath;
 mod command;
-mod control;
 mod demo;
 mod doctor;
-mod exit;
-mod get;
 mod guess;
-mod imported;
-mod instance;
-mod interrupt;
-mod job;
-mod mount;
-mod node;
-mod output;
-mod progress;
-mod put;
-mod readers;
 mod remote_helper;
 mod running;
 mod service;
 mod speed_test;
 mod supervise;
-mod table;
-mod vm;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-
-use crate::node::Node;
-use crate::output::Output;
+use velo_actions::global::Global;
+use velo_actions::node::Node;
+use velo_actions::output::Output;
+use velo_actions::{exit, mount, output};
 
 /// Velo moves large, immutable content between machines: model weights, VM images, directories.
 ///
@@ -52,50 +36,6 @@ struct Cli {
     global: Global,
     #[command(subcommand)]
     command: command::Command,
-}
-
-/// What every command understands.
-#[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Global options")]
-struct Global {
-    /// Configuration file [default: ~/.config/velo/velo.toml, for root /etc/velo/velo.toml]
-    // An empty variable counts as unset, so the empty path must pass here.
-    #[arg(long, global = true, value_name = "FILE", env = "VELO_CONFIG", value_parser = clap::builder::OsStringValueParser::new())]
-    config: Option<OsString>,
-    /// Data directory of the node (the key node.data_dir)
-    #[arg(long, global = true, value_name = "DIR", env = "VELO_DATA_DIR", value_parser = clap::builder::OsStringValueParser::new())]
-    data_dir: Option<OsString>,
-    /// Another node on this machine: 1 to 99, each with its own data directory, name and ports
-    #[arg(long, global = true, value_name = "NUMBER", env = "VELO_INSTANCE", value_parser = clap::value_parser!(u16).range(..=99))]
-    instance: Option<u16>,
-    /// Set a key of the configuration, for example net.trusted=true
-    #[arg(long, global = true, value_name = "SECTION.KEY=VALUE")]
-    set: Vec<String>,
-    /// Print the answer as one JSON object
-    #[arg(long, global = true)]
-    json: bool,
-    /// Print only the answer itself
-    #[arg(short, long, global = true)]
-    quiet: bool,
-    /// Print whole ids, and shorten nothing to fit the terminal
-    #[arg(long, global = true)]
-    long: bool,
-}
-
-impl Global {
-    /// The configuration file, if one was named.
-    fn config(&self) -> Option<PathBuf> {
-        named(&self.config)
-    }
-
-    /// The data directory, if one was named.
-    fn data_dir(&self) -> Option<PathBuf> {
-        named(&self.data_dir)
-    }
-}
-
-fn named(path: &Option<OsString>) -> Option<PathBuf> {
-    path.clone().filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 fn main() -> ExitCode {

@@ -3,8 +3,7 @@
 use std::io::Write;
 
 use clap::CommandFactory;
-
-use crate::node::Node;
+use velo_actions::node::Node;
 
 /// Print the completion script for a shell
 #[derive(Debug, clap::Args)]

@@ -1,8 +1,7 @@
 //! `velo dashboard`: the address of this node's live page.
 
 use serde_json::json;
-
-use crate::node::Node;
+use velo_actions::node::Node;
 
 /// Print the address of this node's live page, including the access token
 #[derive(Debug, clap::Args)]

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::json;
-
-use crate::interrupt::Interrupt;
-use crate::node::Node;
+use velo_actions::interrupt::Interrupt;
+use velo_actions::node::Node;
 
 /// Record where velod spends its CPU time, and write a flame graph (SVG)
 ///

@@ -11,6 +11,10 @@ use std::process::Command;
 
 use anyhow::Context;
 use serde_json::json;
+use velo_actions::control::{Control, path_of};
+use velo_actions::exit::Failure;
+use velo_actions::node::Node;
+use velo_actions::output;
 use velo_control::client::{
     RepositoryAction, RepositoryCopyView, RepositoryDone, RepositoryPut, RepositoryView,
 };
@@ -22,10 +26,6 @@ use velo_repository::{
 use self::hook::Nodes;
 
 use super::stat::short;
-use crate::control::{Control, path_of};
-use crate::exit::Failure;
-use crate::node::Node;
-use crate::output;
 use crate::remote_helper;
 
 /// Replicate Git repositories to all nodes

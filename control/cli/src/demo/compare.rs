@@ -8,8 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::Context;
-
-use crate::interrupt::Interrupt;
+use velo_actions::interrupt::Interrupt;
 
 /// The most differences that are named.
 const NAMED: usize = 20;

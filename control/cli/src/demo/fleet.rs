@@ -11,8 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
-use crate::interrupt::Interrupt;
+use velo_actions::interrupt::Interrupt;
 
 /// How long a node may take until it is ready, and to stop.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

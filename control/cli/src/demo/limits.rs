@@ -7,8 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-
-use crate::interrupt::Interrupt;
+use velo_actions::interrupt::Interrupt;
 
 /// What is written to measure the disk.
 const WRITTEN_BYTES: u64 = 256 << 20;

@@ -8,9 +8,9 @@ use velo_control::client::Resolved;
 use velo_object::ObjectId;
 use velo_socket::Client;
 
-use crate::Global;
 use crate::control::Control;
 use crate::exit::Failure;
+use crate::global::Global;
 use crate::instance;
 use crate::output::Output;
 

@@ -1,0 +1,48 @@
+//! The options that every command has.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+/// What every command understands.
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Global options")]
+pub struct Global {
+    /// Configuration file [default: ~/.config/velo/velo.toml, for root /etc/velo/velo.toml]
+    // An empty variable counts as unset, so the empty path must pass here.
+    #[arg(long, global = true, value_name = "FILE", env = "VELO_CONFIG", value_parser = clap::builder::OsStringValueParser::new())]
+    pub config: Option<OsString>,
+    /// Data directory of the node (the key node.data_dir)
+    #[arg(long, global = true, value_name = "DIR", env = "VELO_DATA_DIR", value_parser = clap::builder::OsStringValueParser::new())]
+    pub data_dir: Option<OsString>,
+    /// Another node on this machine: 1 to 99, each with its own data directory, name and ports
+    #[arg(long, global = true, value_name = "NUMBER", env = "VELO_INSTANCE", value_parser = clap::value_parser!(u16).range(..=99))]
+    pub instance: Option<u16>,
+    /// Set a key of the configuration, for example net.trusted=true
+    #[arg(long, global = true, value_name = "SECTION.KEY=VALUE")]
+    pub set: Vec<String>,
+    /// Print the answer as one JSON object
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// Print only the answer itself
+    #[arg(short, long, global = true)]
+    pub quiet: bool,
+    /// Print whole ids, and shorten nothing to fit the terminal
+    #[arg(long, global = true)]
+    pub long: bool,
+}
+
+impl Global {
+    /// The configuration file, if one was named.
+    pub fn config(&self) -> Option<PathBuf> {
+        named(&self.config)
+    }
+
+    /// The data directory, if one was named.
+    pub fn data_dir(&self) -> Option<PathBuf> {
+        named(&self.data_dir)
+    }
+}
+
+fn named(path: &Option<OsString>) -> Option<PathBuf> {
+    path.clone().filter(|path| !path.is_empty()).map(PathBuf::from)
+}
