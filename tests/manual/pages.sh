@@ -34,6 +34,8 @@ await_from() { # process, log, seconds, command…
   shift 3
   until "$@" > /dev/null 2>&1; do
     if ! kill -0 "$process" 2> /dev/null || [ $SECONDS -ge $until ]; then
+      # The result may have come just before the process ended.
+      ! "$@" > /dev/null 2>&1 || return 0
       tail -30 "$log" >&2
       fail "no success: $*"
     fi

@@ -14,19 +14,13 @@ model() { # folder
   } > "$1/model.safetensors"
 }
 
-# Writes a model that vLLM can run, if vLLM is installed. Otherwise any model is sufficient.
-llama() { # folder
-  type -P vllm > /dev/null || { model "$1"; return; }
-  PYTHONPATH=$repository/control/python/tests python -c 'import sys, models; models.make_llama(sys.argv[1])' "$1"
-}
-
 # nginx serves https://localhost/file.bin, and the repository org/model with the paths of the Hugging Face hub.
 web_server() {
   local home=$scratch/web
   local about=$home/files/api/models/org/model file size entries=() names=()
   hub_model=$home/files/org/model/resolve/$commit web_file=$home/files/file.bin
   mkdir -p "$about"/{revision,tree}
-  llama "$hub_model"
+  model "$hub_model"
   head -c 5000000 /dev/urandom > "$web_file"
   for file in "$hub_model"/*; do
     size=$(stat -c %s "$file")
