@@ -2,9 +2,12 @@
 //! and the ledger of what the guest was told is done.
 //!
 //! The program `hard-stops` runs on the host and cuts the power, `guest-workload` runs Velo's nodes in the guest.
+//!
+//! The program `power-loss` needs no guest. It records the writes of a workload and checks many crash images of them: see [`power`].
 #![forbid(unsafe_code)]
 
 pub mod disk;
 pub mod ledger;
 pub mod machine;
 pub mod nbd;
+pub mod power;

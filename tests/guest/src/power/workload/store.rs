@@ -1,0 +1,183 @@
+//! The phases that change the content of the store: ingest, pull, eviction and scrub.
+
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
+
+use super::Shape::{Large, Medium, Small, Tree as Directory};
+use super::{DAMAGED, Work, content, data_dir, now, put_on};
+use crate::power::host::{disk, scratch, text};
+use crate::power::promises::{PRESENT, Subject};
+use crate::power::record::Position;
+
+/// The capacity of the store during eviction.
+pub const CAPACITY: &str = "5MiB";
+
+/// Puts, names, unpins and removes content. The last puts run at the same time.
+pub fn ingest(work: &mut Work<'_>, random: &mut StdRng) {
+    work.start_alone();
+    work.begin_phase();
+    let mut shapes = [Small, Small, Medium, Large, Large, Directory, Directory, Directory];
+    shapes.shuffle(random);
+    let mut ids = Vec::new();
+    for (number, shape) in shapes.into_iter().enumerate() {
+        let name = ["one", "two"].choose(random).copied().filter(|_| number % 2 == 0);
+        ids.push(work.put(&content(shape, random), name));
+        let began = now();
+        match number {
+            2 | 6 => {
+                let id = ids.swap_remove(random.random_range(0..ids.len()));
+                work.node.ok(&["rm", &id]);
+                work.promise(Subject::Pin(id.clone()), None, began);
+                // Removed content may return as cache.
+                work.permit(Subject::Content(id), None, began);
+            }
+            3 | 5 => {
+                let id = ids.choose(random).expect("content");
+                work.node.ok(&["ref", "set", "moved", id]);
+                work.promise(Subject::Name("moved".to_owned()), Some(id), began);
+            }
+            4 => {
+                work.node.ok(&["ref", "rm", "moved"]);
+                work.promise(Subject::Name("moved".to_owned()), None, began);
+            }
+            7 => {
+                let id = ids.choose(random).expect("content");
+                work.node.ok(&["unpin", id]);
+                work.promise(Subject::Pin(id.clone()), None, began);
+            }
+            _ => {}
+        }
+    }
+    let work = &*work;
+    std::thread::scope(|scope| {
+        for source in [Directory, Small, Directory].map(|shape| content(shape, random)) {
+            scope.spawn(move || work.put(&source, None));
+        }
+    });
+}
+
+/// Fetches content from a peer: into the store, into a destination that becomes the node's copy, and by a pin.
+pub fn pull(work: &mut Work<'_>, random: &mut StdRng) {
+    let peer = work.start_with_peer();
+    let mut pulls = [
+        (Large, "store"),
+        (Large, "destination"),
+        (Large, "pin"),
+        (Directory, "store"),
+        (Directory, "destination"),
+        (Directory, "pin"),
+        (Small, "store"),
+        (Medium, "pin"),
+    ];
+    pulls.shuffle(random);
+    let pulls = pulls.map(|(shape, way)| (put_on(&peer, &content(shape, random), None), way));
+    work.begin_phase();
+    for (number, (id, way)) in pulls.into_iter().enumerate() {
+        let began = now();
+        match way {
+            "store" => get(work, &id),
+            "destination" => _ = work.node.ok(&["get", &id, text(&disk().join(format!("got-{number}")))]),
+            _ => {
+                work.node.ok(&["pin", &id]);
+                work.promise(Subject::Pin(id.clone()), Some(PRESENT), began);
+            }
+        }
+        work.promise(Subject::Content(id), Some(PRESENT), began);
+    }
+}
+
+/// `velo get` that leaves a copy in the store.
+fn get(work: &Work<'_>, id: &str) {
+    let dest = tempfile::tempdir_in(scratch("")).expect("a directory");
+    work.node.ok(&["get", "--keep-copy", id, text(&dest.path().join("dest"))]);
+}
+
+/// The file of a blob or pack in the store, if it is there.
+fn stored(id: BlobId) -> Option<PathBuf> {
+    let (store, hex) = (data_dir().join("store"), id.to_hex());
+    let places = [store.join("blobs").join(&hex[..2]).join(&hex), store.join("packs").join(&hex)];
+    places.into_iter().find(|path| path.exists())
+}
+
+/// The blobs and packs of content that is complete in the store.
+fn parts(id: &str) -> Vec<BlobId> {
+    let root: ObjectId = id.parse().expect("an id");
+    let mut parts = vec![root.blob];
+    if root.kind == ObjectKind::Tree {
+        let table = fs::read(stored(root.blob).expect("the table is stored")).expect("a table");
+        let tree = Tree::parse(table).expect("a table");
+        parts.extend(tree.packs().chain(tree.blobs()).map(|named| named.blob));
+    }
+    parts
+}
+
+/// Fetches and puts more than the store holds. Pinned content, and cache that the node has not evicted, must stay.
+pub fn evict(work: &mut Work<'_>, random: &mut StdRng) {
+    let peer = work.start_with_peer();
+    work.put(&content(Directory, random), Some("kept"));
+    let shapes = [Directory, Large, Small, Large, Directory, Large, Large, Directory, Large, Medium, Large];
+    let ids = shapes.map(|shape| put_on(&peer, &content(shape, random), None));
+    let (mut cached, mut evictions) = (Vec::<(String, Vec<BlobId>)>::new(), 0);
+    let mut note_evictions = |cached: &mut Vec<(String, Vec<BlobId>)>, began: Position| {
+        for (id, _) in cached.extract_if(.., |(_, parts)| parts.iter().any(|part| stored(*part).is_none())) {
+            work.permit(Subject::Content(id), None, began);
+            evictions += 1;
+        }
+    };
+    for (number, id) in ids.into_iter().enumerate() {
+        if number == 4 {
+            work.begin_phase();
+        }
+        let began = now();
+        get(work, &id);
+        work.promise(Subject::Content(id.clone()), Some(PRESENT), began);
+        note_evictions(&mut cached, began);
+        if number == 4 {
+            work.node.ok(&["pin", &id]);
+            work.promise(Subject::Pin(id), Some(PRESENT), began);
+        } else {
+            let parts = parts(&id);
+            assert!(parts.iter().all(|part| stored(*part).is_some()), "the store has the files of {id}");
+            cached.push((id, parts));
+        }
+        if number % 3 == 2 {
+            let began = now();
+            work.put(&content(Directory, random), None);
+            note_evictions(&mut cached, began);
+        }
+    }
+    assert!(evictions >= 3 && work.node.counter("store_evicted_total") > 0, "only {evictions} evictions");
+}
+
+/// Damages one file after the other. `velo verify` removes each, and a put restores it. All other content must stay.
+pub fn scrub(work: &mut Work<'_>, random: &mut StdRng) {
+    work.start_alone();
+    let mut sources =
+        [Medium, Large, Directory, Directory, Directory, Medium].map(|shape| content(shape, random));
+    sources.shuffle(random);
+    let ids: Vec<String> = sources.iter().map(|source| work.put(source, None)).collect();
+    work.begin_phase();
+    for (source, id) in sources.iter().zip(ids).skip(1) {
+        let victim = *parts(&id).choose(random).expect("a part");
+        let began = now();
+        let file = OpenOptions::new().read(true).write(true).open(stored(victim).expect("a file"));
+        let file = file.expect("root can write to the file");
+        let (at, mut byte) = (random.random_range(0..file.metadata().expect("a size").len()), [0]);
+        file.read_exact_at(&mut byte, at).expect("a byte");
+        file.write_all_at(&[!byte[0]], at).and_then(|()| file.sync_all()).expect("the damage is on the disk");
+        drop(file);
+        work.permit(Subject::Content(id.clone()), None, began);
+        work.permit(Subject::Damage(victim.to_hex()), Some(PRESENT), began);
+
+        let verified = work.node.run(&["verify"]);
+        assert_eq!(verified.status.code(), Some(DAMAGED), "{verified:?}");
+        work.promise(Subject::Damage(victim.to_hex()), None, began);
+        assert_eq!(work.put(source, None), id);
+    }
+}
