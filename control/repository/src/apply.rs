@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::flush::flush_refs;
 use crate::git::Input;
 use crate::refs::{Found, real_name, symbolic_names};
 use crate::{Git, GitError, Oid, RefChange, Refs};
@@ -145,10 +146,10 @@ impl Git {
         }
         for (name, to) in &links {
             applied.changed += 1;
-            self.run(&["symbolic-ref", name, to], Input::Nothing)?;
+            self.link(name, to)?;
         }
         if !wanted.head.is_empty() && self.head() != wanted.head {
-            self.run(&["symbolic-ref", "HEAD", wanted.head], Input::Nothing)?;
+            self.link("HEAD", wanted.head)?;
         }
         Ok(applied)
     }
@@ -169,19 +170,30 @@ impl Git {
         self.update_refs(&commands(changes), Duration::MAX, false)
     }
 
+    /// Makes a ref symbolic, durably.
+    fn link(&self, name: &str, to: &str) -> Result<(), GitError> {
+        self.run(&["symbolic-ref", name, to], Input::Nothing)?;
+        flush_refs(self.dir(), [name.as_bytes()])
+    }
+
     /// Whether one commit has another in its history.
     fn contains(&self, one: Oid, other: Oid) -> bool {
         self.run(&["merge-base", "--is-ancestor", &other.to_string(), &one.to_string()], Input::Nothing)
             .is_ok()
     }
 
-    /// One transaction, in the words of `git update-ref --stdin`. A lock that a killed process has left is removed if it is old enough.
+    /// One durable transaction, in the words of `git update-ref --stdin`. A lock that a killed process has left is removed if it is old enough.
     fn update_refs(&self, commands: &[u8], stale: Duration, commit: bool) -> Result<(), GitError> {
         let end: &[u8] = if commit { b"commit" } else { b"abort" };
         let commands = [b"start\n", commands, b"prepare\n", end, b"\n"].concat();
         for _ in 0..MAX_LOCKS {
             match self.run(&["update-ref", "--no-deref", "--stdin"], Input::Bytes(&commands)) {
                 Err(GitError::Refused { said, .. }) if self.unlock(&said, stale) => {}
+                Ok(_) if commit => {
+                    let lines = commands.split(|byte| *byte == b'\n');
+                    let names = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(1));
+                    return flush_refs(self.dir(), names);
+                }
                 done => return done.map(drop),
             }
         }

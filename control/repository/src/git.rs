@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::ObjectFormat;
+use crate::flush::FSYNC;
 
 /// Where programs are when nobody says so.
 const USUAL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
@@ -145,7 +146,7 @@ impl Git {
             command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", self.dir.join("objects"));
         }
         SETTINGS.iter().for_each(|setting| _ = command.args(["-c", setting]));
-        command.args(arguments);
+        command.arg("-c").arg(format!("core.fsync={FSYNC}")).args(arguments);
         command
     }
 

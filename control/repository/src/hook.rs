@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
+use crate::flush::FSYNC;
 use crate::git::io_error;
 use crate::{Git, GitError, RepositoryName};
 
@@ -107,7 +108,7 @@ fn settings(repository: &Path) -> Vec<u8> {
         text.extend((*byte == b'"' || *byte == b'\\').then_some(b'\\'));
         text.push(*byte);
     }
-    text.extend(b"\"\n[receive]\n\tprocReceiveRefs = refs\n");
+    text.extend(format!("\"\n\tfsync = {FSYNC}\n[receive]\n\tprocReceiveRefs = refs\n").as_bytes());
     text
 }
 
@@ -186,7 +187,7 @@ impl<'a> Hooked<'a> {
         let _ = lchown(path, Some(self.owner.uid()), Some(self.owner.gid()));
     }
 
-    /// Writes a file where it has other content. Whether it did.
+    /// Writes a file durably where it has other content. Whether it did.
     fn put(&self, name: &str, content: &[u8], mode: u32) -> Result<bool, GitError> {
         let path = self.dir.join(name);
         let is_right = |found: &Metadata| found.permissions().mode() & 0o777 == mode;
@@ -195,8 +196,9 @@ impl<'a> Hooked<'a> {
         {
             return Ok(false);
         }
-        write(&path, content, mode).map_err(io_error(&path))?;
+        write(&path, content, mode, File::sync_all).map_err(io_error(&path))?;
         self.give(&path);
+        flush_parent(&path).map_err(io_error(&path))?;
         Ok(true)
     }
 
@@ -248,7 +250,8 @@ impl<'a> Hooked<'a> {
             self.give(Path::new(&lock));
             fs::rename(&lock, &config)
         })();
-        written.inspect_err(|_| _ = fs::remove_file(&lock))
+        written.inspect_err(|_| _ = fs::remove_file(&lock))?;
+        flush_parent(&config)
     }
 
     /// The folder whose hooks Git would run without those of Velo, as far as the repository's own configuration says.
@@ -271,12 +274,17 @@ impl<'a> Hooked<'a> {
     }
 }
 
+fn flush_parent(path: &Path) -> io::Result<()> {
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
 /// Writes a new file under a name that nobody knows, and gives it its name then: one that is there could be a link to another.
-fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let dir = path.parent().unwrap_or(path);
     let mut new = tempfile::NamedTempFile::new_in(dir)?;
     new.write_all(content)?;
     new.as_file().set_permissions(fs::Permissions::from_mode(mode))?;
+    flush(new.as_file())?;
     new.persist(path).map(drop).map_err(|error| error.error)
 }
 
@@ -336,6 +344,8 @@ pub(crate) fn put_hooks(
     name: &RepositoryName,
 ) -> Result<(), GitError> {
     let hooks = staging.join(HOOKS);
+    // The caller flushes all files of the new repository together.
+    let write = |path: &Path, content: &[u8], mode| write(path, content, mode, |_| Ok(()));
     let put = || {
         fs::create_dir_all(&hooks)?;
         let watcher = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };

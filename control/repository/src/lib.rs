@@ -6,6 +6,7 @@
 
 mod apply;
 mod chain;
+mod flush;
 mod fsck;
 mod git;
 mod hook;
@@ -27,6 +28,7 @@ mod update_ref;
 
 pub use apply::{Applied, CONFLICTS, Wanted};
 pub use chain::{Chain, ChainError, Link, Meeting, Position};
+pub use flush::flush_changes;
 pub use git::{Git, GitError, git_program};
 pub use hook::{HookNode, Watcher, install_hook, remove_hook, watchers};
 pub use index::ObjectLocation;

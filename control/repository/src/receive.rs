@@ -16,7 +16,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use crate::hook::owners_hook;
 use crate::relay::{self, Pattern};
 use crate::update_ref::Transaction;
-use crate::{check_ref_name, packet};
+use crate::{check_ref_name, flush_changes, packet};
 
 /// So many symbolic refs are followed from one to the next, as Git does.
 const MAX_LINKS: usize = 5;
@@ -204,9 +204,11 @@ impl Push<'_> {
         }
         let done = transaction.commit();
         self.ask_owner(if done.is_ok() { "committed" } else { "aborted" }, &changes);
-        // Where that failed in the middle, some refs may have changed: the nodes look.
+        // Before the nodes hear of it: after a power loss, the refs must not be behind the log.
+        let flushed = flush_changes(self.repository, &changes).map_err(|error| format!("error: {error}"));
+        // Where the commit failed in the middle, some refs may have changed: the nodes look.
         self.witness.committed(process, &changes);
-        done.map_err(Refusal::All)
+        done.and(flushed).map_err(Refusal::All)
     }
 
     /// Changes as many of these refs as can be changed, in as few transactions as that takes.

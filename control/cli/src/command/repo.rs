@@ -140,11 +140,12 @@ impl Repo {
                 hook::receive(hook::nodes_of(&repository, node.output)?, &repository, &hooks)
             }
             Self::Report { repository, phase, process } => {
-                hook::report(hook::nodes_of(&repository, node.output)?, &phase, process)
+                hook::report(hook::nodes_of(&repository, node.output)?, &repository, &phase, process)
             }
             Self::Hook { name, phase, process } => {
+                let path = repository(node, &name);
                 let own = Watcher { name, data_dir: node.data_dir().to_owned() };
-                hook::report(Nodes::new(vec![own], node.output), &phase, process)
+                hook::report(Nodes::new(vec![own], node.output), &path, &phase, process)
             }
             Self::Add { from, name, zone, ack } => {
                 let put = RepositoryPut { zones: zone, acknowledgement: ack };

@@ -80,6 +80,14 @@ impl Fixture {
 }
 
 #[test]
+fn git_flushes_refs_and_objects_in_a_repository_with_hooks() {
+    let fixture = Fixture::new();
+    fixture.ok(&["-C", "origin.git", "config", "core.fsync", "none"]);
+    fixture.install("x");
+    assert_eq!(fixture.ok(&["-C", "origin.git", "config", "core.fsync"]), "all");
+}
+
+#[test]
 fn no_setting_of_git_lets_a_push_pass_by() {
     let fixture = Fixture::new();
     assert!(fixture.install("x"));

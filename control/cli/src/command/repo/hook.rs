@@ -10,7 +10,7 @@ use velo_actions::control::Control;
 use velo_actions::output::Output;
 use velo_config::Paths;
 use velo_control::client::{ChangePhase, RepositoryAction, RepositoryDone};
-use velo_repository::{Watcher, Witness, changes_in_text, watchers};
+use velo_repository::{Watcher, Witness, changes_in_text, flush_changes, watchers};
 
 use super::at;
 
@@ -70,7 +70,7 @@ impl Witness for Nodes {
 }
 
 /// The hook `reference-transaction`: Git tells of a change on standard input, and does not make it if this fails.
-pub fn report(mut nodes: Nodes, phase: &str, process: u32) -> anyhow::Result<()> {
+pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) -> anyhow::Result<()> {
     let mut changes = Vec::new();
     std::io::stdin().read_to_end(&mut changes).context("cannot read the change from git")?;
     let git = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
@@ -79,7 +79,12 @@ pub fn report(mut nodes: Nodes, phase: &str, process: u32) -> anyhow::Result<()>
     }
     match phase {
         "prepared" => return nodes.ask(process, &changes),
-        "committed" => nodes.committed(process, &changes),
+        "committed" => {
+            // Git ignores a failure of the hook in this phase, so the message is all that can be done about it.
+            let flushed = flush_changes(repository, &changes);
+            nodes.committed(process, &changes);
+            flushed.context("the change is made, but a power loss can undo it")?;
+        }
         "aborted" => nodes.aborted(process, &changes),
         _ => {}
     }
