@@ -10,7 +10,7 @@ use super::host::{scratch, text};
 use super::inspect::REPOSITORY;
 use super::promises::{Allowed, Subject};
 use super::run::Run;
-use super::workload::{DAMAGED, Phase, data_dir, tested_node};
+use super::workload::{DAMAGED, data_dir, tested_node};
 
 /// The node must start without help, deliver all acknowledged content, find no damage, and accept new content. Its peer does not run.
 pub fn restart(run: &Run, allowed: &Allowed<'_>) {
@@ -27,17 +27,14 @@ pub fn restart(run: &Run, allowed: &Allowed<'_>) {
         verified.status.success() || allowed.tolerates_damage() && verified.status.code() == Some(DAMAGED),
         "velo verify fails: {verified:?}"
     );
-    if run.phase == Phase::Push {
-        let repository = data_dir().join(REPOSITORY);
-        if run.tests_primary() && allowed.requires(&Subject::GitRef("refs/heads/main".to_owned())) {
-            // The log can lack the last push, or have one that was not acknowledged. The node settles that after its start.
-            wait_until("the repository agrees with its log", || {
-                node.run(&["repo", "verify", "pushed"]).status.success()
-            });
-            if run.acknowledgement() == "local" {
-                git(&repository, &["push", "--quiet", ".", "main:refs/heads/after"]);
-                git(&repository, &["push", "--quiet", ".", ":refs/heads/after"]);
-            }
+    if run.tests_primary() && allowed.requires(&Subject::GitRef("refs/heads/main".to_owned())) {
+        // The log can lack the last push, or have one that was not acknowledged. The node settles that after its start.
+        let agrees = || node.run(&["repo", "verify", "pushed"]).status.success();
+        wait_until("the repository agrees with its log", agrees);
+        if run.acknowledgement() == "local" {
+            let repository = data_dir().join(REPOSITORY);
+            git(&repository, &["push", "--quiet", ".", "main:refs/heads/after"]);
+            git(&repository, &["push", "--quiet", ".", ":refs/heads/after"]);
         }
     }
     let new = work.path().join("new");

@@ -163,7 +163,9 @@ impl Work<'_> {
         let id = put_on(&self.node, source, name);
         self.promise(Subject::Content(id.clone()), Some(PRESENT), began);
         self.promise(Subject::Pin(id.clone()), Some(PRESENT), began);
-        name.inspect(|name| self.promise(Subject::Name((*name).to_owned()), Some(&id), began));
+        if let Some(name) = name {
+            self.promise(Subject::Name(name.to_owned()), Some(&id), began);
+        }
         id
     }
 }
