@@ -10,11 +10,12 @@ use super::host::{scratch, text};
 use super::inspect::REPOSITORY;
 use super::promises::{Allowed, Subject};
 use super::run::Run;
-use super::workload::{DAMAGED, data_dir, tested_node};
+use super::workload::{DAMAGED, UNLIMITED, data_dir, tested_node};
 
 /// The node must start without help, deliver all acknowledged content, find no damage, and accept new content. Its peer does not run.
 pub fn restart(run: &Run, allowed: &Allowed<'_>) {
-    let mut node = tested_node(run);
+    // In a full store, the put below would evict cache that the image must have.
+    let mut node = tested_node(run, UNLIMITED);
     node.up(&[]);
     let work = tempfile::tempdir_in(scratch("")).expect("a directory");
     let required = allowed.contents().filter(|id| allowed.requires(&Subject::Content((*id).to_owned())));

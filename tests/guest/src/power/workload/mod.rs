@@ -24,6 +24,8 @@ use super::run::{RECORD, Run};
 
 /// The exit status of `velo verify` for damaged content.
 pub const DAMAGED: i32 = 5;
+/// The value of `store.capacity` for the whole disk.
+pub const UNLIMITED: &str = "0";
 
 /// What the node does while the power fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,8 +62,7 @@ pub fn data_dir() -> PathBuf {
 }
 
 /// The tested node, not started. Its configuration and its log are not on the disk.
-pub fn tested_node(run: &Run) -> Node {
-    let capacity = if run.phase == Phase::Eviction { store::CAPACITY } else { "0" };
+pub fn tested_node(run: &Run, capacity: &str) -> Node {
     let extra = format!("[store]\ndurability = \"{}\"\ncapacity = \"{capacity}\"\n", run.durability);
     let node = Node::new(&scratch("tested"), &Settings { extra, ..Settings::default() });
     if !node.dir.join("data").is_symlink() {
@@ -74,7 +75,8 @@ pub fn tested_node(run: &Run) -> Node {
 pub fn execute(run: &Run) -> Promises {
     fs::create_dir(data_dir()).expect("a data directory");
     flush_disk();
-    let mut work = Work { run, node: tested_node(run), promises: Mutex::default() };
+    let capacity = if run.phase == Phase::Eviction { store::CAPACITY } else { UNLIMITED };
+    let mut work = Work { run, node: tested_node(run, capacity), promises: Mutex::default() };
     let random = &mut StdRng::seed_from_u64(run.seed);
     match run.phase {
         Phase::Ingest => store::ingest(&mut work, random),
