@@ -160,6 +160,9 @@ impl Inner {
             space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
             self.pinned_lost(&[id].into());
         }
+        // After a power loss the file must not have its name again.
+        let folder = self.path(&id, &record).parent().map(Into::into);
+        self.flush_folders(self.volume(&record), folder.into_iter().collect())?;
         let contents = gone[0].contents.len() as u64;
         Ok(Some(Damage { blob: id, pieces: pieces.into_iter().flatten().collect(), contents, pinned }))
     }
