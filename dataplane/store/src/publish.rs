@@ -29,6 +29,9 @@ use crate::store::{Inner, Store, lock};
 use crate::volume::Volume;
 use velo_files::cores::on_all_cores;
 
+/// How many files are deleted with one flush. Each needs a descriptor until then.
+pub(crate) const DELETED_AT_ONCE: usize = 128;
+
 /// A whole, verified content in a file of `staging/`.
 #[derive(Debug)]
 pub(crate) struct Arrival {
@@ -233,34 +236,50 @@ impl Inner {
     pub fn delete_files(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
         let (mut freed, mut failed) = (0, None);
         for volume in self.shared.volumes.all() {
-            let mut here = gone.iter().filter(|indexed| indexed.record.volume == volume.number).peekable();
-            if here.peek().is_none() {
-                continue;
+            let here: Vec<&Indexed> =
+                gone.iter().filter(|indexed| indexed.record.volume == volume.number).collect();
+            for some in here.chunks(DELETED_AT_ONCE) {
+                let (bytes, error) = self.delete_from(volume, some);
+                freed += bytes;
+                // What was on a failed disk has gone with it.
+                failed = error.filter(|_| volume.check().is_ok()).or(failed);
             }
-            let space = &volume.space;
-            let (free_before, freed_before) = (space.disk_bytes().map_or(0, |(free, _)| free), freed);
-            for Indexed { id, record, .. } in here {
-                space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
-                if lock(&self.pins).protects(id) {
-                    space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
-                }
-                let removed = remove_file(&self.path(id, record));
-                // Only now: before, somebody could have opened it again.
-                self.files.close(id);
-                match removed.and_then(|()| remove_file(&self.outboard_path(id, record))) {
-                    Ok(()) => freed += record.stored_bytes,
-                    // What was on a failed disk has gone with it.
-                    Err(_) if volume.check().is_err() => {}
-                    Err(error) => failed = Some(error),
-                }
-            }
-            space.deleted(freed - freed_before, free_before);
         }
         if let Some(error) = failed {
             self.differs();
             return Err(error);
         }
         Ok(freed)
+    }
+
+    /// Deletes files of one volume durably. Gives their bytes, and the last error.
+    fn delete_from(&self, volume: &Volume, gone: &[&Indexed]) -> (u64, Option<StoreError>) {
+        let space = &volume.space;
+        let free_before = space.disk_bytes().map_or(0, |(free, _)| free);
+        let (mut freed, mut failed, mut folder) = (0, None, None);
+        // ext4 with `data=writeback` reuses the blocks of a deleted file before the deletion is durable. After a power loss the file would be
+        // back with other bytes. An open file keeps its blocks, and the flush of any folder commits the journal.
+        let mut open = Vec::new();
+        for Indexed { id, record, .. } in gone {
+            space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
+            if lock(&self.pins).protects(id) {
+                space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+            }
+            let path = self.path(id, record);
+            open.push(File::open(&path));
+            let removed = remove_file(&path);
+            // Only now: before, somebody could have opened it again.
+            self.files.close(id);
+            match removed.and_then(|()| remove_file(&self.outboard_path(id, record))) {
+                Ok(()) => freed += record.stored_bytes,
+                Err(error) => failed = Some(error),
+            }
+            folder = path.parent().map(Path::to_owned);
+        }
+        failed = self.flush_folders(volume, folder.into_iter().collect()).err().or(failed);
+        drop(open);
+        space.deleted(freed, free_before);
+        (freed, failed)
     }
 
     /// An entry of the index with the contents of the pack, if it is one.

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::index::FileRecord;
+use crate::index::{FileRecord, Indexed};
+use crate::publish::DELETED_AT_ONCE;
 use crate::space::Reservation;
 use crate::store::{Inner, Store, lock};
 use crate::volume::Volume;
@@ -131,33 +132,43 @@ impl Inner {
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
         let _changing = self.change()?;
         self.learn_unread();
-        let (mut freed, mut rest) = (0, Vec::new());
-        for (id, record) in self.evictable()? {
-            if record.volume == volume && there > 0 && freed < there + slack {
-                freed += self.evict_one(id, record)?;
-            } else {
-                rest.push((id, record));
+        let (mut freed, mut gone, mut rest) = (0, Vec::new(), Vec::new());
+        let mut forget_all = || {
+            for (id, record) in self.evictable()? {
+                if record.volume == volume && there > 0 && freed < there + slack {
+                    freed += self.evict_one(id, record, &mut gone)?;
+                } else {
+                    rest.push((id, record));
+                }
             }
-        }
-        for (id, record) in rest {
-            if anywhere == 0 || freed >= anywhere + slack {
-                break;
+            for (id, record) in &rest {
+                if anywhere == 0 || freed >= anywhere + slack {
+                    break;
+                }
+                freed += self.evict_one(*id, *record, &mut gone)?;
             }
-            freed += self.evict_one(id, record)?;
-        }
-        Ok(freed)
+            Ok(())
+        };
+        let forgotten = forget_all();
+        // What the index has forgotten is deleted after an error, too.
+        self.delete_files(&gone)?;
+        forgotten.map(|()| freed)
     }
 
-    fn evict_one(&self, id: BlobId, record: FileRecord) -> Result<u64, StoreError> {
+    /// Has the index forget a file unless it is in use, and gives its bytes. `gone` collects files until one flush is worth it.
+    fn evict_one(&self, id: BlobId, record: FileRecord, gone: &mut Vec<Indexed>) -> Result<u64, StoreError> {
         // Read before: in a pack there is much to be read, and all who use a file wait for what comes then.
-        let gone = [self.indexed(id, record)?];
-        if !self.files.forget_if_idle(&id, || self.index.remove(&gone))? {
+        let file = [self.indexed(id, record)?];
+        if !self.files.forget_if_idle(&id, || self.index.remove(&file))? {
             return Ok(0);
         }
-        let freed = self.delete_files(&gone)?;
+        gone.extend(file);
         self.shared.counts.evicted.fetch_add(1, Relaxed);
         self.shared.counts.evicted_bytes.fetch_add(record.stored_bytes, Relaxed);
-        Ok(freed)
+        if gone.len() == DELETED_AT_ONCE {
+            self.delete_files(&std::mem::take(gone))?;
+        }
+        Ok(record.stored_bytes)
     }
 }
 
