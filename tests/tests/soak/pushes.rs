@@ -1,0 +1,68 @@
+//! A client that pushes to a Git repository on the first node, and compares the replicas with it.
+
+use std::fs;
+use std::path::PathBuf;
+
+use velo_tests::repository::{Author, assert_same_repository, git, git_command};
+
+use crate::steps::{NOT_YET, eventually, remove, run, velo};
+use crate::world::{NODES, World, text};
+
+const NAME: &str = "soak";
+
+pub struct Pushes<'a> {
+    world: &'a World,
+    author: Author,
+    origin: PathBuf,
+}
+
+impl<'a> Pushes<'a> {
+    /// Replicates a new repository.
+    pub fn new(world: &'a World, seed: u64) -> Self {
+        let (work, origin) = (world.path("work.git"), world.path("origin.git"));
+        for dir in [&work, &origin] {
+            let _ = fs::remove_dir_all(dir);
+        }
+        let mut author = Author::new(&work, seed);
+        author.write("main", 5);
+        git(&work, &["clone", "--quiet", "--mirror", text(&work), text(&origin)]);
+        velo(world, 0, &["repo", "add", text(&origin), "--name", NAME]);
+        Self { world, author, origin }
+    }
+
+    fn replica(&self, at: usize) -> PathBuf {
+        self.world.disks[at].dir().join(format!("repositories/{NAME}.git"))
+    }
+
+    /// Pushes a commit, and waits until all replicas have it.
+    pub fn push(&mut self) {
+        let world = self.world;
+        world.journal.count("Push");
+        self.author.write("main", 1);
+        let (work, arguments) = (self.author.dir(), ["push", "--quiet", text(&self.origin), "main"]);
+        // The hook of the repository connects to the node's loopback address.
+        let push = || world.hub.ends[0].run(|| run(world, git_command(work).args(arguments), None));
+        if eventually(world, "a push", push).is_none() {
+            return;
+        }
+        let commit = git(self.author.dir(), &["rev-parse", "main"]);
+        for at in 1..NODES {
+            eventually(world, &format!("the update of the replica on node {at}"), || {
+                let found = run(world, git_command(&self.replica(at)).args(["rev-parse", "main"]), None)?;
+                (found == commit).then_some(()).ok_or_else(|| NOT_YET.to_owned())
+            });
+        }
+    }
+
+    /// Compares all objects of the replicas, and ends the replication.
+    pub fn finish(mut self) {
+        self.push();
+        (1..NODES).for_each(|at| assert_same_repository(&self.origin, &self.replica(at)));
+        remove(self.world, 0, &["repo", "remove", NAME]);
+        for at in 1..NODES {
+            eventually(self.world, &format!("the removal of the replica on node {at}"), || {
+                (!self.replica(at).exists()).then_some(()).ok_or_else(|| NOT_YET.to_owned())
+            });
+        }
+    }
+}

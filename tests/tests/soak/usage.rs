@@ -1,0 +1,201 @@
+//! The resources that the nodes hold, and how far they may exceed the baseline.
+
+use std::fmt::Write as _;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use velo_tests::PATIENCE;
+
+use crate::world::{BUFFER_BYTES, NODES, World};
+
+/// Idle threads of tokio end after 10 s.
+const REST: Duration = Duration::from_secs(11);
+/// The time that the nodes get to return to the baseline.
+const SETTLING: Duration = Duration::from_secs(2 * PATIENCE.as_secs());
+const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+
+/// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each arena. velo-control also
+/// keeps an hour of samples for its live page, and the directory keeps entries for 95 minutes.
+const HEAP_KIB: u64 = 8 << 10;
+/// The allowed growth of disk usage in KiB. The files of LMDB and the directories of ext4 keep their largest size. The book also keeps
+/// the history of names and the records of removed policies.
+const DISK_KIB: u64 = 2 << 10;
+
+/// velo-control keeps up to this many idle connections to velod.
+const POOLED_CONNECTIONS: u64 = 32;
+/// The periodic tasks of velo-control keep a varying number of tokio's blocking threads alive.
+const BLOCKING_THREADS: u64 = 2;
+
+/// One measured quantity.
+struct Figure {
+    /// A process or a disk.
+    owner: String,
+    resource: &'static str,
+    value: u64,
+    /// The allowed excess over the baseline.
+    tolerance: u64,
+    /// The items that were counted.
+    items: Vec<String>,
+}
+
+pub struct Usage {
+    figures: Vec<Figure>,
+    processes: Vec<i32>,
+    taken: Instant,
+    /// The processor time of the nodes, the test and their children.
+    ticks: u64,
+}
+
+/// A number in `/proc/PID/status`, or 0 if the process has ended.
+pub fn status_field(process: i32, name: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value.and_then(|value| value.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+}
+
+fn ticks(process: i32) -> u64 {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields).split(' ');
+    // utime, stime, cutime and cstime.
+    fields.skip(11).take(4).filter_map(|field| field.parse::<u64>().ok()).sum()
+}
+
+/// The sorted descriptions of the entries of `/proc/PID/DIR`.
+fn entries(process: i32, dir: &str, describe: impl Fn(&std::path::Path) -> Option<String>) -> Vec<String> {
+    let entries = fs::read_dir(format!("/proc/{process}/{dir}")).into_iter().flatten().flatten();
+    let mut items: Vec<_> = entries.filter_map(|entry| describe(&entry.path())).collect();
+    items.sort();
+    items
+}
+
+fn descriptors(process: i32) -> Vec<String> {
+    entries(process, "fd", |path| Some(fs::read_link(path).ok()?.display().to_string()))
+}
+
+fn threads(process: i32) -> Vec<String> {
+    entries(process, "task", |path| Some(fs::read_to_string(path.join("comm")).ok()?.trim().to_owned()))
+}
+
+/// The number of Unix sockets of a process.
+fn unix_sockets(process: i32) -> u64 {
+    let table = fs::read_to_string(format!("/proc/{process}/net/unix")).unwrap_or_default();
+    let own = descriptors(process);
+    let inodes = table.lines().filter_map(|line| line.split_whitespace().nth(6));
+    inodes.filter(|inode| own.contains(&format!("socket:[{inode}]"))).count() as u64
+}
+
+impl Usage {
+    fn now(world: &World) -> Self {
+        let (mut figures, mut processes) = (Vec::new(), Vec::new());
+        for at in 0..NODES {
+            let mut add = |owner: &str, resource, value, tolerance, items| {
+                figures.push(Figure {
+                    owner: format!("node {at} {owner}"),
+                    resource,
+                    value,
+                    tolerance,
+                    items,
+                });
+            };
+            let [up, velod, control] = world.processes(at);
+            let pooled = unix_sockets(control);
+            // Each pooled connection has two descriptors and one thread in velod, and one descriptor in velo-control. These are
+            // subtracted, so the pool cannot hide a leak. The pages of velod's buffers become resident at their first use.
+            for (name, process, pooled_files, pooled_threads, more_threads, more_kib) in [
+                ("up", up, 0, 0, 0, 0),
+                ("velod", velod, 2 * pooled, pooled, 0, BUFFER_BYTES >> 10),
+                ("control", control, pooled, 0, BLOCKING_THREADS, 0),
+            ] {
+                let (files, threads) = (descriptors(process), threads(process));
+                add(name, "descriptors", (files.len() as u64).saturating_sub(pooled_files), 0, files);
+                add(
+                    name,
+                    "threads",
+                    (threads.len() as u64).saturating_sub(pooled_threads),
+                    more_threads,
+                    threads,
+                );
+                add(name, "KiB anonymous", status_field(process, "RssAnon"), HEAP_KIB + more_kib, Vec::new());
+                processes.push(process);
+            }
+            add("control", "pooled", pooled, POOLED_CONNECTIONS, Vec::new());
+            add("disk", "inodes", world.disks[at].used_inodes(), 0, Vec::new());
+            add("disk", "KiB used", world.disks[at].used_bytes() >> 10, DISK_KIB, Vec::new());
+        }
+        let ticks = processes.iter().copied().chain([std::process::id() as i32]).map(ticks).sum();
+        Self { figures, processes, taken: Instant::now(), ticks }
+    }
+
+    /// The usage of idle nodes. Each figure is the median of several samples, which excludes files that are open for a moment.
+    pub fn at_rest(world: &World) -> Self {
+        thread::sleep(REST);
+        let sample = |_| {
+            thread::sleep(SAMPLE_EVERY);
+            Self::now(world)
+        };
+        let samples = [(); 5].map(sample);
+        let mut usage = Self::now(world);
+        for (at, figure) in usage.figures.iter_mut().enumerate() {
+            let mut values = samples.each_ref().map(|sample| sample.figures[at].value);
+            values.sort_unstable();
+            figure.value = values[values.len() / 2];
+        }
+        usage
+    }
+
+    /// The first sample within the tolerances, or the last one after [`SETTLING`].
+    pub fn returned_to(baseline: &Self, world: &World) -> Self {
+        let began = Instant::now();
+        loop {
+            let usage = Self::now(world);
+            if usage.excesses(baseline).is_empty() || began.elapsed() > SETTLING {
+                return usage;
+            }
+            thread::sleep(SAMPLE_EVERY);
+        }
+    }
+
+    /// Describes each figure that exceeds its tolerance.
+    pub fn excesses(&self, baseline: &Self) -> Vec<String> {
+        let mut found = Vec::new();
+        if self.processes != baseline.processes {
+            found.push(format!(
+                "a daemon was restarted: {:?}, before {:?}",
+                self.processes, baseline.processes
+            ));
+        }
+        for (Figure { owner, resource, value, tolerance, items }, before) in
+            self.figures.iter().zip(&baseline.figures)
+        {
+            if *value > before.value + tolerance {
+                let limit = format!("the baseline is {} and the tolerance {tolerance}", before.value);
+                found.push(format!(
+                    "{owner}: {value} {resource}; {limit}\nnow: {items:?}\nbefore: {:?}",
+                    before.items
+                ));
+            }
+        }
+        found
+    }
+
+    /// One line for each process and disk, with the differences from the baseline.
+    pub fn table(&self, baseline: &Self) -> String {
+        let pairs: Vec<_> = self.figures.iter().zip(&baseline.figures).collect();
+        let mut table = String::new();
+        for row in pairs.chunk_by(|one, other| one.0.owner == other.0.owner) {
+            let _ = write!(table, "  {:15}", row[0].0.owner);
+            for (figure, before) in row {
+                let difference = format!("({:+})", figure.value as i64 - before.value as i64);
+                let _ = write!(table, " {:6} {difference:8} {:13}", figure.value, figure.resource);
+            }
+            table = table.trim_end().to_owned() + "\n";
+        }
+        let seconds = (self.taken - baseline.taken).as_secs_f64();
+        if seconds > 0.0 {
+            let busy = self.ticks.saturating_sub(baseline.ticks) as f64
+                / rustix::param::clock_ticks_per_second() as f64;
+            let _ = writeln!(table, "  load since the baseline: {:.0} % of one core", 100.0 * busy / seconds);
+        }
+        table
+    }
+}
