@@ -37,7 +37,11 @@ pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
             config.level
         )
     })?;
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    // The subscriber would report a failed write with `eprintln!`, which panics if standard error fails.
+    let lines = tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr);
     match config.format {
         LogFormat::Text if terminal::columns().is_some() => {
             let lines = lines.with_ansi(false).event_format(Sparing::new(terminal::Terminal::new(), false));
