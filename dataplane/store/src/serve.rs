@@ -131,6 +131,11 @@ impl Store {
 impl Inner {
     fn open_complete(&self, located: &Located) -> Result<BlobFile, StoreError> {
         let open = self.open_located(located)?;
+        // A reader would take the missing end of a truncated file for a hole.
+        let length = open.file.metadata().at(self.dir.file(&located.file, located.record.kind))?.len();
+        if length < located.offset_bytes + located.size_bytes {
+            return Err(StoreError::Damaged(located.file));
+        }
         Ok(BlobFile {
             file: open_again(&open.file)?,
             offset_bytes: located.offset_bytes,
