@@ -23,18 +23,6 @@ const INACCURACY: Duration = Duration::from_millis(100);
 const LOOK: Duration = Duration::from_millis(200);
 /// The name of the first namespace of processes, whose members see all others (`PROC_PID_INIT_INO` in the kernel).
 const ALL_PROCESSES: &str = "pid:[4026531836]";
-/// File systems that several hosts may use at once, or a host and its guests: NFS, SMB (two), Ceph, 9P, FUSE, GFS2, OCFS2 and Lustre (statfs(2)).
-const SHARED: [u64; 9] = [
-    0x6969,
-    0xff53_4d42,
-    0xfe53_4d42,
-    0x00c3_6400,
-    0x0102_1997,
-    0x6573_5546,
-    0x0116_1970,
-    0x7461_636f,
-    0x0bd0_0bd0,
-];
 /// Refs may be nested so deep.
 const MAX_DEPTH: u32 = 64;
 
@@ -60,8 +48,7 @@ pub(crate) fn sees_all(dir: &Path) -> bool {
     // Where processes of others are hidden, the first one is.
     let here = Path::new("/proc/1").exists()
         && fs::read_link("/proc/self/ns/pid").is_ok_and(|space| space == Path::new(ALL_PROCESSES));
-    let kind = |found: rustix::fs::StatFs| u64::try_from(found.f_type).unwrap_or_default() & 0xffff_ffff;
-    here && rustix::fs::statfs(dir).is_ok_and(|found| !SHARED.contains(&kind(found)))
+    here && velo_files::disk::is_shared(dir).is_ok_and(|shared| !shared)
 }
 
 /// Commands of Git that change no refs, and may run for long.

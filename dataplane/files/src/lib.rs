@@ -14,6 +14,7 @@
 
 mod bodies;
 pub mod cores;
+pub mod disk;
 mod encode;
 mod error;
 pub mod extents;

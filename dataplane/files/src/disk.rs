@@ -1,0 +1,38 @@
+//! Kinds of file systems, and the remedies for their errors.
+
+use std::io;
+use std::path::Path;
+
+/// File systems that several hosts may use at once, or a host and its guests: NFS, SMB (two), Ceph, 9P, FUSE, GFS2, OCFS2 and Lustre (statfs(2)).
+const SHARED: [u32; 9] = [
+    0x6969,
+    0xff53_4d42,
+    0xfe53_4d42,
+    0x00c3_6400,
+    0x0102_1997,
+    0x6573_5546,
+    0x0116_1970,
+    0x7461_636f,
+    0x0bd0_0bd0,
+];
+
+/// Whether other hosts may use the file system of this path.
+///
+/// # Errors
+/// If the path cannot be examined.
+pub fn is_shared(path: &Path) -> io::Result<bool> {
+    Ok(SHARED.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
+}
+
+/// The remedy for an error of a file operation, as the end of a message. It is empty if there is no general one.
+pub fn remedy(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EROFS) => ": mount it read-write; if it became read-only by itself, `dmesg` shows why",
+        Some(libc::ENOSPC) => ": free disk space",
+        Some(libc::EDQUOT) => ": free disk space, or raise the quota",
+        Some(libc::ENOTCONN | libc::ECONNABORTED | libc::ESTALE) => {
+            ": the file system has lost its server; mount it again"
+        }
+        _ => "",
+    }
+}
