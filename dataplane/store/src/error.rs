@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use velo_files::disk::remedy;
 use velo_object::pack::PackError;
 use velo_object::{BlobId, ObjectId, OutboardError, TreeError};
 
@@ -176,7 +177,7 @@ pub enum StoreError {
     #[error("{0} is damaged on this disk: run `velo verify`")]
     Damaged(BlobId),
     /// The file system failed.
-    #[error("{}: {error}", path.display())]
+    #[error("{}: {error}{}", path.display(), remedy(error))]
     Io {
         /// What was being done, or the path it was done to.
         path: PathBuf,
@@ -224,7 +225,7 @@ pub enum StoreError {
     #[error("a pack of this put could not be written: begin the put again")]
     PutBroken,
     /// LMDB failed.
-    #[error("database {name}: {error}")]
+    #[error("database {name}: {error}{}", if let heed::Error::Io(error) = error { remedy(error) } else { "" })]
     Database {
         /// `index` or `book`.
         name: &'static str,

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 
 use heed::{EnvFlags, EnvOpenOptions, MdbError, WithoutTls};
+use rustix::io::Errno;
 
 use crate::StoreError;
 use crate::error::At;
@@ -59,7 +60,7 @@ impl<T> Environment<T> {
 
     /// Does something with the tables.
     pub fn run<R>(&self, job: impl FnOnce(&Env, &T) -> heed::Result<R>) -> Result<R, StoreError> {
-        let failed = |error| StoreError::Database { name: self.name, error };
+        let failed = |error| StoreError::Database { name: self.name, error: self.cause(error) };
         let mut open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         while open.is_none() {
             drop(open);
@@ -74,6 +75,18 @@ impl<T> Environment<T> {
             tracing::error!(%error, "a database cannot be opened again after a failed write; the next access tries it");
         }
         result.map_err(failed)
+    }
+
+    /// LMDB reports a short write as EIO. On a full disk the cause is ENOSPC.
+    fn cause(&self, error: heed::Error) -> heed::Error {
+        /// A file system refuses writes before its last block is used.
+        const FULL_BELOW_BYTES: u64 = 1 << 20;
+        let is_eio =
+            matches!(&error, heed::Error::Io(error) if Errno::from_io_error(error) == Some(Errno::IO));
+        let is_full = || {
+            rustix::fs::statvfs(&self.path).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < FULL_BELOW_BYTES)
+        };
+        if is_eio && is_full() { heed::Error::Io(Errno::NOSPC.into()) } else { error }
     }
 
     /// Frees the copies of all pages that transactions have changed. LMDB keeps them for reuse until it is closed, so it is closed here. The next
