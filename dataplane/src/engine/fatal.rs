@@ -9,7 +9,7 @@ use velo_fabric::{Refusal, Serve, Served, What};
 use velo_object::{BlobId, NodeId};
 
 /// Held by such a thread; ends the process where the thread panics. The panic's own message has been printed by then.
-pub(super) struct EndsProcess;
+pub(crate) struct EndsProcess;
 
 impl Drop for EndsProcess {
     fn drop(&mut self) {

@@ -8,7 +8,7 @@ mod choice;
 mod core;
 mod crowd;
 mod exchange;
-mod fatal;
+pub(crate) mod fatal;
 mod handle;
 mod inbox;
 mod job;

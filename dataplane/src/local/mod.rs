@@ -41,8 +41,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LocalError {
-    /// Something is in its place.
-    #[error("{}: {error}", path.display())]
+    /// It cannot be created.
+    #[error("{}: {error}{}", path.display(), remedy(error))]
     Io {
         /// Where.
         path: PathBuf,
@@ -52,6 +52,15 @@ pub enum LocalError {
     /// Something is in its place that is not a socket.
     #[error("{} exists and is not a socket: move it away", .0.display())]
     InTheWay(PathBuf),
+}
+
+fn remedy(error: &std::io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EPERM | libc::EOPNOTSUPP | libc::ENOSYS) => {
+            ": the file system does not support Unix sockets; put `node.data_dir` on a local file system"
+        }
+        _ => velo_files::disk::remedy(error),
+    }
 }
 
 /// What the requests are answered from.
@@ -167,6 +176,7 @@ fn listen(path: &Path) -> Result<UnixListener, LocalError> {
 }
 
 fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, group: u32) {
+    let _end = crate::engine::fatal::EndsProcess;
     let mut next = 0;
     while !context.stopping.load(Ordering::Acquire) {
         let mut waiting = [PollFd::from_borrowed_fd(listener.as_fd(), PollFlags::IN)];
