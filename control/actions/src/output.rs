@@ -93,12 +93,21 @@ impl Output {
 
     /// Why it failed.
     pub fn failure(&self, error: &anyhow::Error, status: u8) {
-        let message = format!("{error:#}");
+        let message = format!("{error:#}{}", remedy(error));
         tell(&format!("error: {message}"));
         if self.json {
             failed(status, &message);
         }
     }
+}
+
+/// The remedy if the cause of an error is a read-only or full file system. Other error numbers can also come from sockets.
+fn remedy(error: &anyhow::Error) -> &'static str {
+    use std::io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    let cause = error.root_cause().downcast_ref::<std::io::Error>();
+    let of_a_disk =
+        cause.filter(|cause| matches!(cause.kind(), ReadOnlyFilesystem | StorageFull | QuotaExceeded));
+    of_a_disk.map_or("", velo_files::disk::remedy)
 }
 
 /// The answer with `--json` where there is nothing but an error.

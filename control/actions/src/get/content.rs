@@ -85,7 +85,11 @@ impl<'a> Brought<'a> {
             fetch(self.node, &[what], false, self.limits, &mut unseen)?;
             self.again.push(blob);
         }
-        open(velod, blob)
+        find(velod, blob)?.ok_or_else(|| {
+            Failure::not_found(format!(
+                "{blob} is not complete in the store: if files of the store were lost, run `velo verify` and repeat the command"
+            ))
+        })
     }
 
     /// Reads and checks the table of a tree.

@@ -26,6 +26,7 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
     let added = node.config.store.dirs.iter().filter(|dir| !running.dirs.contains(dir));
     findings.extend(running.dirs.iter().chain(added).map(|dir| content_disk(dir)));
     findings.extend(rate_limits(&running.limits));
+    findings.extend(shared_store(&node.paths().store_dir()));
     findings
 }
 
@@ -253,15 +254,25 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
         Err(error) => {
             let found = format!("cannot create a file in {}: {error}", data_dir.display());
+            let fix = velo_files::disk::remedy(&error).strip_prefix(": ");
             findings.push(Finding::new(
                 Verdict::Error,
                 "disk",
                 found,
-                "give the user of the node write permission",
+                fix.unwrap_or("give the user of the node write permission"),
             ));
         }
     }
     findings
+}
+
+fn shared_store(store: &Path) -> Option<Finding> {
+    let found =
+        format!("{} is on FUSE or a network file system, which can damage its databases", store.display());
+    let fix = "put `node.data_dir` on a local file system";
+    velo_files::disk::is_shared(store)
+        .ok()?
+        .then(|| Finding::new(Verdict::Warning, "file system", found, fix))
 }
 
 /// Whether a file can share the blocks of another.
