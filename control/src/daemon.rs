@@ -158,10 +158,17 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let (holdings, held) = mpsc::channel(HINTS);
     tasks::spawn(Arc::clone(&services.cluster).gossip_loop(events, holdings));
     tasks::spawn(Arc::clone(&services.directory).hot_loop(held));
+    let changes = services.names.hold_changes().await;
     let (serves, serves_nodes) = tokio::sync::oneshot::channel();
     tasks::spawn(Arc::clone(&services).serve_loop(serves));
     tasks::spawn(Arc::clone(&services.cluster).members_loop());
-    tasks::spawn(Arc::clone(&services.sync).sync_loop());
+    let sync = Arc::clone(&services.sync);
+    tasks::spawn(async move {
+        // A node that was restored from a backup would reuse the versions of its names, and these changes would lose against the older ones.
+        sync.catch_up_after_start().await;
+        drop(changes);
+        sync.sync_loop().await;
+    });
     tasks::spawn(Arc::clone(&services.admission).renewal_loop());
     tasks::spawn(Arc::clone(&services.admission).holders_loop());
     tasks::spawn(Arc::clone(&services.cluster).record_loop());

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock};
 use velo_object::{NodeId, ObjectId};
 use velo_proto::messages::{Ask, News, Reply};
 use velo_proto::refs::{Change, CheckedRef, Held, Merged, REPOSITORIES, RefError, RefName, Refs, Step};
@@ -45,6 +45,8 @@ pub(crate) struct Names {
     refs: Arc<Mutex<Refs>>,
     /// Changes, one at a time.
     writes: tokio::sync::Mutex<()>,
+    /// Locked for writing while changes are held back.
+    open: Arc<RwLock<()>>,
     /// A name means something else.
     pub(crate) changed: Arc<Notify>,
 }
@@ -63,8 +65,14 @@ impl Names {
             cluster,
             refs,
             writes: tokio::sync::Mutex::new(()),
+            open: Arc::default(),
             changed: Arc::new(Notify::new()),
         }
+    }
+
+    /// Holds back the changes that this node writes until the guard is dropped. Records of other nodes are still merged.
+    pub(crate) async fn hold_changes(&self) -> OwnedRwLockWriteGuard<()> {
+        Arc::clone(&self.open).write_owned().await
     }
 
     /// Changes a name, here or at its writer. What it was and what it is.
@@ -113,6 +121,7 @@ impl Names {
         change: &Change,
         writes_no_more: impl Fn(&NodeId) -> bool,
     ) -> Result<Result<Held, NodeId>, ChangeError> {
+        drop(self.open.read().await);
         let one = self.writes.lock().await;
         let signing = self.cluster.identity.load_full();
         let step = self.refs().change(change, &signing.signer, now_ms(), writes_no_more)?;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::StreamExt as _;
 use velo_object::NodeId;
 use velo_proto::messages::{Ask, Knowledge, MAX_RECORDS, News, PAGE_NAMES, Reply};
 use velo_proto::refs::{RefRecord, Refs};
@@ -22,6 +23,10 @@ use crate::{lock, now_ms};
 /// With how many members a node compares what it knows when somebody asks for a name that it has not heard of, and how long that may take.
 const CAUGHT_UP_WITH: usize = 3;
 const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// How long a node tries to compare with a member after its start, and the pause after an attempt that failed.
+const AFTER_START: Duration = Duration::from_secs(10);
+const TRY_AGAIN: Duration = Duration::from_millis(100);
 
 /// Says in the log what is not believed.
 fn note_refused(from: NodeId, heard: &[Result<bool, String>]) {
@@ -169,6 +174,27 @@ impl AntiEntropy {
             if let Ok(Err(error)) = result {
                 tracing::debug!(%error, "cannot synchronise with a member");
             }
+        }
+    }
+
+    /// Tries the members in turn until one comparison is complete, or until [`AFTER_START`] has passed. Gossip does not know yet who is alive.
+    pub(crate) async fn catch_up_after_start(&self) {
+        let members = self.cluster.members_but_this_one();
+        let at_once = members.len().clamp(1, CAUGHT_UP_WITH);
+        let attempt = |node| async move {
+            let result = self.sync_with(node).await;
+            if let Err(error) = &result {
+                tracing::debug!(%error, "cannot synchronise with a member");
+                tokio::time::sleep(TRY_AGAIN).await;
+            }
+            result.is_ok()
+        };
+        let attempts = futures_util::stream::iter(members.into_iter().cycle()).map(attempt);
+        let one_success = attempts.buffer_unordered(at_once).any(std::future::ready);
+        if tokio::time::timeout(AFTER_START, one_success).await.is_err() {
+            tracing::info!(
+                "no member answered after the start; this node continues with the names that it has"
+            );
         }
     }
 
