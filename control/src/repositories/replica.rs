@@ -51,21 +51,37 @@ impl Repositories {
         let newest = self.read_update(&hosted.name, head.id).await?;
         let recalled = self.recall(hosted, &mut log, head).await;
         lock(&hosted.shown).newest = newest.update.sequence;
-        let there = hosted.git.dir().exists();
-        if recalled.is_err() || log.last.is_none() || !there {
+        if recalled.is_err() || log.last.is_none() || !hosted.git.dir().exists() {
             if let Err(error) = recalled {
                 tracing::info!(repository = %hosted.name, %error, "the last state of this replica is unknown");
             }
             *log = Log::default();
         }
+        // A primary until now may have taken what it never logged.
+        let all = all || log.last.as_ref().is_none_or(|last| last.signer == self.node);
+        let unlogged = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
+        let kept = self.advance_to(hosted, &mut log, head, newest, all, unlogged).await?;
+        self.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
+        Ok(kept)
+    }
+
+    /// Brings the repository from the end of `log` to the `newest` update. Whether something of this node had to be kept as a conflict.
+    async fn advance_to(
+        self: &Arc<Self>,
+        hosted: &Hosted,
+        log: &mut Log,
+        head: Head,
+        newest: Link,
+        mut all: bool,
+        unlogged: BTreeSet<String>,
+    ) -> Result<bool, RepositoryError> {
+        let (from, there) = (self.log_sources(head.writer), hosted.git.dir().exists());
         let seen =
             log.last.as_ref().filter(|last| last.update.epoch == head.epoch).map(|last| last.update.sequence);
         let chain = Chain::begin(&self.cluster.id, &hosted.name, (head.writer, head.epoch), seen, newest);
         let mut chain = chain.map_err(|source| self.refused(hosted, source))?;
-        // A primary until now may have taken what it never logged.
-        let mut all = all || log.last.as_ref().is_none_or(|last| last.signer == self.node);
         let mut is_whole = false;
-        let mut way = match self.way(hosted, &log, &mut chain, &from).await {
+        let mut way = match self.way(hosted, log, &mut chain, &from).await {
             // Parts of the log may be gone; its newest snapshot is not.
             Err(RepositoryError::Missing { .. }) | Ok(None) => {
                 all = true;
@@ -85,7 +101,7 @@ impl Repositories {
             way => way?.expect("not none"),
         };
         // What this node took as the primary that it was, and did not log, is kept as a conflict.
-        way.undone.extend(told.iter().flat_map(|(_, names)| names.iter().cloned()));
+        way.undone.extend(unlogged);
         let applied = match is_whole {
             true => Applied::default(),
             false => self.take_updates(hosted, &way, all, &from).await?,
@@ -96,8 +112,7 @@ impl Repositories {
         let mut next = Log { last: way.from, refs: way.base, since: log.since, since_by: log.since_by };
         way.links.into_iter().for_each(|link| next.advance(link));
         *log = next;
-        self.remember_standing(hosted, &log).await?;
-        self.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
+        self.remember_standing(hosted, log).await?;
         // What this node had lost as the primary is back.
         lock(&hosted.shown).lost = None;
         let last = log.last.as_ref().expect("the log has an end");
@@ -269,6 +284,36 @@ impl Repositories {
         .await
     }
 
+    /// Lets a primary that was restored from a backup follow the updates that it wrote after the backup. Otherwise it would log its old refs as
+    /// changes, and all replicas would lose these pushes. Whether there were such updates.
+    async fn recover_own_updates(
+        self: &Arc<Self>,
+        hosted: &Hosted,
+        log: &mut Log,
+    ) -> Result<bool, RepositoryError> {
+        let name = &hosted.name;
+        let Ok(head) = self.own_head(name) else { return Ok(false) };
+        if log.last.as_ref().is_some_and(|last| last.id == head.id) {
+            return Ok(false);
+        }
+        let Some(standing) = self.standing(name).await?.filter(|last| *last != head.id) else {
+            return Ok(false);
+        };
+        // A primary pins each update before it names it. So a pinned one means that the node was killed before it wrote the book.
+        if self.velod.stat(vec![head.id]).await?.into_iter().flatten().any(|stat| stat.pinned) {
+            return Ok(false);
+        }
+        let from = self.log_sources(self.node);
+        self.fetch_blobs(name, "the newest update", &[(head.id, None)], &from).await?;
+        let newest = self.read_update(name, head.id).await?;
+        tracing::warn!(repository = %name, sequence = newest.update.sequence, "this primary is behind its own log and fetches the later pushes");
+        *log = self.load_log(hosted, standing, &from).await?;
+        self.advance_to(hosted, log, head, newest, false, BTreeSet::new()).await?;
+        // The fetched updates are only cache, so a new snapshot is due.
+        log.since_by = None;
+        Ok(true)
+    }
+
     /// Finds out, after a start, how far a repository is: the primary by the name of its log, a replica by the book.
     pub(super) async fn recall(
         self: &Arc<Self>,
@@ -276,7 +321,7 @@ impl Repositories {
         log: &mut Log,
         head: Head,
     ) -> Result<(), RepositoryError> {
-        if log.last.is_some() {
+        if head.writer == self.node && self.recover_own_updates(hosted, log).await? || log.last.is_some() {
             return Ok(());
         }
         let last = if head.writer == self.node {
