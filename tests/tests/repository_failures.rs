@@ -249,3 +249,30 @@ fn two_nodes_that_took_pushes_apart_keep_both_histories() {
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && said.contains(&cluster.nodes[1].id()[..12]), "{said}");
 }
+
+#[test]
+fn a_name_that_is_added_again_is_not_cleaned_up_as_removed() {
+    let cluster = Cluster::start(2);
+    let (mut author, origin) = (Author::new(&cluster.path("work.git"), 1), cluster.path("origin.git"));
+    author.write("main", 5);
+    git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
+    let node = &cluster.nodes[0];
+    let id = node.json(&["put", text(&origin.join("HEAD"))])["id"].as_str().expect("an id").to_owned();
+    let replica = cluster.nodes[1].dir.join("data/repositories/again.git");
+    for round in 0..4 {
+        let mut add =
+            node.command(&["repo", "add", text(&origin), "--name", "again"]).spawn().expect("velo starts");
+        // Each change of a name makes the node look for removed repositories.
+        let mut changes = 0;
+        while add.try_wait().expect("a child").is_none() {
+            changes += 1;
+            cluster.nodes[1].ok(&["ref", "set", &format!("other/{round}/{changes}"), &id]);
+        }
+        assert!(add.wait().expect("a child").success());
+        author.write("main", 1);
+        git(author.dir(), &["push", "--quiet", text(&origin), "main"]);
+        wait_until("the push is replicated", || replica.is_dir() && refs(&replica) == refs(&origin));
+        node.ok(&["repo", "remove", "again"]);
+        wait_until("the replica is deleted", || !replica.exists());
+    }
+}

@@ -207,6 +207,9 @@ pub(crate) struct Repositories {
     sync: Box<dyn Compare>,
     settings: velo_config::Repositories,
     here: Mutex<BTreeMap<RepositoryName, Arc<Hosted>>>,
+    /// Additions share this lock, and the cleanup of removed repositories excludes them. The name of a repository that is added again still looks
+    /// removed until its first update is written.
+    additions: Arc<tokio::sync::RwLock<()>>,
     /// A log has grown, or a repository has changed.
     pub(crate) news: Arc<Notify>,
     etcd: Option<Etcd>,
@@ -235,6 +238,7 @@ impl Repositories {
             sync: Box::new(sync),
             settings,
             here: Mutex::default(),
+            additions: Arc::default(),
         }
     }
 }

@@ -62,6 +62,7 @@ impl Repositories {
         zones: Vec<String>,
         acknowledgement: Acknowledgement,
     ) -> Result<(), RepositoryError> {
+        let _adding = self.additions.read().await;
         if let Ok(head) = self.repository_head(name) {
             return Err(RepositoryError::Taken {
                 name: name.clone(),

@@ -49,6 +49,7 @@ impl Repositories {
     }
 
     pub(super) fn give_up_removed(self: &Arc<Self>) {
+        let Ok(no_additions) = Arc::clone(&self.additions).try_write_owned().map(Arc::new) else { return };
         let gone: Vec<(NodeId, Arc<Hosted>)> = {
             let mut here = lock(&self.here);
             let idle = |hosted: &Hosted| !lock(&hosted.shown).busy;
@@ -58,8 +59,9 @@ impl Repositories {
             gone.into_iter().filter_map(|(writer, name)| Some((writer, here.remove(&name)?))).collect()
         };
         for (writer, hosted) in gone {
-            let this = Arc::clone(self);
+            let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
             tasks::spawn(async move {
+                let _no_additions = no_additions;
                 if let Err(error) = this.clear_away(writer, &hosted).await {
                     tracing::warn!(repository = %hosted.name, %error, "cannot clean up a removed repository");
                 }
