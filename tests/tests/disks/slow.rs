@@ -1,0 +1,70 @@
+//! Disks that are slower than the network, or that stall.
+
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use velo_tests::{Node, Settings, wait_until};
+
+use crate::Pair;
+use crate::stock::Tree;
+
+/// The tree is three times as large as the buffers, so the disk must slow the sender down.
+const BYTES: u64 = 96 << 20;
+
+fn settings() -> Settings {
+    Settings { extra: "[dataplane]\nmemory = \"32MiB\"\n".to_owned(), ..Settings::default() }
+}
+
+fn start(command: &mut Command) -> Child {
+    command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("velo starts")
+}
+
+fn assert_nobody_was_blamed(node: &Node) {
+    assert_eq!(node.counter("pieces_bad_total"), 0);
+    assert_eq!(node.counter("jobs_failed_total"), 0);
+    assert!(node.socket().status().expect("velod answers").quarantined.is_empty());
+}
+
+#[test]
+fn a_transfer_to_a_slow_disk_completes() {
+    let Some(Pair { disk, cluster }) = &Pair::start(512 << 20, &settings()) else { return };
+    let (tree, node) = (Tree::put(cluster, 0, 1, BYTES, &[]), &cluster.nodes[1]);
+    disk.freeze(true);
+    let mut get = start(&mut tree.get(node));
+    // The disk accepts writes for a few milliseconds at a time.
+    wait_until("the transfer ends", || {
+        thread::sleep(Duration::from_millis(150));
+        disk.freeze(false);
+        disk.freeze(true);
+        get.try_wait().expect("a child").is_some()
+    });
+    disk.freeze(false);
+    tree.assert_got(&get.wait_with_output().expect("its output"));
+    assert_nobody_was_blamed(node);
+}
+
+#[test]
+fn commands_wait_for_a_stalled_disk_and_then_succeed() {
+    let mut settings = settings();
+    settings.extra += "[net.limits]\ndownload = \"200Mbit/s\"\n";
+    let Some(Pair { disk, cluster }) = &Pair::start(512 << 20, &settings) else { return };
+    let own = Tree::put(cluster, 1, 2, 2 << 20, &[]);
+    let (tree, node) = (Tree::put(cluster, 0, 1, BYTES, &[]), &cluster.nodes[1]);
+    let get = start(&mut tree.get(node));
+    wait_until("pieces arrive", || node.counter("pieces_verified_total") >= 4);
+
+    disk.freeze(true);
+    // Readers of LMDB write to its lock file, so these commands also wait for the disk.
+    let [status, read] = [node.command(&["status"]), own.get(node)].map(|mut command| start(&mut command));
+    // The stall lasts longer than `net.stall_timeout_ms`.
+    thread::sleep(Duration::from_secs(3));
+    // The sender is not affected.
+    Tree::put(cluster, 0, 3, 2 << 20, &[]).assert_readable(&cluster.nodes[0]);
+    disk.freeze(false);
+
+    assert!(status.wait_with_output().expect("its output").status.success());
+    own.assert_got(&read.wait_with_output().expect("its output"));
+    tree.assert_got(&get.wait_with_output().expect("its output"));
+    assert_nobody_was_blamed(node);
+}
