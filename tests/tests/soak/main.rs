@@ -30,14 +30,14 @@ use velo_tests::{full, skip};
 use crate::client::Client;
 use crate::pushes::Pushes;
 use crate::usage::Usage;
-use crate::world::World;
+use crate::world::{NODES, World};
 
 /// The longest time between two checkpoints.
 const ROUND: Duration = Duration::from_secs(600);
 /// The number of clients that work at the same time, besides the one that pushes.
 const CLIENTS: usize = 2;
 /// The pause of a client between two operations. It keeps the load below a quarter of one core.
-const PAUSE: Duration = Duration::from_millis(400);
+const PAUSE: Duration = Duration::from_millis(550);
 
 fn number(variable: &str) -> Option<u64> {
     let value = std::env::var(variable).ok()?;
@@ -82,6 +82,7 @@ fn round(world: &World, random: &mut SmallRng, duration: Duration, longest_fault
     for client in clients {
         guarded(world, || client.finish());
     }
+    guarded(world, || steps::overflow_the_store(world, random.random_range(0..NODES)));
     guarded(world, || steps::empty_the_stores(world));
 }
 
@@ -125,7 +126,7 @@ fn resources_return_to_their_baseline() {
         }
     }
     if world.evictions() == 0 {
-        journal.fail("no store evicted content, so the workload is too small for the limit");
+        journal.fail("no store evicted content");
     }
     let failures = journal.failures();
     assert!(

@@ -57,7 +57,9 @@ impl<'a> Pushes<'a> {
     /// Compares all objects of the replicas, and ends the replication.
     pub fn finish(mut self) {
         self.push();
-        (1..NODES).for_each(|at| assert_same_repository(&self.origin, &self.replica(at)));
+        for at in 1..NODES {
+            crate::guarded(self.world, || assert_same_repository(&self.origin, &self.replica(at)));
+        }
         remove(self.world, 0, &["repo", "remove", NAME]);
         for at in 1..NODES {
             eventually(self.world, &format!("the removal of the replica on node {at}"), || {

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use velo_tests::PATIENCE;
+use velo_tests::content::random_file;
 
-use crate::world::{NODES, World};
+use crate::world::{CAPACITY_BYTES, NODES, World, text};
 
 /// The time without faults within which a step must succeed. The longest pause of a node between two attempts is 60 s.
 const RECOVERY: Duration = Duration::from_secs(2 * PATIENCE.as_secs());
@@ -123,6 +124,16 @@ pub fn velo(world: &World, at: usize, arguments: &[&str]) -> Option<Value> {
 pub fn remove(world: &World, at: usize, arguments: &[&str]) {
     let attempt = || run(world, &mut world.nodes()[at].command(arguments), Some(NOT_FOUND));
     eventually(world, &describe(at, arguments), attempt);
+}
+
+/// Caches more content on a node than its store holds. A short run needs this to reach the limit.
+pub fn overflow_the_store(world: &World, at: usize) {
+    let source = world.path("overflow");
+    for seed in 0..3 {
+        random_file(&source, seed, CAPACITY_BYTES * 2 / 5);
+        let Some(answer) = velo(world, at, &["put", text(&source)]) else { return };
+        remove(world, at, &["unpin", answer["id"].as_str().expect("an id")]);
+    }
 }
 
 /// Prunes all stores until they are empty. The clients have released all content, so whatever stays is a leak.

@@ -14,7 +14,7 @@ const REST: Duration = Duration::from_secs(11);
 const SETTLING: Duration = Duration::from_secs(2 * PATIENCE.as_secs());
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 
-/// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each arena. velo-control also
+/// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each of its two arenas. velo-control also
 /// keeps an hour of samples for its live page, and the directory keeps entries for 95 minutes.
 const HEAP_KIB: u64 = 8 << 10;
 /// The allowed growth of disk usage in KiB. The files of LMDB and the directories of ext4 keep their largest size. The book also keeps
@@ -23,6 +23,8 @@ const DISK_KIB: u64 = 2 << 10;
 
 /// velo-control keeps up to this many idle connections to velod.
 const POOLED_CONNECTIONS: u64 = 32;
+/// A session opens TCP streams when it first needs them, and keeps them: `net.streams_per_peer` for each other node.
+const TCP_STREAMS: u64 = 4 * (NODES as u64 - 1);
 /// The periodic tasks of velo-control keep a varying number of tokio's blocking threads alive.
 const BLOCKING_THREADS: u64 = 2;
 
@@ -76,12 +78,22 @@ fn threads(process: i32) -> Vec<String> {
     entries(process, "task", |path| Some(fs::read_to_string(path.join("comm")).ok()?.trim().to_owned()))
 }
 
-/// The number of Unix sockets of a process.
-fn unix_sockets(process: i32) -> u64 {
-    let table = fs::read_to_string(format!("/proc/{process}/net/unix")).unwrap_or_default();
+/// The number of sockets of a process that have a matching row in `/proc/PID/net/TABLE`.
+fn sockets(process: i32, table: &str, inode_column: usize, matches: impl Fn(&[&str]) -> bool) -> u64 {
+    let table = fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
     let own = descriptors(process);
-    let inodes = table.lines().filter_map(|line| line.split_whitespace().nth(6));
-    inodes.filter(|inode| own.contains(&format!("socket:[{inode}]"))).count() as u64
+    let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let is_own =
+        |row: &[&str]| row.get(inode_column).is_some_and(|inode| own.contains(&format!("socket:[{inode}]")));
+    rows.filter(|row| is_own(row) && matches(row)).count() as u64
+}
+
+fn unix_sockets(process: i32) -> u64 {
+    sockets(process, "unix", 6, |_| true)
+}
+
+fn established_tcp_sockets(process: i32) -> u64 {
+    sockets(process, "tcp", 9, |row| row[3] == "01")
 }
 
 impl Usage {
@@ -98,24 +110,28 @@ impl Usage {
                 });
             };
             let [up, velod, control] = world.processes(at);
-            let pooled = unix_sockets(control);
-            // Each pooled connection has two descriptors and one thread in velod, and one descriptor in velo-control. These are
-            // subtracted, so the pool cannot hide a leak. The pages of velod's buffers become resident at their first use.
-            for (name, process, pooled_files, pooled_threads, more_threads, more_kib) in [
+            let (pooled, streams) = (unix_sockets(control), established_tcp_sockets(velod));
+            // Each pooled connection has two descriptors and one thread in velod, and one descriptor in velo-control. These and
+            // the TCP connections are subtracted, so their tolerances cannot hide another leak.
+            // The pages of velod's buffers become resident at their first use.
+            for (name, process, counted_files, counted_threads, more_threads, more_kib) in [
                 ("up", up, 0, 0, 0, 0),
-                ("velod", velod, 2 * pooled, pooled, 0, BUFFER_BYTES >> 10),
+                ("velod", velod, 2 * pooled + streams, pooled, 0, BUFFER_BYTES >> 10),
                 ("control", control, pooled, 0, BLOCKING_THREADS, 0),
             ] {
                 let (files, threads) = (descriptors(process), threads(process));
-                add(name, "descriptors", (files.len() as u64).saturating_sub(pooled_files), 0, files);
+                add(name, "descriptors", (files.len() as u64).saturating_sub(counted_files), 0, files);
                 add(
                     name,
                     "threads",
-                    (threads.len() as u64).saturating_sub(pooled_threads),
+                    (threads.len() as u64).saturating_sub(counted_threads),
                     more_threads,
                     threads,
                 );
                 add(name, "KiB anonymous", status_field(process, "RssAnon"), HEAP_KIB + more_kib, Vec::new());
+                if process == velod {
+                    add(name, "TCP", streams, TCP_STREAMS, Vec::new());
+                }
                 processes.push(process);
             }
             add("control", "pooled", pooled, POOLED_CONNECTIONS, Vec::new());

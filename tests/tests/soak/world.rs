@@ -16,7 +16,7 @@ pub const NODES: usize = 3;
 /// The value of `dataplane.memory`.
 pub const BUFFER_BYTES: u64 = 32 << 20;
 /// The value of `store.capacity`. It holds all that the clients pin at one time, but not what they leave in the cache.
-const CAPACITY_BYTES: u64 = 40 << 20;
+pub const CAPACITY_BYTES: u64 = 40 << 20;
 const DISK_BYTES: u64 = 512 << 20;
 
 /// The fields are dropped in this order: the processes end first, and the directory is removed last.
@@ -93,6 +93,8 @@ impl World {
             "FAKETIME_CACHE_DURATION=1",
             "FAKETIME_DONT_FAKE_MONOTONIC=1",
             "NO_FAKE_STAT=1",
+            // glibc keeps free memory in up to eight arenas for each core. That would hide a leak, or look like one.
+            "MALLOC_ARENA_MAX=2",
         ]);
         if let Some(first) = self.nodes.first() {
             let token = first.json(&["cluster", "token"]);
