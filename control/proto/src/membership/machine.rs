@@ -370,8 +370,9 @@ impl Machine {
         lock(&self.admission).prove(node);
     }
 
-    /// Hears these nodes no more.
+    /// Hears these nodes no more, and forgets what else it remembers of them.
     pub fn block(&mut self, nodes: Vec<NodeId>) {
+        self.forget(&nodes);
         self.blocked.extend(nodes);
     }
 

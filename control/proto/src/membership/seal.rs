@@ -4,7 +4,7 @@
 //! then the sealed bytes and a tag of 16. Each sender seals with a key of its own, derived from the epoch's key, its id and its generation, so that
 //! the counter alone makes a nonce. What does not open is dropped without an answer; what was opened once does not open again.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
@@ -181,7 +181,8 @@ pub struct Sealer {
     generation: u64,
     counter: u64,
     windows: HashMap<NodeId, Window>,
-    keys: BTreeMap<(u32, NodeId, u64), LessSafeKey>,
+    /// The last key of each sender, with its epoch and the sender's generation.
+    keys: HashMap<NodeId, ((u32, u64), Box<LessSafeKey>)>,
 }
 
 fn sender_key(key: &GossipKey, sender: &NodeId, generation: u64) -> LessSafeKey {
@@ -199,7 +200,7 @@ fn nonce(counter: u64) -> Nonce {
 impl Sealer {
     /// For a node; `generation` must be higher than at any earlier start.
     pub fn new(node: NodeId, generation: u64) -> Self {
-        Self { node, generation, counter: 0, windows: HashMap::new(), keys: BTreeMap::new() }
+        Self { node, generation, counter: 0, windows: HashMap::new(), keys: HashMap::new() }
     }
 
     /// Goes on with a higher generation.
@@ -207,9 +208,10 @@ impl Sealer {
         (self.generation, self.counter) = (generation, 0);
     }
 
-    /// Forgets which datagrams of a node were opened.
+    /// Forgets the key of a node, and which of its datagrams were opened.
     pub fn forget(&mut self, sender: &NodeId) {
         self.windows.remove(sender);
+        self.keys.remove(sender);
     }
 
     /// Seals a datagram with the current key; none where there is no key yet.
@@ -254,9 +256,9 @@ impl Sealer {
         }
         let key = keyring.by_epoch(epoch, now_ms).ok_or(OpenError::Epoch(epoch))?;
         // Keys are only kept for senders whose datagrams have opened.
-        let known = self.keys.contains_key(&(epoch, sender, generation));
+        let known = self.keys.get(&sender).is_some_and(|(of, _)| *of == (epoch, generation));
         let fresh = (!known).then(|| sender_key(key, &sender, generation));
-        let opener = fresh.as_ref().unwrap_or_else(|| &self.keys[&(epoch, sender, generation)]);
+        let opener = fresh.as_ref().unwrap_or_else(|| &self.keys[&sender].1);
         let mut plain = sealed.to_vec();
         let len = opener
             .open_in_place(nonce(counter), Aad::from(header), &mut plain)
@@ -276,12 +278,15 @@ impl Sealer {
     }
 
     fn key(&mut self, key: &GossipKey, sender: NodeId, generation: u64) -> &LessSafeKey {
-        if self.keys.len() >= 2 * MAX_SENDERS {
-            self.keys.clear();
+        let wanted = (key.epoch, generation);
+        if self.keys.get(&sender).is_none_or(|(of, _)| *of != wanted) {
+            // Senders of an earlier epoch have gone, or are about to change their key.
+            if sender == self.node {
+                self.keys.retain(|_, ((epoch, _), _)| *epoch >= key.epoch);
+            }
+            self.keys.insert(sender, (wanted, Box::new(sender_key(key, &sender, generation))));
         }
-        self.keys
-            .entry((key.epoch, sender, generation))
-            .or_insert_with(|| sender_key(key, &sender, generation))
+        &self.keys[&sender].1
     }
 }
 
@@ -325,6 +330,23 @@ mod tests {
         let mut restarted = Sealer::new(a, 2);
         assert!(to.open(&keyring, &restarted.seal(&keyring, b"x").expect("a key"), 0).is_ok());
         assert_eq!(to.open(&keyring, &old, 0), Err(OpenError::Replay), "of an earlier start");
+    }
+
+    #[test]
+    fn keys_of_earlier_starts_and_epochs_are_dropped() {
+        let authority = signer();
+        let [a, b, me] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 32]));
+        let ((first, _), (second, _)) = (keyring(&authority, 1..=1), keyring(&authority, 1..=2));
+        let mut to = Sealer::new(me, 1);
+        for (sender, generation) in [(a, 1), (a, 2), (a, 3), (b, 1)] {
+            let datagram = Sealer::new(sender, generation).seal(&first, b"x").expect("a key");
+            assert!(to.open(&first, &datagram, 0).is_ok());
+        }
+        assert_eq!(to.keys.len(), 2);
+        to.forget(&b);
+        assert_eq!(to.keys.len(), 1);
+        to.seal(&second, b"x").expect("a key");
+        assert!(to.keys.keys().eq([&me]));
     }
 
     #[test]
