@@ -9,6 +9,7 @@ use velo_object::NodeId;
 
 use crate::cluster::admission::Admission;
 use crate::cluster::authority::{Authority, AuthorityError, Tokens};
+use crate::cluster::service::UNHEARD;
 use crate::cluster::{Cluster, Profile, StartError};
 use crate::directory::DirectoryService;
 use crate::imports::Imports;
@@ -158,17 +159,21 @@ impl Services {
 
     /// Lets services forget what is old, for as long as the node runs.
     pub(crate) async fn tidy_loop(self: Arc<Self>) {
+        // A node knows which members are absent only after gossip has had its time.
+        let mut pause = UNHEARD;
         loop {
             self.names.forget_names().await;
             self.replication.forget_policies().await;
+            self.cluster.forget_absent_members().await;
             self.imports.forget_mappings().await;
             let tidied = Instant::now();
             loop {
                 tokio::time::sleep(LOOK_EVERY).await;
-                if tidied.elapsed() >= TIDY_EVERY || self.names.refs().is_crowded() {
+                if tidied.elapsed() >= pause || self.names.refs().is_crowded() {
                     break;
                 }
             }
+            pause = TIDY_EVERY;
         }
     }
 }

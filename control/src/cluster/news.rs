@@ -1,5 +1,6 @@
 //! Applies records, revocations and keys that other members send. Records that arrive together are verified and stored together.
 
+use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, Keyring};
 use velo_proto::signed::Signed;
 
@@ -108,6 +109,21 @@ impl Cluster {
             self.roster().remove(node);
         }
         tracing::info!(members = gone.len(), "removed members that left long ago, to make room for new ones");
+        self.erase_members(gone).await;
+    }
+
+    /// Forgets long absent members.
+    pub(crate) async fn forget_absent_members(&self) {
+        let signers = self.signers();
+        let gone = self.roster().forget_absent(now_ms(), |entry| self.takes_part(entry), &signers);
+        if !gone.is_empty() {
+            tracing::info!(members = gone.len(), "removed members that have been absent for months");
+            self.erase_members(gone).await;
+        }
+    }
+
+    /// Removes forgotten members from the book, from gossip and from velod.
+    async fn erase_members(&self, gone: Vec<NodeId>) {
         let entries = gone.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
         self.velod.book_put_all(MEMBERS, entries).await;
         if let Some(gossip) = self.gossip.get() {

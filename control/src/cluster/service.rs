@@ -281,7 +281,7 @@ impl Cluster {
         members
     }
 
-    /// Signs this node's record anew if something in it has changed (or `again`), keeps it and spreads it.
+    /// Signs this node's record anew if something in it has changed or it is old (or `again`), keeps it and spreads it.
     pub(crate) async fn publish(&self, left: bool, again: bool) {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
@@ -310,6 +310,7 @@ impl Cluster {
             let near = |before: u64, now: u64| before.abs_diff(now) <= before / 16;
             let same = before.is_some_and(|before| {
                 before.left == left
+                    && !before.needs_refresh(record.version)
                     && near(before.free_bytes, free_bytes)
                     && near(before.room_bytes, room_bytes)
             });
@@ -465,8 +466,8 @@ impl Cluster {
     /// Records of members, other ones each time where there are more than `most`: the other side does not say which it lacks.
     pub(crate) fn members_in_turn(&self, most: usize) -> Vec<Signed> {
         let roster = self.roster();
-        let first = self.members_told.fetch_add(most, Ordering::Relaxed) % roster.len().max(1);
-        let in_turn = roster.iter().skip(first).chain(roster.iter().take(first));
+        let first = self.members_told.fetch_add(most, Ordering::Relaxed) % roster.passed_on().count().max(1);
+        let in_turn = roster.passed_on().skip(first).chain(roster.passed_on().take(first));
         in_turn.take(most).map(|entry| entry.member.signed.clone()).collect()
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::net::UdpSocket;
 use velo_config::Paths;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::membership::{CheckedMember, MAX_MEMBERS, MemberRecord};
+use velo_proto::membership::{CheckedMember, KEPT_ABSENT, MAX_MEMBERS, MemberRecord};
 use velo_proto::messages::{Ask, News};
 use velo_proto::refs::{CheckedRef, Held, RefRecord, Value};
 use velo_proto::replication::{Policies, Seen, Wanted};
@@ -181,6 +181,51 @@ async fn members_that_are_long_gone_make_room_for_new_ones() {
     assert!(roster.get(&nodes[1].id()).is_some() && roster.get(&services.node).is_some());
     assert!(roster.get(&writer).is_some() && roster.get(&gone(1).node()).is_none());
     assert!(CheckedMember::has_ended(&gone(1), now_ms()) && !own.has_ended(now_ms()));
+}
+
+#[tokio::test]
+async fn long_absent_members_leave_the_book_and_do_not_come_back_from_others() {
+    let (mut nodes, _net) = cluster(2, None).await;
+    let own = lock(&nodes[1].services.cluster.own).clone().expect("its record").record;
+    let absent: Vec<_> = (0..KEPT_ABSENT + 3).map(|_| super::signer()).collect();
+    let records = absent
+        .iter()
+        .zip(1..)
+        .map(|(signer, version)| signer.sign(&MemberRecord { version, left: true, ..own.clone() }));
+    nodes[0].services.cluster.apply_members(records.collect()).await;
+    // The oldest has signed a policy.
+    let wanted = Some(Wanted::new(1, Default::default()).expect("good"));
+    let policy = Policies::default().set(own.cluster, id(ObjectKind::Blob, 1), wanted, &absent[0], 1);
+    lock(&nodes[0].services.replication.policies).merge(policy.expect("room"));
+    let known = |node: &Node| node.services.cluster.roster().len() - 2;
+    nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
+    assert_eq!(known(&nodes[1]), KEPT_ABSENT + 3);
+
+    nodes[0].services.cluster.forget_absent_members().await;
+    assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1);
+    nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
+    assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1, "they are not asked for");
+    // A node that has not forgotten them sends them with its answer.
+    nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
+    for node in &nodes {
+        node.services.cluster.forget_absent_members().await;
+    }
+    nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
+    nodes[0].restart().await;
+    assert_eq!((known(&nodes[0]), known(&nodes[1])), (KEPT_ABSENT + 1, KEPT_ABSENT + 1));
+    assert!(nodes[1].services.cluster.was_member(&absent[0].public()));
+}
+
+#[tokio::test]
+async fn a_member_signs_its_record_again_after_a_week() {
+    let (nodes, _net) = cluster(1, None).await;
+    let cluster = &nodes[0].services.cluster;
+    let first = cluster.own_record();
+    for (days, again) in [(6, false), (2, true)] {
+        lock(&cluster.own).as_mut().expect("its record").record.version -= days * 24 * 3_600_000;
+        cluster.publish(false, false).await;
+        assert_eq!(cluster.own_record() != first, again);
+    }
 }
 
 #[tokio::test]

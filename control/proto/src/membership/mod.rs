@@ -1,5 +1,6 @@
 //! Membership: signed records of members, the gossip protocol that spreads them and detects failures, and the keys that protect it.
 
+mod absent;
 mod admission;
 mod machine;
 mod record;
@@ -9,6 +10,7 @@ mod seal;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+pub use absent::{KEPT_ABSENT, RECORD_LIFETIME};
 pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine};
 pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord};
 pub use roster::{Liveness, MAX_MEMBERS, Roster, RosterEntry, Seeker};

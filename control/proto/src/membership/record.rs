@@ -15,6 +15,8 @@ const MAX_TEXT_BYTES: usize = 64;
 const MAX_FABRICS: usize = 8;
 /// The largest record that a datagram of gossip has room for, in bytes.
 const MAX_RECORD_BYTES: usize = 900;
+/// How often a running member signs its record again: a week.
+const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// A member. The signer of the statement is the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +47,13 @@ pub struct MemberRecord {
     pub room_bytes: u64,
     /// Whether it has left.
     pub left: bool,
+}
+
+impl MemberRecord {
+    /// Whether the member is to sign it again although nothing has changed. The age of a record tells others how long its member has been absent.
+    pub fn needs_refresh(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.version) >= REFRESH_MS
+    }
 }
 
 impl Statement for MemberRecord {

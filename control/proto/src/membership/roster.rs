@@ -1,6 +1,6 @@
 //! All members that this node knows: their newest records, and whether they respond.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -8,6 +8,7 @@ use velo_object::NodeId;
 use velo_socket::Member;
 
 use super::CheckedMember;
+use super::absent::Horizon;
 use crate::signed::Signed;
 
 /// The most members.
@@ -51,6 +52,7 @@ pub struct Roster {
     entries: BTreeMap<NodeId, RosterEntry>,
     /// Heard before the record came.
     early: BTreeMap<NodeId, Liveness>,
+    horizon: Horizon,
     changes: u64,
 }
 
@@ -95,6 +97,31 @@ impl Roster {
         let mut gone: Vec<&RosterEntry> = self.iter().filter(gone).collect();
         gone.sort_by_key(|entry| (!entry.member.record.left, entry.member.record.version));
         gone.into_iter().map(|entry| entry.member.node()).collect()
+    }
+
+    /// Forgets long absent members (`absent.rs` has the rule), and returns them. `signers` have signed something that this node stores.
+    pub fn forget_absent(
+        &mut self,
+        now_ms: u64,
+        takes_part: impl Fn(&RosterEntry) -> bool,
+        signers: &HashSet<NodeId>,
+    ) -> Vec<NodeId> {
+        self.horizon = Horizon::new(self.iter(), now_ms, takes_part, signers);
+        let gone = self.iter().filter(|entry| !self.keeps(entry));
+        let gone: Vec<NodeId> = gone.map(|entry| entry.member.node()).collect();
+        gone.iter().for_each(|node| _ = self.remove(node));
+        // Gossip reports a revoked member as down after its record has gone.
+        self.early.retain(|_, liveness| *liveness == Liveness::Alive);
+        gone
+    }
+
+    fn keeps(&self, entry: &RosterEntry) -> bool {
+        self.horizon.keeps(&entry.member.node(), entry.member.record.version)
+    }
+
+    /// The members whose records are passed on to others: all but those that this node will forget again.
+    pub fn passed_on(&self) -> impl Iterator<Item = &RosterEntry> {
+        self.iter().filter(|entry| self.keeps(entry))
     }
 
     /// What failure detection says. Whether it is news.
@@ -196,10 +223,11 @@ impl Roster {
         let lacks = |entry: &&RosterEntry| {
             known.get(&entry.member.node()).is_none_or(|&version| version < entry.member.record.version)
         };
-        let give = self.iter().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
-        let newer = theirs
-            .iter()
-            .any(|(node, version)| self.get(node).is_none_or(|entry| entry.member.record.version < *version));
+        let give = self.passed_on().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
+        let newer = theirs.iter().any(|(node, version)| {
+            self.horizon.keeps(node, *version)
+                && self.get(node).is_none_or(|entry| entry.member.record.version < *version)
+        });
         (give, newer)
     }
 
@@ -234,7 +262,7 @@ impl Seeker {
 
 #[cfg(test)]
 mod tests {
-    use super::super::MemberRecord;
+    use super::super::{KEPT_ABSENT, MemberRecord, RECORD_LIFETIME};
     use super::*;
     use crate::signed::{Signer, tests::signer};
 
@@ -296,6 +324,59 @@ mod tests {
         roster.set_liveness(last.public(), Liveness::Alive);
         roster.merge(&checked(&last, &record(1, false)).expect("good"));
         assert_eq!(roster.get(&last.public()).expect("there").state(), "alive");
+    }
+
+    const LIFETIME_MS: u64 = RECORD_LIFETIME.as_millis() as u64;
+
+    /// Members whose records have the versions from 1 to `count`.
+    fn crowd(count: usize) -> (Roster, Vec<CheckedMember>) {
+        let signer = signer();
+        let member = |version: u64| {
+            let record = record(version, version.is_multiple_of(2));
+            let mut signed = signer.sign(&record);
+            signed.signer = NodeId::from_bytes(*blake3::hash(&version.to_le_bytes()).as_bytes());
+            CheckedMember { record, signed }
+        };
+        let members: Vec<CheckedMember> = (1..=count as u64).map(member).collect();
+        let mut roster = Roster::default();
+        members.iter().for_each(|member| assert!(roster.merge(member)));
+        (roster, members)
+    }
+
+    #[test]
+    fn long_absent_members_are_forgotten_unless_they_are_needed_or_few() {
+        let (mut roster, members) = crowd(KEPT_ABSENT + 10);
+        let mut holder = members[0].clone();
+        (holder.record.version, holder.record.authority) = (2, true);
+        roster.merge(&holder);
+        let signers = HashSet::from([members[1].node()]);
+        let running = |entry: &RosterEntry| entry.member.node() == members[2].node();
+        assert_eq!(roster.forget_absent(LIFETIME_MS, running, &signers), [], "none is old");
+        let gone = roster.forget_absent(2 * LIFETIME_MS, running, &signers);
+        assert_eq!(
+            HashSet::from_iter(gone),
+            members[3..10].iter().map(CheckedMember::node).collect::<HashSet<_>>()
+        );
+        assert_eq!(roster.forget_absent(100 * LIFETIME_MS, running, &signers), []);
+        assert_eq!(roster.compare(&[]).0.len(), KEPT_ABSENT + 3, "a newcomer gets the needed records too");
+    }
+
+    #[test]
+    fn a_forgotten_record_does_not_circulate_but_its_member_can_return() {
+        let (mut tidy, members) = crowd(KEPT_ABSENT + 1);
+        let (untidy, _) = crowd(KEPT_ABSENT + 1);
+        let forget = |roster: &mut Roster| roster.forget_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());
+        let (mut oldest, node) = (members[0].clone(), members[0].node());
+        assert_eq!(forget(&mut tidy), [node]);
+        let known = tidy.versions();
+        assert_eq!(tidy.compare(&untidy.versions()), (vec![], false), "it is not asked for");
+        assert!(tidy.merge(&oldest), "another node may store something that this member has signed");
+        assert_eq!(tidy.compare(&known), (vec![], false), "it is not passed on");
+        assert_eq!(forget(&mut tidy), [node]);
+
+        oldest.record.version = 2 * LIFETIME_MS;
+        assert!(tidy.compare(&[(node, oldest.record.version)]).1 && tidy.merge(&oldest));
+        assert_eq!((forget(&mut tidy), tidy.compare(&known).0.len()), (vec![], 1));
     }
 
     #[test]

@@ -1,0 +1,56 @@
+//! Decides which records of absent members a node forgets. Autoscaling replaces all members of a cluster many times a year.
+//!
+//! A member is *long absent* if it does not take part and its record is older than [`RECORD_LIFETIME`]. Running members sign their records again
+//! every week. A node keeps the newest [`KEPT_ABSENT`] records of long absent members, so a cluster with few changes forgets nobody. It also keeps
+//! the holders of the authority, and the signers of what it stores: newcomers accept only what a known member has signed.
+//!
+//! A forgotten member can return. It renews its certificate at a holder of the authority and publishes a new record.
+//!
+//! Nodes forget at different times, and older releases forget only when their table is full. So a node accepts every record, but it does not pass on
+//! or ask for a record that it would forget.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use velo_object::NodeId;
+
+use super::RosterEntry;
+
+/// How long the record of an absent member is kept at least, unless the table is full.
+pub const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
+/// How many records of long absent members are kept without another reason.
+pub const KEPT_ABSENT: usize = 500;
+
+/// The result of the last search for records to forget.
+#[derive(Debug, Default)]
+pub(super) struct Horizon {
+    /// Records with a lower version are forgotten.
+    version: u64,
+    /// Members whose records stay although they are older.
+    needed: BTreeSet<NodeId>,
+}
+
+impl Horizon {
+    /// The horizon of a table.
+    pub fn new<'a>(
+        entries: impl Iterator<Item = &'a RosterEntry>,
+        now_ms: u64,
+        takes_part: impl Fn(&RosterEntry) -> bool,
+        signers: &HashSet<NodeId>,
+    ) -> Self {
+        let old_ms = now_ms.saturating_sub(RECORD_LIFETIME.as_millis() as u64);
+        let version_of = |entry: &RosterEntry| entry.member.record.version;
+        let (needed, mut absent): (Vec<_>, Vec<_>) =
+            entries.filter(|entry| version_of(entry) < old_ms).partition(|entry| {
+                entry.member.record.authority || signers.contains(&entry.member.node()) || takes_part(entry)
+            });
+        absent.sort_unstable_by_key(|entry| std::cmp::Reverse(version_of(entry)));
+        let version = absent.get(KEPT_ABSENT - 1).map_or(0, |entry| version_of(entry));
+        Self { version, needed: needed.iter().map(|entry| entry.member.node()).collect() }
+    }
+
+    /// Whether this version of a member's record is kept.
+    pub fn keeps(&self, node: &NodeId, version: u64) -> bool {
+        version >= self.version || self.needed.contains(node)
+    }
+}
