@@ -12,6 +12,7 @@
 //! | [`directory`] | which members hold what |
 //! | [`replication`] | policies, and where copies belong |
 //! | [`readers`] | which node reads a file elsewhere for all |
+//! | [`mapping`] | which content a URL had |
 //! | [`hub`] | the budget of requests for the Hugging Face hub |
 //! | [`warming`] | content that is brought to nodes ahead of time |
 //! | [`messages`] | the questions and answers that nodes exchange |
@@ -23,6 +24,7 @@ pub mod authority;
 pub mod backoff;
 pub mod directory;
 pub mod hub;
+pub mod mapping;
 pub mod membership;
 pub mod messages;
 pub mod questions;

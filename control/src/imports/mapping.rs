@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_proto::mapping;
+pub(crate) use velo_proto::mapping::Mapping;
 use velo_proto::questions::SourceFile;
 use velo_proto::readers::Key;
-use velo_proto::signed::{Signed, Statement};
+use velo_proto::signed::Signed;
 
 use super::Imports;
 use crate::remote::shown;
@@ -16,8 +17,6 @@ use crate::{lock, now_ms};
 
 /// The book's table: key of a version → signed mapping; key of a listing → the tree's id.
 const TABLE: &str = "urls";
-/// The most of them; the oldest go.
-const MOST: usize = 100_000;
 
 /// So many are kept in memory.
 const MOST_READ: usize = 1000;
@@ -34,28 +33,6 @@ impl Checked {
         }
         checked.insert(*key, found.clone());
     }
-}
-
-/// One version of a file, and the content that it had.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mapping {
-    /// The cluster in which this was said.
-    pub(crate) cluster: [u8; 32],
-    /// Which version of which file.
-    pub(crate) file: SourceFile,
-    /// Its content.
-    pub(crate) blob: BlobId,
-    /// Its size.
-    pub(crate) size_bytes: u64,
-    /// When it was read.
-    pub(crate) read_ms: u64,
-    /// Who has read some of it, too, where its origin gives no digest ([`Vouch`](super::second::Vouch)). For a file in segments: one vouch of each
-    /// node that has read some of them.
-    pub(crate) vouches: Vec<Signed>,
-}
-
-impl Statement for Mapping {
-    const DOMAIN: &'static str = "velo mapping of a URL, version 2";
 }
 
 impl Imports {
@@ -158,21 +135,12 @@ impl Imports {
         self.velod.book_put(TABLE, listing, Some(tree.as_bytes().to_vec())).await
     }
 
-    /// Forgets the oldest mappings where there are too many. What is forgotten is read again when it is asked for.
+    /// Forgets mappings that are no longer believed, and the oldest where there are too many.
     pub(crate) async fn forget_mappings(&self) {
         let Ok(entries) = self.velod.book_scan(TABLE).await else { return };
-        if entries.len() <= MOST {
-            return;
-        }
-        let read_ms = |value: &[u8]| {
-            let signed: Option<Signed> = postcard::from_bytes(value).ok();
-            signed.and_then(|signed| signed.open::<Mapping>().ok()).map_or(0, |mapping| mapping.read_ms)
-        };
-        let mut dated: Vec<(u64, Vec<u8>)> =
-            entries.into_iter().map(|(key, value)| (read_ms(&value).min(now_ms()), key)).collect();
-        dated.sort_unstable();
-        for (_, key) in &dated[..dated.len() - MOST * 3 / 4] {
-            let _ = self.velod.book_put(TABLE, key, None).await;
-        }
+        let entries = entries.iter().map(|(key, value)| (&key[..], &value[..]));
+        let gone = mapping::forgettable(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
+        // What the book still has is forgotten the next time.
+        self.velod.book_put_all(TABLE, gone.into_iter().map(|key| (key.to_vec(), None)).collect()).await;
     }
 }

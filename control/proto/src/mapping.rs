@@ -1,0 +1,110 @@
+//! Signed records of which content a URL had, and the rule that removes them from a node's book.
+
+use serde::{Deserialize, Serialize};
+use velo_object::{BlobId, NodeId};
+
+use crate::questions::SourceFile;
+use crate::signed::{Signed, Statement};
+
+/// The most entries in a node's table of URLs.
+pub const MAX_MAPPINGS: usize = 100_000;
+
+/// One version of a file, and the content that it had.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mapping {
+    /// The cluster in which this was said.
+    pub cluster: [u8; 32],
+    /// Which version of which file.
+    pub file: SourceFile,
+    /// Its content.
+    pub blob: BlobId,
+    /// Its size.
+    pub size_bytes: u64,
+    /// When it was read.
+    pub read_ms: u64,
+    /// Who has read some of it, too, where its origin gives no digest. For a file in segments: one vouch of each
+    /// node that has read some of them.
+    pub vouches: Vec<Signed>,
+}
+
+impl Statement for Mapping {
+    const DOMAIN: &'static str = "velo mapping of a URL, version 2";
+}
+
+/// The keys of the entries that are to be removed from the table of URLs. A removed mapping is read again when somebody asks for its URL.
+///
+/// A mapping is useless once its signer or one of its vouchers is no longer `trusted`. If more than [`MAX_MAPPINGS`] entries remain, the oldest go
+/// until a quarter of the room is free. Entries that are not mappings (the trees of listings) count as the oldest.
+pub fn forgettable<'a>(
+    entries: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
+    now_ms: u64,
+    trusted: impl Fn(&NodeId) -> bool,
+) -> Vec<&'a [u8]> {
+    let (mut gone, mut dated) = (Vec::new(), Vec::new());
+    for (key, value) in entries {
+        // Signatures are verified before a mapping is stored and before it is used.
+        let signed = postcard::from_bytes::<Signed>(value).ok();
+        let Some((mapping, signed)) =
+            signed.and_then(|signed| Some((signed.read::<Mapping>().ok()?, signed)))
+        else {
+            dated.push((0, key));
+            continue;
+        };
+        if mapping.vouches.iter().chain([&signed]).all(|said| trusted(&said.signer)) {
+            dated.push((mapping.read_ms.min(now_ms), key));
+        } else {
+            gone.push(key);
+        }
+    }
+    if dated.len() > MAX_MAPPINGS {
+        dated.sort_unstable();
+        gone.extend(dated[..dated.len() - MAX_MAPPINGS * 3 / 4].iter().map(|(_, key)| *key));
+    }
+    gone
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::questions::Version;
+    use crate::signed::Signer;
+    use crate::signed::tests::signer;
+
+    fn mapping(by: &Signer, read_ms: u64, vouches: Vec<Signed>) -> Signed {
+        let (url, version) = ("https://example.com/a".to_owned(), Version::Sha256([1; 32]));
+        let file = SourceFile { url, version, size_bytes: None, ranges: true, part: None };
+        by.sign(&Mapping { cluster: [0; 32], file, blob: BlobId::of(b"a"), size_bytes: 1, read_ms, vouches })
+    }
+
+    fn stored(signed: &Signed) -> Vec<u8> {
+        postcard::to_stdvec(signed).expect("plain data")
+    }
+
+    #[test]
+    fn mappings_go_with_the_trust_in_their_signers_and_vouchers() {
+        let (member, stranger) = (signer(), signer());
+        let strange = mapping(&stranger, 1, vec![]);
+        let entries = [
+            ("good", stored(&mapping(&member, 1, vec![mapping(&member, 1, vec![])]))),
+            ("signer", stored(&strange)),
+            ("voucher", stored(&mapping(&member, 1, vec![strange]))),
+            ("listing", vec![7; 32]),
+        ];
+        let entries = entries.iter().map(|(key, value)| (key.as_bytes(), &value[..]));
+        assert_eq!(forgettable(entries, 2, |node| *node == member.public()), [&b"signer"[..], b"voucher"]);
+    }
+
+    #[test]
+    fn the_oldest_entries_leave_a_full_table() {
+        let member = signer();
+        let [old, new] = [1, 2].map(|read_ms| stored(&mapping(&member, read_ms, vec![])));
+        let table = |listings: usize| {
+            let listings = std::iter::repeat_n((&b"listing"[..], &[7; 32][..]), listings);
+            let news = std::iter::repeat_n((&b"new"[..], &new[..]), MAX_MAPPINGS * 3 / 4);
+            news.chain([(&b"old"[..], &old[..])]).chain(listings)
+        };
+        assert!(forgettable(table(MAX_MAPPINGS / 4 - 1), 2, |_| true).is_empty());
+        let gone = forgettable(table(MAX_MAPPINGS / 4), 2, |_| true);
+        assert_eq!((gone.len(), gone.last()), (MAX_MAPPINGS / 4 + 1, Some(&&b"old"[..])));
+    }
+}
