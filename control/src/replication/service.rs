@@ -10,7 +10,7 @@ use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::messages::{Ask, MAX_IDS, MAX_POLICY_IDS, News, Reply};
 use velo_proto::replication::{
-    Candidate, Keeper, Members, Policies, Reconciler, Report, Seen, Step, Wanted, named,
+    Candidate, Keeper, Members, Policies, Reconciler, Report, Seen, Step, Wanted, Whole, named,
 };
 use velo_socket::{BlobStat, Priority};
 
@@ -60,8 +60,6 @@ pub(crate) struct Replication {
     pub(crate) policies: Arc<Mutex<Policies>>,
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
-    /// Contents that policies keep here and that were found to be whole: after how many losses, and their bytes.
-    whole: Mutex<BTreeMap<ObjectId, (u64, u64)>>,
     pub(super) news: Notify,
     /// Policies are taken over one at a time: so the book never ends with an older one than this node shows.
     pub(super) policy_writes: tokio::sync::Mutex<()>,
@@ -89,7 +87,6 @@ impl Replication {
             transfers: Box::new(transfers),
             policies,
             keeper: Mutex::default(),
-            whole: Mutex::default(),
             news: Notify::new(),
             policy_writes: tokio::sync::Mutex::new(()),
         }
@@ -220,20 +217,20 @@ impl Replication {
         let mut copies = Vec::with_capacity(ids.len());
         for id in ids {
             // What was whole, and has been pinned since, still is: tables need not be read again in every round.
-            let known =
-                lock(&self.whole).get(id).filter(|(at, _)| *at == losses && pinned.contains(id)).copied();
+            let known = lock(&self.keeper)
+                .whole(id)
+                .filter(|whole| whole.losses == losses && pinned.contains(id));
             let held = match known {
-                Some((_, bytes)) => Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes }),
+                Some(Whole { bytes, .. }) => {
+                    Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })
+                }
                 None => self.extent(*id).await?,
             };
-            match held {
-                Some(Extent { complete: true, total_bytes, .. }) if pinned.contains(id) => {
-                    lock(&self.whole).insert(*id, (losses, total_bytes));
-                }
-                _ => _ = lock(&self.whole).remove(id),
-            }
+            let whole = held.filter(|held| held.complete && pinned.contains(id));
+            let whole = whole.map(|held| Whole { losses, bytes: held.total_bytes });
             let (kept, failed) = {
-                let keeper = lock(&self.keeper);
+                let mut keeper = lock(&self.keeper);
+                keeper.set_whole(*id, whole);
                 (keeper.is_kept(id), keeper.is_failing(id))
             };
             let complete = held.is_some_and(|held| held.complete);
@@ -298,10 +295,7 @@ impl Replication {
     async fn keep_what_is_due(self: &Arc<Self>) {
         let idle: Vec<ObjectId> = {
             let policies = lock(&self.policies);
-            let mut keeper = lock(&self.keeper);
-            let idle: Vec<ObjectId> = keeper.ids().filter(|id| policies.get(id).is_none()).copied().collect();
-            idle.iter().for_each(|id| _ = keeper.release(id));
-            idle
+            lock(&self.keeper).release_unwanted(&policies)
         };
         for id in idle {
             if let Err(error) = self.velod.keep(&id, false).await {

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use velo_object::ObjectId;
 
+use super::Policies;
+
 /// Contents that are fetched for policies at once.
 pub const AT_ONCE: usize = 2;
 /// The most contents that a member keeps for policies.
@@ -21,10 +23,21 @@ enum Stage {
     Kept,
 }
 
+/// A copy that was found to be complete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Whole {
+    /// How many damaged blobs the store had found by then.
+    pub losses: u64,
+    /// Its size.
+    pub bytes: u64,
+}
+
 /// What one member keeps for policies.
 #[derive(Debug, Default)]
 pub struct Keeper {
     held: BTreeMap<ObjectId, Stage>,
+    /// Only of ids in `held`.
+    whole: BTreeMap<ObjectId, Whole>,
 }
 
 impl Keeper {
@@ -44,7 +57,28 @@ impl Keeper {
 
     /// Something is to be kept no longer. Whether it was.
     pub fn release(&mut self, id: &ObjectId) -> bool {
+        self.whole.remove(id);
         self.held.remove(id).is_some()
+    }
+
+    /// Releases the copies that no policy asks for any more, and returns them.
+    pub fn release_unwanted(&mut self, policies: &Policies) -> Vec<ObjectId> {
+        let unwanted: Vec<ObjectId> = self.ids().filter(|id| policies.get(id).is_none()).copied().collect();
+        unwanted.iter().for_each(|id| _ = self.release(id));
+        unwanted
+    }
+
+    /// Remembers the last check of a copy until the copy is released. None: it is incomplete or not pinned.
+    pub fn set_whole(&mut self, id: ObjectId, whole: Option<Whole>) {
+        match whole.filter(|_| self.held.contains_key(&id)) {
+            Some(whole) => self.whole.insert(id, whole),
+            None => self.whole.remove(&id),
+        };
+    }
+
+    /// The last check of a copy, if it was complete.
+    pub fn whole(&self, id: &ObjectId) -> Option<Whole> {
+        self.whole.get(id).copied()
     }
 
     /// The next content to be fetched and pinned; [`Keeper::handle_done`] is to follow.
@@ -112,5 +146,18 @@ mod tests {
         assert_eq!(keeper.poll_fetch(now + AGAIN), Some(second));
         keeper.lost(now, &first);
         assert_eq!(keeper.poll_fetch(now), Some(first));
+    }
+
+    #[test]
+    fn the_check_of_a_copy_goes_with_its_policy() {
+        let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"a") };
+        let (mut keeper, whole) = (Keeper::default(), Some(Whole { losses: 0, bytes: 1 }));
+        keeper.restore(id);
+        keeper.set_whole(id, whole);
+        assert_eq!(keeper.whole(&id), whole);
+        assert_eq!(keeper.release_unwanted(&Policies::default()), [id]);
+        assert_eq!(keeper.whole(&id), None);
+        keeper.set_whole(id, whole);
+        assert_eq!(keeper.whole(&id), None, "the check ended after the release");
     }
 }

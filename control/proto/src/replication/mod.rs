@@ -13,7 +13,7 @@ mod placing;
 mod policy;
 mod reconciler;
 
-pub use keeper::{AT_ONCE, Keeper};
+pub use keeper::{AT_ONCE, Keeper, Whole};
 pub use placing::{Candidate, Copy, Placing, place};
 pub use policy::{MAX_COPIES, MAX_POLICIES, PARTS, Policies, Policy, PolicyRecord, Wanted, WantedError};
 pub use reconciler::{Members, Reconciler, Report, Seen, Step, named};
