@@ -40,10 +40,12 @@ impl Planner {
         let patience_us = self.patience_us(now);
         self.find_inactive(now, patience_us);
         self.find_laggards();
-        self.look_at_waiting(now);
+        let expects_more = self.look_at_waiting(now);
         self.take_over(now);
         self.grow_impatient(now, patience_us);
-        self.end_game(now);
+        if !expects_more {
+            self.end_game(now);
+        }
     }
 
     fn measure(&mut self, now: u64) {
@@ -125,8 +127,8 @@ impl Planner {
     }
 
     /// Blobs that wait are looked at again: all of them if the pullers have changed, else a few in turn, so that whatever a
-    /// blob waits for, it does not wait for ever.
-    fn look_at_waiting(&mut self, now: u64) {
+    /// blob waits for, it does not wait for ever. Returns whether a source has room and may still announce an open piece.
+    fn look_at_waiting(&mut self, now: u64) -> bool {
         let epoch = self.epoch;
         let mut again: Vec<u32> = self
             .waiting
@@ -142,14 +144,38 @@ impl Planner {
         if again.is_empty() {
             again = self.waiting_in_turn();
         }
+        let mut expects_more = false;
         for slot in again {
             match self.blobs.get(slot).map(|blob| (blob.phase, blob.open.is_empty() && blob.size.is_some())) {
                 None | Some((Phase::Done, _) | (_, true)) => {
                     self.waiting.remove(&slot);
                 }
-                Some(_) => self.wake_all(now, slot),
+                Some(_) => expects_more |= self.wake_useful(now, slot),
             }
         }
+        expects_more
+    }
+
+    /// Wakes the holders of a blob, except those that have none of its open pieces. That saves most of a tick's time while the blob waits for a
+    /// slow holder. Returns whether one of the skipped holders could take a read.
+    fn wake_useful(&mut self, now: u64, slot: u32) -> bool {
+        let mut has_room = false;
+        for position in 0..self.blobs.get(slot).map_or(0, |blob| blob.holders.len()) {
+            let Some(blob) = self.blobs.get(slot) else { break };
+            let holder = &blob.holders[position];
+            let useless = blob.phase == Phase::Open
+                && self.urgent.is_empty()
+                && matches!(&holder.map, Map::Some(bits) if bits.next_common(&blob.open, None, 0).is_none());
+            if useless {
+                has_room = has_room
+                    || self.sources.get(holder.source).is_some_and(|source| {
+                        source.usable(now) && !source.is_busy(now) && source.has_room(&self.limits)
+                    });
+            } else {
+                self.wake(now, slot, position);
+            }
+        }
+        has_room
     }
 
     fn waiting_in_turn(&mut self) -> Vec<u32> {
@@ -196,25 +222,30 @@ impl Planner {
         if self.waiting.is_empty() {
             return;
         }
-        let delivers = |source: &crate::source::Source| {
-            source.reads > 0 && now.saturating_sub(source.last_delivery_us) < patience_us
-        };
-        let at_work: u64 =
-            self.sources.iter().filter(|(_, s)| delivers(s)).map(|(_, source)| source.rate).sum();
+        // The rates of the sources that have delivered lately, and of those of them that have reads now.
+        let (mut lately, mut at_work) = (0, 0);
+        for (_, source) in self.sources.iter() {
+            if now.saturating_sub(source.last_delivery_us) < patience_us {
+                lately += source.rate;
+                at_work += if source.reads > 0 { source.rate } else { 0 };
+            }
+        }
         for at in 0..self.sources.end() {
             let Some(source) = self.sources.get(at) else { continue };
             let idle = source.reads == 0 && now.saturating_sub(source.idle_since_us) >= patience_us;
             if !idle || !source.usable(now) || source.is_busy(now) || at_work > source.rate / 4 {
                 continue;
             }
-            let mut left = source.burst;
+            let (mut left, is_fed) = (source.burst, lately > source.rate / 4);
             let mut lent = Vec::new();
             for slot in self.waiting_in_turn() {
                 let Some(blob) = self.blobs.get_mut(slot) else { continue };
                 let Ok(position) = blob.position(at) else { continue };
                 let open = matches!(blob.phase, Phase::Open) && !blob.open.is_empty();
                 let seed = matches!(blob.holders[position].map, Map::Full) && !blob.holders[position].peer;
-                let may = left > 0 && self.paces.allow(blob.order);
+                // Peers that are faster than the holder are often idle. A node outside the front would then read what the front has asked for.
+                let may =
+                    left > 0 && self.paces.allow(blob.order) && (blob.front.has(self.me_key) || !is_fed);
                 if may && seed && (open || (blob.phase == Phase::Unsized && !blob.asked)) {
                     blob.impatient = u32::try_from(blob.open.count().max(1)).unwrap_or(left).min(left);
                     left -= blob.impatient;

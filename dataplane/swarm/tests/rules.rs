@@ -446,3 +446,29 @@ fn a_piece_that_a_peer_is_to_get_is_left_to_it_for_a_moment() {
     });
     assert_eq!(asked, Some(node(2)), "the holder is spared");
 }
+
+#[test]
+fn a_node_outside_the_front_leaves_the_holder_alone_while_peers_deliver() {
+    const PIECES: u64 = 1000;
+    const STEP_US: u64 = 50_000;
+    let (mut planner, size) = (planner(), PIECES * PIECE_BYTES);
+    let (holder, peer) = (node(1), node(2));
+    let id = want(&mut planner, "a", Known::Outboard(size), 0);
+    let candidates: Vec<Candidate> =
+        (1..=255).map(|number| Candidate { node: node(number), distance: 1, full: number == 1 }).collect();
+    planner.set_front(0, &id, neighbours(&node(0), &id, &candidates, 0).0);
+    planner.handle_have(0, &holder, &id, all_of(size));
+    planner.handle_have(0, &peer, &id, Have { have: PieceSet::new(PIECES), ..all_of(size) });
+    // The peer delivers each piece at once, so it has no reads at the next tick.
+    for index in 0..60 {
+        let now = index * STEP_US;
+        planner.handle_have_more(now, &peer, &id, &[(index, false)]);
+        let actions = drain(&mut planner, now);
+        let [Action::ReadPiece { tag, node, len, .. }] = actions[..] else { panic!("{actions:?}") };
+        assert_eq!(node, peer);
+        assert_eq!(planner.handle_piece_read(now + 1000, tag, len), Arrival::Check);
+        planner.handle_verified(now + 1000, &id, index);
+    }
+    let later: Vec<Action> = (60..80).flat_map(|step| drain(&mut planner, step * STEP_US)).collect();
+    assert!(matches!(later[..], [Action::ReadPiece { node, .. }] if node == holder), "{later:?}");
+}
