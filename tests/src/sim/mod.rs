@@ -2,7 +2,9 @@
 
 pub mod cold;
 pub mod directory;
+pub mod heap;
 pub mod members;
 mod queue;
 pub mod replication;
 pub mod swarm;
+pub mod year;

@@ -10,10 +10,8 @@ use velo_swarm::{Action, Arrival, Blame, BlobSpec, Candidate, Have, Known, Plann
 
 use super::network::{Links, OUTBOARD, Read};
 use super::setting::Setting;
-use super::world::{Event, Hearers, World, node_id, place_of};
-
-/// How often what has come is told to those who are interested.
-const NEWS_NS: u64 = 20_000_000;
+use super::world::{Event, Hearers, News, World, node_id, place_of};
+use crate::sim::heap::{self, Account};
 
 #[derive(Debug)]
 pub(super) struct Node {
@@ -26,6 +24,8 @@ pub(super) struct Node {
     /// Who hears what comes here.
     pub(super) listeners: Vec<u32>,
     pub(super) news: Vec<(u64, bool)>,
+    /// Announcements that its planner has not got yet, with their senders.
+    unread: Vec<(u32, News)>,
     /// When it may tell the next.
     pub(super) tells_ns: u64,
     pub(super) pulls: bool,
@@ -57,6 +57,7 @@ impl Node {
             peers: BTreeSet::new(),
             listeners: Vec::new(),
             news: Vec::new(),
+            unread: Vec::new(),
             tells_ns: 0,
             pulls: false,
             alive: true,
@@ -69,6 +70,11 @@ impl Node {
             lies: false,
             barred: BTreeSet::new(),
         }
+    }
+
+    /// Calls the planner, and counts the memory that it allocates.
+    fn plan<R>(&mut self, call: impl FnOnce(&mut Planner) -> R) -> R {
+        heap::charge(Account::Planner, || call(&mut self.planner))
     }
 }
 
@@ -105,7 +111,8 @@ impl World {
             Event::Failed(read, failure) => {
                 if self.nodes[read.reader as usize].life == read.lives[0] {
                     let now = self.clock(read.reader);
-                    self.nodes[read.reader as usize].planner.handle_failed(now, read.tag, failure);
+                    self.nodes[read.reader as usize]
+                        .plan(|planner| planner.handle_failed(now, read.tag, failure));
                     self.act(read.reader);
                 }
             }
@@ -124,7 +131,7 @@ impl World {
         let known = if node.outboard { Known::Outboard(self.size) } else { Known::Size(self.size) };
         let spec = BlobSpec { blob: self.blob, known, have: Some(node.have.clone()), priority: 0 };
         node.pulls = true;
-        assert!(node.planner.add_blob(now, spec), "one blob");
+        assert!(node.plan(|planner| planner.add_blob(now, spec)), "one blob");
         let others = (0..self.nodes.len() as u32).filter(|other| *other != at);
         let candidates: Vec<Candidate> = others
             .map(|other| Candidate {
@@ -162,9 +169,10 @@ impl World {
             let (have, holes) = self.said(from);
             let have = Have { size_bytes: Some(self.size), have, holes };
             let (node, blob, now) = (node_id(from as usize), self.blob, self.clock(to));
-            let planner = &mut self.nodes[to as usize].planner;
-            planner.add_source(now, node, info);
-            planner.handle_have(now, &node, &blob, have);
+            self.nodes[to as usize].plan(|planner| {
+                planner.add_source(now, node, info);
+                planner.handle_have(now, &node, &blob, have);
+            });
             self.act(to);
         }
     }
@@ -187,7 +195,12 @@ impl World {
     /// Does what the planner says.
     pub(super) fn act(&mut self, at: u32) {
         let now = self.clock(at);
-        while let Some(action) = self.nodes[at as usize].planner.poll(now) {
+        let node = &mut self.nodes[at as usize];
+        for (from, news) in node.unread.drain(..) {
+            let from = node_id(from as usize);
+            heap::charge(Account::Planner, || node.planner.handle_have_more(now, &from, &self.blob, &news));
+        }
+        while let Some(action) = self.nodes[at as usize].plan(|planner| planner.poll(now)) {
             match action {
                 Action::ReadOutboard { tag, node, bytes, .. } => {
                     self.ask(at, &node, tag, OUTBOARD, bytes as u32)
@@ -226,7 +239,7 @@ impl World {
             most.map_words_per_source = most.map_words_per_source.max(held.map_words_per_source);
         }
         let Some(due) = node.planner.next_deadline() else { return };
-        let due = 1000 * due.saturating_sub(node.clock_us);
+        let due = 1000 * (due.saturating_sub(node.clock_us) + self.setting.late_us);
         if due < node.wakes_ns {
             node.wakes_ns = due;
             self.push(due.max(self.now), Event::Wake(at));
@@ -327,11 +340,12 @@ impl World {
         let index = u64::from(read.index);
         if read.index == OUTBOARD {
             node.outboard = true;
-            node.planner.handle_outboard(now, read.tag);
-        } else if node.planner.handle_piece_read(now, read.tag, read.bytes) == Arrival::Check {
+            node.plan(|planner| planner.handle_outboard(now, read.tag));
+        } else if node.plan(|planner| planner.handle_piece_read(now, read.tag, read.bytes)) == Arrival::Check
+        {
             if self.is_good(read.server, index) {
                 self.store(read.reader, index);
-                self.nodes[read.reader as usize].planner.handle_verified(now, &blob, index);
+                self.nodes[read.reader as usize].plan(|planner| planner.handle_verified(now, &blob, index));
             } else {
                 let blame = self.nodes[read.reader as usize].planner.handle_bad_piece(now, read.tag);
                 self.blame(blame);
@@ -354,7 +368,7 @@ impl World {
         node.news.push((index, false));
         if node.news.len() == 1 {
             let due = node.tells_ns.max(self.now);
-            node.tells_ns = due + NEWS_NS;
+            node.tells_ns = due + 1000 * self.setting.news_us;
             self.push(due, Event::Tell(at));
         }
     }
@@ -379,12 +393,14 @@ impl World {
         }
     }
 
-    fn hear(&mut self, from: u32, to: u32, news: &[(u64, bool)]) {
-        let (now, cut) = (self.clock(to), self.is_cut(from, to));
+    fn hear(&mut self, from: u32, to: u32, news: &News) {
+        let cut = self.is_cut(from, to);
         let node = &mut self.nodes[to as usize];
         if node.finished_ns.is_none() && node.alive && !cut {
-            node.planner.handle_have_more(now, &node_id(from as usize), &self.blob, news);
-            self.act(to);
+            node.unread.push((from, Rc::clone(news)));
+            if self.setting.late_us == 0 {
+                self.act(to);
+            }
         }
     }
 }

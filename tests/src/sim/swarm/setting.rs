@@ -54,6 +54,13 @@ pub struct Setting {
     pub latency_us: u64,
     /// Units that a node may have asked for and not verified.
     pub in_flight: u64,
+    /// The factor for the planner's timeouts. They are made for pieces, and a large unit on a slow link would exceed them.
+    pub timeout_factor: u64,
+    /// The shortest time between two announcements of a node's new pieces.
+    pub news_us: u64,
+    /// How long a planner may wait for announcements and for its deadline. It gets both whenever one of its reads ends. Zero gives them at once, as
+    /// velod does.
+    pub late_us: u64,
     /// Where bytes are sent and checked, not only counted: what; then a unit is a piece.
     pub content: Option<Arc<Content>>,
     /// What happens, and when, in microseconds.
@@ -74,6 +81,9 @@ impl Setting {
             wan: Wan { rate: 10.0 * GBIT, latency_us: 30_000 },
             latency_us: 50,
             in_flight: 256,
+            timeout_factor: 1,
+            news_us: 20_000,
+            late_us: 0,
             content: None,
             faults: Vec::new(),
         }
@@ -110,12 +120,21 @@ impl Setting {
         self
     }
 
+    /// The same with fewer announcements and timers, which cost most of the time in a long run. Planners learn everything later than in velod.
+    pub fn with_late_news(mut self, news_us: u64, late_us: u64) -> Self {
+        (self.news_us, self.late_us) = (news_us, late_us);
+        self
+    }
+
     /// Of each node's planner: it may keep no more have-maps than this content needs.
     pub fn limits(&self) -> Limits {
+        let usual = Limits::default();
         Limits {
+            stall_us: self.timeout_factor * usual.stall_us,
+            patience_us: self.timeout_factor * usual.patience_us,
             bytes_in_flight: self.in_flight * PIECE_BYTES,
             map_words_per_source: 4 * self.units().div_ceil(64) as usize,
-            ..Limits::default()
+            ..usual
         }
     }
 
