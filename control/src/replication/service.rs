@@ -217,9 +217,8 @@ impl Replication {
         let mut copies = Vec::with_capacity(ids.len());
         for id in ids {
             // What was whole, and has been pinned since, still is: tables need not be read again in every round.
-            let known = lock(&self.keeper)
-                .whole(id)
-                .filter(|whole| whole.losses == losses && pinned.contains(id));
+            let known =
+                lock(&self.keeper).whole(id).filter(|whole| whole.losses == losses && pinned.contains(id));
             let held = match known {
                 Some(Whole { bytes, .. }) => {
                     Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })

@@ -132,7 +132,7 @@ impl Inner {
     fn open_complete(&self, located: &Located) -> Result<BlobFile, StoreError> {
         let open = self.open_located(located)?;
         // A reader would take the missing end of a truncated file for a hole.
-        let length = open.file.metadata().at(self.dir.file(&located.file, located.record.kind))?.len();
+        let length = open.file.metadata().at(self.path(&located.file, &located.record))?.len();
         if length < located.offset_bytes + located.size_bytes {
             return Err(StoreError::Damaged(located.file));
         }

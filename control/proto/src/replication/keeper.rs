@@ -26,7 +26,7 @@ enum Stage {
 /// A copy that was found to be complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Whole {
-    /// How many damaged blobs the store had found by then.
+    /// How many blobs the store had found damaged, or had lost with a disk, by then.
     pub losses: u64,
     /// Its size.
     pub bytes: u64,

@@ -213,7 +213,7 @@ impl World {
             }
             while let Some(id) = self.keeper.poll_fetch(now) {
                 self.keeper.handle_done(now, &id, true);
-                self.keeper.set_whole(id, Some(Whole { quarantined: 0, bytes: VERSION_BYTES }));
+                self.keeper.set_whole(id, Some(Whole { losses: 0, bytes: VERSION_BYTES }));
             }
             self.keeper.release_unwanted(policies);
         });
