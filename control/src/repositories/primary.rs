@@ -116,6 +116,14 @@ impl Repositories {
         if lock(&hosted.shown).handed_over.is_some_and(|(_, until)| Instant::now() < until) {
             return Err(RepositoryError::Moving(hosted.name.clone()));
         }
+        // A primary that was restored from a backup can hear of its later updates at any time. This update would fork the log.
+        if head.is_some_and(|head| log.last.as_ref().is_none_or(|last| last.id != head.id)) {
+            let why = format!(
+                "`{}` has later updates that this node must fetch first: try again in a few seconds",
+                hosted.name
+            );
+            return Err(RepositoryError::Refused(why));
+        }
         let Next { zones, acknowledgement, format, head: points_to, pack, large, changes, snapshot } = next;
         let update = Update {
             version: velo_repository::UPDATE_VERSION,
