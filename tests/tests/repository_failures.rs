@@ -259,16 +259,19 @@ fn a_name_that_is_added_again_is_not_cleaned_up_as_removed() {
     let node = &cluster.nodes[0];
     let id = node.json(&["put", text(&origin.join("HEAD"))])["id"].as_str().expect("an id").to_owned();
     let replica = cluster.nodes[1].dir.join("data/repositories/again.git");
-    for round in 0..4 {
-        let mut add =
-            node.command(&["repo", "add", text(&origin), "--name", "again"]).spawn().expect("velo starts");
-        // Each change of a name makes the node look for removed repositories.
-        let mut changes = 0;
-        while add.try_wait().expect("a child").is_none() {
-            changes += 1;
-            cluster.nodes[1].ok(&["ref", "set", &format!("other/{round}/{changes}"), &id]);
-        }
-        assert!(add.wait().expect("a child").success());
+    let mut changes = 0;
+    for _ in 0..4 {
+        // The command fails while the cleanup of the last removal is still running.
+        wait_until("the repository is added", || {
+            let mut add = node.command(&["repo", "add", text(&origin), "--name", "again"]);
+            let mut add = add.stdout(std::process::Stdio::null()).spawn().expect("velo starts");
+            // Each change of a name makes the node look for removed repositories.
+            while add.try_wait().expect("a child").is_none() {
+                changes += 1;
+                cluster.nodes[1].ok(&["ref", "set", &format!("other/{changes}"), &id]);
+            }
+            add.wait().expect("a child").success()
+        });
         author.write("main", 1);
         git(author.dir(), &["push", "--quiet", text(&origin), "main"]);
         wait_until("the push is replicated", || replica.is_dir() && refs(&replica) == refs(&origin));
