@@ -25,8 +25,8 @@ const DISK_KIB: u64 = 2 << 10;
 const POOLED_CONNECTIONS: u64 = 32;
 /// A session opens TCP streams when it first needs them, and keeps them: `net.streams_per_peer` for each other node.
 const TCP_STREAMS: u64 = 4 * (NODES as u64 - 1);
-/// The periodic tasks of velo-control keep a varying number of tokio's blocking threads alive.
-const BLOCKING_THREADS: u64 = 2;
+/// The limit of velo-control's pool of blocking threads. Its periodic tasks keep a varying number of them alive.
+const BLOCKING_THREADS: u64 = 32;
 
 /// One measured quantity.
 struct Figure {
