@@ -48,6 +48,7 @@ const HINTS: usize = 1024;
 /// Where it cannot start: no identity, another process on its ports, a configuration that makes no sense.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
+    velo_files::memory::keep_little();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(32)
@@ -179,6 +180,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tasks::spawn(Arc::clone(&services.transfers).try_origin());
     tasks::spawn(Arc::clone(&services.imports).limit_loop());
     tasks::spawn(Arc::clone(&services).tidy_loop());
+    tasks::spawn(return_memory());
     if let Some(cache) = &services.transfers.cache {
         tasks::spawn(Arc::clone(cache).check_loop());
     }
@@ -347,4 +349,12 @@ fn write_token(files: &Paths) -> anyhow::Result<String> {
     let token = hex::encode(bytes);
     replace(&files.run_dir().join("token"), token.as_bytes(), 0o640)?;
     Ok(token)
+}
+
+/// Returns free memory to the system from time to time. The allocator would keep the most that each thread has ever used.
+async fn return_memory() {
+    loop {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        velo_files::memory::give_back();
+    }
 }

@@ -14,7 +14,7 @@ const REST: Duration = Duration::from_secs(11);
 const SETTLING: Duration = Duration::from_secs(2 * PATIENCE.as_secs());
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 
-/// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each of its two arenas. velo-control also
+/// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each arena. velo-control also
 /// keeps an hour of samples for its live page, and the directory keeps entries for 95 minutes.
 const HEAP_KIB: u64 = 8 << 10;
 /// The allowed growth of disk usage in KiB. The files of LMDB and the directories of ext4 keep their largest size. The book also keeps

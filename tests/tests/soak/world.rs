@@ -93,8 +93,6 @@ impl World {
             "FAKETIME_CACHE_DURATION=1",
             "FAKETIME_DONT_FAKE_MONOTONIC=1",
             "NO_FAKE_STAT=1",
-            // glibc keeps free memory in up to eight arenas for each core. That would hide a leak, or look like one.
-            "MALLOC_ARENA_MAX=2",
         ]);
         if let Some(first) = self.nodes.first() {
             let token = first.json(&["cluster", "token"]);
