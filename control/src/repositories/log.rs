@@ -93,6 +93,7 @@ impl Repositories {
         if !self.cluster.was_member(&signed.signer) {
             return Err(refused(UpdateError::Shape("it is signed by a node that was never a member")));
         }
+        crate::lock(&self.signers).insert(signed.signer);
         Ok((signed.signer, entry))
     }
 

@@ -42,7 +42,7 @@ mod takeover;
 mod tests;
 mod transaction;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -210,6 +210,8 @@ pub(crate) struct Repositories {
     /// Additions share this lock, and the cleanup of removed repositories excludes them. The name of a repository that is added again still looks
     /// removed until its first update is written.
     additions: Arc<tokio::sync::RwLock<()>>,
+    /// The signers of the log entries that this node has read. It must not forget these members, or it would refuse their entries.
+    signers: Arc<Mutex<BTreeSet<NodeId>>>,
     /// A log has grown, or a repository has changed.
     pub(crate) news: Arc<Notify>,
     etcd: Option<Etcd>,
@@ -224,6 +226,9 @@ impl Repositories {
         names: impl WriteNames + 'static,
         sync: impl Compare + 'static,
     ) -> Self {
+        let signers: Arc<Mutex<BTreeSet<NodeId>>> = Arc::default();
+        let kept = Arc::clone(&signers);
+        cluster.keep_signers(move |signers| signers.extend(lock(&kept).iter()));
         let peers = cluster.peers();
         Self {
             node: cluster.node,
@@ -239,6 +244,7 @@ impl Repositories {
             settings,
             here: Mutex::default(),
             additions: Arc::default(),
+            signers,
         }
     }
 }
