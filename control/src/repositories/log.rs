@@ -15,6 +15,9 @@ use super::{Hosted, Repositories, RepositoryError, blob, blocking};
 use crate::tasks;
 use crate::transfers::origin;
 
+/// Why an entry is refused whose signer is not in the table of members.
+pub(super) const UNKNOWN_SIGNER: &str = "it is signed by a node that is not known as a member";
+
 /// The largest update or snapshot: more than a million refs.
 const MAX_BYTES: u64 = 128 << 20;
 /// How long the nodes that should have something are given before others are looked for.
@@ -91,7 +94,7 @@ impl Repositories {
         let entry =
             signed.open::<T>().map_err(|_| refused(UpdateError::Shape("its signature is invalid")))?;
         if !self.cluster.was_member(&signed.signer) {
-            return Err(refused(UpdateError::Shape("it is signed by a node that was never a member")));
+            return Err(refused(UpdateError::Shape(UNKNOWN_SIGNER)));
         }
         crate::lock(&self.signers).insert(signed.signer);
         Ok((signed.signer, entry))

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use velo_object::{BlobId, Named, NodeId};
 use velo_repository::{
     Applied, CONFLICTS, Chain, ChainError, Link, Meeting, Oid, Position, Quarantine, Refs, Snapshot, Source,
-    Update, Wanted, install,
+    Update, UpdateError, Wanted, install,
 };
 
-use super::log::Log;
+use super::log::{Log, UNKNOWN_SIGNER};
 use super::offer::OWN;
 use super::{Head, Hosted, Repositories, RepositoryError, blocking};
 use crate::lock;
@@ -82,8 +82,12 @@ impl Repositories {
         let mut chain = chain.map_err(|source| self.refused(hosted, source))?;
         let mut is_whole = false;
         let mut way = match self.way(hosted, log, &mut chain, &from).await {
-            // Parts of the log may be gone; its newest snapshot is not.
-            Err(RepositoryError::Missing { .. }) | Ok(None) => {
+            // Parts of the log may be gone, or be those of a member that is forgotten. Its newest snapshot is neither.
+            Err(
+                RepositoryError::Missing { .. }
+                | RepositoryError::Update { source: UpdateError::Shape(UNKNOWN_SIGNER), .. },
+            )
+            | Ok(None) => {
                 all = true;
                 let snapshot = self.begin_from_snapshot(hosted, chain.head(), &from).await?;
                 let position = snapshot.last.map(|id| Position { sequence: snapshot.sequence, id });
@@ -300,18 +304,23 @@ impl Repositories {
             return Ok(false);
         };
         // A primary pins each update before it names it. So a pinned one means that the node was killed before it wrote the book.
-        if self.velod.stat(vec![head.id]).await?.into_iter().flatten().any(|stat| stat.pinned) {
+        if self.is_pinned(head.id).await? {
             return Ok(false);
         }
         let from = self.log_sources(self.node);
         self.fetch_blobs(name, "the newest update", &[(head.id, None)], &from).await?;
         let newest = self.read_update(name, head.id).await?;
         tracing::warn!(repository = %name, sequence = newest.update.sequence, "this primary is behind its own log and fetches the later pushes");
-        *log = self.load_log(hosted, standing, &from).await?;
+        // Where the old entries are gone, it begins from the newest snapshot.
+        *log = self.load_log(hosted, standing, &from).await.unwrap_or_default();
         self.advance_to(hosted, log, head, newest, false, BTreeSet::new()).await?;
         // The fetched updates are only cache, so a new snapshot is due.
         log.since_by = None;
         Ok(true)
+    }
+
+    async fn is_pinned(&self, update: BlobId) -> Result<bool, RepositoryError> {
+        Ok(self.velod.stat(vec![update]).await?.into_iter().flatten().any(|stat| stat.pinned))
     }
 
     /// Finds out, after a start, how far a repository is: the primary by the name of its log, a replica by the book.
@@ -331,6 +340,10 @@ impl Repositories {
         };
         if let Some(last) = last {
             *log = self.load_log(hosted, last, &self.log_sources(head.writer)).await?;
+            if head.writer == self.node && !self.is_pinned(last).await? {
+                // It had fetched its own updates, and stopped before it wrote the next snapshot.
+                log.since_by = None;
+            }
             hosted.show(log);
         }
         Ok(())

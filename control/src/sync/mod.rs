@@ -2,12 +2,14 @@
 
 mod policies;
 
+use std::cmp::Reverse;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use velo_object::NodeId;
+use velo_proto::membership::Liveness;
 use velo_proto::messages::{Ask, Knowledge, MAX_RECORDS, News, PAGE_NAMES, Reply};
 use velo_proto::refs::{RefRecord, Refs};
 use velo_proto::replication::Policies;
@@ -177,7 +179,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Tries the members in turn until one comparison is complete, or until [`AFTER_START`] has passed. Gossip does not know yet who is alive.
+    /// Tries the members until one comparison is complete, or until [`AFTER_START`] has passed. Most members may have vanished long ago, and gossip
+    /// finds the others only meanwhile. So each attempt chooses anew: the least tried member, then one that is alive, then the newest record.
     pub(crate) async fn catch_up_after_start(&self) {
         let members = self.cluster.members_but_this_one();
         let at_once = members.len().clamp(1, CAUGHT_UP_WITH);
@@ -189,7 +192,17 @@ impl AntiEntropy {
             }
             result.is_ok()
         };
-        let attempts = futures_util::stream::iter(members.into_iter().cycle()).map(attempt);
+        let mut tries: Vec<(usize, NodeId)> = members.into_iter().map(|node| (0, node)).collect();
+        let next = move || {
+            let roster = self.cluster.roster();
+            let promise = |node| {
+                roster.get(node).map(|entry| (entry.liveness == Liveness::Alive, entry.member.record.version))
+            };
+            let at = (0..tries.len()).min_by_key(|at| (tries[*at].0, Reverse(promise(&tries[*at].1))))?;
+            tries[at].0 += 1;
+            Some(tries[at].1)
+        };
+        let attempts = futures_util::stream::iter(std::iter::from_fn(next)).map(attempt);
         let one_success = attempts.buffer_unordered(at_once).any(std::future::ready);
         if tokio::time::timeout(AFTER_START, one_success).await.is_err() {
             tracing::info!(

@@ -455,7 +455,8 @@ impl Inner {
     /// Works out what pinned roots name. Where that fails it is tried again before anything is evicted.
     fn learn(&self, roots: Vec<ObjectId>) {
         for root in roots {
-            let learnt = self.named_for_pin(root).and_then(|named| {
+            // The files are protected also where the book has no room for their list.
+            let learnt = self.named_for_pin(root).or_else(|_| self.named(root)).and_then(|named| {
                 let changed = lock(&self.pins).insert(root, named);
                 self.count_changed(&changed)
             });
