@@ -117,7 +117,6 @@ fn a_watch_ends_with_its_job() {
 #[test]
 fn a_reader_waits_for_each_piece_once() {
     let content: Vec<u8> = (0..2 * PIECE_BYTES + 100).map(|at| (at % 253) as u8).collect();
-    // With a name, as the file of a transfer has.
     let named = tempfile::NamedTempFile::new().expect("a file");
     let mut file = named.reopen().expect("a descriptor");
     file.write_all(&[0xee; 10]).expect("written");
@@ -158,10 +157,10 @@ fn a_reader_waits_for_each_piece_once() {
 
 #[test]
 fn a_reader_does_not_read_what_gave_way_to_another_transfer() {
+    // It keeps its name, as on a disk that has failed.
     let named = tempfile::NamedTempFile::new().expect("a file");
     named.as_file().set_len(3 * PIECE_BYTES).expect("sparse");
-    let file = named.reopen().expect("a descriptor");
-    let mut named = Some(named);
+    let mut file = named.reopen().expect("a descriptor");
     let (client, _server) = served(move |request, connection| match request {
         Request::Open { .. } => {
             let opened = Response::Opened { offset_bytes: 0, size_bytes: 3 * PIECE_BYTES, complete: false };
@@ -169,7 +168,7 @@ fn a_reader_does_not_read_what_gave_way_to_another_transfer() {
         }
         Request::Wait { range, .. } => {
             if range.start > 0 {
-                drop(named.take());
+                file = tempfile::tempfile().expect("another file");
             }
             connection.send_response(&Response::Done, &[]).expect("sent");
         }
@@ -177,7 +176,7 @@ fn a_reader_does_not_read_what_gave_way_to_another_transfer() {
     });
     let mut reader = client.reader(BlobId::of(b"content"), true).expect("a reader");
     reader.ready(0..PIECE_BYTES).expect("still there");
-    let error = reader.ready(0..2 * PIECE_BYTES).expect_err("it has no name any more");
+    let error = reader.ready(0..2 * PIECE_BYTES).expect_err("velod uses another file now");
     assert_eq!(error.code(), Some(ErrorCode::Conflict));
     assert!(reader.read_at(&mut [0; 10], 2 * PIECE_BYTES).is_err());
 }
