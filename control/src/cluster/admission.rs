@@ -25,6 +25,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How soon a renewal that failed is tried again, and how soon once the certificate has ended.
 const RENEW_AGAIN: Duration = Duration::from_secs(60);
 const RENEW_EXPIRED: Duration = Duration::from_secs(10);
+/// How long before the end of its certificate a node accepts one that has not begun: 5 days.
+const LAST_RESORT_MS: u64 = 5 * 24 * 3600 * 1000;
 /// How long the authority may take over the request of a node whose certificate has ended.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// In place of [`JOIN_VERSION`] in a request whose body is a [`Renewal`]. Releases that do not know it refuse it by its number.
@@ -190,7 +192,7 @@ impl Admission {
         Ok((node, certificate.to_vec()))
     }
 
-    /// Renews this node's certificate when two thirds of its life are over, for as long as the node runs.
+    /// Renews this node's certificate when two thirds of its life are over, or if it has not begun. Runs as long as the node.
     pub(crate) async fn renewal_loop(self: Arc<Self>) {
         loop {
             let identity = self.cluster.identity.load_full();
@@ -200,7 +202,8 @@ impl Admission {
                 .certificate_expiry
                 .set(i64::try_from(identity.expires_ms / 1000).unwrap_or(i64::MAX));
             let wait = identity.renew_at_ms().saturating_sub(now_ms());
-            if wait > 0 {
+            if wait > 0 && identity.is_valid(now_ms()) {
+                *lock(&self.renewal_failure) = None;
                 tokio::time::sleep(LOOK_EVERY.min(Duration::from_millis(wait))).await;
                 continue;
             }
@@ -210,9 +213,10 @@ impl Admission {
                 Ok(()) => {
                     tracing::info!("renewed the certificate of this node");
                     self.cluster.sync_wanted.notify_one();
-                    if self.cluster.identity.load().renew_at_ms() <= now_ms() {
+                    let new = self.cluster.identity.load_full();
+                    if new.renew_at_ms() <= now_ms() || !new.is_valid(now_ms()) {
                         tracing::warn!(
-                            "the new certificate is already due for renewal: the clock of a node is wrong"
+                            "the new certificate must already be renewed: the clock of a node is wrong"
                         );
                         tokio::time::sleep(LOOK_EVERY).await;
                     }
@@ -221,7 +225,7 @@ impl Admission {
                     let left_s = identity.expires_ms.saturating_sub(now_ms()) / 1000;
                     tracing::warn!(error, left_s, "the certificate was not renewed; retrying soon");
                     // Without a certificate the node is of no use.
-                    let pause = if left_s == 0 { RENEW_EXPIRED } else { RENEW_AGAIN };
+                    let pause = if identity.is_valid(now_ms()) { RENEW_AGAIN } else { RENEW_EXPIRED };
                     tokio::time::sleep(pause).await;
                 }
             }
@@ -254,10 +258,10 @@ impl Admission {
             let roster = self.cluster.roster();
             roster.holders().map(|entry| entry.member.node()).collect()
         };
-        let expired = self.cluster.identity.load().expires_ms <= now_ms();
+        let invalid = !self.cluster.identity.load().is_valid(now_ms());
         let mut last = "no known member holds the cluster's authority".to_owned();
         for node in nodes {
-            let asked = if expired {
+            let asked = if invalid {
                 self.ask_as_stranger(node, request.clone()).await
             } else {
                 match self
@@ -292,7 +296,7 @@ impl Admission {
         answered.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
     }
 
-    /// A certificate from elsewhere must be of this node, by this cluster's authority, and good for longer than the present one.
+    /// A certificate from elsewhere must be of this node, by this cluster's authority, and valid now.
     fn check_certificate(&self, path: &Path, der: &[u8]) -> Result<(), AuthorityError> {
         let identity = self.cluster.identity.load();
         let refused =
@@ -303,8 +307,13 @@ impl Admission {
         if !authority::signed_by(der, &identity.authority_certificate) {
             return Err(refused("the cluster's authority has not signed it"));
         }
-        if validity_ms(path, der)?.1 <= now_ms() {
+        let (begins_ms, expires_ms) = validity_ms(path, der)?;
+        if expires_ms <= now_ms() {
             return Err(refused("it has expired"));
+        }
+        // If it is this node's clock that is wrong, the certificate is good. So it is accepted before the present one ends.
+        if begins_ms > now_ms() && identity.expires_ms > now_ms() + LAST_RESORT_MS {
+            return Err(refused("it begins in the future: run `velo doctor` to find the wrong clock"));
         }
         Ok(())
     }

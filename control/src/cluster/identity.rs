@@ -79,6 +79,11 @@ impl Identity {
         })
     }
 
+    /// Whether the certificate has begun and has not ended. One that an authority issued while its clock was ahead has not begun.
+    pub fn is_valid(&self, now_ms: u64) -> bool {
+        (self.begins_ms..self.expires_ms).contains(&now_ms)
+    }
+
     /// When the certificate is to be renewed: at two thirds of its life.
     pub fn renew_at_ms(&self) -> u64 {
         self.begins_ms + self.expires_ms.saturating_sub(self.begins_ms) / 3 * 2

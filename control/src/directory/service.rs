@@ -91,7 +91,7 @@ impl DirectoryService {
         loop {
             let due = {
                 let mut directory = self.index();
-                directory.handle_timeout(Instant::now(), now_ms());
+                directory.handle_timeout(Instant::now());
                 self.tell_verdicts(&mut directory);
                 while let Some((node, announcement)) = directory.poll_transmit(Instant::now(), now_ms()) {
                     let signed = self.cluster.identity.load().signer.sign(&announcement);

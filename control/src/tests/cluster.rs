@@ -173,7 +173,7 @@ async fn names_of_strangers_and_of_no_honest_clock_are_refused() {
     assert_eq!(read(&nodes[0].services, "x"), Some((id(1), 1)));
 
     // The most that an insider can claim still leaves room above, and its writer notices; once it is revoked the name is anybody's.
-    let most = insider.signer.sign(&record(now + velo_proto::refs::CLOCK_SKEW_MS, now));
+    let most = insider.signer.sign(&record(velo_proto::refs::highest_number(now), now));
     for node in &nodes[..2] {
         assert_eq!(node.services.sync.hear(nodes[2].id(), News::Ref(most.clone())).await, Ok(true));
     }

@@ -207,7 +207,7 @@ impl World {
         let place = match event {
             Event::Wake(place) => {
                 self.nodes[place].wakes = None;
-                self.nodes[place].directory.handle_timeout(now, wall_ms);
+                self.nodes[place].directory.handle_timeout(now);
                 place
             }
             Event::Tick(place) => {

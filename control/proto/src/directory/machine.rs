@@ -143,8 +143,8 @@ impl Directory {
         }
     }
 
-    /// Its announcements are later than `stamp_ms`, which this node may have used before its clock was set back. A time that is no member's is left out: nobody
-    /// can have believed it.
+    /// Makes the announcements later than `stamp_ms`, which this node may have used before its clock was set back. A time that is more than
+    /// a day ahead is ignored, because members up to release 0.8 refuse such announcements.
     pub fn begin_after(&mut self, stamp_ms: u64, wall_ms: u64) {
         if stamp_ms <= wall_ms.saturating_add(CLOCK_SKEW_MS) {
             self.last_ms = stamp_ms.max(self.last_ms);
@@ -280,9 +280,9 @@ impl Directory {
     }
 
     /// Does what is due.
-    pub fn handle_timeout(&mut self, now: Instant, wall_ms: u64) {
+    pub fn handle_timeout(&mut self, now: Instant) {
         if self.check_at.is_some_and(|at| at <= now) {
-            self.check(now, wall_ms);
+            self.check(now);
         }
         if self.settle_at.is_some_and(|at| at <= now) {
             self.settle_at = None;
@@ -302,7 +302,7 @@ impl Directory {
         }
     }
 
-    fn check(&mut self, now: Instant, wall_ms: u64) {
+    fn check(&mut self, now: Instant) {
         self.check_at = None;
         let received = std::mem::take(&mut self.received);
         let (tickets, signed): (Vec<_>, Vec<_>) =
@@ -316,9 +316,10 @@ impl Directory {
             });
             let verdict = match good {
                 None => Err(Refusal::Signature),
-                // After a start nothing is remembered of what came before.
-                Some((_, said)) if said.sent_ms.abs_diff(wall_ms) > CLOCK_SKEW_MS => Err(Refusal::Replay),
-                Some((_, said)) => self.table.take(now, from, &said, LEASE, self.placement.members()),
+                Some((_, said)) => {
+                    self.table.forget_old_order(now, from);
+                    self.table.take(now, from, &said, LEASE, self.placement.members())
+                }
             };
             self.verdicts.push_back((ticket, verdict));
         }
@@ -484,7 +485,7 @@ mod tests {
         let indexer = |node| Indexer { node, zone: "zone".to_owned(), started_ms: 1 };
         directory.handle_members(now, [own, other].map(indexer));
         now += SETTLE;
-        directory.handle_timeout(now, 0);
+        directory.handle_timeout(now);
         let keys: Vec<Key> =
             (0..3 * MAX_KEYS as u32).map(|number| Key::of(&BlobId::of(&number.to_le_bytes()))).collect();
         directory.handle_holdings(now, keys.clone());
@@ -509,7 +510,7 @@ mod tests {
                 now,
                 [own, other].map(|node| Indexer { node, zone: "zone".to_owned(), started_ms: 1 }),
             );
-            directory.handle_timeout(now + SETTLE, 1000);
+            directory.handle_timeout(now + SETTLE);
             directory.handle_holdings(now, vec![Key::of(&BlobId::of(b"x"))]);
             directory.poll_transmit(now, 1000).expect("something to say").1.sent_ms
         };

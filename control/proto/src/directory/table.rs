@@ -18,6 +18,8 @@ const MAX_ALL_PULLS: usize = 256 << 10;
 const ANNOUNCEMENT_COSTS: u64 = 32;
 /// How often a member may announce all that it may have here.
 const ALL_AGAIN: Duration = Duration::from_secs(600);
+/// The longest time that an announcement in a session can be delayed. Its call has ended by then.
+const DELAYED_AT_MOST: Duration = Duration::from_secs(30);
 
 /// Why an announcement is not taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +27,7 @@ pub enum Refusal {
     /// Its signature is not that of its sender, or it is none.
     #[error("the announcement is malformed or not signed by its sender")]
     Signature,
-    /// It is not newer than the last, or from another day.
+    /// It is not newer than the last.
     #[error("the announcement is older than the previous one")]
     Replay,
     /// The sender announces too much in too little time.
@@ -42,6 +44,8 @@ struct Sender {
     entries: u32,
     pulls: u32,
     last_ms: u64,
+    /// When its last announcement was taken.
+    taken: Instant,
     /// Ids that it may still announce now.
     allowance: u64,
     refilled: Instant,
@@ -101,7 +105,7 @@ impl Table {
         if let Some(place) = self.places.get(&node) {
             return Some(*place);
         }
-        let sender = Sender { node, entries: 0, pulls: 0, last_ms: 0, allowance: u64::MAX, refilled: now };
+        let sender = Sender { node, entries: 0, pulls: 0, last_ms: 0, taken: now, allowance: u64::MAX, refilled: now };
         let place = match self.free.pop() {
             Some(place) => {
                 self.senders[usize::from(place)] = sender;
@@ -115,6 +119,16 @@ impl Table {
         };
         self.places.insert(node, place);
         Some(place)
+    }
+
+    /// Lets the next announcement of a member have any time, if its last one is so old that none before it can still arrive. Call this only
+    /// for announcements that the signer itself has sent: its clock may have been set back since.
+    pub fn forget_old_order(&mut self, now: Instant, node: NodeId) {
+        let Some(&place) = self.places.get(&node) else { return };
+        let sender = &mut self.senders[usize::from(place)];
+        if now.saturating_duration_since(sender.taken) > DELAYED_AT_MOST {
+            sender.last_ms = 0;
+        }
     }
 
     /// Takes over what a member has signed. Of `members`, each has an equal share of the table.
@@ -150,7 +164,7 @@ impl Table {
             return Err(Refusal::TooFast(wait + Duration::from_secs(1)));
         }
         sender.allowance -= cost;
-        sender.last_ms = announcement.sent_ms;
+        (sender.last_ms, sender.taken) = (announcement.sent_ms, now);
         for key in &announcement.dropped {
             sender.entries -= u32::from(self.held.remove(&word(*key, place)).is_some());
         }
@@ -291,6 +305,20 @@ mod tests {
         assert_eq!(table.counts(), TableCounts::default());
         table.take(now + LEASE, node(9), &says(1, 0..1, 0..0), LEASE, 4).expect("a place is free");
         assert_eq!(table.find(now + LEASE, key(0)).0, [node(9)]);
+    }
+
+    #[test]
+    fn a_member_whose_clock_was_set_back_is_heard_again_soon() {
+        let now = Instant::now();
+        let mut table = Table::new(now);
+        let mut take = |at, sent_ms| {
+            table.forget_old_order(at, node(1));
+            table.take(at, node(1), &says(sent_ms, 0..1, 0..0), LEASE, 4)
+        };
+        assert_eq!(take(now, u64::MAX), Ok(()));
+        assert_eq!(take(now + DELAYED_AT_MOST, 5), Err(Refusal::Replay));
+        assert_eq!(take(now + 2 * DELAYED_AT_MOST, 6), Ok(()));
+        assert_eq!(take(now + 2 * DELAYED_AT_MOST, 5), Err(Refusal::Replay));
     }
 
     #[test]

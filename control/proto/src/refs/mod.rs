@@ -3,8 +3,8 @@
 //! The node that creates a name writes it. Other nodes forward changes to it ([`Step::Forward`]) and answer reads themselves. Records are merged
 //! by a total order (see `record.rs`), so all members reach the same state, in whatever order and however often records arrive.
 //!
-//! **Numbers.** A life and a version must not exceed the time in ms (plus [`CLOCK_SKEW_MS`]). An honest name changes less than once per ms,
-//! however long a cluster was partitioned, and no record can be so high that nothing wins against it.
+//! **Numbers.** A life, a version and a time must not exceed [`highest_number`], which rises every ms. So no record can be so high that nothing
+//! wins against it. The limit is above all clocks, because a record keeps the times of its writer after a wrong clock is corrected.
 //!
 //! **Ownership.** Only records of members are accepted, but the order ignores who held a name before. Otherwise a member that missed a deletion or
 //! a revocation would reject what all others hold, and they would differ for ever. So a member can make itself the writer of a name. This is
@@ -40,6 +40,11 @@ const MAX_TOMBSTONES: usize = 100_000;
 pub const TOMBSTONE_LIFE_MS: u64 = 90 * 24 * 3600 * 1000;
 /// How far the clocks of two members may differ: a day.
 pub const CLOCK_SKEW_MS: u64 = 24 * 3600 * 1000;
+
+/// The highest number that a record of another node may contain: the time in 1,000 years. The clock of Linux ends in the year 2262.
+pub fn highest_number(now_ms: u64) -> u64 {
+    now_ms.saturating_add(1000 * 365 * 24 * 3600 * 1000)
+}
 
 /// The life of a name that nobody knows: the same for all who create it in one span of [`TOMBSTONE_LIFE_MS`], more than in any span before.
 fn first_life(now_ms: u64) -> u64 {
@@ -140,8 +145,13 @@ impl Held {
 
     /// From when on members need not remember that it was deleted; none for a name that means something.
     fn forgotten_at_ms(&self) -> Option<u64> {
-        let written_ms = self.current.value().written_ms;
-        (!self.is_live()).then(|| written_ms.saturating_add(TOMBSTONE_LIFE_MS + 1))
+        (!self.is_live()).then(|| self.latest_ms().saturating_add(TOMBSTONE_LIFE_MS + 1))
+    }
+
+    /// The time of the last change, or the life if a clock that was ahead has made it later. A tombstone must last until new names have a
+    /// higher life.
+    fn latest_ms(&self) -> u64 {
+        self.current.value().written_ms.max(self.current.record.life)
     }
 
     /// For the book.
@@ -247,7 +257,9 @@ impl Refs {
     /// Deleted names that this node need not remember any more: `own` is the writer of those that it does.
     pub fn forgettable(&self, own: NodeId, now_ms: u64) -> Vec<RefName> {
         let mut dead: Vec<&Held> = self.all().filter(|held| !held.is_live()).collect();
-        dead.sort_by_key(|held| held.current.value().written_ms);
+        // Tombstones from the future go first. Otherwise they would displace all others for ever.
+        let latest_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
+        dead.sort_by_key(|held| (held.latest_ms() <= latest_ms, held.latest_ms()));
         let beyond = dead.len().saturating_sub(MAX_TOMBSTONES);
         let forgettable = dead
             .iter()

@@ -93,14 +93,11 @@ impl CheckedRef {
     /// # Errors
     /// Why it is not believed.
     pub fn check_numbers(&self, now_ms: u64) -> Result<(), String> {
-        let most = now_ms.saturating_add(super::CLOCK_SKEW_MS);
+        let most = super::highest_number(now_ms);
         let (record, value) = (&self.record, self.value());
         let numbers = [record.life, record.created_ms, value.version, value.written_ms];
         if numbers.into_iter().any(|number| number > most) {
-            return Err(format!(
-                "the record of `{}` has an impossibly high number (or a clock is off by more than a day)",
-                record.name
-            ));
+            return Err(format!("the record of `{}` has an impossibly high number", record.name));
         }
         Ok(())
     }

@@ -126,9 +126,9 @@ fn numbers_that_leave_no_room_above_them_are_refused() {
     let check =
         |record: &RefRecord| CheckedRef::check(a.sign(record), &[0; 32]).expect("signed").check_numbers(now);
     assert_eq!(check(&good), Ok(()));
-    assert_eq!(check(&RefRecord { life: now + CLOCK_SKEW_MS, ..good.clone() }), Ok(()));
+    assert_eq!(check(&RefRecord { life: highest_number(now), ..good.clone() }), Ok(()));
     let value = |version, written_ms| vec![Value { id: Some(id(1)), version, written_ms }];
-    let far = now + CLOCK_SKEW_MS + 1;
+    let far = highest_number(now) + 1;
     for bad in [
         RefRecord { life: far, ..good.clone() },
         RefRecord { life: u64::MAX, ..good.clone() },
@@ -283,5 +283,38 @@ proptest! {
         prop_assert_eq!(nodes[1].digest(0), nodes[2].digest(0));
         let (give, want) = exchange(&nodes[0], &nodes[1], page);
         prop_assert!(give.is_empty() && want.is_empty());
+    }
+}
+
+/// Makes a change at the writer, and merges it at another member whose clock says `reader_ms`.
+fn pass_on(
+    (writer, reader): (&mut Refs, &mut Refs),
+    id: Option<ObjectId>,
+    (writer_ms, reader_ms): (u64, u64),
+) {
+    let change = Change { name: "x".parse().expect("a name"), id, expect: None };
+    let Ok(Step::Write(record)) = writer.change(&change, &SIGNERS[0], writer_ms, |_| false) else {
+        panic!("the writer does not write");
+    };
+    writer.merge(&record, writer_ms);
+    record.check_numbers(reader_ms).expect("accepted");
+    reader.merge(&record, reader_ms);
+    assert_eq!(reader.get(&change.name).map(|held| held.current.id()), Some(id));
+}
+
+#[test]
+fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
+    let (day, now) = (CLOCK_SKEW_MS, 1_800_000_000_000);
+    for wrong_ms in [now + 2 * day, now + 400 * day, now + 80_000 * day, now - 2 * day, 1] {
+        let (mut writer, mut reader) = (Refs::new([0; 32]), Refs::new([0; 32]));
+        pass_on((&mut writer, &mut reader), Some(id(1)), (wrong_ms, now));
+        pass_on((&mut writer, &mut reader), Some(id(2)), (now, now));
+        pass_on((&mut writer, &mut reader), Some(id(3)), (now, wrong_ms));
+        pass_on((&mut writer, &mut reader), None, (now, now));
+        // The reader may forget the deletion only when a new name of its own would win against it.
+        let life = reader.all().next().expect("the tombstone").current.record.life;
+        let days = (0..).map(|days| now + days * day);
+        let mut forgotten = days.filter(|at| !reader.forgettable(SIGNERS[1].public(), *at).is_empty());
+        assert!(first_life(forgotten.next().expect("some day")) > life, "{wrong_ms}");
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use velo_object::{NodeId, ObjectId};
 
-use crate::refs::{CLOCK_SKEW_MS, TOMBSTONE_LIFE_MS};
+use crate::refs::{TOMBSTONE_LIFE_MS, highest_number};
 use crate::signed::{self, Signed, Signer, Statement};
 
 /// The most policies in a cluster.
@@ -242,7 +242,7 @@ impl Policies {
     pub fn is_news(&self, policy: &Policy, now_ms: u64) -> bool {
         let known = self.known(&policy.record.id);
         let in_time =
-            policy.record.version <= now_ms.saturating_add(CLOCK_SKEW_MS) && !policy.is_forgotten(now_ms);
+            policy.record.version <= highest_number(now_ms) && !policy.is_forgotten(now_ms);
         let room = known.is_some() || self.room() > 0;
         in_time && room && known.is_none_or(|known| policy.rank() > known.rank())
     }
@@ -405,5 +405,16 @@ mod tests {
         assert!(!two.is_news(&removed, late), "and is not learnt again");
         let far = PolicyRecord { version: u64::MAX, ..removed.record };
         assert!(!two.is_news(&Policy { signed: a.sign(&far), record: far }, 9));
+    }
+
+    #[test]
+    fn a_policy_that_was_set_under_a_clock_in_the_future_spreads_and_can_be_removed() {
+        let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
+        for (wanted, clock_ms) in [(wanted(2), now + 10 * TOMBSTONE_LIFE_MS), (None, now)] {
+            let policy = policies.set([0; 32], id(1), wanted, &writer, clock_ms).expect("room");
+            assert!(policies.is_news(&policy, now));
+            policies.merge(policy);
+        }
+        assert!(policies.get(&id(1)).is_none());
     }
 }

@@ -30,7 +30,7 @@ impl Index {
         charge(Account::Directory, || {
             self.directory.handle_members(self.now, members.iter().cloned());
             self.directory.handle_holdings(self.now, own.to_vec());
-            self.directory.handle_timeout(self.now, now_ms);
+            self.directory.handle_timeout(self.now);
         });
     }
 
@@ -48,7 +48,7 @@ impl Index {
     }
 
     fn handle_timeout(&mut self, now_ms: u64) {
-        self.directory.handle_timeout(self.now, now_ms);
+        self.directory.handle_timeout(self.now);
         while let Some((_, verdict)) = self.directory.poll_verdict() {
             assert_eq!(verdict, Ok(()));
         }
