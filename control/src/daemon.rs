@@ -42,15 +42,18 @@ const GRACE: Duration = Duration::from_secs(2);
 /// What gossip tells of content that many ask for, and that waits to be looked at.
 const HINTS: usize = 1024;
 
+/// The threads that run tasks.
+const WORKERS: usize = 2;
+
 /// Runs velo-control until SIGTERM or SIGINT.
 ///
 /// # Errors
 /// Where it cannot start: no identity, another process on its ports, a configuration that makes no sense.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
-    velo_files::memory::keep_little();
+    velo_files::memory::keep_little(WORKERS);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+        .worker_threads(WORKERS)
         .max_blocking_threads(32)
         .thread_name("control")
         .enable_all()

@@ -23,7 +23,7 @@ use crate::session::{SessionOptions, Sessions};
 /// What keeps it from starting, and what to do about it.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velod", &config.log).map_err(anyhow::Error::msg)?;
-    velo_files::memory::keep_little();
+    velo_files::memory::keep_little(std::thread::available_parallelism().map_or(1, usize::from));
     // From here on the signals are ours: one that comes while velod starts ends it in order, too.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = {

@@ -29,12 +29,16 @@ pub(crate) fn make_large_page(file: &File, offset_bytes: u64) -> bool {
     }
 }
 
-/// Limits the free memory that the allocator keeps for each thread. By default it raises that limit to 64 MiB, and [`give_back`] cannot reach that
-/// memory. Allocations of the size of a piece stay cheap.
-pub fn keep_little() {
+/// Limits the free memory that the allocator keeps. Call it before other threads start.
+///
+/// [`give_back`] cannot reach the free memory at the end of an arena. By default there are 8 arenas for each core, with up to 64 MiB each. Afterwards
+/// there is one for each of the `busy_threads` (2 to 8), with up to 3 MiB. Allocations of the size of a piece stay cheap.
+#[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
+pub fn keep_little(busy_threads: usize) {
     // SAFETY: calls with numbers only; they take the allocator's own locks.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, busy_threads.clamp(2, 8) as libc::c_int);
         libc::mallopt(libc::M_MMAP_THRESHOLD, 2 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 3 << 20);
     }
