@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use heed::Database;
 use heed::types::Bytes;
+use rustix::io::Errno;
 
 use crate::StoreError;
 use crate::flush::{flush_folder, same};
@@ -145,6 +146,7 @@ impl Book {
     /// Gives for each change whether its key had the expected value. Those are written, all or none.
     fn try_write(&self, changes: &[Arc<Change>]) -> Result<Vec<bool>, StoreError> {
         self.environment.run(|env, entries| {
+            let has_reserve = self.environment.renew_reserve(env);
             let mut txn = env.write_txn()?;
             let mut as_expected = Vec::with_capacity(changes.len());
             for change in changes {
@@ -153,6 +155,10 @@ impl Book {
                 as_expected.push(expected);
                 match &change.value {
                     _ if !expected => {}
+                    // New entries must not use up the space that removals need.
+                    Some(_) if present.is_none() && !has_reserve => {
+                        return Err(heed::Error::Io(Errno::NOSPC.into()));
+                    }
                     Some(value) => entries.put(&mut txn, &change.key, value)?,
                     None => drop(entries.delete(&mut txn, &change.key)?),
                 }

@@ -174,6 +174,7 @@ impl Index {
 
     fn write(&self, job: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>) -> Result<(), StoreError> {
         self.0.run(|env, tables| {
+            self.0.renew_reserve(env);
             let mut txn = env.write_txn()?;
             job(tables, &mut txn)?;
             txn.commit()

@@ -6,13 +6,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{PoisonError, RwLock};
 
 use heed::{EnvFlags, EnvOpenOptions, MdbError, WithoutTls};
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use crate::StoreError;
 use crate::error::At;
+
+/// The least disk space that is allocated behind the last page. A removal writes pages too, and must succeed on a full disk.
+const RESERVE_BYTES: u64 = 256 << 10;
 
 /// An environment whose read transactions belong to no thread.
 pub(crate) type Env = heed::Env<WithoutTls>;
@@ -38,6 +44,8 @@ pub(crate) struct Environment<T> {
     map_bytes: usize,
     flush: Flush,
     make_tables: MakeTables<T>,
+    /// The offset up to which the file has disk space.
+    allocated_bytes: AtomicU64,
     /// None: it is closed, or could not be opened again.
     open: RwLock<Option<(Env, T)>>,
 }
@@ -53,7 +61,8 @@ impl<T> Environment<T> {
     ) -> Result<Self, StoreError> {
         fs::create_dir_all(path).at(path)?;
         let path = path.to_owned();
-        let environment = Self { name, path, map_bytes, flush, make_tables, open: RwLock::new(None) };
+        let (allocated_bytes, open) = (AtomicU64::new(0), RwLock::new(None));
+        let environment = Self { name, path, map_bytes, flush, make_tables, allocated_bytes, open };
         environment.open_again()?;
         Ok(environment)
     }
@@ -75,6 +84,23 @@ impl<T> Environment<T> {
             tracing::error!(%error, "a database cannot be opened again after a failed write; the next access tries it");
         }
         result.map_err(failed)
+    }
+
+    /// Renews the reserve behind the last page. Returns false if the disk is too full for that. A file system that cannot allocate ahead gets no
+    /// reserve.
+    pub fn renew_reserve(&self, env: &Env) -> bool {
+        let used_bytes = (env.info().last_page_number as u64 + 1) * u64::from(env.stat().page_size);
+        if used_bytes + RESERVE_BYTES <= self.allocated_bytes.load(Relaxed) {
+            return true;
+        }
+        let Ok(file) = env.try_clone_inner_file() else { return true };
+        // Twice as much, so that few writes need a system call.
+        let allocated = fallocate(&file, FallocateFlags::KEEP_SIZE, used_bytes, 2 * RESERVE_BYTES);
+        if matches!(allocated, Err(Errno::NOSPC | Errno::DQUOT)) {
+            return false;
+        }
+        self.allocated_bytes.store(used_bytes + 2 * RESERVE_BYTES, Relaxed);
+        true
     }
 
     /// LMDB reports a short write as EIO. On a full disk the cause is ENOSPC.

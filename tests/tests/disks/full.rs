@@ -44,6 +44,21 @@ fn a_running_node_refuses_writes_and_recovers_without_a_restart() {
 }
 
 #[test]
+fn content_can_be_removed_when_the_book_has_used_its_last_space() {
+    let Some(Pair { disk, cluster }) = &Pair::start(256 << 20, &Settings::default()) else { return };
+    let trees = [1, 2, 3].map(|seed| Tree::put(cluster, 1, seed, 2 << 20, &[]));
+    let node = &cluster.nodes[1];
+    disk.fill();
+    let mut socket = node.socket();
+    let mut add = |number: u32| socket.book_put("filler", &number.to_be_bytes(), Some(vec![0; 1000]), None);
+    assert!((0..10_000).any(|number| add(number).is_err()), "the book cannot grow");
+    for tree in trees {
+        node.ok(&["rm", &tree.id]);
+        assert!(!tree.is_on(node));
+    }
+}
+
+#[test]
 fn a_node_restarts_on_a_full_disk_and_serves_its_content() {
     let Some(Pair { disk, cluster }) = &mut Pair::start(256 << 20, &Settings::default()) else { return };
     let own = Tree::put(cluster, 1, 1, 2 << 20, &[]);
