@@ -46,6 +46,9 @@ pub(super) struct Intent {
     process: Option<(u32, u64)>,
     /// Name, old and new.
     changes: Vec<(String, Option<Oid>, Option<Oid>)>,
+    /// When this process learnt of it. A step of the clock must not make a running change look abandoned.
+    #[serde(skip, default = "Instant::now")]
+    seen: Instant,
     #[serde(skip)]
     committed: bool,
     /// Whether the log may have it before git does.
@@ -97,7 +100,7 @@ impl Intents {
     pub(super) fn begin_own(&mut self, id: BlobId, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Key {
         let (key, own) = (key_of(id), std::process::id());
         let process = began(own).map(|began| (own, began));
-        let intent = Intent { written_ms: now_ms(), process, changes, committed: false, logged: true };
+        let intent = Intent { logged: true, ..Intent::new(process, changes) };
         self.begun.insert(key, intent);
         key
     }
@@ -182,13 +185,7 @@ impl Repositories {
                 }
                 let process = git_began(process).map(|began| (process, began));
                 let ahead = self.logs_ahead(&hosted).await?;
-                let mut intent = Intent {
-                    written_ms: now_ms(),
-                    process,
-                    changes: changes.clone(),
-                    committed: false,
-                    logged: ahead,
-                };
+                let mut intent = Intent { logged: ahead, ..Intent::new(process, changes.clone()) };
                 {
                     let mut intents = lock(&hosted.intents);
                     if intents.is_closed() {
@@ -215,8 +212,7 @@ impl Repositories {
             ChangePhase::Committed => {
                 lock(&hosted.intents).held.remove(&key);
                 // One that is not known began while this control plane was down.
-                let intent =
-                    Intent { written_ms: now_ms(), process: None, changes, committed: true, logged: false };
+                let intent = Intent { committed: true, ..Intent::new(None, changes) };
                 lock(&hosted.intents).begun.entry(key).or_insert(intent).committed = true;
                 self.news.notify_one();
                 Ok(())
@@ -254,7 +250,9 @@ impl Repositories {
             let at = key.iter().position(|byte| *byte == 0).unwrap_or(0);
             let name = String::from_utf8_lossy(&key[..at]).parse::<RepositoryName>();
             let hash = key.get(at + 1..).and_then(|hash| Key::try_from(hash).ok());
-            let (Some(intent), Ok(name), Some(hash)) = (intent, name, hash) else { continue };
+            let (Some(mut intent), Ok(name), Some(hash)) = (intent, name, hash) else { continue };
+            let age = Duration::from_millis(now_ms().saturating_sub(intent.written_ms));
+            intent.seen = intent.seen.checked_sub(age).unwrap_or(intent.seen);
             lock(&self.hosted(&name).intents).begun.entry(hash).or_insert(intent);
         }
         Ok(())
@@ -310,8 +308,12 @@ impl Repositories {
 }
 
 impl Intent {
+    fn new(process: Option<(u32, u64)>, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Self {
+        Self { written_ms: now_ms(), process, changes, seen: Instant::now(), committed: false, logged: false }
+    }
+
     fn age(&self) -> Duration {
-        Duration::from_millis(now_ms().saturating_sub(self.written_ms))
+        self.seen.elapsed()
     }
 
     /// Whether nobody goes on with it.
@@ -345,11 +347,11 @@ mod tests {
     fn a_process_is_known_by_when_it_began() {
         let own = std::process::id();
         let intent =
-            |process| Intent { written_ms: 0, process, changes: Vec::new(), committed: false, logged: false };
+            |process| Intent { seen: Instant::now() - 2 * SETTLE, ..Intent::new(process, Vec::new()) };
         let start = began(own).expect("this process");
         assert!(!intent(Some((own, start))).is_dead());
         assert!(intent(Some((own, start + 1))).is_dead(), "another one has its number now");
-        assert!(!Intent { written_ms: now_ms(), ..intent(None) }.is_dead());
+        assert!(!Intent { written_ms: 0, ..intent(None) }.is_dead(), "the clock has only moved");
         assert_eq!(git_began(own), None, "no process of Git, so one of another container has its number");
     }
 }
