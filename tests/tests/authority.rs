@@ -97,6 +97,48 @@ fn certified(node: &Node, day: u32) -> bool {
 }
 
 #[test]
+fn the_cluster_recovers_from_clocks_that_were_ahead() {
+    if !Path::new(FAKETIME).exists() {
+        return skip("clocks that are ahead: the package faketime is missing");
+    }
+    let scratch = tempfile::tempdir().expect("a directory");
+    let clock = Clock(scratch.path().join("clock"));
+    clock.set(0);
+    let mut cluster = Cluster::start_with(2, &clock.settings());
+    let file = cluster.path("file");
+    let put = |node: &Node, text: &str| {
+        std::fs::write(&file, text).expect("written");
+        node.json(&["put", file.to_str().expect("UTF-8"), "--name", "x"])["id"].clone()
+    };
+    let policies = |node: &Node| node.json(&["replicate", "status"])["policies"].as_array().map(Vec::len);
+
+    clock.set(STEP);
+    for node in &cluster.nodes {
+        wait_until("its certificate is renewed", || certified(node, STEP));
+    }
+    let first = put(&cluster.nodes[0], "from the future");
+    let first = first.as_str().expect("an id");
+    cluster.nodes[0].ok(&["replicate", first, "--copies", "2"]);
+    wait_until("both know the policy", || policies(&cluster.nodes[1]) == Some(1));
+
+    // The restart ends the session, so both nodes need certificates that are valid now.
+    cluster.nodes[1].stop();
+    clock.set(0);
+    cluster.nodes[1].up(&[]);
+    for node in &cluster.nodes {
+        wait_until("it has replaced the certificate that has not begun", || !certified(node, STEP));
+    }
+    let second = put(&cluster.nodes[0], "from the present");
+    cluster.nodes[0].ok(&["replicate", "rm", first]);
+    let other = &cluster.nodes[1];
+    wait_until("the name arrives", || other.json(&["ref", "ls"])["refs"][0]["id"] == second);
+    wait_until("the removal arrives", || policies(other) == Some(0));
+    let copy = cluster.path("copy");
+    other.ok(&["get", "x", copy.to_str().expect("UTF-8")]);
+    assert_eq!(std::fs::read_to_string(copy).expect("a file"), "from the present");
+}
+
+#[test]
 fn a_year_passes() {
     if !full() {
         return skip("a year of the cluster's clock only passes in the full run");

@@ -203,7 +203,7 @@ impl World {
     }
 
     fn happen(&mut self, event: Event) {
-        let (now, wall_ms) = (self.at(), self.wall_ms());
+        let now = self.at();
         let place = match event {
             Event::Wake(place) => {
                 self.nodes[place].wakes = None;

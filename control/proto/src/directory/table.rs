@@ -105,7 +105,8 @@ impl Table {
         if let Some(place) = self.places.get(&node) {
             return Some(*place);
         }
-        let sender = Sender { node, entries: 0, pulls: 0, last_ms: 0, taken: now, allowance: u64::MAX, refilled: now };
+        let sender =
+            Sender { node, entries: 0, pulls: 0, last_ms: 0, taken: now, allowance: u64::MAX, refilled: now };
         let place = match self.free.pop() {
             Some(place) => {
                 self.senders[usize::from(place)] = sender;

@@ -241,8 +241,7 @@ impl Policies {
     /// Whether a policy would be news.
     pub fn is_news(&self, policy: &Policy, now_ms: u64) -> bool {
         let known = self.known(&policy.record.id);
-        let in_time =
-            policy.record.version <= highest_number(now_ms) && !policy.is_forgotten(now_ms);
+        let in_time = policy.record.version <= highest_number(now_ms) && !policy.is_forgotten(now_ms);
         let room = known.is_some() || self.room() > 0;
         in_time && room && known.is_none_or(|known| policy.rank() > known.rank())
     }

@@ -173,7 +173,7 @@ impl World {
         }
         let members: Vec<Indexer> = self.nodes.iter().filter(|node| runs(node)).map(Node::indexer).collect();
         let own: Vec<Key> = self.nodes[0].store.iter().copied().flat_map(keys).collect();
-        self.index.begin(&members, &own, now_ms);
+        self.index.begin(&members, &own);
         let placement = Placement::new(members);
         let mut indexed_here: HashMap<usize, Vec<Key>> = HashMap::new();
         let mut for_observer = |versions: &mut dyn Iterator<Item = &usize>| {

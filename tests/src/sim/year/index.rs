@@ -25,7 +25,7 @@ impl Index {
     }
 
     /// Begins a renewal period with these living members and this content of the observer.
-    pub fn begin(&mut self, members: &[Indexer], own: &[Key], now_ms: u64) {
+    pub fn begin(&mut self, members: &[Indexer], own: &[Key]) {
         self.now += RENEW - PAUSE;
         charge(Account::Directory, || {
             self.directory.handle_members(self.now, members.iter().cloned());
@@ -43,11 +43,11 @@ impl Index {
         let signed = from.signer.sign(&Announcement { cluster, sent_ms: now_ms, holds, dropped });
         charge(Account::Directory, || {
             self.directory.receive(self.now, 0, from.id, signed);
-            self.handle_timeout(now_ms);
+            self.handle_timeout();
         });
     }
 
-    fn handle_timeout(&mut self, now_ms: u64) {
+    fn handle_timeout(&mut self) {
         self.directory.handle_timeout(self.now);
         while let Some((_, verdict)) = self.directory.poll_verdict() {
             assert_eq!(verdict, Ok(()));
@@ -58,7 +58,7 @@ impl Index {
     pub fn end(&mut self, runs: impl Fn(&NodeId) -> bool, now_ms: u64) {
         self.now += PAUSE;
         charge(Account::Directory, || {
-            self.handle_timeout(now_ms);
+            self.handle_timeout();
             while let Some((node, _)) = self.directory.poll_transmit(self.now, now_ms) {
                 let delivery = if runs(&node) { Delivery::Taken } else { Delivery::Later(Duration::ZERO) };
                 self.directory.handle_delivery(self.now, node, delivery);

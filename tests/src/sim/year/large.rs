@@ -45,7 +45,7 @@ pub fn large_cluster(members: usize, ids: usize, seed: u64) -> LargeCluster {
     }
     let mut held = || (0..ids).map(|_| key(rng.random())).chain([common]).collect::<Vec<Key>>();
     let mut index = Index::new(nodes.iter().find(|node| node.id == me).expect("a member"));
-    index.begin(&indexers, &held(), BEGIN_MS);
+    index.begin(&indexers, &held());
     let mut indexed_here = vec![None; 1 << 16];
     for node in nodes.iter().filter(|node| node.id != me) {
         let mut holds = held();
