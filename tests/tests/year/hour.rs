@@ -1,9 +1,7 @@
 //! One source sends content to very many nodes for an hour.
 //!
-//! The source has 2.5 Gbit/s and the other nodes 10 Gbit/s, so the bound is the time that one copy needs to leave the source. The content is planned
-//! in 800 large units, because pieces would take days to simulate. The delay until a unit has reached all nodes therefore weighs over a thousand
-//! times as much as that of a piece. With equal links that delay is about 200 units or more, and the bound could be tested only with several
-//! thousand units: `swarm.rs` does this with fewer nodes.
+//! All nodes have links of 10 Gbit/s, so the bound is the time that one copy needs on one link. The content is planned in 4,000 large units, because
+//! pieces would take days to simulate. The delay until a unit has reached all nodes therefore weighs a thousand times as much as that of a piece.
 
 use velo_object::PIECE_BYTES;
 use velo_swarm::Planner;
@@ -13,20 +11,13 @@ use velo_tests::sim::swarm::{GBIT, Setting, World};
 use velo_tests::sim::year::large_cluster;
 
 const HOUR_S: f64 = 3600.0;
-const SOURCE_RATE: f64 = 2.5 * GBIT;
-const NODE_RATE: f64 = 10.0 * GBIT;
-const BYTES: u64 = (HOUR_S * SOURCE_RATE) as u64;
-const UNITS: u64 = 800;
-const UNITS_IN_FLIGHT: u64 = 8;
+const RATE: f64 = 10.0 * GBIT;
+const BYTES: u64 = (HOUR_S * RATE) as u64;
+const UNITS: u64 = 4000;
+const UNITS_IN_FLIGHT: u64 = 16;
 
 fn nodes() -> usize {
     if full() { 10_000 } else { 60 }
-}
-
-fn in_pieces(bytes: u64, nodes: usize) -> Setting {
-    let mut setting = Setting::one_zone(1, bytes, nodes, NODE_RATE);
-    setting.nodes[0].up = SOURCE_RATE;
-    setting
 }
 
 /// The mean memory of the planners of so many nodes.
@@ -36,24 +27,24 @@ fn planner_bytes(nodes: usize) -> usize {
 
 #[test]
 fn all_nodes_have_the_content_in_little_more_than_the_least_time() {
+    let nodes = if full() { nodes() } else { 16 };
     let unit_us = (HOUR_S * 1e6) as u64 / UNITS;
-    let mut setting = in_pieces(BYTES, nodes())
+    let mut setting = Setting::one_zone(1, BYTES, nodes, RATE)
         .in_units_of(BYTES / UNITS, UNITS_IN_FLIGHT)
-        .with_late_news(3 * unit_us, 3 * unit_us / 2);
+        .with_late_news(7 * unit_us, 3 * unit_us);
     setting.timeout_factor = setting.unit_bytes / PIECE_BYTES;
     assert_eq!((setting.bound_s(), setting.units()), (HOUR_S, UNITS));
 
     let (mut world, mut most_bytes) = (World::new(setting.clone()), 0);
     for minutes in (10..=60).step_by(10) {
         world.run(f64::from(minutes) * 60.0);
-        most_bytes = most_bytes.max(planner_bytes(nodes()));
+        most_bytes = most_bytes.max(planner_bytes(nodes));
     }
     let outcome = world.run(2.0 * HOUR_S);
     let makespan_s = outcome.makespan_s(&setting).expect("all nodes have the content");
     let (ratio, copies) = (makespan_s / setting.bound_s(), outcome.sent_bytes[0] as f64 / BYTES as f64);
     println!(
-        "{} nodes: {makespan_s:.0} s, {ratio:.3} × the bound; the source sent {copies:.3} copies; {} events; {most_bytes} bytes in each planner",
-        nodes(),
+        "{nodes} nodes: {makespan_s:.0} s, {ratio:.3} × the bound; the source sent {copies:.3} copies; {} events; {most_bytes} bytes in each planner",
         outcome.events
     );
     assert!((1.0..=1.15).contains(&ratio), "{ratio}");
@@ -64,8 +55,9 @@ fn all_nodes_have_the_content_in_little_more_than_the_least_time() {
 /// A planner has a bit for each piece and neighbour, so large units hide most of its memory. The number of neighbours is the same in all large swarms.
 #[test]
 fn the_memory_of_a_planner_follows_from_the_pieces_and_the_neighbours() {
-    let (bytes, nodes) = if full() { (BYTES, 200) } else { (BYTES / 100, 60) };
-    let setting = in_pieces(bytes, nodes);
+    let (bytes, nodes) = if full() { (BYTES / 4, 200) } else { (BYTES / 400, 60) };
+    let mut setting = Setting::one_zone(1, bytes, nodes, RATE);
+    setting.nodes[0].up = RATE / 4.0;
     let mut world = World::new(setting.clone());
     // A planner has a map of each neighbour that has announced a piece.
     let all_have_sent = (0..16).any(|step| {
