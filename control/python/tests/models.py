@@ -1,4 +1,4 @@
-"""Small random models for the tests of inference engines."""
+"""Small random models and a compiler for the tests of inference engines."""
 
 from pathlib import Path
 
@@ -43,3 +43,11 @@ def make_llama(folder: Path) -> None:
         eos_token_id=2,
     )
     LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder, max_shard_size="2MB")
+
+
+def counting_compiler(folder: Path) -> Path:
+    """A C++ compiler that notes its arguments in ``$TMPDIR/compiled``."""
+    compiler = folder / "g++"
+    compiler.write_text('#!/bin/sh\necho "$*" >> "$TMPDIR/compiled"\nexec /usr/bin/env g++ "$@"\n')
+    compiler.chmod(0o755)
+    return compiler
