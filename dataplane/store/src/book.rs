@@ -19,6 +19,8 @@ const MAP_BYTES: usize = 4 << 30;
 /// What LMDB takes as a key.
 const MOST_KEY_BYTES: usize = 511;
 const MOST_TABLE_BYTES: usize = 64;
+/// The names of the tables that the store itself uses begin so.
+const OWN_TABLES: &str = "store.";
 
 /// Entries of a table of the book: keys and values.
 pub type Entries = Vec<(Vec<u8>, Vec<u8>)>;
@@ -132,39 +134,37 @@ impl Book {
 
     /// Writes changes in one transaction and tells each what came of it.
     fn write(&self, changes: &[Arc<Change>]) {
-        let written = self.try_write(changes);
-        for (at, change) in changes.iter().enumerate() {
-            let result = match &written {
-                Ok(as_expected) if as_expected[at] => Ok(()),
-                Ok(_) => Err(StoreError::Conflict { table: change.table.clone() }),
-                Err(error) => Err(again(error)),
+        let mut written = self.try_write(changes).map(Vec::into_iter);
+        for change in changes {
+            *lock(&change.done) = match &mut written {
+                Ok(results) => results.next(),
+                Err(error) => Some(Err(again(error))),
             };
-            *lock(&change.done) = Some(result);
         }
     }
 
-    /// Gives for each change whether its key had the expected value. Those are written, all or none.
-    fn try_write(&self, changes: &[Arc<Change>]) -> Result<Vec<bool>, StoreError> {
+    /// Gives for each change whether it is accepted. Those are written, all or none.
+    fn try_write(&self, changes: &[Arc<Change>]) -> Result<Vec<Result<(), StoreError>>, StoreError> {
         self.environment.run(|env, entries| {
             let has_reserve = self.environment.renew_reserve(env);
             let mut txn = env.write_txn()?;
-            let mut as_expected = Vec::with_capacity(changes.len());
+            let mut results = Vec::with_capacity(changes.len());
             for change in changes {
                 let present = entries.get(&txn, &change.key)?;
                 let expected = change.expect.as_ref().is_none_or(|expected| present == expected.as_deref());
-                as_expected.push(expected);
-                match &change.value {
-                    _ if !expected => {}
-                    // New entries must not use up the space that removals need.
-                    Some(_) if present.is_none() && !has_reserve => {
-                        return Err(heed::Error::Io(Errno::NOSPC.into()));
+                // New entries of clients must not use up the space that the store needs to remove content.
+                let needs_reserve = present.is_none() && !change.table.starts_with(OWN_TABLES);
+                results.push(match &change.value {
+                    _ if !expected => Err(StoreError::Conflict { table: change.table.clone() }),
+                    Some(_) if needs_reserve && !has_reserve => {
+                        Err(failed(heed::Error::Io(Errno::NOSPC.into())))
                     }
-                    Some(value) => entries.put(&mut txn, &change.key, value)?,
-                    None => drop(entries.delete(&mut txn, &change.key)?),
-                }
+                    Some(value) => Ok(entries.put(&mut txn, &change.key, value)?),
+                    None => Ok(entries.delete(&mut txn, &change.key).map(drop)?),
+                });
             }
             txn.commit()?;
-            Ok(as_expected)
+            Ok(results)
         })
     }
 

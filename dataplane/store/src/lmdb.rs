@@ -19,6 +19,8 @@ use crate::error::At;
 
 /// The least disk space that is allocated behind the last page. A removal writes pages too, and must succeed on a full disk.
 const RESERVE_BYTES: u64 = 256 << 10;
+/// A file system refuses writes before its last block is used.
+const FULL_BELOW_BYTES: u64 = 1 << 20;
 
 /// An environment whose read transactions belong to no thread.
 pub(crate) type Env = heed::Env<WithoutTls>;
@@ -93,6 +95,10 @@ impl<T> Environment<T> {
         if used_bytes + RESERVE_BYTES <= self.allocated_bytes.load(Relaxed) {
             return true;
         }
+        // The last blocks stay free for the small files that a start needs.
+        if self.has_less_free_than(FULL_BELOW_BYTES + 2 * RESERVE_BYTES) {
+            return false;
+        }
         let Ok(file) = env.try_clone_inner_file() else { return true };
         // Twice as much, so that few writes need a system call.
         let allocated = fallocate(&file, FallocateFlags::KEEP_SIZE, used_bytes, 2 * RESERVE_BYTES);
@@ -105,14 +111,18 @@ impl<T> Environment<T> {
 
     /// LMDB reports a short write as EIO. On a full disk the cause is ENOSPC.
     fn cause(&self, error: heed::Error) -> heed::Error {
-        /// A file system refuses writes before its last block is used.
-        const FULL_BELOW_BYTES: u64 = 1 << 20;
         let is_eio =
             matches!(&error, heed::Error::Io(error) if Errno::from_io_error(error) == Some(Errno::IO));
-        let is_full = || {
-            rustix::fs::statvfs(&self.path).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < FULL_BELOW_BYTES)
-        };
-        if is_eio && is_full() { heed::Error::Io(Errno::NOSPC.into()) } else { error }
+        if is_eio && self.has_less_free_than(FULL_BELOW_BYTES) {
+            heed::Error::Io(Errno::NOSPC.into())
+        } else {
+            error
+        }
+    }
+
+    fn has_less_free_than(&self, bytes: u64) -> bool {
+        rustix::fs::statvfs(&self.path)
+            .is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail * disk.f_frsize < bytes)
     }
 
     /// Frees the copies of all pages that transactions have changed. LMDB keeps them for reuse until it is closed, so it is closed here. The next
