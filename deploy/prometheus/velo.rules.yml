@@ -63,6 +63,13 @@ groups:
         annotations:
           summary: No node that holds the cluster's authority answers
           description: Nodes cannot join, be revoked or renew their certificates. Start such a node, or restore a backup with `velo cluster import`.
+      - alert: VeloAuthorityHolderLost
+        expr: 0 < max by (job) (velo_control_authority_holders{job="velo"}) < max by (job) (max_over_time(velo_control_authority_holders{job="velo"}[1d]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Fewer nodes hold the cluster's authority than during the last day
+          description: "`velo cluster authority ls` shows which one is missing. Start it, or add another with `velo cluster authority add`."
       - alert: VeloCertificateRefused
         expr: increase(velo_session_refused_total{job="velo"}[5m]) > 0
         for: 2m

@@ -143,6 +143,22 @@ tests:
               summary: No node that holds the cluster's authority answers
               description: Nodes cannot join, be revoked or renew their certificates. Start such a node, or restore a backup with `velo cluster import`.
 
+  - name: one of two holders of the authority stops
+    interval: 1m
+    input_series:
+      - {series: 'velo_control_authority_holders{job="velo",instance="a"}', values: "2x5 1x30"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: VeloAuthorityHolderLost
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: VeloAuthorityHolderLost
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo}
+            exp_annotations:
+              summary: Fewer nodes hold the cluster's authority than during the last day
+              description: "`velo cluster authority ls` shows which one is missing. Start it, or add another with `velo cluster authority add`."
+
   - name: a peer is slowed to a tenth, and packets do not come through to another
     interval: 15s
     input_series:
