@@ -152,6 +152,9 @@ fn a_directory_of_a_later_release_is_refused_and_stays_as_it_is() {
             "{command:?}: {said}"
         );
     }
+    let checked = node.run(&["upgrade", "--check"]);
+    let said = String::from_utf8_lossy(&checked.stdout);
+    assert!(checked.status.code() == Some(1) && said.contains("9.8.7"), "{checked:?}");
     assert!(before == everything(&data) && !backup.exists());
 }
 
@@ -208,4 +211,22 @@ fn repositories_take_pushes_after_a_return_to_the_first_release() {
     author.write("main", 1);
     git(author.dir(), &["push", "--quiet", text(&origin), "main"]);
     wait_until("the push is logged", || logged(node) > before);
+}
+
+#[test]
+fn the_check_before_an_upgrade_warns_of_missing_copies_and_of_a_stopped_node() {
+    let mut cluster = Cluster::start(1);
+    let file = cluster.path("file");
+    let node = &mut cluster.nodes[0];
+    let warns = |node: &Node, about: &str| {
+        let checked = node.run(&["--json", "upgrade", "--check"]);
+        checked.status.code() == Some(6) && String::from_utf8_lossy(&checked.stdout).contains(about)
+    };
+    node.ok(&["upgrade", "--check"]);
+    random_file(&file, 1, 1000);
+    node.ok(&["put", text(&file), "--name", "x"]);
+    node.ok(&["replicate", "x", "--copies", "2"]);
+    wait_until("the missing copy is an obstacle", || warns(node, "fewer copies"));
+    node.stop();
+    assert!(warns(node, "does not answer"));
 }
