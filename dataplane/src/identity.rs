@@ -89,6 +89,8 @@ pub struct CertificateFacts {
     pub node: NodeId,
     /// When it ends.
     pub expires: SystemTime,
+    /// When it begins.
+    pub begins: SystemTime,
 }
 
 /// Reads the key and the end of a certificate (DER); none where its key is not ed25519.
@@ -99,8 +101,11 @@ pub fn certificate_facts(der: &[u8]) -> Option<CertificateFacts> {
         return None;
     }
     let node = NodeId::from_bytes(key.subject_public_key.data.as_ref().try_into().ok()?);
-    let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
-    Some(CertificateFacts { node, expires: UNIX_EPOCH + Duration::from_secs(seconds) })
+    let time = |time: x509_parser::time::ASN1Time| {
+        UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
+    };
+    let validity = certificate.validity();
+    Some(CertificateFacts { node, expires: time(validity.not_after), begins: time(validity.not_before) })
 }
 
 /// The cluster that an authority's certificate (DER) stands for: BLAKE3 of its SubjectPublicKeyInfo.
@@ -132,6 +137,7 @@ pub struct Identity {
     node: NodeId,
     cluster: [u8; 32],
     expires: SystemTime,
+    begins: SystemTime,
     revoked: RevokedNodes,
     session_server: Arc<ServerConfig>,
     data_server: Arc<ServerConfig>,
@@ -247,6 +253,7 @@ impl Identity {
                 node: facts.node,
                 cluster,
                 expires: facts.expires,
+                begins: facts.begins,
                 revoked,
                 session_server: Arc::new(server(SESSION_ALPN, true)?),
                 data_server: Arc::new(data_server),
@@ -272,6 +279,11 @@ impl Identity {
     /// When this node's certificate ends.
     pub fn expires(&self) -> SystemTime {
         self.expires
+    }
+
+    /// Whether the certificate has begun, by the clock of this node.
+    pub fn has_begun(&self) -> bool {
+        self.begins <= SystemTime::now()
     }
 
     /// The nodes that are refused at every handshake.

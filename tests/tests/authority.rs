@@ -204,5 +204,7 @@ fn a_year_passes() {
     let late = Node::new(&cluster.path("late"), &clock.settings());
     let address = cluster.nodes[0].listen().expect("it listens").to_string();
     let refused = late.run(&["cluster", "join", &address, "--token", &old]);
-    assert!(!refused.status.success(), "the token has expired");
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && said.contains("expired"), "{said}");
+    late.ok(&["cluster", "join", &address, "--token", &token(&cluster.nodes[0])]);
 }

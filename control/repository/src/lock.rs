@@ -30,6 +30,12 @@ fn age(lock: &Path) -> Option<Duration> {
     fs::metadata(lock).and_then(|file| file.modified()).ok()?.elapsed().ok()
 }
 
+/// Whether a lock was made before the clock of this machine was set back. Its age is unknown.
+fn is_from_the_future(lock: &Path) -> bool {
+    let made = fs::metadata(lock).and_then(|file| file.modified());
+    made.is_ok_and(|made| made.elapsed().is_err_and(|ahead| ahead.duration() >= OLD))
+}
+
 /// Locks of refs below a folder.
 fn find(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -115,6 +121,9 @@ fn judge(lock: &Path, at_work: Option<Duration>, old: Duration) -> Lock {
         Some(age) if at_work.is_some_and(|running| age <= running.saturating_add(INACCURACY)) => Lock::Left,
         Some(age) if age >= old => Lock::Abandoned,
         Some(_) => Lock::Young,
+        None if at_work.is_none() && is_from_the_future(lock) && lock.parent().is_some_and(sees_all) => {
+            Lock::Abandoned
+        }
         None => Lock::Left,
     }
 }
@@ -122,7 +131,7 @@ fn judge(lock: &Path, at_work: Option<Duration>, old: Duration) -> Lock {
 fn unlock_older(dir: &Path, old: Duration) -> usize {
     let mut locks = vec![dir.join("HEAD.lock"), dir.join("packed-refs.lock")];
     find(&dir.join("refs"), 0, &mut locks);
-    locks.retain(|lock| age(lock).is_some_and(|age| age >= old));
+    locks.retain(|lock| age(lock).is_some_and(|age| age >= old) || is_from_the_future(lock));
     if locks.is_empty() {
         return 0;
     }
@@ -226,6 +235,15 @@ mod tests {
         }
         let git = Git::new(dir.path());
         (dir, git)
+    }
+
+    #[test]
+    fn a_lock_from_the_future_is_abandoned_only_if_no_git_can_hold_it() {
+        let (dir, _) = locked(&[], 0);
+        let lock = dir.path().join("HEAD.lock");
+        File::create(&lock).expect("made").set_modified(SystemTime::now() + OLD_UNSEEN).expect("ours");
+        assert_eq!(judge(&lock, Some(OLD), OLD), Lock::Left);
+        assert_eq!(judge(&lock, None, OLD) == Lock::Abandoned, sees_all(dir.path()));
     }
 
     /// A process by the name of Git that is at work in a folder.

@@ -1,7 +1,6 @@
 //! Who may take part: newcomers with a token, and members whose certificates are renewed. `holders.rs` has what concerns the holders of the authority.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -245,7 +244,6 @@ impl Admission {
             None => self.ask_for_certificate(request).await?,
         };
         let path = self.cluster.files.node_certificate();
-        self.check_certificate(&path, &certificate).map_err(|error| error.to_string())?;
         authority::replace(&path, authority::pem(&certificate).as_bytes(), 0o644)
             .map_err(|error| error.to_string())?;
         let identity = Identity::load(self.cluster.files.data_dir()).map_err(|error| error.to_string())?;
@@ -253,34 +251,45 @@ impl Admission {
         self.cluster.velod.reload_identity().await.map_err(|error| error.to_string())
     }
 
+    /// Asks one holder of the authority after the other, until one issues a certificate that is valid now.
     async fn ask_for_certificate(&self, request: Vec<u8>) -> Result<Vec<u8>, String> {
         let nodes: Vec<NodeId> = {
             let roster = self.cluster.roster();
             roster.holders().map(|entry| entry.member.node()).collect()
         };
-        let invalid = !self.cluster.identity.load().is_valid(now_ms());
         let mut last = "no known member holds the cluster's authority".to_owned();
+        let mut not_begun = None;
         for node in nodes {
-            let asked = if invalid {
-                self.ask_as_stranger(node, request.clone()).await
-            } else {
-                match self
-                    .cluster
-                    .peers
-                    .ask(node, &Ask::Renew { request: request.clone() }, CALL_TIMEOUT)
-                    .await
-                {
-                    Ok(Reply::Certificate(certificate)) => Ok(certificate),
-                    Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
-                    Err(error) => Err(error.to_string()),
+            let checked = self.ask_holder(node, &request).await.and_then(|certificate| {
+                let begins_ms = self.check_certificate(&certificate).map_err(|error| error.to_string())?;
+                Ok((certificate, begins_ms))
+            });
+            match checked {
+                Ok((certificate, begins_ms)) if begins_ms <= now_ms() => return Ok(certificate),
+                Ok((certificate, _)) => {
+                    not_begun = Some(certificate);
+                    last =
+                        "the new certificate begins in the future: run `velo doctor` to find the wrong clock"
+                            .to_owned();
                 }
-            };
-            match asked {
-                Ok(certificate) => return Ok(certificate),
                 Err(error) => last = error,
             }
         }
-        Err(last)
+        // If it is this node's clock that is wrong, such a certificate is good. So it is accepted before the present one ends.
+        let ends_soon = self.cluster.identity.load().expires_ms <= now_ms() + LAST_RESORT_MS;
+        not_begun.filter(|_| ends_soon).ok_or(last)
+    }
+
+    async fn ask_holder(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
+        let ask = Ask::Renew { request: request.to_vec() };
+        match self.cluster.peers.ask(node, &ask, CALL_TIMEOUT).await {
+            Ok(Reply::Certificate(certificate)) => Ok(certificate),
+            Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
+            Err(_) if !self.cluster.identity.load().is_valid(now_ms()) => {
+                self.ask_as_stranger(node, request.to_vec()).await
+            }
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     /// Asks the authority's node for a new certificate after the old one has ended: velod carries that to where newcomers ask to join.
@@ -296,8 +305,8 @@ impl Admission {
         answered.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
     }
 
-    /// A certificate from elsewhere must be of this node, by this cluster's authority, and valid now.
-    fn check_certificate(&self, path: &Path, der: &[u8]) -> Result<(), AuthorityError> {
+    /// A certificate from elsewhere must be of this node, by this cluster's authority, and not expired. Returns when it begins.
+    fn check_certificate(&self, der: &[u8]) -> Result<u64, AuthorityError> {
         let identity = self.cluster.identity.load();
         let refused =
             |why: &str| AuthorityError::Refused(format!("the received certificate was rejected: {why}"));
@@ -307,14 +316,10 @@ impl Admission {
         if !authority::signed_by(der, &identity.authority_certificate) {
             return Err(refused("the cluster's authority has not signed it"));
         }
-        let (begins_ms, expires_ms) = validity_ms(path, der)?;
+        let (begins_ms, expires_ms) = validity_ms(&self.cluster.files.node_certificate(), der)?;
         if expires_ms <= now_ms() {
             return Err(refused("it has expired"));
         }
-        // If it is this node's clock that is wrong, the certificate is good. So it is accepted before the present one ends.
-        if begins_ms > now_ms() && identity.expires_ms > now_ms() + LAST_RESORT_MS {
-            return Err(refused("it begins in the future: run `velo doctor` to find the wrong clock"));
-        }
-        Ok(())
+        Ok(begins_ms)
     }
 }

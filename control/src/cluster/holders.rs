@@ -4,7 +4,7 @@
 //! sign: a node could then join only while enough holders are up.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
 use velo_proto::authority::AuthorityCopy;
@@ -75,13 +75,18 @@ impl Admission {
 
     /// Makes one list of several that do not follow from each other, and a new gossip key once a month, for as long as the node runs.
     pub(crate) async fn holders_loop(self: Arc<Self>) {
+        let mut seen = (None, Instant::now());
         loop {
             tokio::select! {
                 () = self.cluster.revocations_divided.notified() => {}
                 () = tokio::time::sleep(LOOK_EVERY) => {}
             }
             self.unite_revocations().await;
-            self.change_old_gossip_key().await;
+            let epoch = lock(&self.cluster.keyring).epoch();
+            if seen.0 != epoch {
+                seen = (epoch, Instant::now());
+            }
+            self.change_old_gossip_key(seen.1.elapsed()).await;
         }
     }
 
@@ -111,12 +116,12 @@ impl Admission {
         }
     }
 
-    async fn change_old_gossip_key(&self) {
+    async fn change_old_gossip_key(&self, used: Duration) {
         let Some(held) = self.authority() else { return };
         let key = {
             let one = self.cluster.revoking.lock().await;
             let Some(last) = lock(&self.cluster.keyring).epoch() else { return };
-            if !authority::is_old(last, now_ms()) {
+            if !authority::is_old(last, used, now_ms()) {
                 return;
             }
             let (out, serial) = {

@@ -27,6 +27,10 @@ impl Reports for Admission {
             );
             return vec![(Severity::Error, text)];
         }
+        if !self.cluster.identity.load().is_valid(now_ms()) {
+            let text = "the certificate of this node begins in the future, so a clock is or was wrong: `velo doctor` compares the clocks";
+            return vec![(Severity::Error, text.to_owned())];
+        }
         if left_ms >= CERTIFICATE_LEFT_MS {
             return Vec::new();
         }

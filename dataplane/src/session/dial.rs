@@ -138,13 +138,15 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
     let reply = if node == shared.node() {
         shared.handle_call(Caller::Member(node), payload).await
     } else if shared.registry.get(&node).is_none() && shared.identity().expires() <= SystemTime::now() {
-        match stranger::ask(shared, node, &payload).await {
-            Ok(reply) => reply,
-            Err(reason) => return error(ErrorCode::Unreachable, format!("{}: {reason}", node.short())),
-        }
+        ask_as_stranger(shared, node, &payload).await?
     } else {
         let session = match session_with(shared, node).await {
             Ok(session) => session,
+            // The certificate may be good for the other node, if it is this clock that is wrong. So a session is tried first.
+            Err(_) if !shared.identity().has_begun() => {
+                let reply = ask_as_stranger(shared, node, &payload).await?;
+                return reply.map_err(|message| Error { code: ErrorCode::Denied, message });
+            }
             Err(reason) => {
                 return error(ErrorCode::Unreachable, format!("no session with {}: {reason}", node.short()));
             }
@@ -164,6 +166,17 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
         }
     };
     reply.map_err(|message| Error { code: ErrorCode::Denied, message })
+}
+
+/// Asks without a certificate, as a node does that joins. Only requests for a certificate are answered.
+async fn ask_as_stranger(
+    shared: &Arc<Shared>,
+    node: NodeId,
+    payload: &[u8],
+) -> Result<Result<Vec<u8>, String>, Error> {
+    let unreachable =
+        |reason| Error { code: ErrorCode::Unreachable, message: format!("{}: {reason}", node.short()) };
+    stranger::ask(shared, node, payload).await.map_err(unreachable)
 }
 
 /// The session with a node, made if there is none.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use velo_object::{NodeId, ObjectId};
 
-use crate::refs::{TOMBSTONE_LIFE_MS, highest_number};
+use crate::refs::{CLOCK_SKEW_MS, TOMBSTONE_LIFE_MS, highest_number};
 use crate::signed::{self, Signed, Signer, Statement};
 
 /// The most policies in a cluster.
@@ -241,9 +241,20 @@ impl Policies {
     /// Whether a policy would be news.
     pub fn is_news(&self, policy: &Policy, now_ms: u64) -> bool {
         let known = self.known(&policy.record.id);
-        let in_time = policy.record.version <= highest_number(now_ms) && !policy.is_forgotten(now_ms);
+        // A removal may look old because the clock of its writer is behind.
+        let is_needed =
+            known.is_some_and(|known| known.record.wanted.is_some()) || !self.can_forget(policy, now_ms);
+        let in_time = policy.record.version <= highest_number(now_ms) && is_needed;
         let room = known.is_some() || self.room() > 0;
         in_time && room && known.is_none_or(|known| policy.rank() > known.rank())
+    }
+
+    /// Whether this is a removal that need not be remembered. Removals from the future are kept only while half of the table is free.
+    /// Otherwise they could fill it for ever.
+    fn can_forget(&self, policy: &Policy, now_ms: u64) -> bool {
+        let is_ahead = policy.record.version > now_ms.saturating_add(CLOCK_SKEW_MS);
+        policy.is_forgotten(now_ms)
+            || policy.record.wanted.is_none() && is_ahead && self.room() < MAX_POLICIES / 2
     }
 
     /// Takes a policy over that is news.
@@ -288,8 +299,11 @@ impl Policies {
 
     /// Removed ones that need not be remembered any more.
     pub fn forget(&mut self, now_ms: u64) -> Vec<ObjectId> {
-        let old: Vec<ObjectId> =
-            self.all().filter(|policy| policy.is_forgotten(now_ms)).map(|policy| policy.record.id).collect();
+        let old: Vec<ObjectId> = self
+            .all()
+            .filter(|policy| self.can_forget(policy, now_ms))
+            .map(|policy| policy.record.id)
+            .collect();
         for id in &old {
             let part = &mut self.parts[part_of(id)];
             part.known.set(None);
@@ -415,5 +429,17 @@ mod tests {
             policies.merge(policy);
         }
         assert!(policies.get(&id(1)).is_none());
+        assert_eq!(policies.forget(now), []);
+        policies.count += MAX_POLICIES / 2;
+        assert_eq!(policies.forget(now), [id(1)], "it gives way when room is short");
+    }
+
+    #[test]
+    fn a_removal_by_a_clock_in_the_past_removes_an_old_policy() {
+        let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
+        let set = policies.set([0; 32], id(1), wanted(2), &writer, now - 2 * TOMBSTONE_LIFE_MS);
+        policies.merge(set.expect("room"));
+        let removal = policies.set([0; 32], id(1), None, &writer, 1).expect("room");
+        assert!(policies.is_news(&removal, now));
     }
 }

@@ -191,7 +191,8 @@ impl Reconciler {
             if mine {
                 let new = || Task {
                     wanted: wanted.clone(),
-                    set_ms,
+                    // The clock of its writer may have been ahead.
+                    set_ms: set_ms.min(wall_ms),
                     postponed: None,
                     report: None,
                     moved: None,

@@ -3,6 +3,8 @@
 //! Their numbers follow from the time, and the keys from the number, the revoked nodes and the authority's own key. So two holders of the authority make the
 //! same key, or one of them a later one.
 
+use std::time::Duration;
+
 use velo_object::NodeId;
 use velo_proto::membership::GossipKey;
 
@@ -12,16 +14,19 @@ use super::Authority;
 const SECONDS_TO_2026: u64 = 1_767_225_600;
 /// For how long one key seals gossip.
 const LIFETIME_S: u32 = 30 * 24 * 3600;
+/// The highest number that follows from the time. A clock in the far future must leave numbers for later revocations.
+const LATEST_S: u32 = u32::MAX - (1 << 24);
 
 /// The number of a key that is made now: seconds since 2026, and more than that of the last one.
 pub(crate) fn next_epoch(last: Option<u32>, now_ms: u64) -> u32 {
     let now = u32::try_from((now_ms / 1000).saturating_sub(SECONDS_TO_2026)).unwrap_or(u32::MAX);
-    now.max(last.unwrap_or(0).saturating_add(1))
+    now.min(LATEST_S).max(last.unwrap_or(0).saturating_add(1))
 }
 
-/// Whether the key with this number has sealed gossip for long enough.
-pub(crate) fn is_old(epoch: u32, now_ms: u64) -> bool {
-    next_epoch(None, now_ms) > epoch.saturating_add(LIFETIME_S)
+/// Whether the key with this number has sealed gossip for long enough. `used` is how long this process has known it, because the number of a key
+/// that was made by a clock in the future says nothing about its age.
+pub(crate) fn is_old(epoch: u32, used: Duration, now_ms: u64) -> bool {
+    used.as_secs() > u64::from(LIFETIME_S) || next_epoch(None, now_ms) > epoch.saturating_add(LIFETIME_S)
 }
 
 impl Authority {
@@ -55,6 +60,10 @@ mod tests {
         assert_eq!([next_epoch(None, 0), next_epoch(None, now_ms)], [1, 1000]);
         assert_eq!([next_epoch(Some(7), now_ms), next_epoch(Some(5000), now_ms)], [1000, 5001]);
         let later_ms = now_ms + u64::from(LIFETIME_S) * 1000;
-        assert!(!is_old(1000, later_ms) && is_old(1000, later_ms + 1000) && !is_old(u32::MAX, later_ms));
+        assert!(!is_old(1000, Duration::ZERO, later_ms) && is_old(1000, Duration::ZERO, later_ms + 1000));
+        let future = next_epoch(Some(7), u64::MAX);
+        assert_eq!(next_epoch(Some(future), now_ms), future + 1);
+        let month = Duration::from_secs(LIFETIME_S.into());
+        assert!(!is_old(future, month, later_ms) && is_old(future, 2 * month, later_ms));
     }
 }
