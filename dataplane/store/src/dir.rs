@@ -158,6 +158,13 @@ pub(crate) struct Lock {
     path: PathBuf,
 }
 
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process that has not yet started its program has the file too.
+        let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
+    }
+}
+
 impl Lock {
     /// Locks the directory and says how the last process left it.
     pub fn take(root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
