@@ -28,6 +28,7 @@ mod hold;
 mod index;
 mod ingest;
 mod known;
+mod leftovers;
 mod lmdb;
 mod outboards;
 mod pins;

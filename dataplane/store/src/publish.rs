@@ -25,6 +25,7 @@ use crate::StoreError;
 use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At;
 use crate::index::{FileRecord, Indexed};
+use crate::leftovers::Leftover;
 use crate::store::{Inner, Store, lock};
 use crate::volume::Volume;
 use velo_files::cores::on_all_cores;
@@ -119,8 +120,16 @@ impl Inner {
         drop(changing);
         for arrival in arrivals {
             if !new.contains(&arrival.id) {
-                // It was here before. A file that stays is removed by the next start.
-                let _ = remove_file(&arrival.path);
+                // It was here before.
+                if remove_file(&arrival.path).is_err() {
+                    let is_staged = arrival.path == arrival.volume.dir.staged(&arrival.id, Part::Data);
+                    let leftover = if is_staged {
+                        Leftover::Staged(arrival.id)
+                    } else {
+                        Leftover::Put(arrival.path.clone())
+                    };
+                    arrival.volume.delete_later(leftover);
+                }
                 let kept = self.index.file(&arrival.id).ok().flatten();
                 if kept.is_some_and(|record| record.volume != arrival.volume.number) {
                     let _ = remove_file(&arrival.volume.dir.outboard(&arrival.id, arrival.kind));

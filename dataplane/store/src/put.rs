@@ -489,7 +489,7 @@ fn pack_step(
 impl Drop for Put {
     fn drop(&mut self) {
         for arrival in &self.arrivals {
-            let _ = arrival.volume.space.remove(&arrival.path);
+            arrival.volume.discard(&arrival.path);
         }
         for id in &self.held {
             self.inner.files.release(id);

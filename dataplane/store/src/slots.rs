@@ -9,7 +9,6 @@ use std::sync::{Arc, PoisonError};
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::dir::Part;
 use crate::stage::Staging;
 use crate::store::{Inner, Slot, Store, lock};
 use crate::volume::Volume;
@@ -165,10 +164,9 @@ impl Inner {
     }
 }
 
-/// Deletes the files of a transfer: the map first, as without it the rest is garbage that the next start removes. On a failed disk they stay.
+/// Deletes the files of a transfer. On a failed disk they stay.
 pub(crate) fn remove_staged(volume: &Volume, id: &BlobId) -> Result<(), StoreError> {
-    let remove = |part| volume.space.remove(&volume.dir.staged(id, part));
-    match [Part::Map, Part::Data, Part::Outboard].into_iter().try_for_each(remove) {
+    match volume.discard_staged(id) {
         Err(_) if volume.check().is_err() => Ok(()),
         removed => removed,
     }

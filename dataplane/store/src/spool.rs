@@ -73,7 +73,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Some(path) = &self.0 {
-            let _ = self.1.space.remove(path);
+            self.1.discard(path);
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At;
 use crate::flush::same;
 use crate::have_map::HaveMap;
+use crate::leftovers::Leftover;
 use crate::publish::{Arrival, check_pack};
 use crate::slots::remove_staged;
 use crate::space::Reservation;
@@ -317,7 +318,8 @@ impl Staging {
             // While the transfer is still known: from then on these names may be those of another one.
             for part in [Part::Map, Part::Outboard] {
                 if let Err(error) = remove_file(&volume.dir.staged(&self.id, part)) {
-                    tracing::warn!(blob = %self.id, %error, "it is committed; what is left of its transfer stays until the next start");
+                    tracing::warn!(blob = %self.id, %error, "it is committed; what is left of its transfer is deleted later");
+                    volume.delete_later(Leftover::Staged(self.id));
                 }
             }
         }

@@ -261,6 +261,7 @@ impl Inner {
         let mut in_use = lock(&self.changing);
         self.writable()?;
         self.retire_failed(&mut in_use)?;
+        in_use.iter().for_each(|volume| self.delete_leftovers(volume));
         Ok(in_use)
     }
 

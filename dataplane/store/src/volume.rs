@@ -14,6 +14,7 @@ use rustix::io::Errno;
 
 use crate::dir::{Dir, LastRun, Lock};
 use crate::flush::Disk;
+use crate::leftovers::Leftover;
 use crate::space::Space;
 use crate::store::lock;
 use crate::{Durability, StoreError};
@@ -41,6 +42,7 @@ pub(crate) struct Volume {
     pub id: String,
     pub dir: Dir,
     pub space: Space,
+    pub leftovers: Mutex<Vec<Leftover>>,
     /// Device and inode of its lock file.
     pub identity: (u64, u64),
     opened: Mutex<Option<Arc<Opened>>>,
@@ -74,6 +76,7 @@ impl Volume {
             id: String::new(),
             dir: Dir::new(root),
             space: Space::new(root),
+            leftovers: Mutex::default(),
             identity,
             opened: Mutex::new(opened.map(Arc::new)),
             changed: Condvar::new(),

@@ -5,6 +5,7 @@ mod bench;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use bench::{
     blob_root, cache_blob, file_of, named, noise, outboard_of, piece, put_blob, read, stage_all, tempdir,
@@ -59,7 +60,14 @@ impl Machine {
     }
 
     fn open(&self, disks: &[usize]) -> (Store, Recovery) {
-        Store::open(self.options(disks)).expect("opens")
+        // The thread of a failed disk may keep the previous store for a moment.
+        for _ in 0..6000 {
+            match Store::open(self.options(disks)) {
+                Err(StoreError::Locked { .. }) => std::thread::sleep(Duration::from_millis(10)),
+                opened => return opened.expect("opens"),
+            }
+        }
+        panic!("the previous store keeps its lock");
     }
 
     fn file(&self, disk: usize, id: &BlobId) -> PathBuf {
@@ -363,4 +371,27 @@ fn a_disk_that_takes_no_new_file_does_not_keep_content_from_the_others() {
     assert_eq!(machine.having(&stage_all(&store, &noise(2 * MIB, 2), StageKind::Blob)), [1]);
     assert_eq!(read(&store, &put_blob(&store, b"small")), b"small");
     assert!(store.disks()[0].refusal.is_some() && failed(&store) == [false, false]);
+}
+
+#[test]
+fn files_that_could_not_be_deleted_go_with_the_next_change() {
+    let Some(machine) = Machine::with(&[32]) else { return };
+    let (store, _) = machine.open(&[0]);
+    let staging = machine.dir(0).join("staging");
+    let left = || fs::read_dir(&staging).expect("a folder").count();
+    let mut put = store.begin_put().expect("open");
+    put.file(&file_of(&noise(2 * MIB, 1))).expect("room");
+    let content = noise(2 * MIB, 2);
+    let staged =
+        store.stage(BlobId::of(&content), 2 * PIECE_BYTES, outboard_of(&content), None, StageKind::Blob);
+    let transfer = staged.expect("room");
+    if !run("chattr", &["+i"], &staging) {
+        return println!("SKIP: files that cannot be deleted: this tmpfs has no immutable folders");
+    }
+    drop(put);
+    assert!(transfer.abandon().is_err());
+    drop(transfer);
+    assert!(left() >= 2 && run("chattr", &["-i"], &staging));
+    put_blob(&store, &noise(2 * MIB, 3));
+    assert_eq!(left(), 0);
 }
