@@ -28,7 +28,7 @@ impl Cgroup {
         let cgroup = Self { dir: parent.join(name), version_1 };
         cgroup.release()?;
         if version_1 {
-            // At the limit, page faults wait and system calls fail with ENOMEM. No process is killed.
+            // No process is killed at the limit.
             fs::write(cgroup.dir.join("memory.oom_control"), "1")?;
         }
         for process in processes {
@@ -41,8 +41,24 @@ impl Cgroup {
         fs::write(self.dir.join(if self.version_1 { "memory.limit_in_bytes" } else { "memory.high" }), value)
     }
 
+    /// Takes the page cache away again and again, for this long.
+    ///
+    /// The limit of version 1 is hard, so it is lifted each time. A process that needs more anonymous memory than it allows cannot go on: Rust
+    /// aborts if the kernel has no memory for a new thread.
+    pub fn press(&self, duration: Duration) -> io::Result<()> {
+        let began = Instant::now();
+        while began.elapsed() < duration {
+            self.squeeze()?;
+            if self.version_1 {
+                self.release()?;
+            }
+            thread::sleep(Duration::from_millis(50));
+        }
+        Ok(())
+    }
+
     /// Lowers the limit to the anonymous memory plus [`HEADROOM`], or as close to that as the kernel can reclaim.
-    pub fn squeeze(&self) -> io::Result<()> {
+    fn squeeze(&self) -> io::Result<()> {
         let statistics = fs::read_to_string(self.dir.join("memory.stat"))?;
         let key = if self.version_1 { "rss " } else { "anon " };
         let anonymous = statistics.lines().find_map(|line| line.strip_prefix(key)?.parse::<u64>().ok());

@@ -34,7 +34,7 @@ pub enum Fault {
     ClockAhead,
     /// The node's clock steps back, and later forwards.
     ClockBehind,
-    /// The node's cgroup has almost no free memory.
+    /// The node's cgroup has almost no memory for the page cache.
     MemoryPressure,
     /// velod, velo-control or both are stopped by SIGSTOP.
     Pause,
@@ -127,8 +127,13 @@ pub fn inject(world: &World, lane: &[Fault], seed: u64, longest: Duration, end: 
             }
             world.journal.note(&format!("{fault:?} on node {at} for {duration:.1?}"));
             world.journal.count(&format!("{fault:?}"));
-            let began = switch(world, fault, at, variant, true);
-            thread::sleep(duration);
+            let began = switch(world, fault, at, variant, true).and_then(|()| match fault {
+                Fault::MemoryPressure => world.cgroups[at].press(duration),
+                _ => {
+                    thread::sleep(duration);
+                    Ok(())
+                }
+            });
             let ended = switch(world, fault, at, variant, false);
             world.gate.end();
             if let Err(error) = began.and(ended) {
@@ -151,7 +156,7 @@ fn switch(world: &World, fault: Fault, at: usize, variant: u64, on: bool) -> io:
         Fault::DiskFailing => refuse_writes(&world.disks[at].dir().join("store"), on)?,
         Fault::ClockAhead => world.set_clock(at, step),
         Fault::ClockBehind => world.set_clock(at, -step),
-        Fault::MemoryPressure if on => world.cgroups[at].squeeze()?,
+        Fault::MemoryPressure if on => {}
         Fault::MemoryPressure => world.cgroups[at].release()?,
         Fault::Pause => {
             let [_, velod, control] = world.processes(at);
