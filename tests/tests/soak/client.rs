@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
-use velo_tests::content::{listing, many_files, random_file, same_file};
+use velo_tests::content::{listing, many_files, random_file};
 
 use crate::steps::{NOT_YET, eventually, interrupt, remove, try_velo, velo};
 use crate::web;
@@ -74,13 +74,35 @@ fn delete(path: &Path) {
     let _ = fs::remove_dir_all(path).or_else(|_| fs::remove_file(path));
 }
 
-fn same(source: &Path, copy: &Path) -> bool {
-    if !source.is_dir() {
-        return same_file(source, copy);
+/// Describes how a copy differs from its source.
+fn difference(source: &Path, copy: &Path) -> Option<String> {
+    if source.is_dir() {
+        let (entries, copied) = (listing(source), listing(copy));
+        if let Some(path) =
+            entries.keys().chain(copied.keys()).find(|path| entries.get(*path) != copied.get(*path))
+        {
+            return Some(format!(
+                "{} is {:?} instead of {:?}",
+                path.display(),
+                copied.get(path),
+                entries.get(path)
+            ));
+        }
+        let mut files = entries.iter().filter(|(_, (kind, ..))| *kind == 'f');
+        return files.find_map(|(path, _)| difference(&source.join(path), &copy.join(path)));
     }
-    let entries = listing(source);
-    let mut files = entries.iter().filter(|(_, (kind, ..))| *kind == 'f');
-    entries == listing(copy) && files.all(|(path, _)| same_file(&source.join(path), &copy.join(path)))
+    let (bytes, copied) =
+        (fs::read(source).expect("the source is there"), fs::read(copy).unwrap_or_default());
+    (bytes != copied).then(|| {
+        let at = bytes.iter().zip(&copied).take_while(|(one, other)| one == other).count();
+        let found = &copied[at..copied.len().min(at + 16)];
+        format!(
+            "{} has {} bytes of {}, and {found:02x?} at byte {at}",
+            copy.display(),
+            copied.len(),
+            bytes.len()
+        )
+    })
 }
 
 impl<'a> Client<'a> {
@@ -213,8 +235,10 @@ impl<'a> Client<'a> {
             interrupt(&mut self.world.nodes()[at].command(&arguments), self.delay());
         }
         velo(self.world, at, &arguments)?;
-        if !same(&self.items[home].as_ref()?.source, &copy) {
-            self.world.journal.fail(&format!("`velo get {mode} {what}` on node {at} wrote wrong content"));
+        if let Some(difference) = difference(&self.items[home].as_ref()?.source, &copy) {
+            let command =
+                format!("`velo get {mode} {what}` on node {at} (interrupted before: {interrupted})");
+            self.world.journal.fail(&format!("{command} wrote wrong content: {difference}"));
         }
         delete(&dir);
         Some(())
