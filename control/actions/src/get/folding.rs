@@ -1,17 +1,21 @@
 //! Directories that ignore the case of names (vfat, some network shares, ext4 where it is asked for): there two names of a tree may be one.
 
 use std::collections::HashMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::fd::BorrowedFd;
 
 use anyhow::bail;
 use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::io::Errno;
 use velo_object::tree::path_text;
 use velo_object::{BlobId, Tree};
 
 use super::destination::Destination;
-use super::temporary::own_name;
+use super::temporary::{own_name, sweep};
 use crate::beneath;
+
+/// The name and the content from which the name of the test file is made.
+const PROBE: &str = "case";
 
 /// Fails where one entry of the tree would replace another one, before anything is written.
 pub fn check<B: AsRef<[u8]>>(tree: &Tree<B>, destination: &Destination) -> anyhow::Result<()> {
@@ -27,18 +31,30 @@ pub fn check<B: AsRef<[u8]>>(tree: &Tree<B>, destination: &Destination) -> anyho
     Ok(())
 }
 
-/// Makes a file and looks for it under its name in capitals.
+/// Whether a directory ignores case. It also removes the test files that killed runs have left there.
 fn ignores_case(dir: BorrowedFd<'_>) -> bool {
-    let name = own_name(&BlobId::of(b"case"), OsStr::new("case"));
+    let _ = sweep(dir, |leftover| {
+        leftover.is_for(PROBE.as_bytes()) && leftover.holds(&BlobId::of(PROBE.as_bytes()))
+    });
+    (0..5).find_map(|_| probe(dir)).unwrap_or(false)
+}
+
+fn probe_name() -> OsString {
+    own_name(&BlobId::of(PROBE.as_bytes()), OsStr::new(PROBE))
+}
+
+/// Makes a file and looks for it under its name in capitals. None: another run has removed it meanwhile.
+fn probe(dir: BorrowedFd<'_>) -> Option<bool> {
+    let name = probe_name();
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     // Where nothing can be made, the first entry says why.
     if rustix::fs::openat(dir, &name, flags, Mode::from_raw_mode(0o600)).is_err() {
-        return false;
+        return Some(false);
     }
     let capitals = name.to_ascii_uppercase();
     let found = rustix::fs::statat(dir, &capitals, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-    let _ = rustix::fs::unlinkat(dir, &name, AtFlags::empty());
-    found
+    let has_gone = rustix::fs::unlinkat(dir, &name, AtFlags::empty()) == Err(Errno::NOENT);
+    (found || !has_gone).then_some(found)
 }
 
 /// Two entries whose paths differ in case alone, or of which one would lie under the other.
@@ -67,6 +83,20 @@ fn same_when_folded<B: AsRef<[u8]>>(tree: &Tree<B>) -> Option<(String, String)> 
 mod tests {
     use super::*;
     use velo_object::{EntryKind, Named, TreeBuilder};
+
+    #[test]
+    fn the_test_file_of_a_killed_run_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let other = own_name(&BlobId::of(b"content"), OsStr::new(PROBE));
+        let killed = probe_name().to_str().unwrap().replace(".part", "0.part");
+        for name in [other.as_os_str(), OsStr::new(&killed)] {
+            std::fs::write(dir.path().join(name), b"").unwrap();
+        }
+        assert!(!ignores_case(Destination::open(dir.path()).unwrap().fd()));
+        let left: Vec<_> =
+            std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(left, [other]);
+    }
 
     #[test]
     fn names_that_differ_in_case_alone_are_found() {

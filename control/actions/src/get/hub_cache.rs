@@ -387,9 +387,14 @@ fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mode = Mode::from_raw_mode(0o644);
     let write = || {
+        sweep(dir.as_fd(), |leftover| leftover.is_for(name.as_bytes()))?;
         let file = anew(dir.as_fd(), &temporary, || rustix::fs::openat(&dir, &temporary, flags, mode))?;
         File::from(file).write_all(commit.as_bytes())?;
-        anyhow::Ok(rename_over(dir.as_fd(), &temporary, name)?)
+        match rename_over(dir.as_fd(), &temporary, name) {
+            // Another run has removed the temporary file, and writes this reference itself.
+            Ok(()) | Err(rustix::io::Errno::NOENT) => anyhow::Ok(()),
+            Err(error) => Err(error.into()),
+        }
     };
     write().with_context(|| format!("cannot write {shown}"))
 }
