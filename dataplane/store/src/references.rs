@@ -85,6 +85,8 @@ struct Table {
     /// With the number under which each came.
     held: HashMap<BlobId, (u64, Arc<Reference>)>,
     next: u64,
+    /// Forgotten references whose files could not be deleted yet.
+    undeleted: Vec<BlobId>,
 }
 
 /// All references of a store.
@@ -283,13 +285,27 @@ impl References {
             return false;
         }
         table.named.remove(id);
-        // While the table is locked: from then on these names may be those of another reference. One that stays is looked at by the next start.
-        for extension in ["", ".ob"] {
-            if let Err(error) = remove_file(&self.file(id, extension)) {
-                tracing::warn!(blob = %id, %error, "what is left of a reference stays until the next start");
-            }
+        if let Err(error) = self.delete_files(id) {
+            tracing::warn!(blob = %id, %error, "what is left of a reference is deleted later");
+            table.undeleted.push(*id);
         }
         true
+    }
+
+    /// The caller holds the table: afterwards these names may be those of another reference.
+    fn delete_files(&self, id: &BlobId) -> Result<(), StoreError> {
+        ["", ".ob"].into_iter().try_for_each(|extension| remove_file(&self.file(id, extension)))
+    }
+
+    /// Deletes the files of forgotten references, until one cannot be deleted.
+    pub fn delete_leftovers(&self) {
+        let mut table = lock(&self.table);
+        while let Some(&id) = table.undeleted.last() {
+            if !table.named.contains_key(&id) && self.delete_files(&id).is_err() {
+                return;
+            }
+            table.undeleted.pop();
+        }
     }
 
     /// Holds a file that a transfer has received and verified, until its owner has named it.

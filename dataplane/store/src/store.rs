@@ -262,6 +262,7 @@ impl Inner {
         self.writable()?;
         self.retire_failed(&mut in_use)?;
         in_use.iter().for_each(|volume| self.delete_leftovers(volume));
+        self.references.delete_leftovers();
         Ok(in_use)
     }
 
