@@ -388,12 +388,14 @@ fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<
     let mode = Mode::from_raw_mode(0o644);
     let write = || {
         sweep(dir.as_fd(), |leftover| leftover.is_for(name.as_bytes()))?;
-        let file = anew(dir.as_fd(), &temporary, || rustix::fs::openat(&dir, &temporary, flags, mode))?;
-        File::from(file).write_all(commit.as_bytes())?;
-        match rename_over(dir.as_fd(), &temporary, name) {
-            // Another run has removed the temporary file, and writes this reference itself.
-            Ok(()) | Err(rustix::io::Errno::NOENT) => anyhow::Ok(()),
-            Err(error) => Err(error.into()),
+        loop {
+            let file = anew(dir.as_fd(), &temporary, || rustix::fs::openat(&dir, &temporary, flags, mode))?;
+            File::from(file).write_all(commit.as_bytes())?;
+            match rename_over(dir.as_fd(), &temporary, name) {
+                // Another run has taken the file for a leftover. Each run sweeps only once.
+                Err(rustix::io::Errno::NOENT) => {}
+                renamed => return anyhow::Ok(renamed?),
+            }
         }
     };
     write().with_context(|| format!("cannot write {shown}"))
