@@ -27,7 +27,7 @@ fn planner_bytes(nodes: usize) -> usize {
 
 #[test]
 fn all_nodes_have_the_content_in_little_more_than_the_least_time() {
-    let nodes = if full() { nodes() } else { 16 };
+    let nodes = nodes();
     let unit_us = (HOUR_S * 1e6) as u64 / UNITS;
     let mut setting = Setting::one_zone(1, BYTES, nodes, RATE)
         .in_units_of(BYTES / UNITS, UNITS_IN_FLIGHT)
