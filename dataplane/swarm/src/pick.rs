@@ -49,7 +49,7 @@ impl Planner {
             if self.bytes_in_flight + PIECE_BYTES > self.budget_bytes() && self.bytes_in_flight > 0 {
                 return None;
             }
-            let at = self.next_source()?;
+            let at = self.next_source(now)?;
             self.last_picked = at;
             if let Some(action) = self.ask(now, at) {
                 return Some(action);
@@ -57,18 +57,16 @@ impl Planner {
         }
     }
 
-    /// Who is to be asked next. Complete holders and other zones come first, for what they have must come through them. Of the others the
-    /// one of a few in turn that should answer first: a slow or busy one gets less to do.
-    fn next_source(&self) -> Option<u32> {
+    /// Chooses the source to ask next. Complete holders and other zones come first, because their pieces must come through them. Otherwise a few
+    /// sources are compared in turn, and the one with the shortest expected wait wins. So a slow or busy source gets less work.
+    fn next_source(&self, now: u64) -> Option<u32> {
         let turn =
             |of: &BTreeSet<u32>| of.range(self.last_picked + 1..).next().or_else(|| of.first()).copied();
         if let Some(at) = turn(&self.scarce) {
             return Some(at);
         }
         let in_turn = self.runnable.range(self.last_picked + 1..).chain(self.runnable.iter());
-        let wait_us = |at: &&u32| {
-            self.sources.get(**at).map_or(u64::MAX, |source| source.latency_us * u64::from(source.reads + 1))
-        };
+        let wait_us = |at: &&u32| self.sources.get(**at).map_or(u64::MAX, |source| source.wait_us(now));
         in_turn.take(COMPARED.min(self.runnable.len())).min_by_key(wait_us).copied()
     }
 

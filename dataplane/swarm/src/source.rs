@@ -14,6 +14,8 @@ const FIRST_BYTES: u64 = 3 * PIECE_BYTES;
 const STALLED_US: u64 = 1_000_000;
 /// The shortest time over which a rate is taken.
 const METER_US: u64 = 20_000;
+/// A measured delay is forgotten after this many times its length without a read.
+const FADES: u64 = 2;
 const BACKOFF_US: u64 = 100_000;
 /// How long a source that has reached a limit of its own is not asked: twice as long each time, up to 16 times.
 const BUSY_US: u64 = 20_000;
@@ -110,6 +112,13 @@ impl Source {
     /// Whether it has delivered since it last stood still.
     pub(crate) fn answers(&self, now: u64) -> bool {
         self.usable(now) && self.backoff_level == 0
+    }
+
+    /// The expected time for one more read. The estimate fades while the source gets no reads, because only a read can correct it. Otherwise all
+    /// nodes would avoid a source that was busy once, and the pieces that only this source has would not spread.
+    pub(crate) fn wait_us(&self, now: u64) -> u64 {
+        let idle_us = now.saturating_sub(self.idle_since_us);
+        (self.latency_us * u64::from(self.reads + 1)).saturating_sub(idle_us / FADES)
     }
 
     /// Whether it has said that it sends no more for now.

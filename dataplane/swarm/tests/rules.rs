@@ -285,6 +285,35 @@ fn what_waits_at_a_slow_source_is_asked_of_one_that_has_got_it_too() {
     assert!(matches!(actions[..], [Action::Cancel { node: slow, .. }] if slow == node(1)), "{actions:?}");
 }
 
+/// The other peers always have something to give, so the planner never needs the peer that was slow.
+#[test]
+fn a_peer_that_was_slow_once_is_asked_again() {
+    const STEP_US: u64 = 1_000;
+    const SLOW_US: u64 = 100_000;
+    let limits = Limits { bytes_in_flight: PIECE_BYTES, ..Limits::default() };
+    let mut planner = Planner::new(node(0), limits, 7);
+    let id = want(&mut planner, "a", Known::Outboard(3000 * PIECE_BYTES), 0);
+    for (at, first) in [(1, 0), (2, 1000), (3, 2000)] {
+        assert!(planner.add_source(0, node(at), SourceInfo { distance: 1 }));
+        planner.handle_have(0, &node(at), &id, some_of(3000, first..first + 1000));
+    }
+    let (mut now, mut asked_us) = (0, Vec::new());
+    while now < 6 * SLOW_US {
+        let actions = drain(&mut planner, now);
+        let [Action::ReadPiece { tag, node: from, index, len, .. }] = actions[..] else {
+            panic!("{actions:?}")
+        };
+        if from == node(1) {
+            asked_us.push(now);
+        }
+        now += if from == node(1) { SLOW_US } else { STEP_US };
+        assert_eq!(planner.handle_piece_read(now, tag, len), Arrival::Check);
+        planner.handle_verified(now, &id, index);
+    }
+    assert!(asked_us.len() >= 2, "{asked_us:?}");
+    assert!(asked_us[1] - asked_us[0] > 2 * SLOW_US, "the faster peers get most of the time: {asked_us:?}");
+}
+
 #[test]
 fn who_gets_on_far_more_slowly_than_others_leaves_the_complete_holder_to_them() {
     for (each, lags) in [(10, false), (40, true)] {
