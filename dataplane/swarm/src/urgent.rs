@@ -8,14 +8,17 @@ use std::ops::Range;
 use velo_object::BlobId;
 
 use crate::action::Action;
-use crate::blob::{Holder, Phase};
+use crate::blob::{Blob, Holder, Phase};
 use crate::flight::FlightKind;
 use crate::planner::Planner;
+use crate::source::Source;
 
 /// The most that is remembered. Whoever still waits for a piece says so again.
 const MOST: usize = 256;
 /// How long a piece is left to another node of the zone.
 const LEFT_US: u64 = 100_000;
+/// A piece is left to a peer that answers this many times faster. Slow peers still get other reads, which measure their speed.
+const FASTER: u64 = 4;
 /// How long a piece is remembered of a blob that cannot be asked for yet.
 const REMEMBERED_US: u64 = 10_000_000;
 
@@ -115,9 +118,23 @@ impl Planner {
             && waited_us < LEFT_US
             && !(holder.peer && source.near())
             && (self.at_near_peer(now, blob, index) || !self.mine(now, blob, index));
-        if !gives || left_to_others {
+        // The wait for a faster peer ends when this source would have delivered.
+        let too_slow = || waited_us < source.latency_us && self.at_faster_peer(now, blob, index, source);
+        if !gives || left_to_others || too_slow() {
             return Turn::Later;
         }
         Turn::Now { slot, size: blob.pieces().size_bytes() }
+    }
+
+    /// Whether a peer of this zone has the piece and answers much faster than `slow`.
+    fn at_faster_peer(&self, now: u64, blob: &Blob, index: u64, slow: &Source) -> bool {
+        let faster = |source: &Source| {
+            let measured = source.latency_us > 0 && source.latency_us * FASTER < slow.latency_us;
+            measured && source.near() && source.answers(now) && !source.is_busy(now)
+        };
+        blob.holders.iter().any(|holder| {
+            let gives = holder.has(index) && holder.fits(blob.size) && now >= holder.not_before_us;
+            holder.peer && gives && self.sources.get(holder.source).is_some_and(faster)
+        })
     }
 }

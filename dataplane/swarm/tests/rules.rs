@@ -1,5 +1,7 @@
 //! Single rules of the planner, with events by hand.
 
+use std::ops::Range;
+
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
 use velo_swarm::*;
 
@@ -285,33 +287,62 @@ fn what_waits_at_a_slow_source_is_asked_of_one_that_has_got_it_too() {
     assert!(matches!(actions[..], [Action::Cancel { node: slow, .. }] if slow == node(1)), "{actions:?}");
 }
 
-/// The other peers always have something to give, so the planner never needs the peer that was slow.
-#[test]
-fn a_peer_that_was_slow_once_is_asked_again() {
-    const STEP_US: u64 = 1_000;
-    const SLOW_US: u64 = 100_000;
+/// How long node 1 needs for a piece in [`read_one`]. The others need a hundredth of that.
+const SLOW_US: u64 = 100_000;
+
+/// A planner that reads one piece at a time from three peers, each of which has these of 3,000 pieces.
+fn three_peers(pieces: [Range<u64>; 3]) -> (Planner, BlobId) {
     let limits = Limits { bytes_in_flight: PIECE_BYTES, ..Limits::default() };
     let mut planner = Planner::new(node(0), limits, 7);
     let id = want(&mut planner, "a", Known::Outboard(3000 * PIECE_BYTES), 0);
-    for (at, first) in [(1, 0), (2, 1000), (3, 2000)] {
+    for (at, pieces) in (1..).zip(pieces) {
         assert!(planner.add_source(0, node(at), SourceInfo { distance: 1 }));
-        planner.handle_have(0, &node(at), &id, some_of(3000, first..first + 1000));
+        planner.handle_have(0, &node(at), &id, some_of(3000, pieces));
     }
-    let (mut now, mut asked_us) = (0, Vec::new());
+    (planner, id)
+}
+
+/// Completes the next read and advances the time. Returns the piece if node 1 has sent it.
+fn read_one(planner: &mut Planner, now: &mut u64) -> Option<u64> {
+    let actions = drain(planner, *now);
+    let [Action::ReadPiece { tag, node: from, blob, index, len }] = actions[..] else {
+        panic!("{actions:?}")
+    };
+    *now += if from == node(1) { SLOW_US } else { SLOW_US / 100 };
+    assert_eq!(planner.handle_piece_read(*now, tag, len), Arrival::Check);
+    planner.handle_verified(*now, &blob, index);
+    (from == node(1)).then_some(index)
+}
+
+/// The other peers always have something to give, so the planner never needs the peer that was slow.
+#[test]
+fn a_peer_that_was_slow_once_is_asked_again() {
+    let (mut planner, _) = three_peers([0..1000, 1000..2000, 2000..3000]);
+    let (mut now, mut came_us) = (0, Vec::new());
     while now < 6 * SLOW_US {
-        let actions = drain(&mut planner, now);
-        let [Action::ReadPiece { tag, node: from, index, len, .. }] = actions[..] else {
-            panic!("{actions:?}")
-        };
-        if from == node(1) {
-            asked_us.push(now);
+        if read_one(&mut planner, &mut now).is_some() {
+            came_us.push(now);
         }
-        now += if from == node(1) { SLOW_US } else { STEP_US };
-        assert_eq!(planner.handle_piece_read(now, tag, len), Arrival::Check);
-        planner.handle_verified(now, &id, index);
     }
-    assert!(asked_us.len() >= 2, "{asked_us:?}");
-    assert!(asked_us[1] - asked_us[0] > 2 * SLOW_US, "the faster peers get most of the time: {asked_us:?}");
+    assert!(came_us.len() >= 2, "{came_us:?}");
+    assert!(came_us[1] - came_us[0] > 2 * SLOW_US, "the faster peers get most of the time: {came_us:?}");
+}
+
+#[test]
+fn a_slow_peer_gets_no_piece_for_which_a_reader_waits() {
+    let (mut planner, id) = three_peers([0..2999, 0..2999, 0..2999]);
+    let (mut now, mut retried) = (0, 0);
+    // This measures each peer.
+    for _ in 0..3 {
+        read_one(&mut planner, &mut now);
+    }
+    for awaited in 0..600 {
+        planner.urge(now, &id, awaited..awaited + 1);
+        let from_slow = read_one(&mut planner, &mut now);
+        assert_ne!(from_slow, Some(awaited));
+        retried += usize::from(from_slow.is_some());
+    }
+    assert!(retried >= 2, "{retried}");
 }
 
 #[test]
