@@ -21,7 +21,7 @@
 //! A file that a transfer has just received for its owner is held by its descriptor until the owner has named it, so that peers and other
 //! transfers can read it meanwhile.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -87,6 +87,8 @@ struct Table {
     next: u64,
     /// Forgotten references whose files could not be deleted yet.
     undeleted: Vec<BlobId>,
+    /// Prepared references that were not added, and whose files could not be deleted yet.
+    undiscarded: BTreeSet<BlobId>,
 }
 
 /// All references of a store.
@@ -297,7 +299,7 @@ impl References {
         ["", ".ob"].into_iter().try_for_each(|extension| remove_file(&self.file(id, extension)))
     }
 
-    /// Deletes the files of forgotten references, until one cannot be deleted.
+    /// Deletes the files of forgotten and discarded references, until one cannot be deleted.
     pub fn delete_leftovers(&self) {
         let mut table = lock(&self.table);
         while let Some(&id) = table.undeleted.last() {
@@ -305,6 +307,12 @@ impl References {
                 return;
             }
             table.undeleted.pop();
+        }
+        while let Some(&id) = table.undiscarded.first() {
+            if self.delete_prepared(&table, &id).is_err() {
+                return;
+            }
+            table.undiscarded.remove(&id);
         }
     }
 
@@ -355,6 +363,8 @@ impl References {
             fs::write(path, bytes).at(path)?;
             if flush { File::open(path).at(path)?.sync_all().at(path) } else { Ok(()) }
         };
+        // These files replace what an earlier attempt has left, and must not be deleted in its place.
+        lock(&self.table).undiscarded.remove(&reference.id);
         if let Some(bytes) = outboard {
             write(&self.file(&reference.id, ".ob.new"), bytes)?;
         }
@@ -376,11 +386,19 @@ impl References {
         Ok(())
     }
 
-    /// Removes what was prepared and not added.
+    /// Deletes what was prepared and not added, now or later.
     pub fn discard(&self, id: &BlobId) {
-        for extension in [".new", ".ob.new"] {
-            let _ = remove_file(&self.file(id, extension));
+        let mut table = lock(&self.table);
+        if self.delete_prepared(&table, id).is_err() {
+            table.undiscarded.insert(*id);
         }
+    }
+
+    /// The outboard may have its final name already.
+    fn delete_prepared(&self, table: &Table, id: &BlobId) -> Result<(), StoreError> {
+        let unused = (!table.named.contains_key(id)).then_some(".ob");
+        let mut extensions = [".new", ".ob.new"].into_iter().chain(unused);
+        extensions.try_for_each(|extension| remove_file(&self.file(id, extension)))
     }
 
     /// The outboard of a blob, if there is a sound one.

@@ -85,8 +85,11 @@ impl Store {
             None => {
                 let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
                 let reserved_bytes = if proven { size_bytes } else { size_bytes.min(PIECE_BYTES) };
-                let stage =
-                    |reservation| inner.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
+                let stage = |reservation: Reservation| {
+                    let volume = Arc::clone(&reservation.volume);
+                    let made = inner.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
+                    made.inspect_err(|_| _ = volume.discard_staged(&id))
+                };
                 let made = inner.place(size_bytes, reserved_bytes, stage)?;
                 Made { unreserved_bytes: size_bytes - reserved_bytes, ..made }
             }

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bench::*;
@@ -333,4 +334,31 @@ fn a_pin_completes_the_copy_that_a_reader_uses() {
     store.pin(blob_root(id)).expect("room");
     let inode = |file: &File| std::os::unix::fs::MetadataExt::ino(&file.metadata().expect("a file"));
     assert_eq!(inode(&opened.file), inode(&store.open_blob(&id, false).expect("here").file));
+}
+
+/// An append-only folder accepts new files, and refuses to rename or delete them.
+#[test]
+fn files_of_a_reference_that_could_not_be_added_go_with_the_next_change() {
+    let Some((dir, own)) = beside() else { return };
+    let store = open(&dir);
+    let folder = dir.path().join("references");
+    let chattr =
+        |flag| Command::new("chattr").arg(flag).arg(&folder).output().is_ok_and(|ran| ran.status.success());
+    let paths = [1, 2].map(|seed| write(&own, &seed.to_string(), &noise(2 << 20, seed)));
+    if !chattr("+a") {
+        return println!("SKIP: files that cannot be deleted: this needs append-only folders");
+    }
+    let refused = paths.each_ref().map(|path| {
+        let mut put = store.begin_put()?;
+        let ingested = put.files_in_place(&[File::open(path).expect("a file")])?[0];
+        put.commit(blob_root(ingested.blob), None).map(drop)
+    });
+    let left = || fs::read_dir(&folder).expect("a folder").count();
+    let before = left();
+    assert!(chattr("-a") && refused.iter().all(Result::is_err), "{refused:?}");
+    assert_eq!(before, 4);
+
+    let again = put_in_place(&store, &paths[0]);
+    assert_eq!(served(&store, &again), Some(noise(2 << 20, 1)));
+    assert_eq!(left(), 2, "the reference of the second attempt, and its outboard");
 }

@@ -395,3 +395,20 @@ fn files_that_could_not_be_deleted_go_with_the_next_change() {
     put_blob(&store, &noise(2 * MIB, 3));
     assert_eq!(left(), 0);
 }
+
+#[test]
+fn a_transfer_that_cannot_create_all_its_files_leaves_none() {
+    let content = noise(2 * MIB, 1);
+    for free_inodes in 1..3 {
+        let Some(machine) = Machine::with(&[32]) else { return };
+        let (store, _) = machine.open(&[0]);
+        assert!(run("mount", &["-o", "remount,nr_inodes=1000"], &machine.disks[0]));
+        let filler = |number: usize| machine.disks[0].join(number.to_string());
+        assert!((0..1000).any(|number| fs::write(filler(number), "").is_err()));
+        (0..free_inodes).for_each(|number| fs::remove_file(filler(number)).expect("it is there"));
+        let staged =
+            store.stage(BlobId::of(&content), 2 * PIECE_BYTES, outboard_of(&content), None, StageKind::Blob);
+        assert!(staged.is_err(), "a transfer has three files");
+        assert_eq!(fs::read_dir(machine.dir(0).join("staging")).expect("a folder").count(), 0);
+    }
+}
