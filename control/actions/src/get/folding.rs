@@ -19,6 +19,7 @@ const PROBE: &str = "case";
 
 /// Fails where one entry of the tree would replace another one, before anything is written.
 pub fn check<B: AsRef<[u8]>>(tree: &Tree<B>, destination: &Destination) -> anyhow::Result<()> {
+    remove_probes(destination.fd());
     if tree.len() < 2 || !ignores_case(destination.fd()) {
         return Ok(());
     }
@@ -31,11 +32,14 @@ pub fn check<B: AsRef<[u8]>>(tree: &Tree<B>, destination: &Destination) -> anyho
     Ok(())
 }
 
-/// Whether a directory ignores case. It also removes the test files that killed runs have left there.
-fn ignores_case(dir: BorrowedFd<'_>) -> bool {
+/// Removes the test files that killed runs have left.
+fn remove_probes(dir: BorrowedFd<'_>) {
     let _ = sweep(dir, |leftover| {
         leftover.is_for(PROBE.as_bytes()) && leftover.holds(&BlobId::of(PROBE.as_bytes()))
     });
+}
+
+fn ignores_case(dir: BorrowedFd<'_>) -> bool {
     (0..5).find_map(|_| probe(dir)).unwrap_or(false)
 }
 
@@ -92,7 +96,7 @@ mod tests {
         for name in [other.as_os_str(), OsStr::new(&killed)] {
             std::fs::write(dir.path().join(name), b"").unwrap();
         }
-        assert!(!ignores_case(Destination::open(dir.path()).unwrap().fd()));
+        remove_probes(Destination::open(dir.path()).unwrap().fd());
         let left: Vec<_> =
             std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, [other]);
