@@ -14,8 +14,8 @@ pub struct Release {
 
 /// All of them, the last one first.
 pub const RELEASES: [Release; 9] = [
-    Release { version: "0.8.0", commit: "511468c4ace2f320fa7b5126645f3d9849934da1" },
     Release { version: "0.9.0", commit: "c976855fd8c0f50f19de025a9fa1898eff852618" },
+    Release { version: "0.8.0", commit: "511468c4ace2f320fa7b5126645f3d9849934da1" },
     Release { version: "0.7.0", commit: "f38912940094f2b5d8429c377d64fb85d9833fbf" },
     Release { version: "0.6.0", commit: "2df80e13542d806af2f7cbb7c5c6ceb6ff218e5c" },
     Release { version: "0.5.0", commit: "579b0ca7b90992612d4590d3ab125f1d390efacd" },
