@@ -1,7 +1,6 @@
 //! What only holders of the cluster's authority can do: revoke nodes, change the gossip key, and give a copy of the authority to another member.
 //!
-//! Every holder has the same key, so that the cluster depends on no single machine. Copies were preferred to a shared key of which several nodes must each
-//! sign: a node could then join only while enough holders are up.
+//! Every holder has the same key, so that the cluster depends on no single machine. `docs/operation.md` gives the reason against a threshold scheme.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
