@@ -15,7 +15,7 @@ use velod::session::SessionEvent;
 use crate::MIB;
 use crate::hub::{Hub, Node, content};
 
-/// Content bytes that came over a fabric.
+/// Content bytes that came over a fabric. Workers publish this counter at intervals, so it may lag behind a job.
 fn received(node: &Node, fabric: &str) -> u64 {
     node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"))
 }
@@ -105,8 +105,8 @@ fn packets_carry_what_is_read_in_both_directions() {
     a.complete(a.pull_blob(second_id, &[b.id]));
     assert!(b.read(&first_id) == first && a.read(&second_id) == second);
     for (node, peer) in [(&a, &b), (&b, &a)] {
-        let (udp, tcp) = (received(node, "udp"), received(node, "tcp"));
-        assert!(udp > 0 && udp + tcp >= 24 * MIB as u64, "{udp} over UDP, {tcp} over TCP");
+        eventually("all is counted", || received(node, "udp") + received(node, "tcp") >= 24 * MIB as u64);
+        assert!(received(node, "udp") > 0);
         assert_eq!(traffic(node, peer.id).fabric, Fabric::Udp);
         eventually("the round trip is told", || traffic(node, peer.id).rtt_us.is_some_and(|us| us > 0));
     }
@@ -143,7 +143,7 @@ fn streams_are_used_where_a_node_prefers_them() {
     let id = a.put(&content);
     b.complete(b.pull_blob(id, &[a.id]));
     assert_eq!(traffic(&b, a.id).fabric, Fabric::Tcp);
-    assert!(received(&b, "tcp") >= 4 * MIB as u64);
+    eventually("all is counted for TCP", || received(&b, "tcp") >= 4 * MIB as u64);
     // One that only serves over packets, and one that would read over them.
     let both = |options: &mut velod::engine::DataPlaneOptions| {
         options.fabrics.order = vec![Fabric::Tcp, Fabric::Udp];
@@ -188,7 +188,8 @@ fn packets_that_cease_give_way_to_streams_and_come_back() {
     assert_eq!((status.state, status.bad_pieces), (JobState::Complete, 0));
     assert!(b.read(&id) == bytes);
     assert_eq!(traffic(&b, a.id).fabric, Fabric::Tcp);
-    assert!(received(&b, "tcp") > 0 && fallbacks(&b, "stalled") == 1, "{:#?}", b.handle().report());
+    eventually("TCP has carried some", || received(&b, "tcp") > 0);
+    assert_eq!(fallbacks(&b, "stalled"), 1, "{:#?}", b.handle().report());
     let notes = b.handle().report().notes;
     assert_eq!(notes.iter().filter(|note| note.contains("udp to node")).count(), 1, "{notes:?}");
 
