@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use serde_json::Value;
-use velo_tests::Cluster;
 use velo_tests::content::{many_files, random_file};
+use velo_tests::{Cluster, wait_until};
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("a path in UTF-8")
@@ -37,12 +37,13 @@ fn a_transfer_is_explained_and_measured() {
 
     let peer = cluster.nodes[0].id();
     for fabric in ["tcp", "udp", "tcp"] {
-        let before = cluster.nodes[1].counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
+        let came =
+            || cluster.nodes[1].counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
+        let before = came();
         let measured =
             cluster.nodes[1].json(&["bench", "--peer", &peer, "--fabric", fabric, "--size", "64MiB"]);
-        let after = cluster.nodes[1].counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
         assert_eq!(measured["fabric"], fabric);
-        assert!(after - before >= 64 << 20, "{} came over {fabric}", after - before);
+        wait_until(&format!("64 MiB are counted for {fabric}"), || came() - before >= 64 << 20);
     }
     let refused = cluster.nodes[1].run(&["bench", "--peer", &peer, "--fabric", "xdp"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();

@@ -93,10 +93,10 @@ impl Get {
         if self.hf_cache {
             return self.into_hub_cache(node);
         }
-        let begun = Instant::now();
         let mut dest = self.dest.take().unwrap_or_default();
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
+        let begun = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let patience = self.wait.unwrap_or(job::PATIENCE);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, patience };
@@ -173,9 +173,9 @@ impl Get {
                 velo_control::shown(&self.what)
             )));
         }
-        let begun = Instant::now();
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
+        let begun = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let imported = elsewhere::import(node, &self.what, &interrupt, &mut progress)?;
         imported::remember(&mut node.velod()?, imported.id, &self.what)?;
