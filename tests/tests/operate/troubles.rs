@@ -99,11 +99,11 @@ fn each_trouble_fires_its_alert_and_is_said_in_words() {
     });
 
     redis.kill();
-    seen(&prometheus, "VeloCacheDown", &cluster.nodes[1], "the cache (`cache.url`) does not answer");
+    seen(&prometheus, "VeloCacheDown", &cluster.nodes[1], "the cache (`cache.url`) is unavailable");
 
     if let Some(disk) = &disk {
         disk.fill();
-        let refused = cluster.nodes[4].run(&["get", &id, text(&cluster.path("no room"))]);
+        let refused = cluster.nodes[4].run(&["get", "--keep-copy", &id, text(&cluster.path("no room"))]);
         assert!(!refused.status.success(), "there is no room for it");
         seen(&prometheus, "VeloStoreFull", &cluster.nodes[4], "the store has no room");
     }
