@@ -240,7 +240,7 @@ impl StoreError {
         matches!(self, Self::Full { .. })
     }
 
-    /// Whether a flush failed.
+    /// Whether written bytes are gone, so that another attempt must write them again.
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self, Self::Lost { .. })
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::dir::Part;
+use crate::dir::{FileKind, Part};
 use crate::store::{Inner, lock};
 use crate::volume::Volume;
 
@@ -19,6 +19,8 @@ pub(crate) enum Leftover {
     Put(PathBuf),
     /// The files of a transfer. A new transfer of this blob uses the same names.
     Staged(BlobId),
+    /// A complete file that has its final name and did not enter the index. A later commit of this blob uses the same name.
+    Unindexed(BlobId, FileKind),
 }
 
 impl Volume {
@@ -48,7 +50,7 @@ impl Volume {
 }
 
 impl Inner {
-    /// Deletes the leftovers of a volume, until one cannot be deleted.
+    /// Deletes the leftovers of a volume, until one cannot be deleted. The caller holds `changing`.
     pub fn delete_leftovers(&self, volume: &Volume) {
         let (leftovers, mut refuses) = (std::mem::take(&mut *lock(&volume.leftovers)), false);
         for leftover in leftovers {
@@ -60,11 +62,22 @@ impl Inner {
                     let slots = lock(&self.stagings);
                     (!slots.contains_key(id)).then(|| volume.delete_staged(id))
                 }
+                // A new transfer may have written its outboard already.
+                Leftover::Unindexed(id, _) if lock(&self.stagings).contains_key(id) => None,
+                Leftover::Unindexed(id, kind) => Some(self.delete_unindexed(volume, id, *kind)),
             };
             refuses |= matches!(deleted, Some(Err(_)));
             if !matches!(deleted, Some(Ok(()))) {
                 volume.delete_later(leftover);
             }
         }
+    }
+
+    fn delete_unindexed(&self, volume: &Volume, id: &BlobId, kind: FileKind) -> Result<(), StoreError> {
+        if self.index.file(id)?.is_some_and(|record| (record.volume, record.kind) == (volume.number, kind)) {
+            return Ok(());
+        }
+        volume.space.remove(&volume.dir.file(id, kind))?;
+        volume.space.remove(&volume.dir.outboard(id, kind))
     }
 }

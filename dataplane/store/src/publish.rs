@@ -79,7 +79,13 @@ impl Inner {
             fs::write(&path, bytes).map_err(|error| failed(error, &path, bytes.len() as u64))?;
         }
         let read_only = fs::Permissions::from_mode(0o444);
-        fs::set_permissions(&arrival.path, read_only).map_err(|error| failed(error, &arrival.path, 0))
+        fs::set_permissions(&arrival.path, read_only).map_err(|error| match failed(error, &arrival.path, 0) {
+            // Every later attempt would fail in the same way.
+            StoreError::Io { path, error } if error.kind() == std::io::ErrorKind::NotFound => {
+                StoreError::Lost { path, error }
+            }
+            other => other,
+        })
     }
 
     /// Makes arrivals visible that were flushed.
@@ -97,16 +103,20 @@ impl Inner {
         let new: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
         if let Err(error) = named {
             // As it was, so that it can be tried again.
+            let mut lost = None;
             for arrival in arrivals.iter().filter(|arrival| new.contains(&arrival.id)) {
-                if fs::rename(arrival.volume.dir.file(&arrival.id, arrival.kind), &arrival.path).is_err() {
+                let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
+                if let Err(error) = fs::rename(&path, &arrival.path) {
                     self.differs();
+                    arrival.volume.delete_later(Leftover::Unindexed(arrival.id, arrival.kind));
+                    lost = Some(StoreError::Lost { path, error });
                 }
             }
             // Where a disk has failed, that is the cause.
             arrivals
                 .chunk_by(|a, b| a.volume.number == b.volume.number)
                 .try_for_each(|some| some[0].volume.check())?;
-            return Err(self.no_room(error));
+            return Err(lost.unwrap_or_else(|| self.no_room(error)));
         }
         for Indexed { record, .. } in &added {
             self.volume(record).space.used_bytes.fetch_add(record.stored_bytes, Relaxed);

@@ -359,7 +359,7 @@ impl Staging {
         self.end(&inner)
     }
 
-    /// Gives up all that has arrived, because a flush failed. Another flush would succeed, though the disk does not have it.
+    /// Gives up all that has arrived, because its file is gone or a flush failed. Another flush would succeed, though the disk does not have it.
     fn lose(&self, inner: &Inner, phase: &mut Phase) {
         *phase = Phase::Abandoned;
         {

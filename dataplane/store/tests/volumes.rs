@@ -5,6 +5,7 @@ mod bench;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bench::{
@@ -12,7 +13,7 @@ use bench::{
 };
 use tempfile::TempDir;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, TreeBuilder};
-use velo_store::{Recovery, StageKind, Store, StoreError, StoreOptions};
+use velo_store::{Recovery, StageKind, Staging, Store, StoreError, StoreOptions};
 
 const MIB: usize = PIECE_BYTES as usize;
 
@@ -411,4 +412,61 @@ fn a_transfer_that_cannot_create_all_its_files_leaves_none() {
         assert!(staged.is_err(), "a transfer has three files");
         assert_eq!(fs::read_dir(machine.dir(0).join("staging")).expect("a folder").count(), 0);
     }
+}
+
+/// A transfer of this content with all its pieces, not committed.
+fn received(store: &Store, content: &[u8]) -> Arc<Staging> {
+    let outboard = outboard_of(content);
+    let staged =
+        store.stage(BlobId::of(content), content.len() as u64, outboard.clone(), None, StageKind::Blob);
+    let staging = staged.expect("room");
+    for index in 0..staging.have().len() {
+        assert!(staging.write(&piece(content, outboard.as_ref(), index)).expect("room"));
+    }
+    staging
+}
+
+/// The first file gets its final name and the second does not. An append-only folder then refuses to give the first one back.
+#[test]
+fn a_commit_that_cannot_be_undone_does_not_block_its_blob() {
+    for is_fetched_again in [true, false] {
+        let Some(machine) = Machine::with(&[32]) else { return };
+        let (store, _) = machine.open(&[0]);
+        let mut contents = [1, 2].map(|seed| noise(2 * MIB, seed));
+        contents.sort_by_key(|content| BlobId::of(content));
+        let transfers = contents.each_ref().map(|content| received(&store, content));
+        let id = BlobId::of(&contents[0]);
+        let [first, second] = contents
+            .each_ref()
+            .map(|content| machine.dir(0).join("blobs").join(&BlobId::of(content).to_hex()[..2]));
+        // An outboard that exists can be written in an immutable folder.
+        fs::write(second.join(BlobId::of(&contents[1]).to_hex() + ".ob"), "").expect("room");
+        if !(run("chattr", &["+a"], &first) && run("chattr", &["+i"], &second)) {
+            return println!("SKIP: files that cannot be renamed: this tmpfs has no append-only folders");
+        }
+        let results = store.commit_all(&transfers);
+        assert!(matches!(results[0], Err(StoreError::Lost { .. })), "{results:?}");
+        assert!(first.join(id.to_hex()).exists());
+        assert!(run("chattr", &["-a"], &first) && run("chattr", &["-i"], &second));
+
+        if is_fetched_again {
+            stage_all(&store, &contents[0], StageKind::Blob);
+        }
+        put_blob(&store, &noise(2 * MIB, 3));
+        assert_eq!(first.join(id.to_hex()).exists(), is_fetched_again);
+        assert_eq!(first.join(id.to_hex() + ".ob").exists(), is_fetched_again);
+        assert!(!is_fetched_again || read(&store, &id) == contents[0]);
+    }
+}
+
+#[test]
+fn a_transfer_whose_file_was_deleted_begins_again() {
+    let Some(machine) = Machine::with(&[32]) else { return };
+    let (store, _) = machine.open(&[0]);
+    let content = noise(2 * MIB, 1);
+    let transfer = received(&store, &content);
+    let file = machine.dir(0).join("staging").join(BlobId::of(&content).to_hex() + ".part");
+    fs::remove_file(file).expect("it is there");
+    assert!(matches!(transfer.commit(), Err(StoreError::Lost { .. })));
+    assert!(read(&store, &stage_all(&store, &content, StageKind::Blob)) == content);
 }
