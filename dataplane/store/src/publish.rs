@@ -103,20 +103,19 @@ impl Inner {
         let new: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
         if let Err(error) = named {
             // As it was, so that it can be tried again.
-            let mut lost = None;
             for arrival in arrivals.iter().filter(|arrival| new.contains(&arrival.id)) {
                 let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
-                if let Err(error) = fs::rename(&path, &arrival.path) {
+                if fs::rename(&path, &arrival.path).is_err() {
+                    // `prepare` reports this arrival as lost in the next attempt.
                     self.differs();
                     arrival.volume.delete_later(Leftover::Unindexed(arrival.id, arrival.kind));
-                    lost = Some(StoreError::Lost { path, error });
                 }
             }
             // Where a disk has failed, that is the cause.
             arrivals
                 .chunk_by(|a, b| a.volume.number == b.volume.number)
                 .try_for_each(|some| some[0].volume.check())?;
-            return Err(lost.unwrap_or_else(|| self.no_room(error)));
+            return Err(self.no_room(error));
         }
         for Indexed { record, .. } in &added {
             self.volume(record).space.used_bytes.fetch_add(record.stored_bytes, Relaxed);

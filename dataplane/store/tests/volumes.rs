@@ -448,6 +448,7 @@ fn a_commit_that_cannot_be_undone_does_not_block_its_blob() {
         assert!(matches!(results[0], Err(StoreError::Lost { .. })), "{results:?}");
         assert!(first.join(id.to_hex()).exists());
         assert!(run("chattr", &["-a"], &first) && run("chattr", &["-i"], &second));
+        transfers[1].commit().expect("the other transfer is intact");
 
         if is_fetched_again {
             stage_all(&store, &contents[0], StageKind::Blob);
