@@ -14,11 +14,13 @@ use std::time::{Duration, Instant};
 
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::fmt::format::{Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Layer as _, Registry};
 
 use crate::{Log, LogFormat};
 
@@ -31,33 +33,31 @@ const WHILE: Duration = Duration::from_secs(10);
 /// # Errors
 /// Where `log.level` is no filter, or `log.collector` no address that this build can send to.
 pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
-    let filter = EnvFilter::try_new(&config.level).map_err(|error| {
+    let filter = filter(&config.level).map_err(|error| {
         format!(
             "`log.level = \"{}\"` is not a valid filter ({error}): write a level such as info",
             config.level
         )
     })?;
     // The subscriber would report a failed write with `eprintln!`, which panics if standard error fails.
-    let lines = tracing_subscriber::fmt()
-        .log_internal_errors(false)
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
-    match config.format {
+    let lines = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
+    let lines = match config.format {
         LogFormat::Text if terminal::columns().is_some() => {
-            let lines = lines.with_ansi(false).event_format(Sparing::new(terminal::Terminal::new(), false));
-            init(lines.finish(), service, &config.collector)
+            lines.with_ansi(false).event_format(Sparing::new(terminal::Terminal::new(), false)).boxed()
         }
         LogFormat::Text => {
             let colours = std::io::stderr().is_terminal() && terminal::allows_colours();
             let format = Format::default().with_target(false).with_ansi(colours);
-            let lines = lines.with_ansi(colours).event_format(Sparing::new(format, false));
-            init(lines.finish(), service, &config.collector)
+            lines.with_ansi(colours).event_format(Sparing::new(format, false)).boxed()
         }
-        LogFormat::Json => {
-            let lines = lines.json().event_format(Sparing::new(Format::default().json(), true));
-            init(lines.finish(), service, &config.collector)
-        }
-    }
+        LogFormat::Json => lines.json().event_format(Sparing::new(Format::default().json(), true)).boxed(),
+    };
+    init(Registry::default().with(lines).with(filter), service, &config.collector)
+}
+
+/// The filter that `log.level` describes. Spaces around its parts are ignored.
+fn filter(level: &str) -> Result<Targets, ParseError> {
+    level.split_whitespace().collect::<String>().parse()
 }
 
 /// Has all that is said from now on written by `lines`, and sent to the collector if there is one.
@@ -72,8 +72,7 @@ where
     }
     #[cfg(feature = "otlp")]
     {
-        let _ = tracing_subscriber::layer::SubscriberExt::with(lines, otlp::layer(service, collector)?)
-            .try_init();
+        let _ = lines.with(otlp::layer(service, collector)?).try_init();
         Ok(())
     }
     #[cfg(not(feature = "otlp"))]
@@ -172,6 +171,17 @@ mod tests {
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn a_list_of_levels_names_parts_of_the_program() {
+        let filter = filter("warn, velod=debug,velod::session=error").expect("a filter");
+        let most = |target| {
+            let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+            levels.into_iter().find(|level| filter.would_enable(target, level))
+        };
+        let expected = [Level::WARN, Level::DEBUG, Level::ERROR].map(Some);
+        assert_eq!(["velo_control", "velod::engine", "velod::session::dial"].map(most), expected);
     }
 
     #[test]

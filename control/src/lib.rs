@@ -6,6 +6,7 @@
 
 mod answer;
 mod book;
+mod bounded;
 pub mod client;
 mod cluster;
 mod daemon;

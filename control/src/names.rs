@@ -1,6 +1,6 @@
 //! The names of the cluster. The writer of a name makes each change, stores it, and sends it to all members.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -206,7 +206,7 @@ impl Names {
         if self.refs().room() < records.len() {
             return 1;
         }
-        let mut names = BTreeSet::new();
+        let mut names = HashSet::new();
         records.iter().take_while(|record| names.insert(&record.record.name)).count()
     }
 

@@ -1,6 +1,6 @@
 //! Work that is done once for all who want it at the same time: each takes a turn, and looks then whether it has been done.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::OwnedMutexGuard;
@@ -9,7 +9,7 @@ use crate::lock;
 
 /// Turns at work that has names.
 #[derive(Debug, Default)]
-pub(crate) struct OneByOne(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
+pub(crate) struct OneByOne(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
 impl OneByOne {
     /// Waits until nobody else works on this. The turn ends with what is returned.

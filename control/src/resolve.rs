@@ -1,6 +1,6 @@
 //! The beginning of an id, as people type it, and the whole id that it stands for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
 use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind};
@@ -137,7 +137,7 @@ impl Resolver {
         &self,
         prefix: &IdPrefix,
     ) -> Result<Vec<(BlobId, Option<ObjectId>)>, VelodError> {
-        let mut kinds: BTreeMap<BlobId, ObjectId> = BTreeMap::new();
+        let mut kinds: HashMap<BlobId, ObjectId> = HashMap::new();
         {
             let refs = lock(&self.names);
             let named = refs.iter_live().filter_map(|held| held.current.id());

@@ -4,7 +4,7 @@
 //! it does not count. One member keeps the account: whoever wants to ask the hub for a file asks that member before. It says when, or which address
 //! another member has got already. This module has no I/O and no clock.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -105,8 +105,8 @@ impl File {
 /// The accounts that a member keeps.
 #[derive(Debug, Default)]
 pub struct Budget {
-    accounts: BTreeMap<Key, Account>,
-    files: BTreeMap<(Key, Key), File>,
+    accounts: HashMap<Key, Account>,
+    files: HashMap<(Key, Key), File>,
 }
 
 impl Budget {

@@ -1,6 +1,6 @@
 //! What other services ask the directory.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ pub(crate) trait Holders: Send + Sync {
     fn search(&self, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered>;
 
     /// The members that any index holder names for each of these. Where none is named: all members.
-    async fn named_by_all(&self, keys: &[Key]) -> BTreeMap<Key, Vec<NodeId>>;
+    async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>>;
 
     /// The members that this node's index names for each of these, `most` at most. `asker` is named to others from now on if it is `pulling`.
     fn named(&self, asker: NodeId, keys: &[Key], pulling: bool, most: usize) -> Named;
@@ -40,7 +40,7 @@ impl Holders for Arc<DirectoryService> {
         DirectoryService::search(self, ids, purpose)
     }
 
-    async fn named_by_all(&self, keys: &[Key]) -> BTreeMap<Key, Vec<NodeId>> {
+    async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
         DirectoryService::named_by_all(self, keys).await
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Answers are delivered as they arrive, so a transfer starts with the first holder and does not wait for a silent member.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -61,10 +61,10 @@ impl DirectoryService {
             directory: Arc::clone(self),
             ids: ids.into(),
             purpose,
-            asked: BTreeSet::new(),
+            asked: HashSet::new(),
             turns: Arc::new(Semaphore::new(AT_ONCE)),
-            claims: BTreeSet::new(),
-            lacking: BTreeSet::new(),
+            claims: HashSet::new(),
+            lacking: HashSet::new(),
             answers,
         };
         tasks::spawn(search.run());
@@ -72,8 +72,8 @@ impl DirectoryService {
     }
 
     /// Whom any index holder names for each of these; of what nobody is named for, all members.
-    pub(crate) async fn named_by_all(self: &Arc<Self>, keys: &[Key]) -> BTreeMap<Key, Vec<NodeId>> {
-        let mut named: BTreeMap<Key, BTreeSet<NodeId>> = BTreeMap::new();
+    pub(crate) async fn named_by_all(self: &Arc<Self>, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
+        let mut named: HashMap<Key, BTreeSet<NodeId>> = HashMap::new();
         let mut note = |keys: &[Key], found: &Named| {
             let known = found.iter(keys, EVERYBODY).filter(|(_, node)| self.cluster.was_member(node));
             known.for_each(|(key, node)| _ = named.entry(key).or_default().insert(node));
@@ -126,12 +126,12 @@ struct Search {
     ids: Arc<[BlobId]>,
     purpose: Purpose,
     /// Members that have been asked what they have.
-    asked: BTreeSet<NodeId>,
+    asked: HashSet<NodeId>,
     turns: Arc<Semaphore>,
     /// Who is named for what.
-    claims: BTreeSet<(NodeId, Key)>,
+    claims: HashSet<(NodeId, Key)>,
     /// Who says that it has nothing of it.
-    lacking: BTreeSet<(NodeId, Key)>,
+    lacking: HashSet<(NodeId, Key)>,
     answers: mpsc::Sender<Answered>,
 }
 
@@ -151,7 +151,7 @@ impl Search {
         let keys: Vec<Key> = self.ids.iter().map(Key::of).collect();
         let here = directory.named(directory.node, &keys, self.pulling(), self.most());
         let mut lookup = directory.lookup(&keys);
-        let (mut questions, mut held, mut everybody) = (Questions::new(), BTreeSet::new(), false);
+        let (mut questions, mut held, mut everybody) = (Questions::new(), HashSet::new(), false);
         self.ask_named(&mut questions, &keys, &here);
         loop {
             if questions.is_empty() || self.pulling() {

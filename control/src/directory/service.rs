@@ -210,7 +210,7 @@ impl DirectoryService {
 
     /// A read has shown that a member has not what the index says: those who index it are told.
     pub(crate) fn disprove(self: &Arc<Self>, node: NodeId, keys: &[Key]) {
-        let mut told: std::collections::BTreeMap<NodeId, Vec<Key>> = Default::default();
+        let mut told: std::collections::HashMap<NodeId, Vec<Key>> = Default::default();
         {
             let mut directory = self.index();
             for &key in keys {

@@ -1,6 +1,6 @@
 //! Opens content for a request. Missing content is fetched as long as somebody waits for it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -52,7 +52,7 @@ pub(super) struct Opened {
 pub(super) struct Reads {
     recent: Recent,
     places: Arc<Semaphore>,
-    arriving: std::sync::Mutex<BTreeMap<BlobId, Weak<Arriving>>>,
+    arriving: std::sync::Mutex<HashMap<BlobId, Weak<Arriving>>>,
 }
 
 /// Something that is not all here, and all who read it: however many they are, one job brings it.

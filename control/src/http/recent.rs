@@ -1,6 +1,6 @@
 //! Large files that are being sent. Whoever asks for another range of one meanwhile gets the open file, without a question to velod.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -33,7 +33,7 @@ fn changed(file: &File) -> io::Result<(i64, i64)> {
 
 /// The open files of complete contents.
 #[derive(Debug, Default)]
-pub(super) struct Recent(Mutex<BTreeMap<BlobId, Known>>);
+pub(super) struct Recent(Mutex<HashMap<BlobId, Known>>);
 
 impl Recent {
     /// The file, and where in it the content lies: its offset and size.

@@ -1,6 +1,6 @@
 //! Asks the node that is responsible for a file to read it. [`velo_proto::readers`] chooses that node, and decides when the next one takes over.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -31,7 +31,7 @@ const MOST: usize = 4096;
 
 /// Nodes that lately were refused at a bucket or server, or had no way there, where another node could read.
 #[derive(Debug, Default)]
-pub(super) struct Refused(Mutex<BTreeMap<(String, NodeId), Instant>>);
+pub(super) struct Refused(Mutex<HashMap<(String, NodeId), Instant>>);
 
 impl Refused {
     fn add(&self, place: &str, node: NodeId) {

@@ -1,6 +1,5 @@
 //! Signed records of which content a URL had. The node that read the URL signs them, and every node that asked stores them.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
@@ -11,6 +10,7 @@ use velo_proto::readers::Key;
 use velo_proto::signed::Signed;
 
 use super::Imports;
+use crate::bounded::Bounded;
 use crate::remote::shown;
 use crate::velod::VelodError;
 use crate::{lock, now_ms};
@@ -23,15 +23,11 @@ const MOST_READ: usize = 1000;
 
 /// Mappings whose signatures were checked a while ago: a client reads a large file with hundreds of requests.
 #[derive(Debug, Default)]
-pub(super) struct Checked(Mutex<BTreeMap<Key, (Mapping, Signed)>>);
+pub(super) struct Checked(Mutex<Bounded<Key, (Mapping, Signed), MOST_READ>>);
 
 impl Checked {
     fn put(&self, key: &Key, found: &(Mapping, Signed)) {
-        let mut checked = lock(&self.0);
-        if checked.len() >= MOST_READ {
-            checked.pop_first();
-        }
-        checked.insert(*key, found.clone());
+        lock(&self.0).insert(*key, found.clone());
     }
 }
 

@@ -27,7 +27,7 @@ mod sharing;
 mod tree;
 mod version;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -173,9 +173,9 @@ pub(crate) struct Imports {
     hub_turns: Arc<HubTurns>,
     counting: Counting,
     /// What this node reads for all.
-    readings: Mutex<BTreeMap<Key, Arc<reading::Reading>>>,
+    readings: Mutex<HashMap<Key, Arc<reading::Reading>>>,
     /// What this node has brought for its own users.
-    arrivals: Mutex<BTreeMap<Key, Arc<arrival::Arrival>>>,
+    arrivals: Mutex<HashMap<Key, Arc<arrival::Arrival>>>,
     imports: Mutex<BTreeMap<u64, Arc<Import>>>,
     /// A permit for each KiB.
     turns: Semaphore,

@@ -1,6 +1,6 @@
 //! Reads a file for the whole cluster, on the node that is responsible for it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io::{Seek as _, Write as _};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -98,7 +98,7 @@ impl Imports {
     }
 
     /// Bytes that this node has read, in all and of what it reads now.
-    fn read_by_now(&self, readings: &BTreeMap<Key, Arc<Reading>>) -> u64 {
+    fn read_by_now(&self, readings: &HashMap<Key, Arc<Reading>>) -> u64 {
         let now: u64 = readings.values().map(|reading| reading.read_bytes.load(Ordering::Relaxed)).sum();
         self.metrics.origin_read_bytes.get() + now
     }

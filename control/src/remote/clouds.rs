@@ -21,7 +21,7 @@ pub(super) fn parts(url: &str) -> Option<(Cloud, &str, &str)> {
 }
 
 /// Whose service it is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Cloud {
     Google,
     Azure,

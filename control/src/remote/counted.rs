@@ -1,7 +1,7 @@
 //! Files of the Hugging Face hub, which counts requests. It answers with an address elsewhere, whose requests it does not count. So a file is asked
 //! for once, and all its ranges are read at that address until it is refused. The cluster shares one budget ([`velo_proto::hub`]).
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -38,7 +38,7 @@ type SharedLocation = Arc<tokio::sync::Mutex<HubLocation>>;
 /// What this node knows of the files of the hub.
 pub(crate) struct Counting {
     turns: Arc<dyn Turns>,
-    locations: Mutex<BTreeMap<(Key, Key), SharedLocation>>,
+    locations: Mutex<HashMap<(Key, Key), SharedLocation>>,
     limited: Arc<AtomicBool>,
 }
 

@@ -1,6 +1,5 @@
 //! Opens buckets and folders as the configuration and the environment describe: by `object_store`, or as a [`Bucket`] of S3 where possible.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -16,6 +15,7 @@ use object_store::{BackoffConfig, ClientOptions, Error, ObjectStore, RetryConfig
 use super::bucket::Bucket;
 use super::clouds::{self, Cloud};
 use super::{CONNECT, HttpFile, Limit, Location, RemoteError, provide_tls};
+use crate::bounded::Bounded;
 use crate::lock;
 
 /// How long one request to S3 may take, with all that comes of it.
@@ -29,8 +29,8 @@ pub(crate) struct Places {
     config: velo_config::Origin,
     /// What is read from outside keeps to it.
     pub(crate) limit: Arc<Limit>,
-    open: Mutex<BTreeMap<String, Open>>,
-    clouds: Mutex<BTreeMap<(Cloud, String), Arc<dyn ObjectStore>>>,
+    open: Mutex<Bounded<String, Open, MOST_OPEN>>,
+    clouds: Mutex<Bounded<(Cloud, String), Arc<dyn ObjectStore>, MOST_OPEN>>,
 }
 
 /// A bucket that was opened.
@@ -91,11 +91,7 @@ impl Places {
         provide_tls();
         let opened = cloud.open(name, client_options(), retries());
         let opened = opened.map_err(|error| bad(format!("{}; {}", all_of(&error), cloud.remedy())))?;
-        let mut open = lock(&self.clouds);
-        if open.len() >= MOST_OPEN {
-            open.pop_first();
-        }
-        open.insert(key, Arc::clone(&opened));
+        lock(&self.clouds).insert(key, Arc::clone(&opened));
         Ok(opened)
     }
 
@@ -132,11 +128,7 @@ impl Places {
         let store = Arc::new(settings.clone().build().map_err(|error| bad(error.to_string()))?);
         let bucket = Bucket::new(&settings, name, &store).map(Arc::new);
         let opened = Open { store, bucket };
-        let mut open = lock(&self.open);
-        if open.len() >= MOST_OPEN {
-            open.pop_first();
-        }
-        open.insert(name.to_owned(), opened.clone());
+        lock(&self.open).insert(name.to_owned(), opened.clone());
         Ok((opened, key))
     }
 

@@ -1,7 +1,7 @@
 //! Retries requests that a server postpones (408, 429, 5xx, `Retry-After`) and connections that break, and tells the user why it waits.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::collections::HashMap;
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
@@ -94,7 +94,7 @@ pub(super) fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
 }
 
 /// What this node, or one that reads for it, waits for: by server, until when and why.
-static WAITING: Mutex<BTreeMap<String, (Instant, String)>> = Mutex::new(BTreeMap::new());
+static WAITING: LazyLock<Mutex<HashMap<String, (Instant, String)>>> = LazyLock::new(Mutex::default);
 
 /// The server of a URL, such as `https://host:8443` or `s3://bucket`.
 pub(crate) fn server(url: &str) -> String {

@@ -1,6 +1,6 @@
 //! Verifies policies of other members and stores new ones.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use velo_proto::replication::Policy;
 use velo_proto::signed::Signed;
@@ -47,7 +47,7 @@ impl Replication {
     pub(super) async fn take_policies(&self, policies: Vec<Policy>) -> Vec<Result<bool, VelodError>> {
         let _one = self.policy_writes.lock().await;
         // One for each id: of two the other comes again.
-        let mut ids = BTreeSet::new();
+        let mut ids = HashSet::new();
         let mut is_news =
             |policy: &Policy| lock(&self.policies).is_news(policy, now_ms()) && ids.insert(policy.record.id);
         let news: Vec<bool> = policies.iter().map(&mut is_news).collect();

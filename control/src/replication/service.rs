@@ -1,6 +1,6 @@
 //! Distributes policies, carries out the decisions of the reconciler, and fetches and pins the copies that belong on this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -212,7 +212,7 @@ impl Replication {
 
     /// How far this node's copies are.
     pub(crate) async fn copies(&self, ids: &[ObjectId]) -> Result<Vec<Option<Seen>>, VelodError> {
-        let pinned: BTreeSet<ObjectId> = self.velod.kept().await?.into_iter().collect();
+        let pinned: HashSet<ObjectId> = self.velod.kept().await?.into_iter().collect();
         let losses = self.losses().await?;
         let mut copies = Vec::with_capacity(ids.len());
         for id in ids {
@@ -359,13 +359,13 @@ impl Replication {
             asked.map(|(id, wanted, _)| (id, wanted.clone())).collect()
         };
         let members: Members = self.places().into_iter().map(|place| place.node).collect();
-        let mut by_node: BTreeMap<NodeId, Vec<ObjectId>> = BTreeMap::new();
+        let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();
         for id in wanted.keys() {
             if let Some(node) = named(id, &members) {
                 by_node.entry(node).or_default().push(*id);
             }
         }
-        let mut reports: BTreeMap<ObjectId, Report> = BTreeMap::new();
+        let mut reports: HashMap<ObjectId, Report> = HashMap::new();
         for (node, ids) in by_node {
             for some in ids.chunks(MAX_POLICY_IDS) {
                 let found = if node == self.node {

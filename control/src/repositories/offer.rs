@@ -1,6 +1,6 @@
 //! Changes that another node sends to the primary: forwarded pushes, and refs that it keeps as conflicts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,8 +80,8 @@ impl Drop for Begun<'_> {
 
 /// Changes of symbolic refs as changes of their targets. Git tells of both where it knows that a ref is symbolic; nodes of version 0.1.0 have ordinary ones.
 fn through_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> {
-    let targets: BTreeMap<String, String> = symbolic_refs(refs).collect();
-    let changed: BTreeSet<String> = changes.iter().map(|change| change.name.clone()).collect();
+    let targets: HashMap<String, String> = symbolic_refs(refs).collect();
+    let changed: HashSet<String> = changes.iter().map(|change| change.name.clone()).collect();
     changes.retain(|change| !targets.get(&change.name).is_some_and(|target| changed.contains(target)));
     for change in changes.iter_mut().filter(|change| change.new.is_some()) {
         if let Some(target) = targets.get(&change.name) {

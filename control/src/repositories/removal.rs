@@ -1,6 +1,6 @@
 //! Removes repositories, and parts of logs that no node needs any more.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId};
@@ -103,7 +103,7 @@ impl Repositories {
             removed
         });
         if let Some(last) = &log.last {
-            self.release_log(&hosted.name, last.id, &BTreeSet::new()).await;
+            self.release_log(&hosted.name, last.id, &HashSet::new()).await;
         }
         *log = Log::default();
         self.velod.book_put(STANDINGS, hosted.name.as_str().as_bytes(), None).await?;
@@ -163,7 +163,7 @@ impl Repositories {
                 Ok(snapshot) if self.own_head(name).is_ok() => {
                     snapshot.content().map(|content| content.blob).collect()
                 }
-                _ => BTreeSet::new(),
+                _ => HashSet::new(),
             };
             self.release_log(name, last, &kept).await;
             self.velod.book_put(FORMER, &key, None).await?;
@@ -173,7 +173,7 @@ impl Repositories {
     }
 
     /// Lets a log's blobs become cache, but for those that are `kept`: from this update back to where somebody has done so before.
-    async fn release_log(self: &Arc<Self>, name: &RepositoryName, last: BlobId, kept: &BTreeSet<BlobId>) {
+    async fn release_log(self: &Arc<Self>, name: &RepositoryName, last: BlobId, kept: &HashSet<BlobId>) {
         let mut next = Some(last);
         let mut snapshot = None;
         while let Some(id) = next {

@@ -1,6 +1,6 @@
 //! Complete copies of a repository in the store, for nodes that have nothing yet.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -50,7 +50,7 @@ impl Repositories {
         let (found, large) = blocking(found).await?;
         // A pack's name is the hash of its content.
         let named = known.map(|known| known.files.as_slice()).unwrap_or_default();
-        let packs: BTreeMap<&str, Named> =
+        let packs: HashMap<&str, Named> =
             named.iter().map(|file| (file.path.as_str(), file.content)).collect();
         // Side by side: the small ones are there before the large pack is, and the disk flushes several at once.
         let files = futures_util::stream::iter(found).map(|file| self.keep_file(file, &packs));
@@ -80,7 +80,7 @@ impl Repositories {
     async fn keep_file(
         &self,
         file: ObjectFile,
-        known: &BTreeMap<&str, Named>,
+        known: &HashMap<&str, Named>,
     ) -> Result<FileBlob, RepositoryError> {
         let same = known
             .get(file.path.as_str())
@@ -110,7 +110,7 @@ impl Repositories {
         known: Option<&Snapshot>,
     ) -> Result<Vec<LargeFile>, RepositoryError> {
         let named = known.map(|known| known.large.as_slice()).unwrap_or_default();
-        let named: BTreeMap<LargeOid, Named> = named.iter().map(|large| (large.oid, large.content)).collect();
+        let named: HashMap<LargeOid, Named> = named.iter().map(|large| (large.oid, large.content)).collect();
         let mut all = Vec::with_capacity(there.len());
         for oid in there {
             if let Some(content) = self.still_there(named.get(&oid)).await? {

@@ -3,7 +3,7 @@
 //! A change is stored before Git makes it. If it cannot be stored, Git does not make it. If the process is killed halfway, the change is completed
 //! from the stored record, and its locks are removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ pub(super) struct Intents {
     /// Until then no change begins: another node takes over.
     pub(super) closed: Option<Instant>,
     /// Until then git holds refs of this replica, for pushes that go to the primary first.
-    pub(super) held: BTreeMap<Key, Instant>,
+    pub(super) held: HashMap<Key, Instant>,
     /// How often the hooks of the repository could not be installed, one time after the other.
     pub(super) hook_failures: u32,
 }
@@ -72,7 +72,7 @@ impl Intents {
     /// Those that are done, and the refs that they changed. They wait where the log has the next value of such a ref already, and git has not.
     pub(super) fn committed(&self) -> Vec<(Key, Vec<String>)> {
         let ahead = self.begun.values().filter(|intent| intent.logged && !intent.committed);
-        let ahead: BTreeSet<&String> =
+        let ahead: HashSet<&String> =
             ahead.flat_map(|intent| &intent.changes).map(|(name, ..)| name).collect();
         let done = self.begun.iter().filter(|(_, intent)| intent.committed);
         let done = done.filter(|(_, intent)| !intent.changes.iter().any(|(name, ..)| ahead.contains(name)));

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 /// From the lowest to the highest.
-const LAYERS: [&str; 25] = [
+const LAYERS: [&str; 26] = [
     "lib",
     "tasks",
+    "bounded",
     "one_by_one",
     "client",
     "metrics",

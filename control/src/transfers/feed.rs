@@ -6,7 +6,7 @@
 //! A waiting job is cancelled if nobody has asked about it for an hour, because then its caller is gone. `velo get` asks while it waits, and so
 //! does whoever looks at the job over HTTP.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,9 +50,9 @@ pub(crate) struct Round {
     /// Who has all that was asked for.
     complete: BTreeSet<NodeId>,
     /// What somebody has at least a piece of.
-    held: BTreeSet<BlobId>,
+    held: HashSet<BlobId>,
     /// Who else gets it and can read it from the origin, and how many bytes of it he has read.
-    readers: BTreeMap<BlobId, BTreeMap<NodeId, u64>>,
+    readers: HashMap<BlobId, HashMap<NodeId, u64>>,
     first_size_bytes: Option<u64>,
 }
 
@@ -108,8 +108,8 @@ impl Round {
     }
 
     /// How many bytes each of the others has read from the origin.
-    fn read_by_others(&self) -> BTreeMap<NodeId, u64> {
-        let mut read = BTreeMap::new();
+    fn read_by_others(&self) -> HashMap<NodeId, u64> {
+        let mut read = HashMap::new();
         for (node, bytes) in self.readers.values().flatten() {
             *read.entry(*node).or_default() += bytes;
         }
@@ -132,15 +132,15 @@ struct Feeding {
     /// The blobs of that read.
     reads: Vec<BlobId>,
     own_read: u64,
-    others: BTreeMap<NodeId, Standing>,
+    others: HashMap<NodeId, Standing>,
     /// What the origin has, as it said when it was looked at.
-    seen: BTreeSet<BlobId>,
+    seen: HashSet<BlobId>,
     /// Whether the origin gave what it was last asked for.
     gives: bool,
     /// What the origin did not give and the log knows.
-    told: BTreeSet<BlobId>,
+    told: HashSet<BlobId>,
     /// Who turned out not to have what, as far as the directory knows.
-    lacking: BTreeSet<(NodeId, BlobId)>,
+    lacking: HashSet<(NodeId, BlobId)>,
     /// Since when it waits and nothing comes.
     waits_since: Option<Instant>,
     done_bytes: u64,
@@ -153,11 +153,11 @@ impl Feeding {
             reading: JoinSet::new(),
             reads: Vec::new(),
             own_read: 0,
-            others: BTreeMap::new(),
-            seen: BTreeSet::new(),
+            others: HashMap::new(),
+            seen: HashSet::new(),
             gives: false,
-            told: BTreeSet::new(),
-            lacking: BTreeSet::new(),
+            told: HashSet::new(),
+            lacking: HashSet::new(),
             waits_since: None,
             done_bytes: 0,
             pauses: Backoff::new(SELDOM / 10, SELDOM),
@@ -256,7 +256,7 @@ impl Transfers {
                 Some(round) => round,
                 None => {
                     let mut ids: Vec<BlobId> = status.roots.iter().map(|root| root.blob).collect();
-                    let roots: BTreeSet<BlobId> = ids.iter().copied().collect();
+                    let roots: HashSet<BlobId> = ids.iter().copied().collect();
                     ids.extend(status.missing.iter().filter(|id| !roots.contains(id)));
                     let mut round = Round::of(&ids);
                     let mut answers = self.directory.search(&ids, Purpose::PullOn);

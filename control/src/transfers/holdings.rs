@@ -1,6 +1,6 @@
 //! What this node and other members have of blobs and trees.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId};
@@ -17,7 +17,7 @@ impl Transfers {
     /// What this node has of these, for another one.
     pub(crate) async fn holdings(&self, ids: &[BlobId]) -> Result<Vec<Option<Holding>>, VelodError> {
         let stats = self.velod.stat(ids.to_vec()).await?;
-        let pulling: BTreeSet<BlobId> = self
+        let pulling: HashSet<BlobId> = self
             .velod
             .jobs()
             .await?
@@ -71,8 +71,8 @@ impl Transfers {
         self: &Arc<Self>,
         trees: &[BlobId],
         members: &BTreeSet<NodeId>,
-    ) -> BTreeMap<(NodeId, BlobId), TreeHolding> {
-        let mut found = BTreeMap::new();
+    ) -> HashMap<(NodeId, BlobId), TreeHolding> {
+        let mut found = HashMap::new();
         for some in trees.chunks(MAX_TREES) {
             let mut note = |node: NodeId, holdings: Vec<Option<TreeHolding>>| {
                 let both = some.iter().zip(holdings);

@@ -1,6 +1,6 @@
 //! What other services ask of transfers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub(crate) trait Jobs: Send + Sync {
         &self,
         trees: &[BlobId],
         members: &BTreeSet<NodeId>,
-    ) -> BTreeMap<(NodeId, BlobId), TreeHolding>;
+    ) -> HashMap<(NodeId, BlobId), TreeHolding>;
 }
 
 #[async_trait]
@@ -83,7 +83,7 @@ impl Jobs for Arc<Transfers> {
         &self,
         trees: &[BlobId],
         members: &BTreeSet<NodeId>,
-    ) -> BTreeMap<(NodeId, BlobId), TreeHolding> {
+    ) -> HashMap<(NodeId, BlobId), TreeHolding> {
         Transfers::ask_trees(self, trees, members).await
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node that searches for content also says that it is fetching it. So nodes that fetch the same content become sources for each other.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -35,14 +35,14 @@ const MOST_REMEMBERED: usize = 4096;
 /// The jobs that this node feeds, and who pulls what elsewhere.
 #[derive(Debug, Default)]
 pub struct Pulls {
-    fed: Mutex<BTreeMap<JobId, Fed>>,
+    fed: Mutex<HashMap<JobId, Fed>>,
     /// Of two nodes that begin at one time, each may ask before the other's job is there.
     elsewhere: Mutex<VecDeque<(Instant, NodeId, BlobId)>>,
 }
 
 #[derive(Debug)]
 struct Fed {
-    roots: BTreeSet<BlobId>,
+    roots: HashSet<BlobId>,
     sources: BTreeSet<NodeId>,
     /// Those of them that have all of it.
     complete: BTreeSet<NodeId>,

@@ -1,6 +1,6 @@
 //! A job's books: what it still misses, what came from whom.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use velo_object::{BlobId, NodeId, ObjectId};
@@ -42,11 +42,11 @@ pub(super) struct Job {
     /// Who turned out not to have what it said.
     pub(super) lacking: BTreeSet<(NodeId, BlobId)>,
     /// Why sources are asked for something no more, for people.
-    pub(super) dropped: BTreeMap<NodeId, &'static str>,
+    pub(super) dropped: HashMap<NodeId, &'static str>,
     /// What has come of its sources, where it waits or ended so.
     pub(super) tried: Vec<Tried>,
     /// How often each blob has begun again on another disk.
-    pub(super) moved: BTreeMap<BlobId, usize>,
+    pub(super) moved: HashMap<BlobId, usize>,
     /// Whether the board is behind.
     pub(super) changed: bool,
 }
@@ -73,9 +73,9 @@ impl Job {
             duplicate_pieces: 0,
             by_source: BTreeMap::new(),
             lacking: BTreeSet::new(),
-            dropped: BTreeMap::new(),
+            dropped: HashMap::new(),
             tried: Vec::new(),
-            moved: BTreeMap::new(),
+            moved: HashMap::new(),
             changed: true,
         }
     }

@@ -149,8 +149,8 @@ impl Node {
         dir: Arc<TempDir>,
         change: impl FnOnce(&mut DataPlaneOptions),
     ) -> Self {
-        let filter = tracing_subscriber::EnvFilter::from_default_env();
-        let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
+        // It reads RUST_LOG.
+        let _ = tracing_subscriber::fmt::try_init();
         let id = node_id(number);
         let options = StoreOptions {
             durability: Durability::Process,

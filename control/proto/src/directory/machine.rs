@@ -5,7 +5,7 @@
 //! So the index survives the loss of an index holder, and content without living holders is forgotten. All content is announced again every
 //! [`RENEW`], and entries expire after [`LEASE`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
@@ -108,9 +108,9 @@ pub struct Directory {
     check_at: Option<Instant>,
     verdicts: VecDeque<(u64, Result<(), Refusal>)>,
     /// When everybody was last asked about what no index holder knew.
-    asked_all: BTreeMap<Key, Instant>,
+    asked_all: HashMap<Key, Instant>,
     /// How many entries each member has struck off since the table was last looked through.
-    disproved: BTreeMap<NodeId, usize>,
+    disproved: HashMap<NodeId, usize>,
     /// Who has lately asked this node for what it holds, to get it.
     askers: BTreeMap<Key, BTreeSet<NodeId>>,
     spread_at: Instant,
@@ -136,8 +136,8 @@ impl Directory {
             received: Vec::new(),
             check_at: None,
             verdicts: VecDeque::new(),
-            asked_all: BTreeMap::new(),
-            disproved: BTreeMap::new(),
+            asked_all: HashMap::new(),
+            disproved: HashMap::new(),
             askers: BTreeMap::new(),
             spread_at: now + HOT_FOR,
         }

@@ -1,6 +1,6 @@
 //! All members that this node knows: their newest records, and whether they respond.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,7 @@ impl RosterEntry {
 pub struct Roster {
     entries: BTreeMap<NodeId, RosterEntry>,
     /// Heard before the record came.
-    early: BTreeMap<NodeId, Liveness>,
+    early: HashMap<NodeId, Liveness>,
     horizon: Horizon,
     changes: u64,
 }
@@ -219,7 +219,7 @@ impl Roster {
 
     /// The records that somebody who knows `theirs` lacks, and whether he knows newer ones.
     pub fn compare(&self, theirs: &[(NodeId, u64)]) -> (Vec<Signed>, bool) {
-        let known: BTreeMap<&NodeId, u64> = theirs.iter().map(|(node, version)| (node, *version)).collect();
+        let known: HashMap<&NodeId, u64> = theirs.iter().map(|(node, version)| (node, *version)).collect();
         let lacks = |entry: &&RosterEntry| {
             known.get(&entry.member.node()).is_none_or(|&version| version < entry.member.record.version)
         };

@@ -21,7 +21,7 @@ mod name;
 mod record;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 use velo_object::{NodeId, ObjectId};
@@ -461,7 +461,7 @@ impl Refs {
         most: usize,
         now_ms: u64,
     ) -> (Vec<Signed>, Vec<RefName>) {
-        let theirs: BTreeMap<&RefName, &[u8; 16]> = page.iter().map(|d| (&d.name, &d.digest)).collect();
+        let theirs: HashMap<&RefName, &[u8; 16]> = page.iter().map(|d| (&d.name, &d.digest)).collect();
         let until = if last { None } else { page.last().map(|d| &d.name) };
         let give = self
             .between(after, until)

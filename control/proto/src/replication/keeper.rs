@@ -1,6 +1,6 @@
 //! The copies that policies require on this member. They are fetched a few at a time and then pinned. This module has no I/O and no clock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use velo_object::ObjectId;
@@ -37,7 +37,7 @@ pub struct Whole {
 pub struct Keeper {
     held: BTreeMap<ObjectId, Stage>,
     /// Only of ids in `held`.
-    whole: BTreeMap<ObjectId, Whole>,
+    whole: HashMap<ObjectId, Whole>,
 }
 
 impl Keeper {

@@ -1,7 +1,7 @@
 //! Chooses the members that keep a copy, from the policy, the living members and the existing copies. Existing copies stay where they are if
 //! possible.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{BlobId, NodeId};
@@ -52,7 +52,7 @@ pub fn place(
     let mut left: Vec<&Candidate> = places.iter().collect();
     left.sort_by_cached_key(|place| std::cmp::Reverse(weight(what, node_key(&place.node))));
     let mut placing = Placing::default();
-    let mut in_zone: BTreeMap<&str, u16> = BTreeMap::new();
+    let mut in_zone: HashMap<&str, u16> = HashMap::new();
     // What is there first, the best first; then the zone with the fewest; then by weight, which is the order of `left`.
     let mut choose = |zone: Option<&str>, placing: &mut Placing| {
         let fits = |place: &Candidate| copies.contains_key(&place.node) || place.free_bytes >= size_bytes;

@@ -5,7 +5,7 @@
 //! are not replaced at once, because the member may be restarting. Rounds keep no state, so any member can take over at any time, and two members
 //! that both consider themselves responsible reach the same result.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use velo_object::rendezvous::{node_key, weight};
@@ -92,9 +92,9 @@ struct Round {
     ids: Vec<ObjectId>,
     /// Members that have not answered yet.
     asked: BTreeMap<NodeId, Vec<ObjectId>>,
-    seen: BTreeMap<ObjectId, BTreeMap<NodeId, Seen>>,
+    seen: HashMap<ObjectId, BTreeMap<NodeId, Seen>>,
     /// Ids of which somebody who is said to have them did not answer.
-    unsure: BTreeSet<ObjectId>,
+    unsure: HashSet<ObjectId>,
     /// Members that did not answer: nothing new is put there.
     silent: BTreeSet<NodeId>,
     /// Who is said to have what.

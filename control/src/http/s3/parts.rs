@@ -2,7 +2,7 @@
 //!
 //! The parts lie in one file without a name, so what a client does not finish goes with the process, or after a day.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Mutex};
@@ -49,7 +49,7 @@ struct Part {
 struct Parts {
     file: Arc<File>,
     end: u64,
-    parts: BTreeMap<u32, Part>,
+    parts: HashMap<u32, Part>,
 }
 
 /// An upload.
@@ -64,7 +64,7 @@ struct Upload {
 
 /// The uploads that are open, and those that ended lately: a client may ask again how one ended.
 #[derive(Default)]
-pub(super) struct Uploads(Mutex<BTreeMap<String, Arc<Upload>>>);
+pub(super) struct Uploads(Mutex<HashMap<String, Arc<Upload>>>);
 
 fn unknown() -> S3Error {
     S3Error::new(Code::NoSuchUpload, "this node has no such upload: it has ended, or the node has restarted")
@@ -77,7 +77,7 @@ impl Uploads {
         getrandom::fill(&mut random).map_err(|error| S3Error::new(Code::InternalError, error))?;
         let id = hex::encode(random);
         let file = scratch(app.services.cluster.files.data_dir())?;
-        let parts = Mutex::new(Some(Parts { file, end: 0, parts: BTreeMap::new() }));
+        let parts = Mutex::new(Some(Parts { file, end: 0, parts: HashMap::new() }));
         let upload = Upload { target, used: Mutex::new(Instant::now()), parts, done: OnceCell::new() };
         let mut uploads = lock(&self.0);
         uploads.retain(|_, old| lock(&old.used).elapsed() < IDLE);

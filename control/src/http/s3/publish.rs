@@ -2,7 +2,7 @@
 //!
 //! Each upload makes a new version of its name, and is visible when it is answered. Uploads to one name that come at the same time share a version.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Mutex};
@@ -53,7 +53,7 @@ struct Name {
 
 /// The names to which somebody has uploaded since the start.
 #[derive(Default)]
-pub(super) struct Publisher(Mutex<BTreeMap<RefName, Arc<Name>>>);
+pub(super) struct Publisher(Mutex<HashMap<RefName, Arc<Name>>>);
 
 impl UploadTarget {
     /// Reads a key of the bucket `velo`. The tag shows where the name ends.
@@ -176,7 +176,7 @@ enum Small {
 /// The tree with these files in place of those that had their paths.
 async fn merge(app: &App, tree: Option<Tree<Vec<u8>>>, new: &[New]) -> Result<ObjectId, S3Error> {
     let velod = &app.services.velod;
-    let mut added: BTreeMap<&[u8], Named> = BTreeMap::new();
+    let mut added: HashMap<&[u8], Named> = HashMap::new();
     added.extend(new.iter().map(|new| (new.path.as_bytes(), new.content)));
     let mut smalls: HashMap<BlobId, Small> =
         added.values().map(|content| (content.blob, Small::Stored)).collect();

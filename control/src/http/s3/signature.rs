@@ -2,7 +2,7 @@
 //!
 //! Source: "Signature Calculations for the Authorization Header" and "Authenticating Requests: Using Query Parameters" of the S3 API reference.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use axum::http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
@@ -201,7 +201,7 @@ fn claim(parameters: &[(String, String)], headers: &HeaderMap) -> Result<Claim, 
     let Some(said) = said.strip_prefix(ALGORITHM) else {
         return Err(S3Error::new(Code::InvalidRequest, "use AWS Signature Version 4 (AWS4-HMAC-SHA256)"));
     };
-    let fields: BTreeMap<&str, &str> =
+    let fields: HashMap<&str, &str> =
         said.split(',').filter_map(|field| field.trim().split_once('=')).collect();
     let field = |name: &str| fields.get(name).map(|value| (*value).to_owned()).ok_or_else(|| malformed(name));
     Ok(Claim {

@@ -1,7 +1,7 @@
 //! Checks whether a caller may read a repository. Once read, its files are available in the whole cluster, but only the hub knows who has accepted
 //! the terms of a gated repository. While it does not answer, those may read whom it has let read before.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -52,7 +52,7 @@ fn is_denial(answer: &Response) -> bool {
 
 /// Who was let in lately: the caller with the repository, and when.
 #[derive(Debug, Default)]
-pub(super) struct Access(Mutex<BTreeMap<[u8; 32], Instant>>);
+pub(super) struct Access(Mutex<HashMap<[u8; 32], Instant>>);
 
 impl Access {
     /// Asks the hub, unless it has answered lately, or is known to be `down`.

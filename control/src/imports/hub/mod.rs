@@ -10,7 +10,7 @@ mod tests;
 mod turns;
 mod upstream;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ pub(crate) use upstream::{Found, HUB, HubFile, HubTree, Revision, Upstream};
 
 use self::known::{Right, key};
 use self::repo::is_commit;
+use crate::bounded::Bounded;
 use crate::lock;
 use crate::one_by_one::OneByOne;
 use crate::remote::RemoteError;
@@ -37,13 +38,13 @@ const DOWN: Duration = Duration::from_secs(15);
 /// What the hub has said: what revisions are, the files of repositories at commits, and who may read them. Where the hub does not answer, what it has
 /// said before counts, for those whom it has let see it.
 pub(crate) struct Trees {
-    files: Mutex<BTreeMap<String, Arc<HubTree>>>,
+    files: Mutex<Bounded<String, Arc<HubTree>, MOST_TREES>>,
     access: access::Access,
     pub(crate) known: Arc<Known>,
     /// Hubs that did not answer, and when.
-    down: Mutex<BTreeMap<String, Instant>>,
+    down: Mutex<HashMap<String, Instant>>,
     /// What revisions were lately, by caller. For so long that is not asked again.
-    revisions: Mutex<BTreeMap<String, (Instant, Revision)>>,
+    revisions: Mutex<HashMap<String, (Instant, Revision)>>,
     revalidate: Duration,
     /// Listings that are being read. Whoever wants the same one waits.
     listing: OneByOne,
@@ -187,11 +188,7 @@ impl Trees {
         };
         let read = |text: Vec<u8>| HubTree::read(serde_json::from_slice(&text).ok()?).ok();
         let files = Arc::new(self.ask(hub, repo, &format!("{TREE}{commit}"), asked, read).await?);
-        let mut trees = lock(&self.files);
-        if trees.len() >= MOST_TREES {
-            trees.pop_first();
-        }
-        trees.insert(name, Arc::clone(&files));
+        lock(&self.files).insert(name, Arc::clone(&files));
         Ok(files)
     }
 

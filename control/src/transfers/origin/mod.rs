@@ -5,7 +5,7 @@
 
 mod upload;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,6 +20,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_proto::backoff::Backoff;
 
 use self::upload::{Target, Uploads};
+use crate::bounded::Bounded;
 use crate::remote::{
     self, Bucket, Expected, HttpFile, Limit, Places, Remote, RemoteError, STALLED, patiently, shown,
 };
@@ -106,7 +107,7 @@ struct SharedRead {
     read_bytes: Arc<AtomicU64>,
 }
 
-type SharedReads = Mutex<BTreeMap<BlobId, Arc<SharedRead>>>;
+type SharedReads = Mutex<HashMap<BlobId, Arc<SharedRead>>>;
 
 /// Takes part in a flight, which is forgotten when the last one leaves it, however he leaves.
 struct Participant<'a> {
@@ -165,7 +166,7 @@ pub struct Origin {
     place: Backend,
     limit: Arc<Limit>,
     flights: SharedReads,
-    refusals: Mutex<BTreeMap<BlobId, Refusal>>,
+    refusals: Mutex<Bounded<BlobId, Refusal, MOST_REFUSALS>>,
     reads: Semaphore,
     uploads: Uploads,
 }
@@ -292,12 +293,6 @@ impl Origin {
         let before = refusals.get(&blob).map(|refusal| refusal.pauses).filter(|_| !absent);
         let mut pauses = before.unwrap_or(Backoff::new(FIRST_REFUSAL, LONGEST_REFUSAL));
         let until = now + pauses.pause();
-        if refusals.len() >= MOST_REFUSALS {
-            refusals.retain(|_, refusal| now < refusal.until);
-            if refusals.len() >= MOST_REFUSALS {
-                refusals.pop_first();
-            }
-        }
         refusals.insert(blob, Refusal { until, pauses });
     }
 

@@ -3,7 +3,7 @@
 //! S3 takes at most 10,000 parts, so their size follows from that of the blob. It keeps the parts of an upload that nobody ends, and charges for them. So an
 //! upload that fails, or whose caller goes, is aborted at once. Those that are going on stand in the book, and the next start aborts what a crash has left.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Mutex};
@@ -81,7 +81,7 @@ impl Content {
 
 /// The uploads of this run.
 #[derive(Debug, Default)]
-pub(super) struct Uploads(Mutex<BTreeSet<String>>);
+pub(super) struct Uploads(Mutex<HashSet<String>>);
 
 /// An upload that is going on. It is aborted when this goes.
 struct Upload {

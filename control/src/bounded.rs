@@ -1,0 +1,62 @@
+//! A table that forgets the entry that was unused for the longest time.
+
+use std::borrow::Borrow;
+use std::hash::Hash;
+
+use lru::LruCache;
+
+/// At most `MOST` entries. It takes memory only for those that it has.
+#[derive(Debug)]
+pub(crate) struct Bounded<K: Hash + Eq, V, const MOST: usize>(LruCache<K, V>);
+
+impl<K: Hash + Eq, V, const MOST: usize> Default for Bounded<K, V, MOST> {
+    fn default() -> Self {
+        Self(LruCache::unbounded())
+    }
+}
+
+impl<K: Hash + Eq, V, const MOST: usize> Bounded<K, V, MOST> {
+    /// Counts as a use of the entry.
+    pub(crate) fn get<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        self.0.get(key)
+    }
+
+    pub(crate) fn insert(&mut self, key: K, value: V) {
+        self.0.put(key, value);
+        if self.0.len() > MOST {
+            self.0.pop_lru();
+        }
+    }
+
+    pub(crate) fn remove<Q: Hash + Eq + ?Sized>(&mut self, key: &Q)
+    where
+        K: Borrow<Q>,
+    {
+        self.0.pop(key);
+    }
+
+    pub(crate) fn retain(&mut self, mut keeps: impl FnMut(&K) -> bool) {
+        self.0.retain(|key, _| keeps(key));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_keeps_what_is_in_use_whatever_its_key() {
+        let mut table = Bounded::<u8, (), 3>::default();
+        for key in [7, 8, 9, 1, 2] {
+            table.insert(key, ());
+            assert!(table.get(&7).is_some());
+        }
+        table.insert(2, ());
+        assert_eq!([8, 9, 1, 2].map(|key| table.get(&key).is_some()), [false, false, true, true]);
+        table.remove(&1);
+        assert!(table.get(&1).is_none());
+    }
+}
