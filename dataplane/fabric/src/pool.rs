@@ -20,6 +20,8 @@ pub const BUFFER_BYTES: usize = 1 << 20;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// A pool that was not used for this long returns its memory to the system.
 const UNUSED: Duration = Duration::from_secs(15);
+/// The shortest copy that [`fill`] writes past the caches. Each such copy ends with a wait for the memory.
+const UNCACHED_MIN_BYTES: usize = 8 << 10;
 /// The end of the list of free buffers.
 const NONE: u32 = u32::MAX;
 
@@ -256,6 +258,17 @@ impl Drop for Buffer {
 impl fmt::Debug for Buffer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Buffer").field("index", &self.index).field("len", &self.len).finish()
+    }
+}
+
+/// Copies received bytes into a part of a buffer. Large parts bypass the caches: the buffer is not in them, and another thread reads it next. Ordinary
+/// stores would first fetch each line, which takes about three times as long.
+#[inline]
+pub(crate) fn fill(part: &mut [u8], bytes: &[u8]) {
+    if bytes.len() >= UNCACHED_MIN_BYTES {
+        velo_simd::kernels().copy(part, bytes, true);
+    } else {
+        part.copy_from_slice(bytes);
     }
 }
 

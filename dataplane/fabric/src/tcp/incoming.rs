@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use super::READS_PER_PATH;
 use super::frame::{Frame, HEADER_BYTES, READ_BYTES, Reason, Request, frame_bytes};
 use super::outgoing::Outgoing;
-use crate::pool::Buffer;
+use crate::pool::{Buffer, fill};
 use crate::{ProtocolError, ReadError};
 
 /// What has arrived.
@@ -142,7 +142,7 @@ impl Incoming {
             if let Some((space, missing)) = self.payload() {
                 let count = missing.min(bytes.len());
                 if !space.is_empty() {
-                    space[..count].copy_from_slice(&bytes[..count]);
+                    fill(&mut space[..count], &bytes[..count]);
                 }
                 bytes = &bytes[count..];
                 if let Some(event) = self.filled(count) {

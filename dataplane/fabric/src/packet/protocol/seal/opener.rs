@@ -12,6 +12,7 @@ use crate::packet::protocol::frame::{
     DATA_HEADER_BYTES, Data, HEADER_BYTES, HEADER_CRC_BYTES, Header, Kind, Messages, PlainBytes, Reject,
     TAG_BYTES,
 };
+use crate::pool::fill;
 
 /// Why a datagram brings nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -92,7 +93,7 @@ impl Payload<'_> {
     pub fn copy_to(&self, to: &mut [u8]) -> Result<(), Reject> {
         let sum = match self.crc {
             None if self.landed == 0 => {
-                to.copy_from_slice(self.bytes);
+                fill(to, self.bytes);
                 return Ok(());
             }
             None => return Ok(()),
