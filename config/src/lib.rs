@@ -257,6 +257,8 @@ pub struct Store {
     pub keep_copy: bool,
     /// What an acknowledged write survives.
     pub durability: Durability,
+    /// Whether large transfers bypass the page cache.
+    pub direct_io: bool,
     /// Memory for pieces that peers ask for again and again, besides [`Dataplane::memory`]; 0 for none.
     pub hot_memory: Bytes,
 }

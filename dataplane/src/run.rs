@@ -90,6 +90,7 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
             Durability::Fsync => velo_store::Durability::Fsync,
             Durability::Process => velo_store::Durability::Process,
         },
+        direct_io: config.store.direct_io,
         threads: 0,
     };
     let new = !options.dir.join("index").exists();

@@ -1,14 +1,16 @@
-//! `velo get` with default settings onto a disk, beside `cp` and `sync`: the time, and the space that is used afterwards.
+//! `velo get` onto a disk, with default settings and with direct I/O, beside `cp` and `sync`: the time, and the space that is used afterwards.
 
 use std::process::Command;
 use std::time::Duration;
+
+use velo_tests::Settings;
 
 use super::volume::{EXT4, Volume, XFS};
 use super::{NAME, Run, clear, cluster, cp, get};
 use crate::nodes::{pids, put};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, gb_per_s, remove, rounds};
-use crate::timing::{median, timed};
+use crate::timing::{Taken, median, timed};
 use crate::tools;
 
 pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
@@ -26,10 +28,13 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
 }
 
 fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow::Result<()> {
-    let cluster = cluster(volume.path(), 2, None, false);
+    let mut cluster = cluster(volume.path(), 2, None, false);
+    let extra = "[store]\ndirect_io = true\n".to_owned();
+    cluster.join(&Settings { extra, fabric: None, ..Settings::default() });
+    cluster.wait_for_members();
     // Both tools read the same file in memory.
     let id = put(&cluster.nodes[0], run.big, &["--in-place", "--name", NAME])?;
-    let (receiver, pids, dest) = (&cluster.nodes[1], pids(&cluster.nodes), volume.path().join("dest"));
+    let (pids, dest) = (pids(&cluster.nodes), volume.path().join("dest"));
     let sync = || tools::run(Command::new("sync").arg(&dest));
     // XFS frees the space of a removed file in the background.
     let empty = || {
@@ -42,9 +47,8 @@ fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow
             }
         }
     };
-    let mut used = Vec::new();
-    let by_get = || {
-        let before = empty()?;
+    let by_get = |node: usize, used: &mut Vec<f64>| {
+        let (before, receiver) = (empty()?, &cluster.nodes[node]);
         let taken = timed(&pids, || get(receiver, &dest).and_then(|()| sync()));
         used.push(volume.settle()?.saturating_sub(before) as f64 / run.big_bytes as f64);
         clear(receiver, &id.to_string(), &dest);
@@ -56,11 +60,21 @@ fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow
         remove(&dest);
         taken
     };
-    let work: Vec<Contender<'_>> = vec![("velo get", Box::new(by_get)), ("cp", Box::new(by_cp))];
+    let mut used = Vec::new();
+    let work: Vec<Contender<'_>> = vec![
+        ("velo get", Box::new(|| by_get(1, &mut used))),
+        ("cp", Box::new(by_cp)),
+        ("velo get with direct I/O", Box::new(|| by_get(2, &mut Vec::new()))),
+    ];
     let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
-    let [ours, theirs] = [medians[0], medians[1]].map(|taken| gb_per_s(run.big_bytes, taken));
-    let against = format!("cp and sync {theirs:.2} GB/s");
-    report.ratio(name, (ours, "GB/s"), against, ours / theirs, Bars::new(1.0 / 1.15, 1.0));
+    let mut row = |name: &str, taken: Taken, bars| {
+        let [ours, theirs] = [taken, medians[1]].map(|taken| gb_per_s(run.big_bytes, taken));
+        let cores = taken.cpu_seconds / taken.seconds;
+        let against = format!("cp and sync {theirs:.2} GB/s; the nodes kept {cores:.1} cores busy");
+        report.ratio(name, (ours, "GB/s"), against, ours / theirs, bars);
+    };
+    row(name, medians[0], Bars::new(1.0 / 1.15, 1.0));
+    row(&format!("{name}, with direct I/O"), medians[2], Bars::NONE);
     report.at_most(&format!("{name}, disk usage"), median(used), "× size", 1.02, 1.0);
     Ok(())
 }

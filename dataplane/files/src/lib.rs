@@ -1,6 +1,6 @@
 //! Large files, piece by piece: where they have data, work on all cores, and versions of one image with the deltas between them.
 //!
-//! The formats are those of `velo-object`; this crate reads and writes files that its caller has opened, and opens none itself. The store
+//! The formats are those of `velo-object`; this crate reads and writes files that its caller has opened, and opens none by name. The store
 //! uses [`extents`], [`cores`] and [`link_open_file()`]; the command line and the benches use all of it.
 //!
 //! - [`Version`] is a version of an image: a file, and the deltas that lead from it to that version. It is read piece by piece, so that
@@ -14,6 +14,7 @@
 
 mod bodies;
 pub mod cores;
+mod direct;
 pub mod disk;
 mod encode;
 mod error;

@@ -7,11 +7,12 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 
 use rustix::fs::{OFlags, fcntl_getfl};
 use velo_object::PIECE_BYTES;
 
+use crate::direct;
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
 use crate::memory::{LARGE_PAGE_BYTES, make_large_page};
 use crate::stamp::is_in_memory;
@@ -19,12 +20,15 @@ use crate::stamp::is_in_memory;
 /// Requests for a large page that may fail in a row. Linux before 6.1 refuses all, and fragmented memory makes them slow.
 const FAILURES: u32 = 4;
 
-/// Writes into one file that has its final size and no data yet. Zeros stay holes.
+/// Writes into one file that has its final size.
 #[derive(Debug)]
 pub struct PieceWriter {
     size_bytes: u64,
-    /// Also taken for each write: the kernel lets one in at a time, and spins for the next on a core that others may need.
-    pages: Mutex<LargePages>,
+    /// The same file, opened for direct I/O.
+    direct: Option<File>,
+    /// Also held exclusively for each write into the page cache: the kernel lets one in at a time, and spins for the next on a core that others may
+    /// need. Direct writes share it. They must not overlap such a write, whose large page can cover their range.
+    pages: RwLock<LargePages>,
 }
 
 #[derive(Debug)]
@@ -41,18 +45,57 @@ impl PieceWriter {
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let possible = size_bytes >= LARGE_PAGE_BYTES && is_in_memory(file) && is_readable();
         let attempts_left = if possible { FAILURES } else { 0 };
-        Self { size_bytes, pages: Mutex::new(LargePages { attempts_left, begun: HashMap::new() }) }
+        let pages = RwLock::new(LargePages { attempts_left, begun: HashMap::new() });
+        Self { size_bytes, direct: None, pages }
     }
 
-    fn lock(&self) -> MutexGuard<'_, LargePages> {
-        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
+    /// A writer that bypasses the page cache if the file permits it.
+    pub fn uncached(file: &File, size_bytes: u64) -> Self {
+        Self { direct: direct::reopen(file), ..Self::new(file, size_bytes) }
     }
 
-    /// Writes a piece.
+    fn lock(&self) -> RwLockWriteGuard<'_, LargePages> {
+        self.pages.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Calls `write` with the descriptor for direct I/O. False if the bytes must go through the page cache.
+    fn write_directly(
+        &self,
+        bytes: &[u8],
+        offset_bytes: u64,
+        write: fn(&File, &[u8], u64) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        let Some(file) = self.direct.as_ref().filter(|_| direct::is_aligned(bytes, offset_bytes)) else {
+            return Ok(false);
+        };
+        let _shared = self.pages.read().unwrap_or_else(PoisonError::into_inner);
+        match write(file, bytes, offset_bytes) {
+            // The disk needs a larger alignment.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    /// Writes a piece over whatever the file has there.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn overwrite(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
+        if self.write_directly(bytes, offset_bytes, File::write_all_at)? {
+            return Ok(());
+        }
+        let _alone = self.lock();
+        file.write_all_at(bytes, offset_bytes)
+    }
+
+    /// Writes a piece where the file has no data yet. Zeros stay holes.
     ///
     /// # Errors
     /// What the system says.
     pub fn write(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
+        if self.write_directly(bytes, offset_bytes, write_sparse)? {
+            return Ok(());
+        }
         let mut pages = self.lock();
         let page = offset_bytes - offset_bytes % LARGE_PAGE_BYTES;
         let zeros = || bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| velo_simd::is_zero(block));
@@ -97,6 +140,8 @@ impl PieceWriter {
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
+    use velo_object::PageBuffer;
+
     use super::*;
 
     #[test]
@@ -134,6 +179,45 @@ mod tests {
             assert!(
                 rounds_up || file.metadata().expect("a file").blocks() * 512 <= data_bytes + PIECE_BYTES / 4
             );
+        }
+    }
+
+    #[test]
+    fn readers_see_each_direct_write_as_soon_as_it_has_ended() {
+        const PIECE: usize = PIECE_BYTES as usize;
+        // Piece 3 is a hole, half of piece 4 is zeros, and the last piece is too short for direct I/O.
+        let mut content = PageBuffer::new(23 * PIECE + 1000);
+        content.chunks_mut(PIECE).zip(1..).for_each(|(piece, byte)| piece.fill(byte));
+        content[3 * PIECE..4 * PIECE + PIECE / 2].fill(0);
+        for had_data in [false, true] {
+            let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
+            file.set_len(content.len() as u64).expect("its size");
+            if had_data {
+                file.write_all_at(&vec![99; content.len()], 0).expect("room");
+            }
+            let writer = PieceWriter::uncached(&file, content.len() as u64);
+            let write = if had_data { PieceWriter::overwrite } else { PieceWriter::write };
+            let pieces: Vec<_> = content.chunks(PIECE).enumerate().collect();
+            std::thread::scope(|scope| {
+                for first in 0..4 {
+                    let (pieces, file, writer) = (&pieces, &file, &writer);
+                    scope.spawn(move || {
+                        for (index, piece) in pieces.iter().rev().skip(first).step_by(4) {
+                            let (mut found, offset) = (vec![1; piece.len()], (index * PIECE) as u64);
+                            // The page cache then has the old bytes.
+                            file.read_exact_at(&mut found, offset).expect("readable");
+                            write(writer, file, piece, offset).expect("room");
+                            file.read_exact_at(&mut found, offset).expect("readable");
+                            assert!(found == *piece, "piece {index}");
+                        }
+                    });
+                }
+            });
+            file.sync_data().expect("flushed");
+            let mut found = vec![1; content.len()];
+            file.read_exact_at(&mut found, 0).expect("all of it");
+            assert!(found == *content);
+            assert!(had_data || file.metadata().expect("a file").blocks() * 512 < 22 * PIECE_BYTES);
         }
     }
 }

@@ -57,14 +57,15 @@ pub fn settle(stamp: &Stamp) -> bool {
     }
 }
 
-const EXT: u32 = 0xEF53;
-const XFS: u32 = 0x5846_5342;
+pub(crate) const EXT: u32 = 0xEF53;
+pub(crate) const XFS: u32 = 0x5846_5342;
 const BTRFS: u32 = 0x9123_683E;
 const BCACHEFS: u32 = 0xCA45_1A4E;
 const F2FS: u32 = 0xF2F5_2010;
 const TMPFS: u32 = 0x0102_1994;
 
-fn system(file: impl AsFd) -> Option<u32> {
+/// The kind of file system that a file is on.
+pub(crate) fn system(file: impl AsFd) -> Option<u32> {
     rustix::fs::fstatfs(file).ok().map(|system| system.f_type as u32)
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -24,6 +24,9 @@ use crate::volume::Volume;
 use crate::{Durability, StageKind, StoreError};
 use velo_files::extents::punch;
 use velo_files::{PieceWriter, begin_writeback};
+
+/// Smaller blobs go through the page cache also with [`crate::StoreOptions::direct_io`].
+const DIRECT_MIN_BYTES: u64 = 16 << 20;
 
 /// Where a transfer stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,12 +96,15 @@ impl Staging {
     pub(crate) fn new(inner: &Arc<Inner>, made: Made) -> Arc<Self> {
         let committed = made.file.is_none();
         let flushed = inner.durability == Durability::Fsync;
+        // A pack is read again when it is committed.
+        let uncached = inner.direct_io && made.kind == StageKind::Blob && made.size_bytes >= DIRECT_MIN_BYTES;
+        let writer = if uncached { PieceWriter::uncached } else { PieceWriter::new };
         Arc::new(Self {
             id: made.id,
             pieces: Pieces::new(made.size_bytes),
             kind: made.kind,
             outboard: made.outboard,
-            writer: made.file.as_ref().map(|file| PieceWriter::new(file, made.size_bytes)),
+            writer: made.file.as_ref().map(|file| writer(file, made.size_bytes)),
             file: made.file,
             reader: made.reader,
             map: made.map,
@@ -215,7 +221,7 @@ impl Staging {
         let offset = piece.offset_bytes();
         let hole = piece.is_hole();
         let written = match piece.bytes() {
-            Some(bytes) if self.dirty => file.write_all_at(bytes, offset),
+            Some(bytes) if self.dirty => writer.overwrite(file, bytes, offset),
             Some(bytes) => writer.write(file, bytes, offset),
             None if self.dirty => punch(file, offset, len),
             None => writer.hole(file, offset),

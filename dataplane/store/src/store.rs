@@ -62,6 +62,7 @@ pub(crate) enum Slot {
 pub(crate) struct Inner {
     pub threads: usize,
     pub durability: Durability,
+    pub direct_io: bool,
     pub index: Index,
     pub book: Book,
     pub files: Files,
@@ -126,6 +127,7 @@ impl Store {
         let inner = Arc::new(Inner {
             threads,
             durability: options.durability,
+            direct_io: options.direct_io,
             index,
             book,
             files: Files::default(),

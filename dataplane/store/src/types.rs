@@ -28,6 +28,8 @@ pub struct StoreOptions {
     pub capacity_bytes: Option<u64>,
     /// What a commit survives.
     pub durability: Durability,
+    /// Whether large transfers bypass the page cache, where the file system permits it.
+    pub direct_io: bool,
     /// Threads that hash and copy at once; 0: one for each core.
     pub threads: usize,
 }
@@ -40,6 +42,7 @@ impl StoreOptions {
             content_dirs: Vec::new(),
             capacity_bytes: None,
             durability: Durability::Fsync,
+            direct_io: false,
             threads: 0,
         }
     }
