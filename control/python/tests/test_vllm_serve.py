@@ -102,7 +102,35 @@ def test_compiled_programs(llama: Path, variables: Variables, tmp_path: Path) ->
         assert serve_on(second.node, command) == (completions, 0)
 
 
-def test_node_as_hub(llama: Path, expected: List[Completion], variables: Variables, tmp_path: Path) -> None:
+def test_weights_that_an_option_names(llama: Path, expected: List[Completion], variables: Variables, tmp_path: Path) -> None:
+    """The folder has no weights, and Velo did not write it."""
+    shutil.copytree(llama, tmp_path / "other", ignore=shutil.ignore_patterns("*.safetensors*"))
+    with two_nodes(tmp_path) as (first, second):
+        first.run("put", str(llama), "--name", "models/llama-3")
+        option = """--model-loader-extra-config '{"weights": "models/llama-3", "wait": 600}'"""
+        shell = shell_of(second.node, tmp_path / "home", variables)
+        with serving(f"vllm serve ./other --load-format velo {option} {EAGER}", tmp_path, shell) as server:
+            assert server.completions() == expected
+
+
+def test_node_as_s3(llama: Path, expected: List[Completion], variables: Variables, tmp_path: Path) -> None:
+    """The command of s3.md, for a name of the cluster."""
+    pytest.importorskip("runai_model_streamer", reason="runai-model-streamer is not installed")
+    address, secret = f"127.0.0.1:{free_port()}", "choose-a-long-secret"
+    keys = {"AWS_ACCESS_KEY_ID": "velo", "AWS_SECRET_ACCESS_KEY": secret}
+    aws = {**keys, "AWS_ENDPOINT_URL": f"http://{address}", "AWS_EC2_METADATA_DISABLED": "true"}
+    running = Running(tmp_path / "node")
+    with contextlib.ExitStack() as stack:
+        stack.callback(running.stop)
+        running.start("--init", f"--set=s3.listen={address}", "--set=s3.access_key=velo", f"--set=s3.secret_key={secret}")
+        running.run("put", str(llama), "--name", "models/llama-3:prod")
+        shell = shell_of(running.node, tmp_path / "home", {**variables, **aws})
+        with serving(f"vllm serve s3://velo/models/llama-3:prod --load-format runai_streamer {EAGER}", tmp_path, shell) as server:
+            assert server.completions() == expected
+
+
+@pytest.mark.parametrize("load_format", ["", "--load-format velo"])
+def test_node_as_hub(llama: Path, expected: List[Completion], variables: Variables, tmp_path: Path, load_format: str) -> None:
     """Only the node knows the address of the hub."""
     port = f":{free_port()}"
     up = documented("velo up ", "huggingface.md").replace(":7444", port)
@@ -115,5 +143,5 @@ def test_node_as_hub(llama: Path, expected: List[Completion], variables: Variabl
         stack.callback(running.stop)
         running.start(*shlex.split(up)[2:], "--set", f"hub.upstream=http://127.0.0.1:{upstream.server_port}")
         shell = shell_of(running.node, tmp_path / "home", {**variables, "HF_HUB_OFFLINE": "0"})
-        with serving(f"{export}\n{serve} {EAGER}", tmp_path, shell) as server:
+        with serving(f"{export}\n{serve} {load_format} {EAGER}", tmp_path, shell) as server:
             assert server.completions() == expected

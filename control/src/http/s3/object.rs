@@ -3,6 +3,7 @@
 //! What the bucket says of an object is asked at most every `s3.revalidate_s`. A read that has begun stays with its version: if the object is replaced
 //! and the old version is not here as a whole, the read ends with an error.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,6 @@ use super::super::{ApiError, App};
 use super::conditions::{Outcome, outcome};
 use super::error::{Code, S3Error};
 use super::{Asked, Endpoint, passed_on};
-use crate::bounded::Bounded;
 use crate::imports::{ImportError, Part};
 use crate::lock;
 use crate::one_by_one::OneByOne;
@@ -55,7 +55,7 @@ const OF_ONE_ANSWER: [&str; 10] = [
 /// What buckets have said of objects, and when they were asked.
 #[derive(Debug, Default)]
 pub(super) struct Heads {
-    known: Mutex<Bounded<String, (Instant, Arc<HeaderMap>), MOST_HEADS>>,
+    known: Mutex<BTreeMap<String, (Instant, Arc<HeaderMap>)>>,
     /// How often something was forgotten: an answer that was on its way then may be out of date.
     forgotten: AtomicU64,
     asking: OneByOne,
@@ -63,7 +63,7 @@ pub(super) struct Heads {
 
 impl Heads {
     fn get(&self, place: &str, is_current: impl Fn(Instant) -> bool) -> Option<Arc<HeaderMap>> {
-        let mut heads = lock(&self.known);
+        let heads = lock(&self.known);
         heads.get(place).filter(|(asked, _)| is_current(*asked)).map(|(_, head)| Arc::clone(head))
     }
 
@@ -86,6 +86,9 @@ impl Heads {
             let said = Arc::new(said);
             let mut known = lock(&self.known);
             if self.forgotten.load(Ordering::Acquire) == forgotten {
+                if known.len() >= MOST_HEADS {
+                    known.pop_first();
+                }
                 known.insert(place, (asked, Arc::clone(&said)));
             }
             said
@@ -103,7 +106,7 @@ impl Heads {
     pub(super) fn forget_all(&self, beginning: &str) {
         let mut known = lock(&self.known);
         self.forgotten.fetch_add(1, Ordering::AcqRel);
-        known.retain(|place| !place.starts_with(beginning));
+        known.retain(|place, _| !place.starts_with(beginning));
     }
 }
 
