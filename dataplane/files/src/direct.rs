@@ -19,7 +19,8 @@ pub(crate) fn reopen(file: &File) -> Option<File> {
     if !is_writable || !matches!(system(file)?, EXT | XFS) || !file.metadata().ok()?.is_file() {
         return None;
     }
-    let flags = OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+    // Without NONBLOCK this would wait for a caller that holds a lease.
+    let flags = OFlags::WRONLY | OFlags::DIRECT | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     rustix::fs::open(path, flags, Mode::empty()).ok().map(File::from)
 }

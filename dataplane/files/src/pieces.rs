@@ -24,15 +24,16 @@ const FAILURES: u32 = 4;
 #[derive(Debug)]
 pub struct PieceWriter {
     size_bytes: u64,
-    /// The same file, opened for direct I/O.
-    direct: Option<File>,
     /// Also held exclusively for each write into the page cache: the kernel lets one in at a time, and spins for the next on a core that others may
     /// need. Direct writes share it. They must not overlap such a write, whose large page can cover their range.
-    pages: RwLock<LargePages>,
+    state: RwLock<State>,
 }
 
 #[derive(Debug)]
-struct LargePages {
+struct State {
+    /// The same file, opened for direct I/O.
+    direct: Option<File>,
+    /// Requests for a large page that may still fail.
     attempts_left: u32,
     /// Pairs of which one piece has come, by their offset, and whether they have a large page.
     begun: HashMap<u64, bool>,
@@ -45,17 +46,23 @@ impl PieceWriter {
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let possible = size_bytes >= LARGE_PAGE_BYTES && is_in_memory(file) && is_readable();
         let attempts_left = if possible { FAILURES } else { 0 };
-        let pages = RwLock::new(LargePages { attempts_left, begun: HashMap::new() });
-        Self { size_bytes, direct: None, pages }
+        Self { size_bytes, state: RwLock::new(State { direct: None, attempts_left, begun: HashMap::new() }) }
     }
 
     /// A writer that bypasses the page cache if the file permits it.
     pub fn uncached(file: &File, size_bytes: u64) -> Self {
-        Self { direct: direct::reopen(file), ..Self::new(file, size_bytes) }
+        let writer = Self::new(file, size_bytes);
+        writer.lock().direct = direct::reopen(file);
+        writer
     }
 
-    fn lock(&self) -> RwLockWriteGuard<'_, LargePages> {
-        self.pages.write().unwrap_or_else(PoisonError::into_inner)
+    /// From now on all writes go through the page cache.
+    pub fn use_page_cache(&self) {
+        self.lock().direct = None;
+    }
+
+    fn lock(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls `write` with the descriptor for direct I/O. False if the bytes must go through the page cache.
@@ -65,10 +72,10 @@ impl PieceWriter {
         offset_bytes: u64,
         write: fn(&File, &[u8], u64) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let Some(file) = self.direct.as_ref().filter(|_| direct::is_aligned(bytes, offset_bytes)) else {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let Some(file) = state.direct.as_ref().filter(|_| direct::is_aligned(bytes, offset_bytes)) else {
             return Ok(false);
         };
-        let _shared = self.pages.read().unwrap_or_else(PoisonError::into_inner);
         match write(file, bytes, offset_bytes) {
             // The disk needs a larger alignment.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
@@ -218,6 +225,8 @@ mod tests {
             file.read_exact_at(&mut found, 0).expect("all of it");
             assert!(found == *content);
             assert!(had_data || file.metadata().expect("a file").blocks() * 512 < 22 * PIECE_BYTES);
+            writer.use_page_cache();
+            assert!(!writer.write_directly(pieces[0].1, 0, write_sparse).expect("nothing is written"));
         }
     }
 }

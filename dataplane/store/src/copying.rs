@@ -40,6 +40,7 @@ impl Store {
             Ok(_) | Err(StoreError::InUse(_) | StoreError::Full { .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
+        staging.use_page_cache();
         let mut copies = lock(&self.0.copies);
         if copies.contains(&id) {
             return Ok(Some(staging));

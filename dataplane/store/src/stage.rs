@@ -185,6 +185,11 @@ impl Staging {
         self.outboard.as_ref().is_some_and(Outboard::is_confirmed) || self.has(self.pieces.last())
     }
 
+    /// Its pieces are read as soon as they are written, so direct I/O would only delay them.
+    pub(crate) fn use_page_cache(&self) {
+        self.writer.iter().for_each(PieceWriter::use_page_cache);
+    }
+
     pub(crate) fn reader(&self) -> Option<Arc<File>> {
         self.reader.clone()
     }
