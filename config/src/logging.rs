@@ -55,9 +55,11 @@ pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
     init(Registry::default().with(lines).with(filter), service, &config.collector)
 }
 
-/// The filter that `log.level` describes. Spaces around its parts are ignored.
+/// The filter that `log.level` describes. Spaces are ignored, and so are parts that select spans, which Velo does not have.
 fn filter(level: &str) -> Result<Targets, ParseError> {
-    level.split_whitespace().collect::<String>().parse()
+    let level: String = level.split_whitespace().collect();
+    let parts: Vec<&str> = level.split(',').filter(|part| !part.contains('[')).collect();
+    if parts.is_empty() { Ok(Targets::new()) } else { parts.join(",").parse() }
 }
 
 /// Has all that is said from now on written by `lines`, and sent to the collector if there is one.
@@ -175,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_list_of_levels_names_parts_of_the_program() {
-        let filter = filter("warn, velod=debug,velod::session=error").expect("a filter");
+        let filter = filter("warn, velod=debug,velod::session=error,[x{a=1}]=trace").expect("a filter");
         let most = |target| {
             let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
             levels.into_iter().find(|level| filter.would_enable(target, level))

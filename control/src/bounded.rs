@@ -37,10 +37,6 @@ impl<K: Hash + Eq, V, const MOST: usize> Bounded<K, V, MOST> {
     {
         self.0.pop(key);
     }
-
-    pub(crate) fn retain(&mut self, mut keeps: impl FnMut(&K) -> bool) {
-        self.0.retain(|key, _| keeps(key));
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Services that answer what a test says, for the services that use them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ impl Holders for OneHolder {
         receiver
     }
 
-    async fn named_by_all(&self, keys: &[Key]) -> BTreeMap<Key, Vec<NodeId>> {
+    async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
         keys.iter().map(|key| (*key, vec![self.0])).collect()
     }
 
@@ -108,8 +108,8 @@ impl Jobs for Deliveries {
         vec![None; trees.len()]
     }
 
-    async fn ask_trees(&self, _: &[BlobId], _: &BTreeSet<NodeId>) -> BTreeMap<(NodeId, BlobId), TreeHolding> {
-        BTreeMap::new()
+    async fn ask_trees(&self, _: &[BlobId], _: &BTreeSet<NodeId>) -> HashMap<(NodeId, BlobId), TreeHolding> {
+        HashMap::new()
     }
 }
 
