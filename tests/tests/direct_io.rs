@@ -30,9 +30,10 @@ fn large_files_bypass_the_page_cache() {
     if rustix::fs::fstatfs(open(&source)).expect("a disk").f_type as u32 != 0xEF53 {
         return skip("direct I/O: the temporary folder is not on ext4");
     }
-    if cached_bytes(open(&source)).is_none() {
+    let Some(written_bytes) = cached_bytes(open(&source)) else {
         return skip("direct I/O: fincore is not installed");
-    }
+    };
+    assert!(written_bytes >= FILE_BYTES / 8, "an ordinary write stays in the page cache");
     let [from, to, onward] = [&source, &second, &third].map(|path| path.to_str().expect("UTF-8"));
     let id = cluster.nodes[0].json(&["put", from])["id"].as_str().expect("an id").to_owned();
 

@@ -149,8 +149,9 @@ impl Node {
         dir: Arc<TempDir>,
         change: impl FnOnce(&mut DataPlaneOptions),
     ) -> Self {
-        // It reads RUST_LOG.
-        let _ = tracing_subscriber::fmt::try_init();
+        let level = std::env::var("RUST_LOG").ok().and_then(|level| level.parse().ok());
+        let lines = tracing_subscriber::fmt().with_max_level(level.unwrap_or(tracing::Level::ERROR));
+        let _ = lines.with_test_writer().try_init();
         let id = node_id(number);
         let options = StoreOptions {
             durability: Durability::Process,
