@@ -39,6 +39,8 @@ pub(crate) struct Overlay {
     path: PathBuf,
     /// Wakes when the table of mounts changes.
     table: File,
+    /// The table wakes only once for each change.
+    ended: bool,
     _content: File,
 }
 
@@ -94,7 +96,7 @@ impl Changes {
             Err(error) => return Err(failed(error.into())),
         }
         let table = File::open("/proc/self/mountinfo").map_err(MountError::Serve)?;
-        Ok(Overlay { path: path.to_owned(), table, _content: self.content })
+        Ok(Overlay { path: path.to_owned(), table, ended: false, _content: self.content })
     }
 }
 
@@ -102,11 +104,11 @@ impl Overlay {
     /// Whether somebody has removed it.
     pub(crate) fn has_ended(&mut self) -> bool {
         let mut changed = [PollFd::from_borrowed_fd(self.table.as_fd(), PollFlags::PRI)];
-        if !matches!(poll(&mut changed, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })), Ok(1..)) {
-            return false;
+        if matches!(poll(&mut changed, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })), Ok(1..)) {
+            let table = fs::read("/proc/self/mountinfo");
+            self.ended |= table.is_ok_and(|table| !is_overlay_of(&table, &self.path, std::process::id()));
         }
-        let table = fs::read("/proc/self/mountinfo");
-        table.is_ok_and(|table| !is_overlay_of(&table, &self.path, std::process::id()))
+        self.ended
     }
 
     /// Removes it. Programs that use it go on with what they have open.
