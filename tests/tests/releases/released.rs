@@ -13,7 +13,8 @@ pub struct Release {
 }
 
 /// All of them, the last one first.
-pub const RELEASES: [Release; 10] = [
+pub const RELEASES: [Release; 11] = [
+    Release { version: "0.11.0", commit: "c8341c5d3c799a5f30c3e3926a2bd69a337b10ee" },
     Release { version: "0.10.0", commit: "e447cf8b7b70349d2b6db44397ac534554e2f920" },
     Release { version: "0.9.0", commit: "c976855fd8c0f50f19de025a9fa1898eff852618" },
     Release { version: "0.8.0", commit: "511468c4ace2f320fa7b5126645f3d9849934da1" },
