@@ -25,7 +25,7 @@ pub use fabric::{Dpdk, Fabric, Fabrics, Rdma, Subnet, Udp, Xdp};
 pub use format::{FORMAT, FormatError};
 pub use load::default_file;
 pub use paths::Paths;
-pub use value::{Bytes, Count, Durability, LogFormat, Pin, Poll, Rate};
+pub use value::{Bytes, Count, DirectIo, Durability, LogFormat, Pin, Poll, Rate};
 
 /// The commented default file.
 pub const DEFAULT_FILE: &str = include_str!("../velo.toml");
@@ -258,7 +258,7 @@ pub struct Store {
     /// What an acknowledged write survives.
     pub durability: Durability,
     /// Whether large transfers bypass the page cache.
-    pub direct_io: bool,
+    pub direct_io: DirectIo,
     /// Memory for pieces that peers ask for again and again, besides [`Dataplane::memory`]; 0 for none.
     pub hot_memory: Bytes,
 }

@@ -203,11 +203,10 @@ impl Merge {
         let bad =
             |message: String| ConfigError::Value { key: key.into(), message, location: location.clone() };
         let value = match default {
-            Value::Boolean(_) => match text {
-                "true" | "1" | "yes" | "on" => Value::Boolean(true),
-                "false" | "0" | "no" | "off" => Value::Boolean(false),
-                _ => return Err(bad(format!("`{text}` is neither true nor false"))),
-            },
+            Value::Boolean(_) => Value::Boolean(
+                crate::value::switch(text)
+                    .ok_or_else(|| bad(format!("`{text}` is neither true nor false")))?,
+            ),
             Value::Integer(_) => {
                 Value::Integer(text.parse().map_err(|_| bad(format!("`{text}` is not a whole number")))?)
             }

@@ -228,6 +228,59 @@ pub enum Poll {
     Busy,
 }
 
+/// Whether large received files bypass the page cache: `"auto"`, `true` or `false`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum DirectIo {
+    /// On small hosts with fast disks, until the file is read.
+    #[default]
+    Auto,
+    /// Wherever the file system permits it.
+    On,
+    /// Never.
+    Off,
+}
+
+impl Serialize for DirectIo {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Auto => serializer.serialize_str("auto"),
+            Self::On | Self::Off => serializer.serialize_bool(*self == Self::On),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for DirectIo {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Word;
+        impl Visitor<'_> for Word {
+            type Value = DirectIo;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("\"auto\", true or false")
+            }
+            fn visit_bool<E: de::Error>(self, on: bool) -> Result<DirectIo, E> {
+                Ok(if on { DirectIo::On } else { DirectIo::Off })
+            }
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<DirectIo, E> {
+                match switch(text) {
+                    Some(on) => self.visit_bool(on),
+                    None if text == "auto" => Ok(DirectIo::Auto),
+                    None => Err(E::custom(format!("`{text}` is not \"auto\", true or false"))),
+                }
+            }
+        }
+        deserializer.deserialize_any(Word)
+    }
+}
+
+/// True or false, as flags and environment variables may spell them.
+pub(crate) fn switch(text: &str) -> Option<bool> {
+    match text {
+        "true" | "1" | "yes" | "on" => Some(true),
+        "false" | "0" | "no" | "off" => Some(false),
+        _ => None,
+    }
+}
+
 /// Whether workers are pinned to cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

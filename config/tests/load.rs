@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use velo_config::{Bytes, Config, ConfigError, Count, DEFAULT_FILE, Fabric, Location, Poll, Rate};
+use velo_config::{Bytes, Config, ConfigError, Count, DEFAULT_FILE, DirectIo, Fabric, Location, Poll, Rate};
 
 fn from(text: &str) -> Result<Config, ConfigError> {
     Config::from_toml(Path::new("velo.toml"), text)
@@ -197,4 +197,20 @@ fn directories_for_content_are_absolute_and_differ() {
         let said = load(dirs).expect_err("invalid").to_string();
         assert!(said.contains("store.dirs") && said.contains(cause), "{said}");
     }
+}
+
+#[test]
+fn direct_io_is_auto_or_a_switch() {
+    use DirectIo::{Auto, Off, On};
+    for (text, value) in [("true", On), ("false", Off), ("\"auto\"", Auto)] {
+        let config = from(&format!("[store]\ndirect_io = {text}\n")).unwrap();
+        assert_eq!(config.store.direct_io, value);
+        assert!(toml::to_string(&config).unwrap().contains(&format!("direct_io = {text}\n")));
+    }
+    let load = |text| Config::load(None, env(&[("VELO_STORE_DIRECT_IO", text)]), &[]);
+    for (text, value) in [("1", On), ("yes", On), ("off", Off), ("false", Off), ("auto", Auto)] {
+        assert_eq!(load(text).unwrap().store.direct_io, value);
+    }
+    let error = load("often").unwrap_err().to_string();
+    assert!(error.contains("store.direct_io") && error.contains("true or false"), "{error}");
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Context;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
-use velo_config::{Config, Durability};
+use velo_config::{Config, DirectIo, Durability};
 use velo_store::{Store, StoreOptions};
 
 use crate::engine::{DataPlane, DataPlaneOptions};
@@ -81,6 +81,15 @@ fn make_run_dir(dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create {}: choose another `node.data_dir`", dir.display()))
 }
 
+/// On a small host, filling the page cache takes processors that a transfer needs. Larger hosts keep received files in memory for their next reader.
+fn direct_io(setting: DirectIo, processors: Option<usize>) -> velo_files::DirectIo {
+    match (setting, processors) {
+        (DirectIo::On, _) => velo_files::DirectIo::Always,
+        (DirectIo::Auto, Some(..=4)) => velo_files::DirectIo::WhileFaster,
+        (DirectIo::Auto | DirectIo::Off, _) => velo_files::DirectIo::Never,
+    }
+}
+
 fn open_store(config: &Config) -> anyhow::Result<Store> {
     let options = StoreOptions {
         dir: config.paths().store_dir(),
@@ -90,7 +99,7 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
             Durability::Fsync => velo_store::Durability::Fsync,
             Durability::Process => velo_store::Durability::Process,
         },
-        direct_io: config.store.direct_io,
+        direct_io: direct_io(config.store.direct_io, velo_topology::online_processors()),
         threads: 0,
     };
     let new = !options.dir.join("index").exists();
@@ -108,4 +117,19 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
         tracing::error!(%blob, "damaged content is in quarantine: get it again");
     }
     Ok(store)
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_files::DirectIo::{Always, Never, WhileFaster};
+
+    use super::*;
+
+    #[test]
+    fn only_small_hosts_use_direct_io_by_default() {
+        let on_hosts = |setting| [Some(2), Some(4), Some(5), None].map(|count| direct_io(setting, count));
+        assert_eq!(on_hosts(DirectIo::default()), [WhileFaster, WhileFaster, Never, Never]);
+        assert_eq!(on_hosts(DirectIo::On), [Always; 4]);
+        assert_eq!(on_hosts(DirectIo::Off), [Never; 4]);
+    }
 }

@@ -50,3 +50,22 @@ fn large_files_bypass_the_page_cache() {
     cluster.nodes[2].ok(&["get", &id, onward]);
     assert!(same_file(&source, &second) && same_file(&source, &third));
 }
+
+/// The file is just large enough for direct I/O on a small host.
+#[test]
+fn two_receivers_with_default_settings_get_the_right_bytes() {
+    let cluster = Cluster::start(3);
+    let source = cluster.path("source");
+    random_file(&source, 2, (256 << 20) + 1000);
+    let put = cluster.nodes[0].json(&["put", "--in-place", source.to_str().expect("UTF-8")]);
+    let id = put["id"].as_str().expect("an id");
+    std::thread::scope(|scope| {
+        for (node, name) in cluster.nodes[1..].iter().zip(["second", "third"]) {
+            let (source, destination) = (&source, cluster.path(name));
+            scope.spawn(move || {
+                node.ok(&["get", id, destination.to_str().expect("UTF-8")]);
+                assert!(same_file(source, &destination));
+            });
+        }
+    });
+}

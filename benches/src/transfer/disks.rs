@@ -1,4 +1,4 @@
-//! `velo get` onto a disk, with default settings and with direct I/O, beside `cp` and `sync`: the time, and the space that is used afterwards.
+//! `velo get` onto a disk, with default settings and without direct I/O, beside `cp` and `sync`: the time, and the space that is used afterwards.
 
 use std::process::Command;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
 
 fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow::Result<()> {
     let mut cluster = cluster(volume.path(), 2, None, false);
-    let extra = "[store]\ndirect_io = true\n".to_owned();
+    let extra = "[store]\ndirect_io = false\n".to_owned();
     cluster.join(&Settings { extra, fabric: None, ..Settings::default() });
     cluster.wait_for_members();
     // Both tools read the same file in memory.
@@ -64,7 +64,7 @@ fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow
     let work: Vec<Contender<'_>> = vec![
         ("velo get", Box::new(|| by_get(1, &mut used))),
         ("cp", Box::new(by_cp)),
-        ("velo get with direct I/O", Box::new(|| by_get(2, &mut Vec::new()))),
+        ("velo get without direct I/O", Box::new(|| by_get(2, &mut Vec::new()))),
     ];
     let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
     let mut row = |name: &str, taken: Taken, bars| {
@@ -74,7 +74,7 @@ fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow
         report.ratio(name, (ours, "GB/s"), against, ours / theirs, bars);
     };
     row(name, medians[0], Bars::new(1.0 / 1.15, 1.0));
-    row(&format!("{name}, with direct I/O"), medians[2], Bars::NONE);
+    row(&format!("{name}, without direct I/O"), medians[2], Bars::NONE);
     report.at_most(&format!("{name}, disk usage"), median(used), "× size", 1.02, 1.0);
     Ok(())
 }

@@ -1,7 +1,12 @@
 //! Direct I/O: writes that go from the caller's memory to the disk, and not into the page cache.
 
 use std::fs::File;
+use std::io;
 use std::os::fd::AsRawFd as _;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags, fcntl_getfl};
 
@@ -10,9 +15,121 @@ use crate::stamp::{EXT, XFS, system};
 /// Address, offset and length of a direct write are multiples of this.
 const ALIGNMENT_BYTES: usize = 4096;
 
+/// [`DirectIo::WhileFaster`] needs a disk that writes at this rate, in bytes per microsecond. A slower disk limits a transfer in any case, and makes
+/// the next reader wait for long.
+const FAST_DISK_MB_PER_S: u64 = 300;
+/// The time by which a fast disk may lag behind that rate.
+const LAG: Duration = Duration::from_secs(1);
+
+/// When a file is written with direct I/O.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DirectIo {
+    /// All writes go through the page cache.
+    Never,
+    /// Until the file is read, or the disk turns out to be slow.
+    WhileFaster,
+    /// Wherever the file system permits it.
+    Always,
+}
+
+impl DirectIo {
+    /// Smaller files go through the page cache.
+    fn least_bytes(self) -> Option<u64> {
+        match self {
+            Self::Never => None,
+            Self::WhileFaster => Some(256 << 20),
+            Self::Always => Some(16 << 20),
+        }
+    }
+}
+
+/// Writes bytes at an offset.
+pub(crate) type Write = fn(&File, &[u8], u64) -> io::Result<()>;
+
+/// A file that is open for direct writes.
+#[derive(Debug)]
+pub(crate) struct Direct {
+    file: File,
+    ended: AtomicBool,
+    /// Only for [`DirectIo::WhileFaster`].
+    pace: Option<Mutex<Pace>>,
+}
+
+impl Direct {
+    /// None if this file is to go through the page cache.
+    pub(crate) fn open(file: &File, size_bytes: u64, when: DirectIo) -> Option<Self> {
+        let file = (size_bytes >= when.least_bytes()?).then(|| reopen(file))??;
+        let pace = (when == DirectIo::WhileFaster).then(Mutex::default);
+        Some(Self { file, ended: AtomicBool::new(false), pace })
+    }
+
+    /// Refuses all further writes.
+    pub(crate) fn end(&self) {
+        self.ended.store(true, Relaxed);
+    }
+
+    /// Somebody reads the file.
+    pub(crate) fn note_reader(&self) {
+        if self.pace.is_some() {
+            self.end();
+        }
+    }
+
+    /// False if the bytes must go through the page cache.
+    pub(crate) fn write(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
+        if self.ended.load(Relaxed) || !is_aligned(bytes, offset_bytes) {
+            return Ok(false);
+        }
+        let pace = || self.pace.as_ref().map(|pace| pace.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some(mut pace) = pace() {
+            pace.begin(Instant::now());
+        }
+        let written = write(&self.file, bytes, offset_bytes);
+        if pace().is_some_and(|mut pace| !pace.end(Instant::now(), bytes.len() as u64)) {
+            self.end();
+        }
+        match written {
+            // The disk needs a larger alignment.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+}
+
+/// The rate at which a file is written. Only the time in which a write is under way counts, so a slow network does not lower it.
+#[derive(Debug, Default)]
+struct Pace {
+    writes: u32,
+    /// When `lag` was last brought up to date.
+    counted: Option<Instant>,
+    /// How far the writes are behind a fast disk. Being ahead earns no credit, so a disk that is throttled later is noticed as soon.
+    lag: Duration,
+}
+
+impl Pace {
+    fn advance(&mut self, now: Instant) {
+        if let Some(counted) = self.counted.replace(now).filter(|_| self.writes > 0) {
+            self.lag += now - counted;
+        }
+    }
+
+    fn begin(&mut self, now: Instant) {
+        self.advance(now);
+        self.writes += 1;
+    }
+
+    /// Whether the disk has been fast so far.
+    fn end(&mut self, now: Instant, bytes: u64) -> bool {
+        self.advance(now);
+        self.writes -= 1;
+        self.lag = self.lag.saturating_sub(Duration::from_micros(bytes / FAST_DISK_MB_PER_S));
+        self.lag <= LAG
+    }
+}
+
 /// Opens a file again, for direct writes. None if this process may not open it, or if it is not on ext4 or XFS. These two keep the page cache
 /// correct for programs that read the file meanwhile.
-pub(crate) fn reopen(file: &File) -> Option<File> {
+fn reopen(file: &File) -> Option<File> {
     // The descriptor can be a caller's. The new one must permit nothing more.
     let flags = fcntl_getfl(file).ok()?;
     let is_writable = flags.intersects(OFlags::WRONLY | OFlags::RDWR) && !flags.contains(OFlags::APPEND);
@@ -26,13 +143,53 @@ pub(crate) fn reopen(file: &File) -> Option<File> {
 }
 
 /// Whether these bytes can be written directly at this offset.
-pub(crate) fn is_aligned(bytes: &[u8], offset_bytes: u64) -> bool {
+fn is_aligned(bytes: &[u8], offset_bytes: u64) -> bool {
     (bytes.as_ptr().addr() | bytes.len() | offset_bytes as usize).is_multiple_of(ALIGNMENT_BYTES)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The rounds that pass before a disk counts as slow. In each, `writes` of 1 MB run side by side for `write_us`, and a pause follows.
+    fn fast_rounds(writes: u32, write_us: u64, pause_us: u64) -> usize {
+        let (mut pace, mut now) = (Pace::default(), Instant::now());
+        let is_fast = |_: &u32| {
+            (0..writes).for_each(|_| pace.begin(now));
+            now += Duration::from_micros(write_us);
+            let fast = (0..writes).all(|_| pace.end(now, 1_000_000));
+            now += Duration::from_micros(pause_us);
+            fast
+        };
+        (0..10_000).take_while(is_fast).count()
+    }
+
+    #[test]
+    fn a_slow_disk_is_told_from_a_slow_network() {
+        assert_eq!(fast_rounds(1, 1_000, 100_000), 10_000, "1,000 MB/s with long pauses");
+        assert_eq!(fast_rounds(4, 4_000, 0), 10_000, "1,000 MB/s with four writes at a time");
+        assert_eq!(fast_rounds(1, 8_000, 0), 214, "125 MB/s");
+        assert!(fast_rounds(2, 8_000, 0) < 800, "250 MB/s");
+    }
+
+    #[test]
+    fn a_reader_ends_direct_writes_unless_they_were_demanded() {
+        let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
+        assert!(Direct::open(&file, 1 << 40, DirectIo::Never).is_none());
+        assert!(Direct::open(&file, 100 << 20, DirectIo::WhileFaster).is_none());
+        let page = velo_object::PageBuffer::new(ALIGNMENT_BYTES);
+        for when in [DirectIo::WhileFaster, DirectIo::Always] {
+            let Some(direct) = Direct::open(&file, 1 << 30, when) else {
+                return assert!(reopen(&file).is_none());
+            };
+            let writes = || direct.write(&page, 0, |_, _, _| Ok(())).expect("no error");
+            assert!(writes());
+            direct.note_reader();
+            assert_eq!(writes(), when == DirectIo::Always);
+            direct.end();
+            assert!(!writes());
+        }
+    }
 
     #[test]
     fn only_a_writable_file_on_a_disk_is_opened_again() {

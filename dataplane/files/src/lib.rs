@@ -37,6 +37,7 @@ mod write;
 #[allow(unsafe_code)]
 mod writeback;
 
+pub use direct::DirectIo;
 pub use encode::{Changed, Encoded, Encoding, New, changed_pieces, encode};
 pub use error::FileError;
 pub use link::link_open_file;

@@ -12,7 +12,7 @@ use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 use rustix::fs::{OFlags, fcntl_getfl};
 use velo_object::PIECE_BYTES;
 
-use crate::direct;
+use crate::direct::{Direct, DirectIo, Write};
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
 use crate::memory::{LARGE_PAGE_BYTES, make_large_page};
 use crate::stamp::is_in_memory;
@@ -24,6 +24,8 @@ const FAILURES: u32 = 4;
 #[derive(Debug)]
 pub struct PieceWriter {
     size_bytes: u64,
+    /// The same file, opened for direct I/O.
+    direct: Option<Direct>,
     /// Also held exclusively for each write into the page cache: the kernel lets one in at a time, and spins for the next on a core that others may
     /// need. Direct writes share it. They must not overlap such a write, whose large page can cover their range.
     state: RwLock<State>,
@@ -31,8 +33,6 @@ pub struct PieceWriter {
 
 #[derive(Debug)]
 struct State {
-    /// The same file, opened for direct I/O.
-    direct: Option<File>,
     /// Requests for a large page that may still fail.
     attempts_left: u32,
     /// Pairs of which one piece has come, by their offset, and whether they have a large page.
@@ -46,19 +46,22 @@ impl PieceWriter {
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let possible = size_bytes >= LARGE_PAGE_BYTES && is_in_memory(file) && is_readable();
         let attempts_left = if possible { FAILURES } else { 0 };
-        Self { size_bytes, state: RwLock::new(State { direct: None, attempts_left, begun: HashMap::new() }) }
+        Self { size_bytes, direct: None, state: RwLock::new(State { attempts_left, begun: HashMap::new() }) }
     }
 
-    /// A writer that bypasses the page cache if the file permits it.
-    pub fn uncached(file: &File, size_bytes: u64) -> Self {
-        let writer = Self::new(file, size_bytes);
-        writer.lock().direct = direct::reopen(file);
-        writer
+    /// A writer that may bypass the page cache.
+    pub fn with_direct_io(file: &File, size_bytes: u64, when: DirectIo) -> Self {
+        Self { direct: Direct::open(file, size_bytes, when), ..Self::new(file, size_bytes) }
     }
 
     /// From now on all writes go through the page cache.
     pub fn use_page_cache(&self) {
-        self.lock().direct = None;
+        self.direct.iter().for_each(Direct::end);
+    }
+
+    /// Somebody reads the file, which ends [`DirectIo::WhileFaster`]. This does not block.
+    pub fn note_reader(&self) {
+        self.direct.iter().for_each(Direct::note_reader);
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, State> {
@@ -66,21 +69,10 @@ impl PieceWriter {
     }
 
     /// Calls `write` with the descriptor for direct I/O. False if the bytes must go through the page cache.
-    fn write_directly(
-        &self,
-        bytes: &[u8],
-        offset_bytes: u64,
-        write: fn(&File, &[u8], u64) -> io::Result<()>,
-    ) -> io::Result<bool> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(file) = state.direct.as_ref().filter(|_| direct::is_aligned(bytes, offset_bytes)) else {
-            return Ok(false);
-        };
-        match write(file, bytes, offset_bytes) {
-            // The disk needs a larger alignment.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
-            written => written.map(|()| true),
-        }
+    fn write_directly(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
+        let Some(direct) = &self.direct else { return Ok(false) };
+        let _shared = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        direct.write(bytes, offset_bytes, write)
     }
 
     /// Writes a piece over whatever the file has there.
@@ -202,7 +194,7 @@ mod tests {
             if had_data {
                 file.write_all_at(&vec![99; content.len()], 0).expect("room");
             }
-            let writer = PieceWriter::uncached(&file, content.len() as u64);
+            let writer = PieceWriter::with_direct_io(&file, content.len() as u64, DirectIo::Always);
             let write = if had_data { PieceWriter::overwrite } else { PieceWriter::write };
             let pieces: Vec<_> = content.chunks(PIECE).enumerate().collect();
             std::thread::scope(|scope| {

@@ -113,6 +113,7 @@ impl Store {
         let Some(reader) = staging.reader().filter(|_| !staging.is_sink() && staging.size_is_proven()) else {
             return Err(StoreError::NotFound(*id));
         };
+        staging.note_reader();
         let file = open_again(&reader)?;
         if file.metadata().at(staging.path())?.nlink() == 0 {
             // This transfer was given up just now, maybe because the blob has come in another way.
@@ -165,6 +166,7 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
     let not_here = StoreError::NotHere { blob: *id, start: range.start, end: range.end };
     match staging.reader() {
         Some(file) if staging.covers(range.clone()) => {
+            staging.note_reader();
             let content = ServedContent::File { file, offset_bytes: range.start };
             Ok(Served { content, len_bytes: range.end - range.start, lease: Lease(None), foreign: false })
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use rustix::fs::OFlags;
-use velo_object::{BlobId, Outboard, PieceSet, Pieces, Verified};
+use velo_object::{BlobId, Order as _, Outboard, PieceSet, Pieces, Verified};
 
 use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At;
@@ -23,10 +23,7 @@ use crate::store::{Inner, Shared, Store};
 use crate::volume::Volume;
 use crate::{Durability, StageKind, StoreError};
 use velo_files::extents::punch;
-use velo_files::{PieceWriter, begin_writeback};
-
-/// Smaller blobs go through the page cache also with [`crate::StoreOptions::direct_io`].
-const DIRECT_MIN_BYTES: u64 = 16 << 20;
+use velo_files::{DirectIo, PieceWriter, begin_writeback};
 
 /// Where a transfer stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,14 +94,16 @@ impl Staging {
         let committed = made.file.is_none();
         let flushed = inner.durability == Durability::Fsync;
         // A pack is read again when it is committed.
-        let uncached = inner.direct_io && made.kind == StageKind::Blob && made.size_bytes >= DIRECT_MIN_BYTES;
-        let writer = if uncached { PieceWriter::uncached } else { PieceWriter::new };
+        let direct_io = if made.kind == StageKind::Blob { inner.direct_io } else { DirectIo::Never };
         Arc::new(Self {
             id: made.id,
             pieces: Pieces::new(made.size_bytes),
             kind: made.kind,
             outboard: made.outboard,
-            writer: made.file.as_ref().map(|file| writer(file, made.size_bytes)),
+            writer: made
+                .file
+                .as_ref()
+                .map(|file| PieceWriter::with_direct_io(file, made.size_bytes, direct_io)),
             file: made.file,
             reader: made.reader,
             map: made.map,
@@ -188,6 +187,11 @@ impl Staging {
     /// Its pieces are read as soon as they are written, so direct I/O would only delay them.
     pub(crate) fn use_page_cache(&self) {
         self.writer.iter().for_each(PieceWriter::use_page_cache);
+    }
+
+    /// Somebody reads it while it arrives.
+    pub(crate) fn note_reader(&self) {
+        self.writer.iter().for_each(PieceWriter::note_reader);
     }
 
     pub(crate) fn reader(&self) -> Option<Arc<File>> {
@@ -406,7 +410,7 @@ impl Store {
         let inner = &*self.0;
         // Locked in one order, whoever commits.
         let mut order: Vec<&Arc<Staging>> = stagings.iter().collect();
-        order.sort_unstable_by_key(|staging| (staging.id, Arc::as_ptr(staging)));
+        order.order_by_key(|staging| (staging.id, Arc::as_ptr(staging)));
         order.dedup_by_key(|staging| Arc::as_ptr(staging));
         let mut phases: Vec<MutexGuard<'_, Phase>> =
             order.iter().map(|staging| lock(&staging.phase)).collect();
@@ -423,7 +427,7 @@ impl Store {
         let mut lost = HashMap::new();
         let mut failed = inner.flush(&arrivals);
         // From the last to the first, so that the places of the others stay.
-        failed.sort_unstable_by_key(|(at, _)| Reverse(*at));
+        failed.order_by_key(|(at, _)| Reverse(*at));
         for (at, error) in failed {
             arrivals.swap_remove(at);
             let (staging, phase) = ready.swap_remove(at);

@@ -62,7 +62,7 @@ pub(crate) enum Slot {
 pub(crate) struct Inner {
     pub threads: usize,
     pub durability: Durability,
-    pub direct_io: bool,
+    pub direct_io: velo_files::DirectIo,
     pub index: Index,
     pub book: Book,
     pub files: Files,

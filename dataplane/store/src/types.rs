@@ -28,8 +28,8 @@ pub struct StoreOptions {
     pub capacity_bytes: Option<u64>,
     /// What a commit survives.
     pub durability: Durability,
-    /// Whether large transfers bypass the page cache, where the file system permits it.
-    pub direct_io: bool,
+    /// When large transfers bypass the page cache.
+    pub direct_io: velo_files::DirectIo,
     /// Threads that hash and copy at once; 0: one for each core.
     pub threads: usize,
 }
@@ -42,7 +42,7 @@ impl StoreOptions {
             content_dirs: Vec::new(),
             capacity_bytes: None,
             durability: Durability::Fsync,
-            direct_io: false,
+            direct_io: velo_files::DirectIo::Never,
             threads: 0,
         }
     }

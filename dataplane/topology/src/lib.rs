@@ -32,6 +32,20 @@ pub fn cores() -> Vec<Core> {
     cores
 }
 
+/// How many processors the host has, including those that this process may not use.
+pub fn online_processors() -> Option<usize> {
+    count(&fs::read_to_string("/sys/devices/system/cpu/online").ok()?)
+}
+
+/// Counts a list such as `0-3,8`.
+fn count(list: &str) -> Option<usize> {
+    let lengths = list.trim().split(',').map(|range| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        Some(last.parse::<usize>().ok()?.checked_sub(first.parse().ok()?)? + 1)
+    });
+    lengths.sum()
+}
+
 /// The same cores as hwloc sees them; none where it does not know them all.
 #[cfg(feature = "hwloc")]
 fn describe_by_hwloc(cores: &[Core]) -> Option<Vec<Core>> {
@@ -68,6 +82,11 @@ fn describe_by_sysfs(cpu: usize) -> Core {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn processors_are_counted_in_all_ranges() {
+        assert_eq!(["0\n", "0-3,8,10-11\n", "", "3-1"].map(count), [Some(1), Some(7), None, None]);
+    }
 
     #[test]
     fn siblings_and_core_0_come_last() {

@@ -1,6 +1,7 @@
 //! Real nodes on file systems that are read-only, full, slow or remote, and data directories that are moved or restored.
 
 mod backup;
+mod direct;
 mod full;
 mod moving;
 mod network;

@@ -84,7 +84,11 @@ fn configurations_mean_what_they_meant() {
     for release in &RELEASES {
         let path = release.file("velo.toml");
         let text = std::fs::read_to_string(&path).expect("its default configuration");
-        let read = Config::from_toml(&path, &text).expect("each of its keys is known");
+        let mut read = Config::from_toml(&path, &text).expect("each of its keys is known");
+        // An exception in docs/compatibility.md.
+        if release.version == "0.11.0" {
+            assert_eq!(std::mem::take(&mut read.store.direct_io), velo_config::DirectIo::Off);
+        }
         assert_eq!(read, Config::default(), "a default of release {} is another one now", release.version);
     }
 }
