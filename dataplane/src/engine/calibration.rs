@@ -4,7 +4,7 @@
 //! reads were outstanding all the time. UDP stays unless TCP is clearly faster.
 
 use velo_config::Fabric;
-use velo_object::PIECE_BYTES;
+use velo_object::{Order as _, PIECE_BYTES};
 
 /// Bytes that a node receives before it measures. A node with few transfers has nothing to gain.
 const FIRST_BYTES: u64 = 256 << 20;
@@ -17,7 +17,7 @@ const PAIRS: usize = 5;
 /// Slices in a row that the other fabric carried. Then the peers lack one of the two, and measuring ends.
 const MISSES: u32 = 8;
 /// TCP is used if its rate is at least this percentage of UDP's.
-const TCP_PERCENT: u64 = 120;
+const TCP_PERCENT: u64 = 110;
 
 /// What was measured, in bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Calibration {
         if trial.rates.len() == 2 * PAIRS {
             let mut pairs: Vec<Rates> =
                 trial.rates.chunks(2).map(|pair| Rates { udp: pair[0].max(1), tcp: pair[1] }).collect();
-            pairs.sort_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
+            pairs.order_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
             *self = Self::Done(pairs[PAIRS / 2]);
             return Some(pairs[PAIRS / 2]);
         }
@@ -138,9 +138,12 @@ mod tests {
 
     #[test]
     fn tcp_is_chosen_only_if_it_is_clearly_faster() {
-        for (udp, tcp, choice) in
-            [(100, 1000, Fabric::Tcp), (1000, 1100, Fabric::Udp), (1000, 300, Fabric::Udp)]
-        {
+        for (udp, tcp, choice) in [
+            (100, 1000, Fabric::Tcp),
+            (1000, 1150, Fabric::Tcp),
+            (1000, 1050, Fabric::Udp),
+            (1000, 300, Fabric::Udp),
+        ] {
             let Calibration::Done(rates) = run(steady(udp, tcp)) else { panic!("no result") };
             assert_eq!(
                 (rates, rates.choice()),
