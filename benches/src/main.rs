@@ -2,7 +2,7 @@
 //!
 //! Every figure is a row, compared with something measured in the same run on the same machine. A full run writes
 //! `benches/results/AREA.md`, one with `--only` renews its rows there; the exit status is 1 if a row misses its bar.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod chart;
 mod fabrics;

@@ -14,7 +14,7 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_tests::content::random_file;
 use velo_tests::{Cluster, Node, Settings, wait_until};

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use velo_tests::namespaces::Hub;
 use velo_tests::repository::{Author, assert_same_repository, git, git_command, refs, try_git};

@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::thread;
 
 use anyhow::ensure;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use velo_simd::Kernels;
 
 use super::{Buffers, Effort, LARGEST, gb_per_s, read_both};

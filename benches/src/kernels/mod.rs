@@ -12,7 +12,7 @@ use std::hint::black_box;
 use std::sync::atomic::{Ordering, compiler_fence};
 use std::time::{Duration, Instant};
 
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use velo_object::PageBuffer;
 use velo_simd::{Gear, Kernels};
 

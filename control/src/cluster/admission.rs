@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use serde::{Deserialize, Serialize};
-use velo_object::NodeId;
+use velo_object::{NodeId, Order as _};
 use velo_proto::messages::{Ask, Reply};
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token};
 
@@ -163,7 +163,7 @@ impl Admission {
         let mut members = self.cluster.members();
         members.retain(|member| member.node != node);
         // This node first: it is the one that the newcomer can surely reach.
-        members.sort_by_key(|member| member.node != self.node);
+        members.order_by_key(|member| member.node != self.node);
         members.truncate(MOST_SEEDS);
         let authority = authority.certificate().to_vec();
         Ok((node, Joined { certificate: certificate.to_vec(), authority, members }))

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use futures_util::StreamExt as _;
 use tokio::sync::{Notify, mpsc};
 use velo_config::Paths;
 use velo_object::NodeId;
@@ -379,9 +378,10 @@ impl Cluster {
         members: Vec<NodeId>,
         ask: &Ask,
     ) -> Vec<(NodeId, Result<Reply, PeerError>)> {
-        let asks = futures_util::stream::iter(members)
+        let asks = members
+            .into_iter()
             .map(|node| async move { (node, self.peers.ask(node, ask, ASK_TIMEOUT).await) });
-        asks.buffer_unordered(AT_ONCE).collect().await
+        crate::tasks::each(AT_ONCE, asks).await
     }
 
     /// Takes over what gossip hears, and calls members that gossip has lost.
@@ -482,20 +482,17 @@ impl Cluster {
     /// Tells all reachable members; gives those that took all of it, and those that did not or did not answer.
     pub(crate) async fn tell_all(&self, news: Vec<News>) -> (Vec<NodeId>, Vec<NodeId>) {
         let ask = Ask::Push(news);
-        let told = futures_util::stream::iter(self.reachable())
-            .map(|node| {
-                let ask = &ask;
-                async move {
-                    let reply = self.peers.ask(node, ask, CALL_TIMEOUT).await;
-                    if let Ok(Reply::Refused(news)) = &reply {
-                        tracing::warn!(node = %node.short(), ?news, "a member rejected an update from this node");
-                    }
-                    (node, matches!(reply, Ok(Reply::Done)))
+        let told = self.reachable().into_iter().map(|node| {
+            let ask = &ask;
+            async move {
+                let reply = self.peers.ask(node, ask, CALL_TIMEOUT).await;
+                if let Ok(Reply::Refused(news)) = &reply {
+                    tracing::warn!(node = %node.short(), ?news, "a member rejected an update from this node");
                 }
-            })
-            .buffer_unordered(AT_ONCE)
-            .collect::<Vec<_>>()
-            .await;
+                (node, matches!(reply, Ok(Reply::Done)))
+            }
+        });
+        let told = crate::tasks::each(AT_ONCE, told).await;
         let (told, silent): (Vec<_>, Vec<_>) = told.into_iter().partition(|(_, told)| *told);
         let nodes = |list: Vec<(NodeId, bool)>| list.into_iter().map(|(node, _)| node).collect();
         (nodes(told), nodes(silent))

@@ -15,7 +15,7 @@ use velo_proto::directory::{Key, Lookup, MORE};
 use velo_proto::messages::{Ask, Holding, MAX_IDS, Named, Reply};
 
 use super::DirectoryService;
-use crate::peers::{ASK_TIMEOUT, PeerError};
+use crate::peers::ASK_TIMEOUT;
 use crate::tasks;
 
 /// Members that are asked at once.
@@ -86,15 +86,11 @@ impl DirectoryService {
                 keys.chunks(MAX_IDS).map(|some| (node, some.to_vec())).collect::<Vec<_>>()
             })
             .collect();
-        let answers: Vec<(Vec<Key>, Result<Reply, PeerError>)> = futures_util::stream::iter(questions)
-            .map(|(node, keys)| async move {
-                let ask = Ask::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
-                (keys, self.peers.ask(node, &ask, ASK_TIMEOUT).await)
-            })
-            .buffer_unordered(AT_ONCE)
-            .collect()
-            .await;
-        for (keys, reply) in answers {
+        let asks = questions.into_iter().map(|(node, keys)| async move {
+            let ask = Ask::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
+            (keys, self.peers.ask(node, &ask, ASK_TIMEOUT).await)
+        });
+        for (keys, reply) in crate::tasks::each(AT_ONCE, asks).await {
             if let Ok(Reply::Named(found)) = reply {
                 note(&keys, &found);
             }

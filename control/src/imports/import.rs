@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
-use velo_object::{BlobId, Named, ObjectId, ObjectKind};
+use velo_object::{BlobId, Named, ObjectId, ObjectKind, Order as _};
 use velo_proto::questions::SourceFile;
 use velo_proto::readers::LOOK_AGAIN;
 use velo_socket::Priority;
@@ -226,7 +226,7 @@ impl Imports {
     ) -> Result<ObjectId, ImportError> {
         let Directory { mut files, left_out } = directory;
         lock(&import.left_out).extend(left_out);
-        files.sort_by(|(a, _), (b, _)| a.cmp(b));
+        files.order_by(|(a, _), (b, _)| a.cmp(b));
         import.files[0].store(files.len() as u64, Ordering::Relaxed);
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
         import.total_bytes.store(total, Ordering::Relaxed);

@@ -47,7 +47,7 @@ impl Imports {
                 _ => None,
             }
         });
-        let answers: Vec<Named> = futures_util::future::join_all(asked).await.into_iter().flatten().collect();
+        let answers: Vec<Named> = crate::tasks::all(asked).await.into_iter().flatten().collect();
         let most = answers.iter().map(|named| named.nodes().len() + 1).max()?;
         (most < EVERYBODY).then_some(most)
     }

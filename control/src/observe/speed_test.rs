@@ -112,7 +112,7 @@ impl SpeedTests {
             let ahead_ms = i64::try_from(theirs).ok()? - i64::try_from(middle).ok()?;
             Some(ClockView { node: node.to_hex(), name: self.cluster.name_of(&node), ahead_ms })
         });
-        ClocksView { clocks: futures_util::future::join_all(asks).await.into_iter().flatten().collect() }
+        ClocksView { clocks: crate::tasks::all(asks).await.into_iter().flatten().collect() }
     }
 }
 

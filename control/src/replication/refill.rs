@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, stream};
-use velo_object::ObjectId;
+use velo_object::{ObjectId, Order as _};
 
 use super::Replication;
 use crate::velod::{VelodError, gauge};
@@ -46,9 +45,9 @@ impl Replication {
 
     async fn refill(&self) -> Result<(), VelodError> {
         let mut roots = [self.velod.pins().await?, self.velod.kept().await?].concat();
-        roots.sort_unstable();
+        roots.order();
         roots.dedup();
-        stream::iter(roots).for_each_concurrent(AT_ONCE, |id| self.refill_one(id)).await;
+        crate::tasks::each(AT_ONCE, roots.into_iter().map(|id| self.refill_one(id))).await;
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
+use velo_object::{Gather as _, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::messages::{Ask, MAX_IDS, MAX_POLICY_IDS, News, Reply};
 use velo_proto::replication::{
@@ -174,7 +174,7 @@ impl Replication {
                     .into_iter()
                     .zip(keys)
                     .map(|(id, key)| (id, named.get(&key).cloned().unwrap_or_default()))
-                    .collect();
+                    .gather();
                 lock(&self.reconciler).handle_found(Instant::now(), &found);
             }
             Step::Look(node, ids) => {
@@ -356,7 +356,7 @@ impl Replication {
         let wanted: BTreeMap<ObjectId, Wanted> = {
             let policies = lock(&self.policies);
             let asked = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
-            asked.map(|(id, wanted, _)| (id, wanted.clone())).collect()
+            asked.map(|(id, wanted, _)| (id, wanted.clone())).gather()
         };
         let members: Members = self.places().into_iter().map(|place| place.node).collect();
         let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();

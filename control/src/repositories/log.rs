@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_object::{BlobId, Named, NodeId};
+use velo_object::{BlobId, Named, NodeId, Order as _};
 use velo_proto::signed::{Signed, Statement};
 use velo_repository::{
     EARLIER, LargeFile, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update, UpdateError,
@@ -57,7 +57,7 @@ impl Log {
     /// All that replicas have, each once.
     pub(super) fn tips(&self) -> Vec<Oid> {
         let mut tips: Vec<Oid> = self.refs.values().copied().collect();
-        tips.sort_unstable();
+        tips.order();
         tips.dedup();
         tips
     }

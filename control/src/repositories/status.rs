@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use futures_util::StreamExt as _;
-use velo_object::NodeId;
+use velo_object::{NodeId, Order as _};
 use velo_proto::questions::{Copy, RepositoryAnswer, RepositoryQuestion};
 use velo_repository::{CONFLICTS, Oid, RefChange, RepositoryName};
 
@@ -65,7 +64,7 @@ impl Repositories {
     ) -> Result<Whereabouts, RepositoryError> {
         let primary = self.repository_head(name)?.writer;
         let others = self.cluster.reachable();
-        let asked = futures_util::stream::iter(others).map(|node| async move {
+        let asked = others.into_iter().map(|node| async move {
             let copy = self.ask_repository(node, RepositoryQuestion::Copy(name.clone()), CALL_TIMEOUT).await;
             match copy {
                 Ok(RepositoryAnswer::Copy(copy)) => Some((node, Ok(copy?))),
@@ -73,10 +72,10 @@ impl Repositories {
                 Err(why) => Some((node, Err(why))),
             }
         });
-        let asked: Vec<_> = asked.buffer_unordered(AT_ONCE).collect().await;
+        let asked = crate::tasks::each(AT_ONCE, asked).await;
         let own = self.repository_copy(name).map(|copy| (self.node, Ok(copy)));
         let mut copies: Vec<_> = own.into_iter().chain(asked.into_iter().flatten()).collect();
-        copies.sort_by_key(|(node, _)| (*node != primary, *node));
+        copies.order_by_key(|(node, _)| (*node != primary, *node));
         Ok(Whereabouts { primary, copies })
     }
 

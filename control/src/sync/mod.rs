@@ -172,7 +172,7 @@ impl AntiEntropy {
     pub(crate) async fn catch_up(&self) {
         let members = self.cluster.reachable().into_iter().take(CAUGHT_UP_WITH);
         let syncs = members.map(|node| tokio::time::timeout(CATCH_UP, self.sync_with(node)));
-        for result in futures_util::future::join_all(syncs).await {
+        for result in crate::tasks::all(syncs).await {
             if let Ok(Err(error)) = result {
                 tracing::debug!(%error, "cannot synchronise with a member");
             }

@@ -6,11 +6,10 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, Gather as _, NodeId, ObjectId, ObjectKind};
 use velo_socket::{BlobStat, ErrorCode, JobId, JobState, JobStatus, Priority};
 
 use super::{Parts, Transfers};
@@ -73,7 +72,7 @@ impl Pulls {
     fn pullers(&self, ids: &[BlobId]) -> BTreeSet<NodeId> {
         let elsewhere = lock(&self.elsewhere);
         let fresh = elsewhere.iter().filter(|(at, _, blob)| at.elapsed() < MEMORY && ids.contains(blob));
-        fresh.map(|(_, node, _)| *node).collect()
+        fresh.map(|(_, node, _)| *node).gather()
     }
 
     /// The sources that a job has been given.
@@ -277,7 +276,7 @@ impl Transfers {
                 }
             }
         });
-        futures_util::stream::iter(feeding).for_each_concurrent(FED_AT_ONCE, |feeding| feeding).await;
+        crate::tasks::each(FED_AT_ONCE, feeding).await;
     }
 
     /// Where one job stands.

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::StreamExt as _;
 use velo_object::{BlobId, Named, ObjectId, ObjectKind, Outboard, Tree};
 
 use super::Transfers;
@@ -56,8 +55,8 @@ impl Transfers {
             for pack in packs {
                 self.look_in_cache(cache, pack).await;
             }
-            let large = futures_util::stream::iter(large.into_iter().filter(|_| parts == Parts::All));
-            large.for_each_concurrent(AT_ONCE, |large| self.outboard_from_cache(cache, large)).await;
+            let large = large.into_iter().filter(|_| parts == Parts::All);
+            crate::tasks::each(AT_ONCE, large.map(|large| self.outboard_from_cache(cache, large))).await;
         }
     }
 
@@ -142,17 +141,15 @@ impl Transfers {
                 cache.put(Value::Content(blob), &content).await;
             }
         }
-        let large = futures_util::stream::iter(large);
-        large
-            .for_each_concurrent(AT_ONCE, |large| async move {
-                let value = Value::Outboard(large.blob, large.size_bytes);
-                if cache.size(value).await == Some(0)
-                    && let Ok(Some(outboard)) = self.velod.outboard(large.blob).await
-                {
-                    cache.put(value, &outboard).await;
-                }
-            })
-            .await;
+        let outboards = large.into_iter().map(|large| async move {
+            let value = Value::Outboard(large.blob, large.size_bytes);
+            if cache.size(value).await == Some(0)
+                && let Ok(Some(outboard)) = self.velod.outboard(large.blob).await
+            {
+                cache.put(value, &outboard).await;
+            }
+        });
+        crate::tasks::each(AT_ONCE, outboards).await;
     }
 
     /// What each tier says of an id, and how long it takes to say so.

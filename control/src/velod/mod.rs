@@ -12,7 +12,6 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
@@ -362,9 +361,9 @@ impl Velod {
 
     /// Writes many values of one table of the book, or deletes them. Several at once share a flush. What became of each, in order.
     pub async fn book_put_all(&self, table: &str, entries: Vec<BookChange>) -> Vec<Result<(), VelodError>> {
-        let puts = futures_util::stream::iter(entries)
-            .map(|(key, value)| async move { self.book_put(table, &key, value).await });
-        puts.buffered(BOOK_CHANGES).collect().await
+        let puts =
+            entries.into_iter().map(|(key, value)| async move { self.book_put(table, &key, value).await });
+        crate::tasks::each(BOOK_CHANGES, puts).await
     }
 
     /// All entries of a table of the book.

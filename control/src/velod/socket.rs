@@ -142,7 +142,7 @@ impl Connection {
                     self.buffer.advance(4);
                     let frame = self.buffer.split_to(len);
                     let response =
-                        postcard::from_bytes(&frame).map_err(|_| VelodError::Unexpected("a frame"))?;
+                        Response::from_bytes(&frame).map_err(|_| VelodError::Unexpected("a frame"))?;
                     return Ok((response, self.descriptors.drain(..).collect()));
                 }
             }
@@ -185,7 +185,7 @@ impl Connection {
 /// Sends one frame; its descriptors go beside its first bytes.
 async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -> io::Result<()> {
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, why.to_owned());
-    let body = postcard::to_stdvec(request).map_err(|error| invalid(&error.to_string()))?;
+    let body = request.to_bytes().map_err(|error| invalid(&error.to_string()))?;
     if body.len() > MAX_FRAME_BYTES || descriptors.len() > MAX_DESCRIPTORS {
         return Err(invalid("the request is too long for one frame"));
     }

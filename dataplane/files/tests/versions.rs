@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use velo_files::{Encoding, FileError, MAX_STEPS, New, Version, encode};
 use velo_object::{BlobId, Compression, DeltaError, Named, OutboardBuilder, chaining_value};
 

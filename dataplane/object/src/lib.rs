@@ -27,6 +27,7 @@
 pub mod delta;
 mod id;
 mod many;
+mod order;
 mod outboard;
 pub mod pack;
 mod page_buffer;
@@ -41,6 +42,7 @@ pub use velo_simd::Compression;
 
 pub use delta::{ChangedPiece, Delta, DeltaBuilder, DeltaError, PieceBody, PieceEncoder};
 pub use id::{BlobId, IdError, IdPrefix, NodeId, ObjectId, ObjectKind};
+pub use order::{Gather, Order};
 pub use outboard::{
     MAX_BLOB_BYTES, Outboard, OutboardBuilder, OutboardError, PieceHasher, chaining_value,
     hole_chaining_value,

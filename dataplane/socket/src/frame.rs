@@ -226,6 +226,26 @@ impl Connection {
     }
 }
 
+impl Request {
+    /// The body of its frame, for a caller that does not use a [`Connection`].
+    ///
+    /// # Errors
+    /// [`FrameError::Malformed`].
+    pub fn to_bytes(&self) -> Result<Vec<u8>, FrameError> {
+        postcard::to_extend(self, Vec::new()).map_err(malformed)
+    }
+}
+
+impl Response {
+    /// Reads the body of a frame, for a caller that does not use a [`Connection`].
+    ///
+    /// # Errors
+    /// [`FrameError::Malformed`].
+    pub fn from_bytes(body: &[u8]) -> Result<Self, FrameError> {
+        postcard::from_bytes(body).map_err(malformed)
+    }
+}
+
 fn malformed(error: postcard::Error) -> FrameError {
     FrameError::Malformed(error.to_string())
 }

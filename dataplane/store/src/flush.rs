@@ -13,6 +13,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use velo_files::cores::on_all_cores;
+use velo_object::Order as _;
 
 use crate::error::At;
 use crate::publish::Arrival;
@@ -139,7 +140,7 @@ impl Inner {
         if self.durability == Durability::Process {
             return Ok(());
         }
-        folders.sort_unstable();
+        folders.order();
         folders.dedup();
         let disk = &volume.opened()?.disk;
         if folders.len() >= FLUSH_ALL_FROM && disk.flush().is_ok() {

@@ -3,7 +3,7 @@
 mod sim;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use sim::{Conduct, Node, Sim, truth};
 use velo_object::PIECE_BYTES;
 use velo_swarm::{Accusation, Limits};

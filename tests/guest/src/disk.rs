@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// The unit in which writes survive a power cut or do not: the block of the guest's file system and page cache.
 pub const BLOCK_BYTES: usize = 4096;
@@ -110,7 +110,7 @@ impl VolatileDisk {
     }
 
     /// Forgets the cache. Each of its blocks reaches the image all the same with the probability `keep`, in no order.
-    pub fn cut_power(&mut self, keep: f64, random: &mut impl Rng) -> io::Result<PowerCut> {
+    pub fn cut_power(&mut self, keep: f64, random: &mut impl RngExt) -> io::Result<PowerCut> {
         let mut cut = PowerCut { lost_blocks: 0, kept_blocks: 0 };
         while let Some((block, bytes)) = self.cache.pop_first() {
             if random.random_bool(keep) {

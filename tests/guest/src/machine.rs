@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::disk::{PowerCut, VolatileDisk};
@@ -128,7 +128,7 @@ impl Life<'_> {
 
     /// Cuts the power: the guest's memory is gone at once, and of the disk's cache each block survives with the probability
     /// `keep`. Returns what the disk lost and the lines that had reached the host before.
-    pub fn cut_power(mut self, keep: f64, random: &mut impl Rng) -> io::Result<(PowerCut, Vec<String>)> {
+    pub fn cut_power(mut self, keep: f64, random: &mut impl RngExt) -> io::Result<(PowerCut, Vec<String>)> {
         self.kill()?;
         self.settle()?;
         let lines = self.lines.iter().collect();
@@ -142,7 +142,11 @@ impl Life<'_> {
     }
 
     /// Waits for its own end; of the disk's cache each block then survives with the probability `keep`.
-    pub fn end_keeping(mut self, keep: f64, random: &mut impl Rng) -> io::Result<(ExitStatus, Vec<String>)> {
+    pub fn end_keeping(
+        mut self,
+        keep: f64,
+        random: &mut impl RngExt,
+    ) -> io::Result<(ExitStatus, Vec<String>)> {
         let lines = self.lines.iter().collect();
         let status = self.settle()?;
         let mut disk = self.machine.disk.lock().unwrap_or_else(PoisonError::into_inner);

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, bail, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_guest::power::host;
 use velo_guest::power::run::{PARAMETERS, Report, Run};
 use velo_guest::power::workload::Phase;

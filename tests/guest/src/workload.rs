@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_guest::ledger::{Content, Event, Ledger};
 use velo_object::ObjectId;
 use velo_tests::content::{assert_same, many_files, random_file};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::index::sample;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId};
 use velo_proto::directory::{Delivery, Directory, Indexer, Key, Lookup, Refusal, TableCounts};
 use velo_proto::signed::{Signed, Signer};

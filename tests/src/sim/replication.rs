@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::replication::{Candidate, Keeper, Policies, Policy, Reconciler, Seen, Step, Wanted};
 

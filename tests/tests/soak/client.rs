@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_tests::content::{listing, many_files, random_file};
 
 use crate::steps::{NOT_YET, eventually, interrupt, remove, try_velo, velo};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use velo_object::rendezvous::{node_key, weight};
-use velo_object::{NodeId, ObjectId};
+use velo_object::{Gather as _, NodeId, ObjectId};
 
 use super::placing::{Candidate, Copy, place};
 use crate::replication::{Policies, Wanted};
@@ -163,7 +163,7 @@ impl Reconciler {
         places: Vec<Candidate>,
         policies: &Policies,
     ) {
-        let lives: BTreeSet<NodeId> = places.iter().map(|place| place.node).collect();
+        let lives: BTreeSet<NodeId> = places.iter().map(|place| place.node).gather();
         let stayed = self.places.iter().filter(|place| lives.contains(&place.node)).count();
         // One that has come may have copies that nobody knows of yet; one that has gone may be back with them.
         for (changed, wait) in [
@@ -232,11 +232,11 @@ impl Reconciler {
     /// Who may have each of the ids that were to be found.
     pub fn handle_found(&mut self, now: Instant, found: &BTreeMap<ObjectId, Vec<NodeId>>) {
         let Some(round) = &mut self.round else { return };
-        let lives: BTreeSet<NodeId> = self.places.iter().map(|place| place.node).collect();
+        let lives: BTreeSet<NodeId> = self.places.iter().map(|place| place.node).gather();
         for id in &round.ids {
             let ordered = self.tasks.get(id).into_iter().flat_map(|task| &task.ordered);
             let nodes: BTreeSet<NodeId> =
-                found.get(id).into_iter().flatten().chain(ordered).copied().collect();
+                found.get(id).into_iter().flatten().chain(ordered).copied().gather();
             for node in nodes.intersection(&lives) {
                 round.asked.entry(*node).or_default().push(*id);
             }
@@ -298,10 +298,10 @@ impl Reconciler {
                 Seen { moving: true, .. } => Some((*node, Copy::Moving)),
                 _ => None,
             })
-            .collect();
+            .gather();
         let size_bytes = seen.values().map(|seen| seen.total_bytes).max().unwrap_or_default();
         let failed: BTreeSet<NodeId> =
-            seen.iter().filter(|(_, seen)| seen.failed && !seen.complete).map(|(node, _)| *node).collect();
+            seen.iter().filter(|(_, seen)| seen.failed && !seen.complete).map(|(node, _)| *node).gather();
         let may = |place: &&Candidate| !failed.contains(&place.node) && !round.silent.contains(&place.node);
         let placing = if failed.is_empty() && round.silent.is_empty() {
             place(&id.blob, &task.wanted, &self.places, &copies, size_bytes)

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::response::{IntoResponse as _, Response};
-use futures_util::StreamExt as _;
 use reqwest::Url;
 use serde_json::Value;
 
@@ -112,7 +111,7 @@ async fn offered(
         (file.map(|file| (upstream.source(repo, commit, file), file.xet_hash().map(str::to_owned))), about)
     });
     let known: Vec<_> = known.collect();
-    let checked = futures_util::stream::iter(known).map(|(file, mut about)| {
+    let checked = known.into_iter().map(|(file, mut about)| {
         let services = Arc::clone(&app.services);
         async move {
             let mut hash = None;
@@ -130,7 +129,7 @@ async fn offered(
             about
         }
     });
-    checked.buffered(AT_ONCE).collect().await
+    crate::tasks::each(AT_ONCE, checked).await
 }
 
 #[cfg(test)]

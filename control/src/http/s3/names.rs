@@ -4,7 +4,7 @@
 
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use velo_object::{EntryKind, ObjectId, ObjectKind};
+use velo_object::{EntryKind, ObjectId, ObjectKind, Order as _};
 use velo_proto::refs::{RefName, is_internal};
 
 use super::super::App;
@@ -52,7 +52,7 @@ fn names(app: &App) -> Vec<Named> {
         Some(Named { begins, id, written_ms: value.written_ms })
     });
     let mut names: Vec<Named> = held.collect();
-    names.sort_by(|a, b| a.begins.cmp(&b.begins));
+    names.order_by(|a, b| a.begins.cmp(&b.begins));
     names
 }
 

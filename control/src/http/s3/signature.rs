@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use ring::{digest, hmac};
 use time::{Date, Month, PrimitiveDateTime, Time};
+use velo_object::Order as _;
 
 use super::error::{Code, S3Error};
 use super::presigned;
@@ -229,7 +230,7 @@ fn canonical(
         .filter(|(name, _)| name != "X-Amz-Signature")
         .map(|(name, value)| format!("{}={}", encoded(name), encoded(value)))
         .collect();
-    query.sort();
+    query.order();
     let mut text = format!("{method}\n{}\n{}\n", percent_encode(&path, PATH), query.join("&"));
     for name in claim.signed_headers.split(';') {
         let values = headers.get_all(name).iter().map(|value| {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
-use velo_object::NodeId;
+use velo_object::{NodeId, Order as _};
 use velo_proto::hub::{HubAnswer, HubQuestion};
 use velo_proto::messages::{Ask, Reply};
 use velo_proto::readers::{Key, in_order};
@@ -173,7 +173,7 @@ fn forget_oldest(dir: &Path, most: usize) -> std::io::Result<()> {
         files.push((changed.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
     }
     if files.len() > most {
-        files.sort_unstable();
+        files.order();
         for (_, path) in &files[..files.len() - most * 3 / 4] {
             std::fs::remove_file(path)?;
         }

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::ops::{AddAssign, RangeInclusive};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom as _;
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,7 @@ pub struct Odds {
 }
 
 impl Odds {
-    fn draw(random: &mut impl Rng) -> Self {
+    fn draw(random: &mut impl RngExt) -> Self {
         let drop = [0.0, 0.1, 0.5, 0.9][random.random_range(0..4)];
         Self { drop, tear: [0.0, 0.1, 0.5][random.random_range(0..3)], reorder: 0.75 }
     }
@@ -67,7 +67,11 @@ pub struct Cut<'a> {
 }
 
 /// Decides which parts of unflushed writes reach the medium, and in which order.
-pub fn cut_power<'a>(unflushed: &[Write<'a>], odds: Odds, random: &mut impl Rng) -> (Vec<Write<'a>>, Faults) {
+pub fn cut_power<'a>(
+    unflushed: &[Write<'a>],
+    odds: Odds,
+    random: &mut impl RngExt,
+) -> (Vec<Write<'a>>, Faults) {
     let mut kept: Vec<usize> = (0..unflushed.len()).filter(|_| !random.random_bool(odds.drop)).collect();
     if random.random_bool(odds.reorder) {
         kept.shuffle(random);
@@ -92,7 +96,7 @@ pub fn cut_power<'a>(unflushed: &[Write<'a>], odds: Odds, random: &mut impl Rng)
 }
 
 /// Some sectors of a write, neither none nor all: its start, its end, or any.
-fn tear<'a>(write: Write<'a>, random: &mut impl Rng) -> Vec<Write<'a>> {
+fn tear<'a>(write: Write<'a>, random: &mut impl RngExt) -> Vec<Write<'a>> {
     let part = |start: usize, bytes| Write { offset_bytes: write.offset_bytes + start, bytes };
     let count = random.random_range(1..write.bytes.len().div_ceil(SECTOR_BYTES));
     let (start, end) = write.bytes.split_at(count * SECTOR_BYTES);
@@ -118,7 +122,7 @@ pub fn choose<'a>(
     span: RangeInclusive<Position>,
     acknowledgements: &[Position],
     count: usize,
-    random: &mut impl Rng,
+    random: &mut impl RngExt,
 ) -> Vec<Cut<'a>> {
     let epoch_at = |position: &Position| epochs.partition_point(|epoch| epoch.end < *position);
     let mut strict: Vec<usize> =

@@ -1,6 +1,6 @@
 //! Who reads a segment from the origin for all, as `control/src/imports` does it.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};
 use velo_proto::readers::{
     ANSWER, Following, RANGE_BYTES, RANGES, READ_BYTES, SIGN_OF_LIFE, Said, Step, in_order,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
 use velo_proto::readers::{AHEAD, Following, Key, Said, SecondLook, segment_bytes};
 use velo_swarm::{Failure, Limits, Planner};

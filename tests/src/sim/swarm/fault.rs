@@ -1,7 +1,7 @@
 //! What goes wrong, and what the others notice of it.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_object::PieceSet;
 
 use super::content::Content;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};
 use velo_swarm::{Action, Arrival, Blame, BlobSpec, Candidate, Have, Known, Planner, SourceInfo, neighbours};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::directory::{Indexer, Key, Placement};
 use velo_proto::mapping::Mapping;

@@ -1,7 +1,7 @@
 //! Measures the member table and the directory of one node in a large cluster.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_object::BlobId;
 use velo_proto::directory::{Indexer, Key, Placement};
 

@@ -1,6 +1,6 @@
 //! The events of members: arrivals, failures, departures and revocations.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::node::{Node, State};
 use super::world::{AWAY, World};

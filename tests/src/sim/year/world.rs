@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_object::NodeId;
 use velo_proto::refs::TOMBSTONE_LIFE_MS;
 use velo_proto::replication::{Keeper, Reconciler};
