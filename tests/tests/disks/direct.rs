@@ -15,16 +15,18 @@ fn start() -> Option<Pair> {
 }
 
 #[test]
-fn a_file_is_on_the_disk_when_get_has_ended() {
+fn a_stored_file_is_on_the_disk_when_get_has_ended() {
     let Some(Pair { disk, cluster }) = &start() else { return };
     let tree = Tree::put(cluster, 0, 1, (24 << 20) + 1000, &[]);
-    cluster.nodes[1].ok(&["get", &tree.id, text(&disk.dir().join("destination"))]);
+    // The destination is on another disk, so only the store flushes this one.
+    tree.assert_got(&tree.get(&cluster.nodes[1]).output().expect("velo starts"));
     // The image has only what the file system has sent to its device. A copy of it is the disk after a power loss.
     let after = cluster.path("after");
     let script = r#"cp --sparse=always "$1.ext4" "$2.ext4"; mkdir "$2"; mount -o loop "$2.ext4" "$2""#;
     shell(script, &[disk.dir(), &after]);
     let _mounted = Disk::mounted_at(&after).expect("a shell");
-    assert_same(&tree.source, &after.join("destination"));
+    let script = r#"stored=$(find "$1/data" -type f -size "$(stat -c %s "$2")c" -not -path '*/staging/*'); cmp "$stored" "$2""#;
+    shell(script, &[&after, &tree.source.join("large")]);
 }
 
 #[test]
