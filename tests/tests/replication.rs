@@ -93,8 +93,39 @@ fn members_that_take_nothing_or_say_nothing_are_passed_over() {
     world.run_until(three);
     world.run(Duration::from_secs(300));
     // One node's control lives and its copies cannot be reached: they are made elsewhere, late, but not never.
-    world.mute(5);
+    world.set_mute(5, true);
     world.lose_disk(5);
     let took = world.run_until(three);
     println!("a node that says nothing was made up for in {took:?}");
+}
+
+/// Three full nodes, each of which must keep a copy of one id. The wait for members that may be starting is over.
+fn three_full_nodes() -> World {
+    let setting = Setting { per_zone: 1, ids: 1, seed: 4 };
+    let mut world = World::new(setting, &Wanted::new(3, BTreeMap::new()).expect("good"));
+    (0..3).for_each(|place| world.fill(place));
+    world.run(Duration::from_secs(320));
+    assert_eq!(world.deficits().1.as_deref(), Some("2 copies missing: no other member has room"));
+    world
+}
+
+#[test]
+fn copies_are_made_as_soon_as_members_have_room_again() {
+    let mut world = three_full_nodes();
+    (0..3).for_each(|place| world.make_room(place));
+    let took = world.run_until(Copies { fewest: 3, most: 3 });
+    assert!(took <= Duration::from_secs(10), "{took:?}");
+}
+
+#[test]
+fn copies_are_made_as_soon_as_a_silent_member_answers_again() {
+    for (silent, seconds) in (0..3).flat_map(|place| (60..120).step_by(10).map(move |time| (place, time))) {
+        let mut world = three_full_nodes();
+        world.set_mute(silent, true);
+        (0..3).for_each(|place| world.make_room(place));
+        world.run(Duration::from_secs(seconds));
+        world.set_mute(silent, false);
+        let took = world.run_until(Copies { fewest: 3, most: 3 });
+        assert!(took <= Duration::from_secs(20), "node {silent}, silent for {seconds} s: {took:?}");
+    }
 }

@@ -243,14 +243,19 @@ impl World {
         self.nodes[place].room_bytes = 0;
     }
 
+    /// The store of a node has room again.
+    pub fn make_room(&mut self, place: usize) {
+        self.nodes[place].room_bytes = CAPACITY;
+    }
+
     /// Nothing that a node fetches comes any more.
     pub fn break_fetches(&mut self, place: usize) {
         self.nodes[place].broken = true;
     }
 
-    /// A node answers nobody any more, and gossip still hears it.
-    pub fn mute(&mut self, place: usize) {
-        self.nodes[place].mute = true;
+    /// A node stops answering while gossip still hears it, or it answers again.
+    pub fn set_mute(&mut self, place: usize, mute: bool) {
+        self.nodes[place].mute = mute;
     }
 
     /// A node dies, or comes back with what it had.

@@ -6,6 +6,7 @@
 //! that both consider themselves responsible reach the same result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
 use velo_object::rendezvous::{node_key, weight};
@@ -114,6 +115,8 @@ pub struct Reconciler {
     calm_at: Instant,
     last_change_ms: u64,
     tasks: BTreeMap<ObjectId, Task>,
+    /// The sizes of the copies for which the last round found no place.
+    unplaced_bytes: BTreeSet<u64>,
     next_round: Instant,
     round: Option<Round>,
     steps: VecDeque<Step>,
@@ -149,6 +152,7 @@ impl Reconciler {
             calm_at: now + patience,
             last_change_ms: wall_ms,
             tasks: BTreeMap::new(),
+            unplaced_bytes: BTreeSet::new(),
             next_round: now + SETTLE,
             round: None,
             steps: VecDeque::new(),
@@ -177,6 +181,10 @@ impl Reconciler {
         }
         let changed = self.places.len() != places.len()
             || self.places.iter().zip(&places).any(|(a, b)| a.node != b.node || a.zone != b.zone);
+        if !changed && self.places.iter().zip(&places).any(|(old, new)| self.gained_room(old, new)) {
+            // Not sooner: copies that the last round ordered also look like new room until their member reports them.
+            self.next_round = self.next_round.min(now + OFTEN);
+        }
         self.places = places;
         if self.policies_seen.replace(policies.changes()) == Some(policies.changes()) && !changed {
             return;
@@ -204,6 +212,12 @@ impl Reconciler {
         if news {
             self.next_round = self.next_round.min(now + SETTLE);
         }
+    }
+
+    /// Whether a member now has room for a copy that found no place.
+    fn gained_room(&self, old: &Candidate, new: &Candidate) -> bool {
+        let smallest = self.unplaced_bytes.range((Excluded(old.free_bytes), Unbounded)).next();
+        smallest.is_some_and(|bytes| *bytes <= new.free_bytes)
     }
 
     /// When [`Reconciler::handle_timeout`] is to be called; none while a round goes on.
@@ -269,6 +283,7 @@ impl Reconciler {
         let Some(mut round) = self.round.take_if(|round| round.asked.is_empty()) else { return };
         let mut orders: BTreeMap<NodeId, (Vec<ObjectId>, Vec<ObjectId>)> = BTreeMap::new();
         let mut restless = false;
+        self.unplaced_bytes.clear();
         for id in std::mem::take(&mut round.ids) {
             let seen = round.seen.remove(&id).unwrap_or_default();
             restless |= self.decide(now, id, &seen, &round, &mut orders);
@@ -396,7 +411,12 @@ impl Reconciler {
             left_bytes,
             left_ms: rate.map(|rate| (left_bytes as f64 / rate * 1000.0) as u64),
         });
-        kept < placing.chosen.len()
+        let lacking = !placing.lacking.is_empty();
+        if lacking {
+            self.unplaced_bytes.insert(size_bytes);
+        }
+        // A silent member may take the missing copy, and no event tells when it answers again.
+        kept < placing.chosen.len() || lacking && !round.silent.is_empty()
     }
 
     /// How the policy of an id stood in the last round; none: this node does not reconcile it, or has not come to it yet.
