@@ -23,6 +23,7 @@ mod timing;
 mod tools;
 mod transfer;
 mod vm;
+mod warm_memory;
 
 use clap::{Parser, ValueEnum};
 

@@ -98,7 +98,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             (name, run)
         })
         .into();
-    let [velo, nginx, s3s] = rounds(count, scratch.path(), 0, work)?[..] else { return Ok(()) };
+    let [velo, nginx, s3s] = rounds(count, 0, work)?[..] else { return Ok(()) };
     let rate = |taken| gb_per_s(bytes, taken);
     report.ratio(
         NAME,

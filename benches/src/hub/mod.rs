@@ -102,7 +102,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     client.download(hub(&cluster.nodes[1])?, By::Http, &[], is_right)?;
     client.download(hub(&cluster.nodes[1])?, By::Xet, &[], is_right)?;
 
-    downloads(report, scratch.path(), &cluster, &files, &nginx, &client, repetitions)?;
+    downloads(report, &cluster, &files, &nginx, &client, repetitions)?;
     first_bytes(report, &cluster.nodes[1], &files[0], if quick { 3 } else { 20 })
 }
 
@@ -113,7 +113,6 @@ fn hub(node: &Node) -> anyhow::Result<SocketAddr> {
 /// Where the second node has the content, and where only the first one has it.
 fn downloads(
     report: &mut Report,
-    scratch: &Path,
     cluster: &Cluster,
     files: &[ModelFile],
     nginx: &crate::tools::Server,
@@ -149,7 +148,7 @@ fn downloads(
         let from_node = &from_node;
         work.push((way, Box::new(move || from_node(by, is_there))));
     }
-    let medians = rounds(repetitions, scratch, bytes, work)?;
+    let medians = rounds(repetitions, bytes, work)?;
     let theirs = medians[0];
     for ((way, ..), taken) in ways.into_iter().zip(&medians[1..]) {
         report.ratio(

@@ -44,7 +44,6 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let id = put(holder, &file, &[])?.blob;
         let medians = rounds(
             count,
-            scratch.path(),
             bytes,
             vec![
                 ("compressed", Box::new(|| into_the_store(packs, id, provider, &[]))),

@@ -66,7 +66,7 @@ fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow
         ("cp", Box::new(by_cp)),
         ("velo get without direct I/O", Box::new(|| by_get(2, &mut Vec::new()))),
     ];
-    let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
+    let medians = rounds(run.rounds, run.big_bytes, work)?;
     let mut row = |name: &str, taken: Taken, bars| {
         let [ours, theirs] = [taken, medians[1]].map(|taken| gb_per_s(run.big_bytes, taken));
         let cores = taken.cpu_seconds / taken.seconds;

@@ -48,7 +48,7 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
         taken
     };
     let work: Vec<Contender<'_>> = vec![("velo get", Box::new(by_get)), ("curl", Box::new(by_curl))];
-    let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
+    let medians = rounds(run.rounds, run.big_bytes, work)?;
     let (ours, theirs) = (medians[0].seconds, medians[1].seconds);
     report.ratio(
         name,

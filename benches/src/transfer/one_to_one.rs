@@ -107,14 +107,13 @@ impl Setting {
         if self.store.is_some() && self.trusted {
             work.push(("cp", Box::new(|| writing(&mut cp(run.big, &dest), &[], &dest))));
         }
-        let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
+        let medians = rounds(run.rounds, run.big_bytes, work)?;
         packets.inspect(|packets| packets.assert_carried_by("udp"));
         if receiver.counter("calibration_prefers_tcp") == 1 {
             report.note(format!("{name}: the node chose TCP"));
         }
         // What a careful user of curl adds.
-        let hash =
-            rounds(run.rounds, run.scratch, 0, vec![("BLAKE3", Box::new(|| timed(&[], || hash(run.big))))])?;
+        let hash = rounds(run.rounds, 0, vec![("BLAKE3", Box::new(|| timed(&[], || hash(run.big))))])?;
 
         let nginx = if tls { "nginx + curl with TLS" } else { "nginx + curl" };
         let mut rate = |what: &str, ours: Taken, (other, theirs): (&str, Taken), bars| {

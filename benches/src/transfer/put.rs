@@ -32,7 +32,7 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     } else {
         report.note("`velo put --in-place` is not measured: b3sum is not installed");
     }
-    let medians = rounds(run.rounds, run.scratch, run.big_bytes, work)?;
+    let medians = rounds(run.rounds, run.big_bytes, work)?;
     let rows =
         [("velo put", "cp", Bars::new(1.0, 1.3)), ("velo put --in-place", "b3sum", Bars::new(0.9, 1.0))];
     for ((name, other, bars), pair) in rows.into_iter().zip(medians.chunks(2)) {

@@ -40,7 +40,7 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
         ("velo get", Box::new(by_get)),
         ("rsync", Box::new(|| writing(&mut rsync, &daemon.pids, &dest))),
     ];
-    let medians = rounds(run.rounds, run.scratch, count as u64 * (8 << 10), work)?;
+    let medians = rounds(run.rounds, count as u64 * (8 << 10), work)?;
     let (ours, theirs) = (medians[0].seconds, medians[1].seconds);
     report.ratio(
         &name,
