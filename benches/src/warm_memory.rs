@@ -20,8 +20,18 @@ pub fn with_warm_memory<T>(writes_bytes: u64, run: impl FnOnce() -> T) -> anyhow
     // The tools need buffers too.
     let steps = (writes_bytes + writes_bytes / 4).div_ceil(STEP_BYTES);
     let step = PoolOptions { bytes: STEP_BYTES, huge_pages: true, populate: true };
-    let mut reserve =
-        Reserve::new((0..steps).map(|_| Pool::with(step)).collect::<Result<_, _>>()?, free_bytes());
+    let mut pools: Vec<Pool> = Vec::new();
+    for _ in 0..steps {
+        // Reserved huge pages are taken first, and no tool would get them.
+        loop {
+            pools.push(Pool::with(step)?);
+            if !pools.last().is_some_and(Pool::is_huge) {
+                break;
+            }
+        }
+    }
+    pools.retain(|pool| !pool.is_huge());
+    let mut reserve = Reserve::new(pools, free_bytes());
     reserve.supply(free_bytes());
     let (running, ended) = mpsc::channel::<()>();
     Ok(std::thread::scope(|scope| {

@@ -21,6 +21,7 @@ use self::files::{COMMIT, MODEL, ModelFile};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, rounds};
 use crate::timing::{Taken, median, timed};
+use crate::warm_memory::with_warm_memory;
 
 /// Prints how long the download took, and where it lies.
 const DOWNLOAD: &str = "
@@ -128,8 +129,12 @@ fn downloads(
         if !is_there {
             remove(node, files)?;
         }
-        client.download(address, by, &pids, |_| Ok(()))
+        // Only now: the memory that `remove` has freed goes cold.
+        let copies = if is_there { 1 } else { 2 };
+        with_warm_memory(copies * bytes, || client.download(address, by, &pids, |_| Ok(())))?
     };
+    let from_nginx =
+        || with_warm_memory(bytes, || client.download(nginx.address, By::Http, &nginx.pids, |_| Ok(())))?;
     let ways = [
         ("the node has it, plain HTTP", By::Http, true),
         ("the node has it, Xet", By::Xet, true),
@@ -142,13 +147,12 @@ fn downloads(
     if ways.is_empty() {
         return Ok(());
     }
-    let mut work: Vec<Contender<'_>> =
-        vec![("nginx", Box::new(|| client.download(nginx.address, By::Http, &nginx.pids, |_| Ok(()))))];
+    let mut work: Vec<Contender<'_>> = vec![("nginx", Box::new(from_nginx))];
     for &(way, by, is_there) in &ways {
         let from_node = &from_node;
         work.push((way, Box::new(move || from_node(by, is_there))));
     }
-    let medians = rounds(repetitions, bytes, work)?;
+    let medians = rounds(repetitions, 0, work)?;
     let theirs = medians[0];
     for ((way, ..), taken) in ways.into_iter().zip(&medians[1..]) {
         report.ratio(

@@ -14,6 +14,7 @@ use crate::report::{Bars, Report};
 use crate::rounds::{Contender, gb_per_s, rounds};
 use crate::timing::{Taken, median, timed};
 use crate::tools::{self, Isolated};
+use crate::warm_memory::with_warm_memory;
 
 /// How the nodes are configured, and what they must reach.
 struct Setting {
@@ -156,7 +157,7 @@ impl Setting {
     fn beside_others(&self, report: &mut Report, run: &Run<'_>, ours: Taken) {
         let others = [(Isolated::Sendme, Bars::new(5.0, 10.0)), (Isolated::Rqbit, Bars::new(3.0, 5.0))];
         for (tool, bars) in others.into_iter().filter(|_| !run.quick) {
-            match tool.receive(run.scratch, run.big) {
+            match with_warm_memory(run.big_bytes, || tool.receive(run.scratch, run.big)).flatten() {
                 Ok(seconds) => report.ratio(
                     &format!("{}, velo get, beside {}", self.name, tool.program()),
                     (gb_per_s(run.big_bytes, ours), "GB/s"),
