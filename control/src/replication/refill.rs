@@ -1,42 +1,90 @@
 //! Fetches pinned content again that was lost with a disk. Cache is fetched when somebody asks for it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use velo_object::{ObjectId, Order as _};
+use velo_object::{Gather as _, NodeId, ObjectId, Order as _, PIECE_BYTES};
 
 use super::Replication;
-use crate::velod::{VelodError, gauge};
+use crate::velod::{VelodError, gauge, store_room_bytes};
 
 /// How often the store is asked whether something is missing.
 const LOOK: Duration = Duration::from_secs(3);
-/// The longest pause between two attempts. It doubles up to this while the same number of items stays incomplete.
+/// The longest pause between two attempts. It doubles up to this while the [`Situation`] does not improve.
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 /// Items that are fetched at once. One that no node has takes a while to be given up.
 const AT_ONCE: usize = 8;
 
+/// What decides whether another attempt can do more than the last one.
+#[derive(Debug, Clone, Default)]
+struct Situation {
+    incomplete: u64,
+    room_bytes: u64,
+    /// The members that are up.
+    members: BTreeSet<NodeId>,
+}
+
+/// When the next attempt is due.
+#[derive(Debug)]
+struct Attempts {
+    /// The situation after the last attempt, without the members that have gone since.
+    last: Situation,
+    tried: Instant,
+    pause: Duration,
+}
+
+impl Attempts {
+    fn new(now: Instant) -> Self {
+        Self { last: Situation::default(), tried: now, pause: LOOK }
+    }
+
+    /// Whether to try now. If so, [`Attempts::ended`] is to follow.
+    fn is_due(&mut self, now: Instant, situation: &Situation) -> bool {
+        self.last.members.retain(|node| situation.members.contains(node));
+        let gained_bytes = situation.room_bytes.saturating_sub(self.last.room_bytes);
+        let news = situation.incomplete != self.last.incomplete
+            || situation.members.len() > self.last.members.len()
+            || gained_bytes > (self.last.room_bytes / 16).max(PIECE_BYTES);
+        let due = news || now >= self.tried + self.pause;
+        if due {
+            self.pause = if news { LOOK } else { (self.pause * 2).min(LONGEST_PAUSE) };
+        }
+        due
+    }
+
+    fn ended(&mut self, now: Instant, situation: Situation) {
+        (self.last, self.tried) = (situation, now);
+    }
+}
+
 impl Replication {
     /// Refills the store for as long as the node runs.
     pub(crate) async fn refill_loop(self: Arc<Self>) {
-        let (mut left, mut pause, mut tried) = (0, LOOK, Instant::now());
+        let mut attempts = Attempts::new(Instant::now());
         loop {
             tokio::time::sleep(LOOK).await;
-            let Some(incomplete) = self.incomplete_pins().await else { continue };
-            if incomplete == 0 {
-                (left, pause) = (0, LOOK);
-            } else if !self.is_drained() && (incomplete != left || tried.elapsed() >= pause) {
-                pause = if incomplete == left { (pause * 2).min(LONGEST_PAUSE) } else { LOOK };
+            let Some(before) = self.situation().await else { continue };
+            if before.incomplete == 0 {
+                attempts = Attempts::new(Instant::now());
+            } else if !self.is_drained() && attempts.is_due(Instant::now(), &before) {
                 if let Err(error) = self.refill().await {
                     tracing::debug!(%error, "cannot list the pins yet");
                 }
-                (left, tried) = (self.incomplete_pins().await.unwrap_or(0), Instant::now());
+                // A member or room that came during the attempt may have come too late for it.
+                let after = self.situation().await.unwrap_or_default();
+                attempts.ended(Instant::now(), Situation { incomplete: after.incomplete, ..before });
             }
         }
     }
 
-    async fn incomplete_pins(&self) -> Option<u64> {
-        self.velod.status().await.ok().map(|status| gauge(&status, "store_incomplete_pins"))
+    async fn situation(&self) -> Option<Situation> {
+        let status = self.velod.status().await.ok()?;
+        let incomplete = gauge(&status, "store_incomplete_pins");
+        let places = if incomplete == 0 { Vec::new() } else { self.places() };
+        let members = places.iter().map(|place| place.node).gather();
+        Some(Situation { incomplete, room_bytes: store_room_bytes(&status), members })
     }
 
     fn is_drained(&self) -> bool {
@@ -61,5 +109,44 @@ impl Replication {
                 tracing::warn!(%id, error, "cannot fetch pinned content that was lost with a disk; retrying")
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn situation(room_gib: u64, members: &[u8]) -> Situation {
+        let members = members.iter().map(|n| NodeId::from_bytes([*n; 32])).collect();
+        Situation { incomplete: 1, room_bytes: room_gib << 30, members }
+    }
+
+    /// Attempts that have failed for an hour, and the time of the last one.
+    fn failing(situation: &Situation) -> (Attempts, Instant) {
+        let start = Instant::now();
+        let (mut attempts, mut count) = (Attempts::new(start), 0);
+        for now in (1..=1200).map(|look| start + LOOK * look) {
+            if attempts.is_due(now, situation) {
+                attempts.ended(now, situation.clone());
+                count += 1;
+            }
+        }
+        assert!(count < 15 && attempts.pause == LONGEST_PAUSE, "{count} attempts");
+        let tried = attempts.tried;
+        (attempts, tried)
+    }
+
+    #[test]
+    fn new_room_ends_the_pause() {
+        let (mut attempts, tried) = failing(&situation(100, &[1]));
+        assert!(!attempts.is_due(tried + LOOK, &situation(101, &[1])));
+        assert!(attempts.is_due(tried + LOOK * 2, &situation(110, &[1])));
+    }
+
+    #[test]
+    fn a_member_that_comes_back_ends_the_pause() {
+        let (mut attempts, tried) = failing(&situation(100, &[1, 2]));
+        assert!(!attempts.is_due(tried + LOOK, &situation(100, &[1])));
+        assert!(attempts.is_due(tried + LOOK * 2, &situation(100, &[1, 2])));
     }
 }

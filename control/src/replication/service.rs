@@ -153,7 +153,7 @@ impl Replication {
     }
 
     /// The members that live, this one among them.
-    fn places(&self) -> Vec<Candidate> {
+    pub(super) fn places(&self) -> Vec<Candidate> {
         let roster = self.cluster.roster();
         let lives = roster.iter().filter(|entry| self.cluster.takes_part(entry));
         lives
