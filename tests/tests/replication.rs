@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use velo_proto::replication::Wanted;
+use velo_proto::replication::{STARTING, Wanted};
 use velo_tests::full;
 use velo_tests::sim::replication::{Copies, Setting, World, disk_and_zone};
 
@@ -127,5 +127,18 @@ fn copies_are_made_as_soon_as_a_silent_member_answers_again() {
         world.set_mute(silent, false);
         let took = world.run_until(Copies { fewest: 3, most: 3 });
         assert!(took <= Duration::from_secs(20), "node {silent}, silent for {seconds} s: {took:?}");
+    }
+}
+
+#[test]
+fn a_member_that_restarts_with_more_room_gets_its_copy_without_the_wait_for_dead_members() {
+    for restarted in 0..3 {
+        let mut world = three_full_nodes();
+        world.set_alive(restarted, false);
+        world.run(Duration::from_secs(20));
+        (0..3).for_each(|place| world.make_room(place));
+        world.set_alive(restarted, true);
+        let took = world.run_until(Copies { fewest: 3, most: 3 });
+        assert!(took <= STARTING + Duration::from_secs(15), "node {restarted}: {took:?}");
     }
 }

@@ -39,6 +39,8 @@ pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
 
 /// How long after the start a member counts as living of which gossip has not told.
 pub(crate) const UNHEARD: Duration = Duration::from_secs(60);
+// Otherwise a starting node would replace the copies of members that it has not heard of yet.
+const _: () = assert!(UNHEARD.as_secs() < velo_proto::replication::STARTING.as_secs());
 /// Members that are asked, or told, at once.
 const AT_ONCE: usize = 32;
 
@@ -305,13 +307,8 @@ impl Cluster {
                 room_bytes,
                 left,
             };
-            // Space counts as changed when it moves by a sixteenth.
-            let near = |before: u64, now: u64| before.abs_diff(now) <= before / 16;
             let same = before.is_some_and(|before| {
-                before.left == left
-                    && !before.needs_refresh(record.version)
-                    && near(before.free_bytes, free_bytes)
-                    && near(before.room_bytes, room_bytes)
+                before.left == left && !before.needs_refresh(record.version) && !before.space_differs(&record)
             });
             if same && !again {
                 return;

@@ -17,6 +17,8 @@ const MAX_FABRICS: usize = 8;
 const MAX_RECORD_BYTES: usize = 900;
 /// How often a running member signs its record again: a week.
 const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
+/// The age from which a record is also signed again for a small gain of room: a minute.
+const SMALL_GAIN_MS: u64 = 60_000;
 
 /// A member. The signer of the statement is the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +55,16 @@ impl MemberRecord {
     /// Whether the member is to sign it again although nothing has changed. The age of a record tells others how long its member has been absent.
     pub fn needs_refresh(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.version) >= REFRESH_MS
+    }
+
+    /// Whether the space in `newer` is worth a message to all members. A change of more than a sixteenth is. A smaller gain of room is announced
+    /// later and from 1/1024 on, because a copy may be waiting for it.
+    pub fn space_differs(&self, newer: &Self) -> bool {
+        let moved = |before: u64, now: u64| before.abs_diff(now) > before / 16;
+        let gained = newer.room_bytes.saturating_sub(self.room_bytes) > self.room_bytes / 1024;
+        moved(self.free_bytes, newer.free_bytes)
+            || moved(self.room_bytes, newer.room_bytes)
+            || gained && newer.version.saturating_sub(self.version) >= SMALL_GAIN_MS
     }
 }
 

@@ -284,6 +284,26 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_small_gain_of_room_is_announced_after_a_minute() {
+        let with = |version, room_bytes| MemberRecord { room_bytes, ..record(version, false) };
+        let before = with(0, 100_000);
+        for (age_ms, room_bytes, expected) in [
+            (15_000, 105_000, false),
+            (60_000, 105_000, true),
+            (60_000, 100_050, false),
+            (60_000, 95_000, false),
+            (15_000, 107_000, true),
+            (15_000, 93_000, true),
+        ] {
+            assert_eq!(
+                before.space_differs(&with(age_ms, room_bytes)),
+                expected,
+                "{age_ms} ms, {room_bytes}"
+            );
+        }
+    }
+
     fn checked(signer: &Signer, record: &MemberRecord) -> Result<CheckedMember, String> {
         CheckedMember::check(signer.sign(record), &[0; 32])
     }

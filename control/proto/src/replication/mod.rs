@@ -8,11 +8,13 @@
 //!
 //! This module decides; `velo-control` carries it out.
 
+mod calm;
 mod keeper;
 mod placing;
 mod policy;
 mod reconciler;
 
+pub use calm::STARTING;
 pub use keeper::{AT_ONCE, Keeper, Whole};
 pub use placing::{Candidate, Copy, Placing, place};
 pub use policy::{MAX_COPIES, MAX_POLICIES, PARTS, Policies, Policy, PolicyRecord, Wanted, WantedError};

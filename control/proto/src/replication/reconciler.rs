@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{Gather as _, NodeId, ObjectId};
 
+use super::calm::Calm;
 use super::placing::{Candidate, Copy, place};
 use crate::replication::{Policies, Wanted};
 
@@ -21,8 +22,6 @@ const SELDOM: Duration = Duration::from_secs(60);
 const OFTEN: Duration = Duration::from_secs(5);
 /// How long changes of members and policies are gathered.
 const SETTLE: Duration = Duration::from_secs(1);
-/// How long it takes until what a new member has is known everywhere.
-const ARRIVING: Duration = Duration::from_secs(30);
 /// How often what was postponed for members that come and go may be postponed again because others do.
 const POSTPONED: u32 = 3;
 
@@ -111,8 +110,7 @@ pub struct Reconciler {
     places: Vec<Candidate>,
     /// The change of the policies by which `tasks` is.
     policies_seen: Option<u64>,
-    /// Until then members that came or went lately may bring copies with them.
-    calm_at: Instant,
+    calm: Calm,
     last_change_ms: u64,
     tasks: BTreeMap<ObjectId, Task>,
     /// The sizes of the copies for which the last round found no place.
@@ -148,8 +146,7 @@ impl Reconciler {
             patience,
             places: Vec::new(),
             policies_seen: None,
-            // Who is not there yet may be starting, too.
-            calm_at: now + patience,
+            calm: Calm::new(now, patience),
             last_change_ms: wall_ms,
             tasks: BTreeMap::new(),
             unplaced_bytes: BTreeSet::new(),
@@ -169,20 +166,14 @@ impl Reconciler {
     ) {
         let lives: BTreeSet<NodeId> = places.iter().map(|place| place.node).gather();
         let stayed = self.places.iter().filter(|place| lives.contains(&place.node)).count();
-        // One that has come may have copies that nobody knows of yet; one that has gone may be back with them.
-        for (changed, wait) in [
-            (stayed < places.len(), ARRIVING.min(self.patience)),
-            (stayed < self.places.len(), self.patience),
-        ] {
-            if changed {
-                self.calm_at = self.calm_at.max(now + wait);
-                self.last_change_ms = wall_ms;
-            }
+        if stayed < places.len().max(self.places.len()) {
+            self.calm.handle_change(now, &self.places.iter().map(|place| place.node).gather(), &lives);
+            self.last_change_ms = wall_ms;
         }
         let changed = self.places.len() != places.len()
             || self.places.iter().zip(&places).any(|(a, b)| a.node != b.node || a.zone != b.zone);
         if !changed && self.places.iter().zip(&places).any(|(old, new)| self.gained_room(old, new)) {
-            // Not sooner: copies that the last round ordered also look like new room until their member reports them.
+            // Not sooner: the end of the deductions that a round makes for its orders looks like new room too.
             self.next_round = self.next_round.min(now + OFTEN);
         }
         self.places = places;
@@ -330,7 +321,7 @@ impl Reconciler {
         let unsure = round.unsure.contains(&id);
         let first = *task.postponed.get_or_insert(now);
         // What was asked for only since they came or went knows who is there.
-        let restless = now < self.calm_at && task.set_ms <= self.last_change_ms;
+        let restless = !self.calm.has_come(now) && task.set_ms <= self.last_change_ms;
         let waits = (unsure || restless) && now.saturating_duration_since(first) < self.patience * POSTPONED;
         if new.is_empty() {
             task.postponed = None;
@@ -411,12 +402,17 @@ impl Reconciler {
             left_bytes,
             left_ms: rate.map(|rate| (left_bytes as f64 / rate * 1000.0) as u64),
         });
-        let lacking = !placing.lacking.is_empty();
-        if lacking {
-            self.unplaced_bytes.insert(size_bytes);
+        if placing.lacking.is_empty() {
+            return kept < placing.chosen.len();
         }
-        // A silent member may take the missing copy, and no event tells when it answers again.
-        kept < placing.chosen.len() || lacking && !round.silent.is_empty()
+        self.unplaced_bytes.insert(size_bytes);
+        // No event tells when a silent member answers again.
+        let would_do = |place: &Candidate| {
+            round.silent.contains(&place.node)
+                && place.free_bytes >= size_bytes
+                && placing.lacking.keys().any(|zone| zone.as_ref().is_none_or(|zone| place.zone == *zone))
+        };
+        kept < placing.chosen.len() || self.places.iter().any(would_do)
     }
 
     /// How the policy of an id stood in the last round; none: this node does not reconcile it, or has not come to it yet.
