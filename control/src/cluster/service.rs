@@ -288,6 +288,7 @@ impl Cluster {
         let free_bytes = velod::store_free_bytes(&status);
         let drained = self.drained.load(Ordering::Relaxed);
         let room_bytes = if drained { 0 } else { velod::store_room_bytes(&status) };
+        let members = self.roster().len();
         let member = {
             let mut own = lock(&self.own);
             let before = own.as_ref().map(|own| &own.record);
@@ -308,7 +309,9 @@ impl Cluster {
                 left,
             };
             let same = before.is_some_and(|before| {
-                before.left == left && !before.needs_refresh(record.version) && !before.space_differs(&record)
+                before.left == left
+                    && !before.needs_refresh(record.version)
+                    && !before.space_differs(&record, &self.node, members)
             });
             if same && !again {
                 return;
@@ -449,7 +452,7 @@ impl Cluster {
     /// Keeps this node's record true.
     pub(crate) async fn record_loop(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(Duration::from_secs(15)).await;
+            tokio::time::sleep(velo_proto::membership::RECORD_LOOK).await;
             self.publish(false, false).await;
             // A key that gossip got late opens the way for the record.
             if lock(&self.keyring).epoch().is_some()

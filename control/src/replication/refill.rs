@@ -12,8 +12,10 @@ use crate::velod::{VelodError, gauge, store_room_bytes};
 
 /// How often the store is asked whether something is missing.
 const LOOK: Duration = Duration::from_secs(3);
-/// The longest pause between two attempts. It doubles up to this while the [`Situation`] does not improve.
+/// The longest pause between two attempts. It doubles up to this while the same number of items stays incomplete.
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// The longest pause if a member or room has come. In a large cluster that happens all the time.
+const HOPEFUL_PAUSE: Duration = Duration::from_secs(60);
 /// Items that are fetched at once. One that no node has takes a while to be given up.
 const AT_ONCE: usize = 8;
 
@@ -44,10 +46,11 @@ impl Attempts {
     fn is_due(&mut self, now: Instant, situation: &Situation) -> bool {
         self.last.members.retain(|node| situation.members.contains(node));
         let gained_bytes = situation.room_bytes.saturating_sub(self.last.room_bytes);
-        let news = situation.incomplete != self.last.incomplete
-            || situation.members.len() > self.last.members.len()
-            || gained_bytes > (self.last.room_bytes / 16).max(PIECE_BYTES);
-        let due = news || now >= self.tried + self.pause;
+        let news = situation.incomplete != self.last.incomplete;
+        let hope = situation.members.len() > self.last.members.len()
+            || gained_bytes > (self.last.room_bytes / 1024).max(PIECE_BYTES);
+        let pause = if hope { self.pause.min(HOPEFUL_PAUSE) } else { self.pause };
+        let due = news || now >= self.tried + pause;
         if due {
             self.pause = if news { LOOK } else { (self.pause * 2).min(LONGEST_PAUSE) };
         }
@@ -137,16 +140,20 @@ mod tests {
     }
 
     #[test]
-    fn new_room_ends_the_pause() {
+    fn new_room_shortens_the_pause() {
         let (mut attempts, tried) = failing(&situation(100, &[1]));
         assert!(!attempts.is_due(tried + LOOK, &situation(101, &[1])));
-        assert!(attempts.is_due(tried + LOOK * 2, &situation(110, &[1])));
+        assert!(!attempts.is_due(tried + HOPEFUL_PAUSE, &situation(100, &[1])));
+        assert!(attempts.is_due(tried + HOPEFUL_PAUSE, &situation(101, &[1])));
     }
 
     #[test]
-    fn a_member_that_comes_back_ends_the_pause() {
+    fn a_member_that_comes_back_shortens_one_pause() {
         let (mut attempts, tried) = failing(&situation(100, &[1, 2]));
-        assert!(!attempts.is_due(tried + LOOK, &situation(100, &[1])));
-        assert!(attempts.is_due(tried + LOOK * 2, &situation(100, &[1, 2])));
+        let (now, both) = (tried + HOPEFUL_PAUSE, situation(100, &[1, 2]));
+        assert!(!attempts.is_due(now, &situation(100, &[1])));
+        assert!(attempts.is_due(now, &both));
+        attempts.ended(now, both.clone());
+        assert!(!attempts.is_due(now + LONGEST_PAUSE - LOOK, &both));
     }
 }

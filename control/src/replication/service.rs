@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use velo_object::{Gather as _, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
+use velo_proto::membership::MemberRecord;
 use velo_proto::messages::{Ask, MAX_IDS, MAX_POLICY_IDS, News, Reply};
 use velo_proto::replication::{
     Candidate, Keeper, Members, Policies, Reconciler, Report, Seen, Step, Wanted, Whole, named,
@@ -135,8 +136,9 @@ impl Replication {
             let this = Arc::clone(&self);
             // Where members change, many policies are weighed against many members.
             let steps = tasks::spawn_blocking(move || {
-                let places = this.places();
+                let (places, gone_for) = (this.places(), this.shortest_absence());
                 let mut reconciler = lock(&this.reconciler);
+                reconciler.handle_absent(Instant::now(), gone_for);
                 reconciler.handle_members(Instant::now(), now_ms(), places, &lock(&this.policies));
                 reconciler.handle_timeout(Instant::now());
                 std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
@@ -163,6 +165,15 @@ impl Replication {
                 free_bytes: entry.member.record.room_bytes,
             })
             .collect()
+    }
+
+    /// The shortest time for which an absent member may have been gone. Only one that stopped cleanly has said when.
+    fn shortest_absence(&self) -> Option<Duration> {
+        let (roster, now_ms) = (self.cluster.roster(), now_ms());
+        let absent = roster.iter().filter(|entry| !self.cluster.takes_part(entry));
+        let gone_ms =
+            |record: &MemberRecord| if record.left { now_ms.saturating_sub(record.version) } else { 0 };
+        absent.map(|entry| gone_ms(&entry.member.record)).min().map(Duration::from_millis)
     }
 
     async fn carry_out(self: Arc<Self>, step: Step) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 pub use absent::{KEPT_ABSENT, RECORD_LIFETIME};
 pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine};
-pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord};
+pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_LOOK};
 pub use roster::{Liveness, MAX_MEMBERS, Roster, RosterEntry, Seeker};
 pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer};
 

@@ -1,9 +1,11 @@
 //! A member's record: what it says about itself, signed with its own key.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
+use velo_object::rendezvous::node_key;
 
 use super::CERTIFICATE_LIFETIME;
 use crate::signed::{Signed, Statement};
@@ -17,8 +19,8 @@ const MAX_FABRICS: usize = 8;
 const MAX_RECORD_BYTES: usize = 900;
 /// How often a running member signs its record again: a week.
 const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
-/// The age from which a record is also signed again for a small gain of room: a minute.
-const SMALL_GAIN_MS: u64 = 60_000;
+/// How often a member checks whether its record is still true.
+pub const RECORD_LOOK: Duration = Duration::from_secs(15);
 
 /// A member. The signer of the statement is the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,14 +59,18 @@ impl MemberRecord {
         now_ms.saturating_sub(self.version) >= REFRESH_MS
     }
 
-    /// Whether the space in `newer` is worth a message to all members. A change of more than a sixteenth is. A smaller gain of room is announced
-    /// later and from 1/1024 on, because a copy may be waiting for it.
-    pub fn space_differs(&self, newer: &Self) -> bool {
+    /// Whether the space in the `newer` record of `node` is worth a message to all `members`. A change of more than a sixteenth is.
+    ///
+    /// A gain of room from 1/1024 on is announced too, because a copy may be waiting for it. The members take turns for that, so that a cluster
+    /// announces about one such gain each second at most, and each member one each minute.
+    pub fn space_differs(&self, newer: &Self, node: &NodeId, members: usize) -> bool {
         let moved = |before: u64, now: u64| before.abs_diff(now) > before / 16;
         let gained = newer.room_bytes.saturating_sub(self.room_bytes) > self.room_bytes / 1024;
+        let turns = (members as u64).max(60).div_ceil(RECORD_LOOK.as_secs());
+        let turn = newer.version / 1000 / RECORD_LOOK.as_secs();
         moved(self.free_bytes, newer.free_bytes)
             || moved(self.room_bytes, newer.room_bytes)
-            || gained && newer.version.saturating_sub(self.version) >= SMALL_GAIN_MS
+            || gained && turn % turns == node_key(node) % turns
     }
 }
 

@@ -285,23 +285,18 @@ mod tests {
     }
 
     #[test]
-    fn a_small_gain_of_room_is_announced_after_a_minute() {
+    fn members_take_turns_to_announce_a_small_gain_of_room() {
         let with = |version, room_bytes| MemberRecord { room_bytes, ..record(version, false) };
-        let before = with(0, 100_000);
-        for (age_ms, room_bytes, expected) in [
-            (15_000, 105_000, false),
-            (60_000, 105_000, true),
-            (60_000, 100_050, false),
-            (60_000, 95_000, false),
-            (15_000, 107_000, true),
-            (15_000, 93_000, true),
-        ] {
-            assert_eq!(
-                before.space_differs(&with(age_ms, room_bytes)),
-                expected,
-                "{age_ms} ms, {room_bytes}"
-            );
-        }
+        // In how many of 40 looks a member announces the change.
+        let looks = |room_bytes, members| {
+            let node = NodeId::from_bytes([1; 32]);
+            let differs =
+                |look: &u64| with(0, 100_000).space_differs(&with(look * 15_000, room_bytes), &node, members);
+            (0..40).filter(differs).count()
+        };
+        assert_eq!([looks(107_000, 600), looks(93_000, 600)], [40, 40]);
+        assert_eq!([looks(105_000, 3), looks(105_000, 600)], [10, 1]);
+        assert_eq!([looks(100_050, 3), looks(95_000, 3)], [0, 0]);
     }
 
     fn checked(signer: &Signer, record: &MemberRecord) -> Result<CheckedMember, String> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
 
-/// The wait after the start of this node. By then each member must have been heard of, or have been reported as gone.
+/// The wait after the start of this node if no member is known to be absent. By then each member must have been heard of, or count as absent.
 pub const STARTING: Duration = Duration::from_secs(90);
 /// How long it takes until what a new member has is known everywhere.
 const ARRIVING: Duration = Duration::from_secs(30);
@@ -21,12 +21,15 @@ pub(super) struct Calm {
     away: BTreeMap<NodeId, Instant>,
     /// The latest of these times.
     at: Instant,
+    started: Instant,
+    /// Until then, members are waited for that may have gone before this node started.
+    absent_at: Instant,
 }
 
 impl Calm {
     pub(super) fn new(now: Instant, patience: Duration) -> Self {
         let at = now + STARTING.min(patience);
-        Self { patience, arrived_at: at, away: BTreeMap::new(), at }
+        Self { patience, arrived_at: at, away: BTreeMap::new(), at, started: now, absent_at: now }
     }
 
     /// The living members have changed.
@@ -44,9 +47,16 @@ impl Calm {
         self.at = self.away.values().copied().fold(self.arrived_at, Instant::max);
     }
 
+    /// The shortest time for which one of the absent members may have been gone. None: no member is absent.
+    pub(super) fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
+        let left = gone_for.map_or(Duration::ZERO, |gone_for| self.patience.saturating_sub(gone_for));
+        // This node has seen those go that went after its start.
+        self.absent_at = (now + left).min(self.started + self.patience);
+    }
+
     /// Whether no member is waited for.
     pub(super) fn has_come(&self, now: Instant) -> bool {
-        now >= self.at
+        now >= self.at.max(self.absent_at)
     }
 }
 
@@ -74,6 +84,17 @@ mod tests {
             calm.handle_change(at(now), &before, &lives);
             assert!(!calm.has_come(at(ends - 1)) && calm.has_come(at(ends)), "after {now} s");
             before = lives;
+        }
+    }
+
+    #[test]
+    fn a_member_that_went_before_the_start_is_waited_for() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut calm = Calm::new(start, Duration::from_secs(3600));
+        for (gone_for, ends) in [(Some(610), 3000), (Some(0), 3600), (Some(4000), 90), (None, 90)] {
+            calm.handle_absent(at(10), gone_for.map(Duration::from_secs));
+            assert!(!calm.has_come(at(ends - 1)) && calm.has_come(at(ends)), "{gone_for:?}");
         }
     }
 }

@@ -205,6 +205,12 @@ impl Reconciler {
         }
     }
 
+    /// The shortest time for which one of the known members that do not live may have been gone; none: all live. To be called with
+    /// [`Reconciler::handle_members`], which cannot tell of members that went before this node started.
+    pub fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
+        self.calm.handle_absent(now, gone_for);
+    }
+
     /// Whether a member now has room for a copy that found no place.
     fn gained_room(&self, old: &Candidate, new: &Candidate) -> bool {
         let smallest = self.unplaced_bytes.range((Excluded(old.free_bytes), Unbounded)).next();
