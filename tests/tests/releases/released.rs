@@ -13,7 +13,8 @@ pub struct Release {
 }
 
 /// All of them, the last one first.
-pub const RELEASES: [Release; 11] = [
+pub const RELEASES: [Release; 12] = [
+    Release { version: "0.12.0", commit: "3302d23fd20b4ae55c84cb73eb0b026d032c836f" },
     Release { version: "0.11.0", commit: "c8341c5d3c799a5f30c3e3926a2bd69a337b10ee" },
     Release { version: "0.10.0", commit: "e447cf8b7b70349d2b6db44397ac534554e2f920" },
     Release { version: "0.9.0", commit: "c976855fd8c0f50f19de025a9fa1898eff852618" },
