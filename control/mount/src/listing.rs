@@ -4,18 +4,13 @@
 //! that all that lies under a directory is one range, so a directory is a range and the length of its path. Names are found by binary search
 //! in the table itself.
 
-use std::collections::HashMap;
-
 use velo_object::{
-    BlobId, Entry, EntryKind, Named, PACKED_FILE_BYTES, PackBuilder, PackStep, Readers, Tree, TreeBuilder,
+    Entry, EntryKind, Named, PACKED_FILE_BYTES, PackBuilder, PackStep, Place, Readers, Tree, TreeBuilder,
     TreeError,
 };
 
 /// The number of the top directory.
 pub const ROOT: u64 = 1;
-
-/// Stands where an entry lies in no pack.
-const UNPACKED: (u32, u32) = (u32::MAX, 0);
 
 /// A directory that is not empty, or the top one.
 #[derive(Debug, Clone, Copy)]
@@ -96,7 +91,7 @@ pub struct Listing {
     /// By their first entry, then from the top down.
     directories: Vec<Directory>,
     /// Pack and offset of each entry.
-    places: Vec<(u32, u32)>,
+    places: Vec<Option<Place>>,
     packs: Vec<Named>,
     /// Permissions that nobody gets.
     umask: u32,
@@ -107,7 +102,7 @@ impl Listing {
     pub fn new(tree: Tree<Vec<u8>>, umask: u32, readers: Readers) -> Self {
         let mut directories = directories(&tree);
         directories[0].readers = directories[0].readers.min(readers);
-        let places = places(&tree);
+        let places = tree.places();
         let packs = tree.packs().collect();
         Self { tree, directories, places, packs, umask }
     }
@@ -137,7 +132,7 @@ impl Listing {
         let tree = tree.finish(if pack_bytes > 0 { std::slice::from_ref(&pack) } else { &[] })?;
         let mut listing = Self::new(tree, umask, Readers::Everybody);
         listing.packs.clear();
-        listing.places.fill(UNPACKED);
+        listing.places.fill(None);
         Ok(listing)
     }
 
@@ -257,10 +252,10 @@ impl Listing {
         }
         let content = Named { blob: entry.blob, size_bytes: entry.size_bytes };
         match self.places[index] {
-            UNPACKED => Some(Content::Own(content)),
-            (pack, offset) => {
+            None => Some(Content::Own(content)),
+            Some(Place { pack, offset_bytes }) => {
                 let pack = *self.packs.get(pack as usize)?;
-                Some(Content::Packed { pack, offset_bytes: offset.into(), content })
+                Some(Content::Packed { pack, offset_bytes: offset_bytes.into(), content })
             }
         }
     }
@@ -367,22 +362,6 @@ fn lies_in(tree: &Tree<Vec<u8>>, directory: &Directory, path: &[u8]) -> bool {
     bytes == 0
         || (path.get(bytes) == Some(&b'/')
             && path[..bytes] == tree.entry(directory.first as usize).path[..bytes])
-}
-
-/// The pack and offset of each entry.
-fn places(tree: &Tree<Vec<u8>>) -> Vec<(u32, u32)> {
-    let mut known: HashMap<BlobId, (u32, u32)> = HashMap::new();
-    let mut firsts = tree.packed();
-    let place = |entry: Entry<'_>| {
-        if !entry.is_packed() {
-            return UNPACKED;
-        }
-        *known.entry(entry.blob).or_insert_with(|| {
-            // Each content stands in the pack where it comes for the first time.
-            firsts.next().map_or(UNPACKED, |packed| (packed.pack as u32, packed.offset_bytes as u32))
-        })
-    };
-    tree.iter().map(place).collect()
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::body::{Body, Bytes};
@@ -15,19 +14,16 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::Stream;
-use velo_object::{BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES, Tree};
+use velo_object::{BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES};
 
 use super::api::meaning;
 use super::direct::{self, Ranges};
 use super::range::{Wanted, wanted};
-use super::reading::{NEXT_PIECE, Opened, open};
+use super::reading::{Opened, open};
+use super::tables::table;
 use super::{ApiError, App};
 use crate::client::{TreeEntryView, TreeView};
 use crate::tasks;
-use crate::transfers::origin::{MAX_TABLE_BYTES, read};
-
-/// The largest tree that is listed or looked into, in bytes of its table.
-const MAX_LISTED_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
 
 /// What a body is made of.
 pub(super) enum Content {
@@ -156,35 +152,14 @@ pub(super) async fn blob(
     Ok(send(&method, &headers, Content::Stored(opened)))
 }
 
-/// The table of a tree, which is pulled if it is not here.
-pub(super) async fn table(app: &App, id: ObjectId) -> Result<Tree<Vec<u8>>, ApiError> {
-    let opened = open(app, id, None).await?;
-    if opened.size > MAX_LISTED_BYTES {
-        return Err(ApiError::invalid(format!(
-            "the table of {id} has {} bytes: read it as a blob",
-            opened.size
-        )));
-    }
-    if !opened.complete {
-        opened.wait(0..opened.size).await?;
-        // The last piece is verified before the blob is complete as a whole.
-        let until = Instant::now() + NEXT_PIECE;
-        while !app.services.velod.open(id.blob, true).await?.3 && Instant::now() < until {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-    let bytes = read(&app.services.velod, id.blob, MAX_LISTED_BYTES).await?;
-    Tree::parse(bytes).map_err(|error| ApiError::invalid(format!("{id} is no tree: {error}")))
-}
-
 pub(super) async fn tree(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
 ) -> Result<Json<TreeView>, ApiError> {
     let Path(text) = path?;
     let id = object(&app, &text, ObjectKind::Tree).await?;
-    let tree = table(&app, id).await?;
-    let entries = tree.iter().map(|entry| TreeEntryView {
+    let table = table(&app, id).await?;
+    let entries = table.tree().iter().map(|entry| TreeEntryView {
         path: printable(entry.path),
         kind: match entry.kind {
             EntryKind::File => "file",
@@ -213,17 +188,14 @@ pub(super) async fn tree_path(
 
 /// The file at a path in a tree.
 pub(super) async fn at_path(app: &App, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
-    let tree = table(app, id).await?;
+    let table = table(app, id).await?;
     let there = || ApiError::not_found(format!("{id} has no file at `{}`", printable(path)));
-    let entry = tree.find(path).ok_or_else(there)?;
+    let (entry, packed) = table.find(path).ok_or_else(there)?;
     if !matches!(entry.kind, EntryKind::File | EntryKind::Executable) {
         return Err(ApiError::invalid(format!("`{}` in {id} is not a file", printable(path))));
     }
-    Ok(match tree.packed().find(|packed| packed.entry.blob == entry.blob) {
-        Some(packed) => {
-            let pack = tree.packs().nth(packed.pack).ok_or_else(there)?;
-            small(app, id, pack, packed.offset_bytes, entry).await?
-        }
+    Ok(match packed {
+        Some((pack, offset_bytes)) => small(app, id, pack, offset_bytes, entry).await?,
         None => Content::Stored(open(app, as_blob(entry.blob), Some(entry.size_bytes)).await?),
     })
 }

@@ -21,6 +21,7 @@ mod repositories;
 mod routing;
 mod s3;
 mod serve;
+mod tables;
 mod transfers;
 mod warm;
 mod xet;
@@ -60,6 +61,7 @@ pub(crate) struct App {
     token: Arc<str>,
     streams: Arc<Semaphore>,
     reads: Arc<reading::Reads>,
+    tables: Arc<tables::Tables>,
     requests: Arc<Semaphore>,
     names: HostNames,
     pub(crate) addresses: Arc<Addresses>,
@@ -84,6 +86,7 @@ fn app(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNa
         token: token.into(),
         streams: Arc::new(Semaphore::new(MAX_STREAMS)),
         reads: Arc::new(reading::Reads::new(MAX_ARRIVING)),
+        tables: Arc::default(),
         requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
         names,
         addresses: Arc::new(addresses),

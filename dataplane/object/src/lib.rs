@@ -51,5 +51,5 @@ pub use pack::{PACKED_FILE_BYTES, PackBuilder, PackEntry, PackIndex, PackReader,
 pub use page_buffer::PageBuffer;
 pub use piece::{PIECE_BYTES, Pieces};
 pub use piece_set::{PieceSet, PieceSetError};
-pub use tree::{Entry, EntryKind, Named, Readers, Tree, TreeBuilder, TreeError, path_order};
+pub use tree::{Entry, EntryKind, Lookup, Named, Place, Readers, Tree, TreeBuilder, TreeError, path_order};
 pub use verified::{Content, Expected, Mismatch, Verified};

@@ -50,12 +50,14 @@
 mod build;
 mod check;
 mod error;
+mod lookup;
 mod path;
 
 use std::ops::Range;
 
 pub use build::TreeBuilder;
 pub use error::TreeError;
+pub use lookup::{Lookup, Place};
 pub use path::{MAX_COMPONENT_BYTES, MAX_PATH_BYTES, PathError, check_path, is_under, path_order, path_text};
 
 use serde::{Deserialize, Serialize};
@@ -259,7 +261,10 @@ impl<B: AsRef<[u8]>> Tree<B> {
     /// # Errors
     /// [`TreeError`] for everything that [`TreeBuilder`] would not write.
     pub fn parse(bytes: B) -> Result<Self, TreeError> {
-        check::parse(bytes)
+        // The checks are not generic, so they are compiled once, with the optimisation of this crate.
+        let Tree { bytes: _, entries, packs, offsets_at, names_at, packs_at, total_bytes, firsts } =
+            check::parse(bytes.as_ref())?;
+        Ok(Self { bytes, entries, packs, offsets_at, names_at, packs_at, total_bytes, firsts })
     }
 
     /// The table.
@@ -318,8 +323,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
 
     /// The entry at `path`. A directory that is not empty has none: see [`Tree::under`].
     pub fn find(&self, path: &[u8]) -> Option<Entry<'_>> {
-        let index = self.partition(|other| path_order(other, path).is_lt());
-        (index < self.entries && self.path(index) == path).then(|| self.entry(index))
+        self.index_of(path).map(|index| self.entry(index))
     }
 
     /// The indexes of the entries that lie under the directory `path` (at any depth); all of them for the empty path.
@@ -341,10 +345,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
 
     /// The packs, in order.
     pub fn packs(&self) -> impl ExactSizeIterator<Item = Named> + '_ {
-        self.as_bytes()[self.packs_at..].chunks_exact(PACK_BYTES).map(|record| Named {
-            blob: hash_at(record, field::HASH),
-            size_bytes: u64_at(record, field::SIZE),
-        })
+        (0..self.packs).map(|index| self.pack(index))
     }
 
     /// Where each small content lies, each once, in the order of the tree: known without having any pack.
@@ -360,6 +361,16 @@ impl<B: AsRef<[u8]>> Tree<B> {
         (0..self.entries)
             .filter(|index| self.firsts[index / 64] >> (index % 64) & 1 == 1)
             .map(|index| self.entry(index))
+    }
+
+    fn index_of(&self, path: &[u8]) -> Option<usize> {
+        let index = self.partition(|other| path_order(other, path).is_lt());
+        (index < self.entries && self.path(index) == path).then_some(index)
+    }
+
+    fn pack(&self, index: usize) -> Named {
+        let record = &self.as_bytes()[self.packs_at + index * PACK_BYTES..][..PACK_BYTES];
+        Named { blob: hash_at(record, field::HASH), size_bytes: u64_at(record, field::SIZE) }
     }
 
     fn record(&self, index: usize) -> &[u8] {

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quick_xml::escape::escape;
+use velo_object::Lookup;
 
 use super::error::{Code, S3Error};
 
@@ -85,6 +86,37 @@ impl Query {
         let rest = key.strip_prefix(&self.prefix).filter(|_| !self.delimiter.is_empty())?;
         let at = rest.find(&self.delimiter)?;
         Some(&key[..self.prefix.len() + at + self.delimiter.len()])
+    }
+
+    /// The files of a tree that the page may need, with one file for each folder. Their keys begin with `begins`. One more than the page takes shows
+    /// that it is truncated. The time does not depend on the files that are skipped.
+    pub(super) fn candidates(&self, begins: &str, table: &Lookup, modified: &str) -> Vec<Object> {
+        let key = |path: &[u8]| [begins.as_bytes(), path].concat();
+        let mut files = table.files_from(&|path| {
+            let key = key(path);
+            key.as_slice() < self.prefix.as_bytes() || key.as_slice() <= self.after.as_bytes()
+        });
+        let mut objects = Vec::new();
+        while let Some(file) = files.next().filter(|_| objects.len() <= self.most) {
+            let bytes = key(file.path);
+            if !bytes.starts_with(self.prefix.as_bytes()) {
+                break;
+            }
+            // Clients cannot ask for a key that is not text.
+            let Ok(text) = String::from_utf8(bytes) else { continue };
+            let folder = self.folder(&text);
+            if let Some(folder) = folder.map(str::as_bytes) {
+                files = table.files_from(&|path| {
+                    let key = key(path);
+                    key.as_slice() < folder || key.starts_with(folder)
+                });
+            }
+            if !self.is_told(folder.unwrap_or(&text)) {
+                let (etag, modified) = (file.blob.to_hex(), modified.to_owned());
+                objects.push(Object { key: text, size_bytes: file.size_bytes, etag, modified });
+            }
+        }
+        objects
     }
 
     /// Whether an earlier page has told of this key, or of the folder in which it stands.
@@ -192,7 +224,51 @@ impl Page {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+    use velo_object::{BlobId, EntryKind, Named, TreeBuilder, path_order};
+
     use super::*;
+
+    /// A tree with these files, except those whose path is also a directory.
+    fn lookup(paths: &BTreeSet<Vec<u8>>) -> Lookup {
+        let is_file = |path: &&Vec<u8>| {
+            let directory = [path.as_slice(), b"/"].concat();
+            !paths.range(directory.clone()..).next().is_some_and(|next| next.starts_with(&directory))
+        };
+        let mut files: Vec<_> = paths.iter().filter(is_file).collect();
+        files.sort_by(|a, b| path_order(a, b));
+        let (mut builder, content) =
+            (TreeBuilder::new(), Named { blob: BlobId::of(b"a"), size_bytes: 1 << 20 });
+        for path in files {
+            builder.content(path, EntryKind::File, content, 0).expect("an entry");
+        }
+        Lookup::parse(builder.finish(&[]).expect("a tree").into_bytes()).expect("a table")
+    }
+
+    proptest! {
+        #[test]
+        fn the_candidates_make_the_same_page_as_all_files(
+            paths in prop::collection::btree_set(
+                prop::string::bytes_regex(r"(?-u)[ab\-\xff]{1,2}(/[ab\-]{1,2}){0,2}").expect("a pattern"), 0..40),
+            prefix in "(n(/[ab/-]{0,2})?)?",
+            after in "(n/[ab/-]{0,4})?",
+            delimiter in "/|/|-|--|",
+            most in 0usize..6,
+        ) {
+            let (table, query) = (lookup(&paths), Query { prefix, after, delimiter, most, ..Query::default() });
+            let keys = table.tree().iter().filter_map(|entry| Some(format!("n/{}", str::from_utf8(entry.path).ok()?)));
+            let [mut expected, mut found] = [(); 2].map(|()| Page::new(query.clone()));
+            for key in keys.collect::<BTreeSet<_>>() {
+                expected.add(Object { key, size_bytes: 1 << 20, etag: BlobId::of(b"a").to_hex(), modified: String::new() });
+            }
+            let candidates = query.candidates("n/", &table, "");
+            prop_assert!(candidates.len() <= most + 1);
+            candidates.into_iter().for_each(|object| found.add(object));
+            prop_assert_eq!(found.xml("velo"), expected.xml("velo"));
+        }
+    }
 
     fn page(parameters: &[(&str, &str)]) -> (Vec<String>, Vec<String>, Option<String>) {
         let parameters: Vec<_> =

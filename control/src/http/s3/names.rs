@@ -4,13 +4,14 @@
 
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use velo_object::{EntryKind, ObjectId, ObjectKind, Order as _};
+use velo_object::{ObjectId, ObjectKind, Order as _};
 use velo_proto::refs::{RefName, is_internal};
 
 use super::super::App;
-use super::super::content::{Content, as_blob, at_path, send, table};
+use super::super::content::{Content, as_blob, at_path, send};
 use super::super::range::{Wanted, wanted};
 use super::super::reading::open;
+use super::super::tables::table;
 use super::Asked;
 use super::conditions::{Outcome, outcome};
 use super::error::{Code, S3Error};
@@ -80,7 +81,7 @@ pub(super) async fn list(app: &App, query: Query) -> Result<Page, S3Error> {
         }
         let mut objects = Vec::new();
         for name in group {
-            objects.extend(objects_of(app, name).await?);
+            objects.extend(objects_of(app, name, &query).await?);
         }
         objects.sort_by(|a, b| a.key.cmp(&b.key));
         objects.dedup_by(|a, b| a.key == b.key);
@@ -89,7 +90,8 @@ pub(super) async fn list(app: &App, query: Query) -> Result<Page, S3Error> {
     Ok(page)
 }
 
-async fn objects_of(app: &App, name: &Named) -> Result<Vec<Object>, S3Error> {
+/// The objects of a name that a page may need.
+async fn objects_of(app: &App, name: &Named, query: &Query) -> Result<Vec<Object>, S3Error> {
     let modified = listed(name.written_ms);
     if name.id.kind == ObjectKind::Blob {
         let stats =
@@ -102,15 +104,8 @@ async fn objects_of(app: &App, name: &Named) -> Result<Vec<Object>, S3Error> {
         let etag = name.id.blob.to_hex();
         return Ok(vec![Object { key: name.begins.clone(), size_bytes, etag, modified }]);
     }
-    let tree = table(app, name.id).await?;
-    let files = tree.iter().filter(|entry| matches!(entry.kind, EntryKind::File | EntryKind::Executable));
-    // A key is text: what is none cannot be asked for.
-    let objects = files.filter_map(|entry| {
-        let key = format!("{}{}", name.begins, std::str::from_utf8(entry.path).ok()?);
-        let (etag, modified) = (entry.blob.to_hex(), modified.clone());
-        Some(Object { key, size_bytes: entry.size_bytes, etag, modified })
-    });
-    Ok(objects.collect())
+    let table = table(app, name.id).await?;
+    Ok(query.candidates(&name.begins, &table, &modified))
 }
 
 /// An object, or a range of it.

@@ -9,12 +9,14 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 use velo_object::{
-    BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PACKED_FILE_BYTES, Readers, Tree, path_order,
+    BlobId, Entry, EntryKind, Lookup, Named, ObjectId, ObjectKind, PACKED_FILE_BYTES, Readers, Tree,
+    path_order,
 };
 use velo_proto::refs::{Change, RefError, RefName, is_internal};
 
-use super::super::content::{as_blob, table};
+use super::super::content::as_blob;
 use super::super::reading::open;
+use super::super::tables::table;
 use super::super::{ApiError, App};
 use super::error::{Code, S3Error};
 use crate::imports::{MakeError, TreeMaker};
@@ -157,7 +159,7 @@ async fn commit(app: &App, own: &Name, name: &RefName, new: &[New]) -> Result<()
             }
             None => None,
         };
-        let id = merge(app, tree, new).await?;
+        let id = merge(app, tree.as_deref().map(Lookup::tree), new).await?;
         match publish(app, own, name, id, Some(version.unwrap_or(0))).await {
             Err(ChangeError::Ref(RefError::Conflict { .. })) if left > 0 => left -= 1,
             done => return done.map_err(failed),
@@ -174,13 +176,13 @@ enum Small {
 }
 
 /// The tree with these files in place of those that had their paths.
-async fn merge(app: &App, tree: Option<Tree<Vec<u8>>>, new: &[New]) -> Result<ObjectId, S3Error> {
+async fn merge(app: &App, tree: Option<&Tree<Vec<u8>>>, new: &[New]) -> Result<ObjectId, S3Error> {
     let velod = &app.services.velod;
     let mut added: HashMap<&[u8], Named> = HashMap::new();
     added.extend(new.iter().map(|new| (new.path.as_bytes(), new.content)));
     let mut smalls: HashMap<BlobId, Small> =
         added.values().map(|content| (content.blob, Small::Stored)).collect();
-    if let Some(tree) = &tree {
+    if let Some(tree) = tree {
         let mut packs = Vec::new();
         for pack in tree.packs() {
             let opened = open(app, as_blob(pack.blob), Some(pack.size_bytes)).await?;
@@ -194,7 +196,7 @@ async fn merge(app: &App, tree: Option<Tree<Vec<u8>>>, new: &[New]) -> Result<Ob
             }
         }
     }
-    let stays = tree.iter().flat_map(Tree::iter).filter(|entry| !added.contains_key(entry.path));
+    let stays = tree.into_iter().flat_map(Tree::iter).filter(|entry| !added.contains_key(entry.path));
     let mut entries: Vec<Entry<'_>> = stays.collect();
     entries.extend(added.iter().map(|(path, content)| Entry {
         path,

@@ -8,7 +8,7 @@ use super::{
 use crate::outboard::MAX_BLOB_BYTES;
 use crate::pack::{Layout, PACKED_FILE_BYTES};
 
-pub(super) fn parse<B: AsRef<[u8]>>(bytes: B) -> Result<Tree<B>, TreeError> {
+pub(super) fn parse(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
     let mut tree = frame(bytes)?;
     check_offsets(&tree)?;
     check_order(&tree)?;
@@ -26,8 +26,7 @@ pub(super) fn parse<B: AsRef<[u8]>>(bytes: B) -> Result<Tree<B>, TreeError> {
 }
 
 /// The header, and the length that it asks for.
-fn frame<B: AsRef<[u8]>>(bytes: B) -> Result<Tree<B>, TreeError> {
-    let all = bytes.as_ref();
+fn frame(all: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
     if all.len() < HEADER_BYTES || all[..3] != MAGIC {
         return Err(TreeError::Magic);
     }
@@ -56,7 +55,7 @@ fn frame<B: AsRef<[u8]>>(bytes: B) -> Result<Tree<B>, TreeError> {
     check_zero(all, names_end as usize, packs_at as usize)?;
     let total_bytes = u64_at(all, header::TOTAL);
     Ok(Tree {
-        bytes,
+        bytes: all,
         entries: entries as usize,
         packs: packs as usize,
         offsets_at: offsets_at as usize,
@@ -75,7 +74,7 @@ fn check_zero(bytes: &[u8], start: usize, end: usize) -> Result<(), TreeError> {
 }
 
 /// After this, [`Tree::path`] cannot fail.
-fn check_offsets<B: AsRef<[u8]>>(tree: &Tree<B>) -> Result<(), TreeError> {
+fn check_offsets(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let bytes = tree.as_bytes();
     let names = u32_at(bytes, header::NAMES);
     let mut last = 0;
@@ -94,7 +93,7 @@ fn check_offsets<B: AsRef<[u8]>>(tree: &Tree<B>) -> Result<(), TreeError> {
 }
 
 /// Every path may stand in a tree, they rise, and none lies under another.
-fn check_order<B: AsRef<[u8]>>(tree: &Tree<B>) -> Result<(), TreeError> {
+fn check_order(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut before: Option<&[u8]> = None;
     for index in 0..tree.entries {
         let path = tree.path(index);
@@ -121,7 +120,7 @@ fn check_follows(before: &[u8], path: &[u8]) -> Result<(), TreeError> {
     }
 }
 
-fn check_record<B: AsRef<[u8]>>(tree: &Tree<B>, index: usize) -> Result<(), TreeError> {
+fn check_record(tree: &Tree<&[u8]>, index: usize) -> Result<(), TreeError> {
     let record = tree.record(index);
     let path = || path_text(tree.path(index));
     let (mode, flags) = (u32_at(record, field::MODE), u16_at(record, field::FLAGS));
@@ -151,7 +150,7 @@ fn check_record<B: AsRef<[u8]>>(tree: &Tree<B>, index: usize) -> Result<(), Tree
 }
 
 /// Marks the first entry of every content. Sorts instead of hashing into a table: the hashes are the sender's choice.
-fn first_contents<B: AsRef<[u8]>>(tree: &Tree<B>) -> Result<Vec<u64>, TreeError> {
+fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
     let hash = |index: u32| &tree.record(index as usize)[field::HASH];
     let mut order: Vec<(u64, u32)> = (0..tree.entries as u32)
         .filter(|&index| tree.entry(index as usize).has_content())
@@ -175,7 +174,7 @@ fn first_contents<B: AsRef<[u8]>>(tree: &Tree<B>) -> Result<Vec<u64>, TreeError>
 }
 
 /// The packs have the number and the sizes that the small contents make.
-fn check_packs<B: AsRef<[u8]>>(tree: &Tree<B>) -> Result<(), TreeError> {
+fn check_packs(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut layout = Layout::default();
     for entry in tree.first_contents().filter(|entry| entry.size_bytes <= PACKED_FILE_BYTES) {
         layout.place(&entry.blob, entry.size_bytes);

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use velo_object::tree::{MAX_ENTRIES, PathError, is_under, path_order};
-use velo_object::{BlobId, EntryKind, MAX_BLOB_BYTES, Named, Readers, Tree, TreeBuilder, TreeError};
+use velo_object::{BlobId, EntryKind, Lookup, MAX_BLOB_BYTES, Named, Readers, Tree, TreeBuilder, TreeError};
 
 use crate::outboard::{bend, bends};
 use crate::sample::{self, Directory, rebuild};
@@ -408,6 +408,28 @@ proptest! {
         let rebuilt = rebuild(&tree);
         prop_assert_eq!(rebuilt.as_bytes(), tree.as_bytes());
         prop_assert_eq!(rebuilt.id(), tree.id());
+    }
+
+    #[test]
+    fn a_lookup_finds_every_content_and_lists_files_in_byte_order(directory in directories()) {
+        let (packs, tree) = sample::tree(&directory);
+        let lookup = Lookup::parse(tree.expect("a good directory").into_bytes()).expect("a table");
+        for (path, (_, content, _)) in &directory {
+            let (entry, packed) = lookup.find(path).expect("an entry");
+            prop_assert_eq!((entry.path, packed.is_some()), (path.as_slice(), entry.is_packed()));
+            if let Some((pack, offset)) = packed {
+                let pack = packs.iter().find(|bytes| BlobId::of(bytes) == pack.blob).expect("a pack");
+                prop_assert_eq!(&pack[offset as usize..][..content.len()], content.as_slice());
+            }
+        }
+        prop_assert_eq!(lookup.find(b"no/such/path"), None);
+        let files = directory.iter().filter(|(_, (kind, ..))| matches!(kind, EntryKind::File | EntryKind::Executable));
+        let mut files: Vec<&[u8]> = files.map(|(path, _)| path.as_slice()).collect();
+        files.sort_unstable();
+        for (at, first) in files.iter().enumerate() {
+            let listed: Vec<_> = lookup.files_from(&|path| path < *first).map(|entry| entry.path).collect();
+            prop_assert_eq!(&listed, &files[at..]);
+        }
     }
 
     /// A bent table is refused, or is the one table of another directory.

@@ -1,0 +1,77 @@
+//! Indexes of a tree, for callers that look up many single files.
+
+use std::collections::HashMap;
+
+use super::{Entry, EntryKind, Named, Tree, TreeError};
+use crate::BlobId;
+
+/// Where a small content lies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place {
+    /// The index in [`Tree::packs`].
+    pub pack: u32,
+    /// The offset in that pack.
+    pub offset_bytes: u32,
+}
+
+impl Tree<Vec<u8>> {
+    /// The place of each entry, in the order of the tree. None for entries that are in no pack.
+    pub fn places(&self) -> Vec<Option<Place>> {
+        let mut known: HashMap<BlobId, Option<Place>> = HashMap::new();
+        // A content is packed where it occurs first.
+        let mut firsts = self
+            .packed()
+            .map(|packed| Place { pack: packed.pack as u32, offset_bytes: packed.offset_bytes as u32 });
+        let place = |entry: Entry<'_>| {
+            entry.is_packed().then(|| *known.entry(entry.blob).or_insert_with(|| firsts.next()))?
+        };
+        self.iter().map(place).collect()
+    }
+}
+
+/// A tree in which each lookup takes logarithmic time. The indexes need 16 bytes for each entry.
+#[derive(Debug)]
+pub struct Lookup {
+    tree: Tree<Vec<u8>>,
+    places: Vec<Option<Place>>,
+    /// The indexes of the files, in the byte order of their paths. The table has another order: see [`path_order`](super::path_order).
+    files: Vec<u32>,
+}
+
+impl Lookup {
+    /// Checks a table and builds its indexes.
+    ///
+    /// # Errors
+    /// Those of [`Tree::parse`].
+    pub fn parse(table: Vec<u8>) -> Result<Self, TreeError> {
+        let tree = Tree::parse(table)?;
+        let is_file =
+            |index: &u32| matches!(tree.entry(*index as usize).kind, EntryKind::File | EntryKind::Executable);
+        let mut files: Vec<u32> = (0..tree.len() as u32).filter(is_file).collect();
+        files.sort_unstable_by_key(|&index| tree.path(index as usize));
+        Ok(Self { places: tree.places(), files, tree })
+    }
+
+    /// The tree itself.
+    pub fn tree(&self) -> &Tree<Vec<u8>> {
+        &self.tree
+    }
+
+    /// The memory that the table and its indexes use.
+    pub fn memory_bytes(&self) -> usize {
+        self.tree.as_bytes().len() + size_of_val(&*self.places) + size_of_val(&*self.files)
+    }
+
+    /// The entry at `path`. A small content comes with its pack and its offset there.
+    pub fn find(&self, path: &[u8]) -> Option<(Entry<'_>, Option<(Named, u64)>)> {
+        let index = self.tree.index_of(path)?;
+        let in_pack = |place: Place| (self.tree.pack(place.pack as usize), place.offset_bytes.into());
+        Some((self.tree.entry(index), self.places[index].map(in_pack)))
+    }
+
+    /// The files in the byte order of their paths, without those at the start that `skip` selects.
+    pub fn files_from(&self, skip: &dyn Fn(&[u8]) -> bool) -> impl Iterator<Item = Entry<'_>> + use<'_> {
+        let start = self.files.partition_point(|&index| skip(self.tree.path(index as usize)));
+        self.files[start..].iter().map(|&index| self.tree.entry(index as usize))
+    }
+}
