@@ -17,7 +17,7 @@ pub(crate) fn pack(content: &ServedContent, len: u32) -> Option<Vec<u8>> {
     read(content, (len - piece.len()) / 2, &mut piece)?;
     let mut packed = shorter(&piece)?;
     if piece.len() < len {
-        piece.resize(len, 0);
+        piece = vec![0; len];
         read(content, 0, &mut piece)?;
         packed = shorter(&piece)?;
     }

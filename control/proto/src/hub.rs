@@ -46,7 +46,7 @@ pub enum HubQuestion {
     /// It wants an answer of the hub, which does not answer now.
     Known(Key),
     /// An answer of the hub, to be kept for that time.
-    Keep(Key, Vec<u8>),
+    Keep(Key, #[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// Where the bytes of a file are.
@@ -74,7 +74,7 @@ pub enum HubAnswer {
     /// It has been noted.
     Noted,
     /// What the hub has said, if the callee knows it.
-    Known(Option<Vec<u8>>),
+    Known(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
 }
 
 #[derive(Debug, Clone, Copy)]

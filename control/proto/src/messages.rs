@@ -136,6 +136,7 @@ pub enum Ask {
         /// The content that it had.
         blob: BlobId,
         /// Its outboard; empty where it has none.
+        #[serde(with = "serde_bytes")]
         outboard: Vec<u8>,
     },
     /// About requests to the Hugging Face hub, whose account the callee keeps. [`Reply::Hub`].
@@ -322,7 +323,7 @@ pub enum MessageError {
 
 /// Writes a message.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_extend(message, vec![VERSION]).expect("plain data")
+    postcard::to_io(message, vec![VERSION]).expect("plain data")
 }
 
 /// Reads a message.

@@ -138,7 +138,9 @@ fn verify_batch(statements: &[Signed], domain: &str) -> bool {
 pub struct Signed {
     /// Who is said to have signed.
     pub signer: NodeId,
+    #[serde(with = "serde_bytes")]
     body: Vec<u8>,
+    #[serde(with = "serde_bytes")]
     signature: Vec<u8>,
 }
 

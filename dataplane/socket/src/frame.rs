@@ -96,7 +96,7 @@ impl Connection {
         if fds.len() > MAX_DESCRIPTORS {
             return Err(FrameError::Descriptors);
         }
-        let mut frame = postcard::to_extend(message, vec![0; 4]).map_err(malformed)?;
+        let mut frame = postcard::to_io(message, vec![0; 4]).map_err(malformed)?;
         let len = frame.len() - 4;
         if len > MAX_FRAME_BYTES {
             return Err(FrameError::TooLarge(len));
@@ -150,7 +150,8 @@ impl Connection {
         let mut body = Vec::new();
         while body.len() < len {
             let at = body.len();
-            body.resize(len.min(at + STEP_BYTES), 0);
+            // `resize` would write byte by byte in builds with little optimisation.
+            body.append(&mut vec![0; STEP_BYTES.min(len - at)]);
             self.receive_exactly(&mut body[at..], deadline)?;
         }
         match postcard::take_from_bytes(&body) {
@@ -232,7 +233,7 @@ impl Request {
     /// # Errors
     /// [`FrameError::Malformed`].
     pub fn to_bytes(&self) -> Result<Vec<u8>, FrameError> {
-        postcard::to_extend(self, Vec::new()).map_err(malformed)
+        postcard::to_io(self, Vec::new()).map_err(malformed)
     }
 }
 

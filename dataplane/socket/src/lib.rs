@@ -4,6 +4,7 @@
 //! never links the fabric or the store.
 #![forbid(unsafe_code)]
 
+pub mod bulk;
 mod client;
 mod error;
 mod frame;

@@ -62,6 +62,7 @@ pub enum Request {
         /// Which put.
         put: PutId,
         /// The contents, each at most `velo_object::PACKED_FILE_BYTES`.
+        #[serde(with = "crate::bulk::list")]
         contents: Vec<Vec<u8>>,
     },
     /// Closes the packs. [`Response::Packs`]: their ids in order.
@@ -172,6 +173,7 @@ pub enum Request {
         /// To whom.
         node: NodeId,
         /// At most 4 MiB.
+        #[serde(with = "serde_bytes")]
         payload: Vec<u8>,
         /// Give up after this long.
         timeout_ms: u64,
@@ -184,6 +186,7 @@ pub enum Request {
         /// Which call.
         call: u64,
         /// The reply, or why there is none.
+        #[serde(with = "crate::bulk::reply")]
         reply: Result<Vec<u8>, String>,
     },
 
@@ -202,6 +205,7 @@ pub enum Request {
         /// The key.
         key: Vec<u8>,
         /// The new value; none deletes.
+        #[serde(with = "serde_bytes")]
         value: Option<Vec<u8>>,
         /// What must stand there now; outer none: anything.
         expect: Option<Option<Vec<u8>>>,
@@ -376,7 +380,7 @@ pub enum Response {
     /// To [`Request::Status`].
     Status(Box<Status>),
     /// To [`Request::Call`].
-    Reply(Vec<u8>),
+    Reply(#[serde(with = "serde_bytes")] Vec<u8>),
     /// On a connection that serves: another node asks.
     Incoming {
         /// To be repeated in [`Request::Answer`].
@@ -384,12 +388,13 @@ pub enum Response {
         /// Who asks.
         from: Caller,
         /// What.
+        #[serde(with = "serde_bytes")]
         payload: Vec<u8>,
     },
     /// To [`Request::BookGet`].
-    BookValue(Option<Vec<u8>>),
+    BookValue(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
     /// To [`Request::BookScan`].
-    BookEntries(Vec<(Vec<u8>, Vec<u8>)>),
+    BookEntries(#[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
 }
 
 /// Who sends a call.

@@ -55,10 +55,12 @@ pub(super) enum Frame {
     /// To the control service there.
     Call {
         seq: u64,
+        #[serde(with = "serde_bytes")]
         payload: Vec<u8>,
     },
     Reply {
         seq: u64,
+        #[serde(with = "velo_socket::bulk::reply")]
         reply: Result<Vec<u8>, String>,
     },
     /// Please open this many data streams to me: I cannot reach you.
@@ -70,7 +72,7 @@ pub(super) enum Frame {
 impl Frame {
     /// The frame with its length before it.
     pub(super) fn encode(&self) -> Result<Vec<u8>, io::Error> {
-        let mut bytes = postcard::to_extend(self, vec![0; 4]).map_err(io::Error::other)?;
+        let mut bytes = postcard::to_io(self, vec![0; 4]).map_err(io::Error::other)?;
         let len = bytes.len() - 4;
         if len > MAX_FRAME_BYTES {
             return Err(io::Error::other(format!(
@@ -94,7 +96,8 @@ pub(super) async fn read_bytes(
     let mut bytes = Vec::new();
     while bytes.len() < len {
         let at = bytes.len();
-        bytes.resize(len.min(at + STEP_BYTES), 0);
+        // `resize` would write byte by byte in builds with little optimisation.
+        bytes.append(&mut vec![0; STEP_BYTES.min(len - at)]);
         from.read_exact(&mut bytes[at..]).await?;
     }
     Ok(bytes)

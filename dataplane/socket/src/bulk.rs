@@ -1,0 +1,81 @@
+//! Encodes byte strings inside other types as a whole, for `#[serde(with = "…")]`.
+//!
+//! serde treats a `Vec<u8>` as a sequence and makes several calls for each byte. postcard writes both forms alike, so the format does not depend on this.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_bytes::{ByteBuf, Bytes};
+
+/// A list of byte strings.
+pub(crate) mod list {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(list: &[Vec<u8>], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(list.iter().map(|bytes| Bytes::new(bytes)))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Vec<u8>>, D::Error> {
+        Ok(Vec::<ByteBuf>::deserialize(from)?.into_iter().map(ByteBuf::into_vec).collect())
+    }
+}
+
+/// A list of keys and values.
+pub(crate) mod pairs {
+    use super::*;
+    use crate::requests::BookEntry;
+
+    pub(crate) fn serialize<S: Serializer>(pairs: &[BookEntry], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(pairs.iter().map(|(key, value)| (Bytes::new(key), Bytes::new(value))))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<BookEntry>, D::Error> {
+        let pairs = Vec::<(ByteBuf, ByteBuf)>::deserialize(from)?;
+        Ok(pairs.into_iter().map(|(key, value)| (key.into_vec(), value.into_vec())).collect())
+    }
+}
+
+/// The reply to a call, or the reason why there is none.
+pub mod reply {
+    use super::*;
+
+    /// # Errors
+    /// Those of the serializer.
+    pub fn serialize<S: Serializer>(reply: &Result<Vec<u8>, String>, to: S) -> Result<S::Ok, S::Error> {
+        reply.as_deref().map(Bytes::new).serialize(to)
+    }
+
+    /// # Errors
+    /// Those of the deserializer.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Result<Vec<u8>, String>, D::Error> {
+        Ok(Result::<ByteBuf, String>::deserialize(from)?.map(ByteBuf::into_vec))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::requests::BookEntry;
+
+    type Reply = Result<Vec<u8>, String>;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Bulk(
+        #[serde(with = "serde_bytes")] Option<Vec<u8>>,
+        #[serde(with = "list")] Vec<Vec<u8>>,
+        #[serde(with = "pairs")] Vec<BookEntry>,
+        #[serde(with = "reply")] Reply,
+    );
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn the_format_is_that_of_plain_vectors(plain in any::<(Option<Vec<u8>>, Vec<Vec<u8>>, Vec<BookEntry>, Reply)>()) {
+            let encoded = postcard::to_stdvec(&plain).expect("plain data");
+            let bulk = Bulk(plain.0, plain.1, plain.2, plain.3);
+            prop_assert_eq!(&postcard::to_stdvec(&bulk).expect("plain data"), &encoded);
+            prop_assert_eq!(postcard::from_bytes::<Bulk>(&encoded), Ok(bulk));
+        }
+    }
+}
