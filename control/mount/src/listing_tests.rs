@@ -1,5 +1,7 @@
 use std::collections::BTreeMap;
 
+use velo_object::BlobId;
+
 use super::*;
 
 /// What a directory holds: for each path its content, or none for an empty directory.

@@ -196,7 +196,7 @@ async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -
     while sent < frame.len() {
         stream.writable().await?;
         let wrote = stream.try_io(Interest::WRITABLE, || {
-            let mut space = vec![MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
             let mut control = SendAncillaryBuffer::new(&mut space);
             if sent == 0 && !borrowed.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&borrowed))
             {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{NO_ENTRY, Question, listed, refused};
 use crate::http::{ApiError, App, xet};
-use crate::imports::hub::{Found, HubError, HubTree, Repo, RevisionPath, Upstream, within};
+use crate::imports::hub::{Found, HubError, HubTree, Repo, RevisionPath, Upstream};
 
 /// Files of a listing that are looked up at once.
 const AT_ONCE: usize = 32;
@@ -43,13 +43,7 @@ pub(super) async fn tree(
     {
         return Ok(Json(offered(app, upstream, repo, &commit, &tree, entries).await).into_response());
     }
-    let folders = tree.folders.iter().map(|(path, about)| (path.as_str(), about));
-    let files = tree.files.iter().map(|file| (file.path.as_str(), &file.about));
-    let is_there = |path: &str| {
-        within(&folder, path).is_some_and(|path| wants(query, "recursive") || !path.contains('/'))
-    };
-    let entries = folders.chain(files).filter(|(path, _)| is_there(path));
-    let entries = entries.map(|(_, about)| about.clone()).collect();
+    let entries = tree.entries(&folder, wants(query, "recursive"));
     Ok(Json(offered(app, upstream, repo, &commit, &tree, entries).await).into_response())
 }
 
@@ -104,10 +98,8 @@ async fn offered(
     tree: &HubTree,
     entries: Vec<Value>,
 ) -> Vec<Value> {
-    let by_path: std::collections::HashMap<&str, _> =
-        tree.files.iter().map(|file| (file.path.as_str(), file)).collect();
     let known = entries.into_iter().map(|about| {
-        let file = about["path"].as_str().and_then(|path| by_path.get(path));
+        let file = about["path"].as_str().and_then(|path| tree.file(path));
         (file.map(|file| (upstream.source(repo, commit, file), file.xet_hash().map(str::to_owned))), about)
     });
     let known: Vec<_> = known.collect();

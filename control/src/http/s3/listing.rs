@@ -88,6 +88,16 @@ impl Query {
         Some(&key[..self.prefix.len() + at + self.delimiter.len()])
     }
 
+    /// Whether a name can have keys for this page. The keys of a tree begin with its name and a slash.
+    pub(super) fn may_show(&self, name: &str, is_tree: bool) -> bool {
+        let lies_inside =
+            |key: &str| is_tree && key.strip_prefix(name).is_some_and(|rest| rest.starts_with('/'));
+        if !name.starts_with(&self.prefix) && !lies_inside(&self.prefix) {
+            return false;
+        }
+        name > self.after.as_str() || is_tree && (lies_inside(&self.after) || format!("{name}/") > self.after)
+    }
+
     /// The files of a tree that the page may need, with one file for each folder. Their keys begin with `begins`. One more than the page takes shows
     /// that it is truncated. The time does not depend on the files that are skipped.
     pub(super) fn candidates(&self, begins: &str, table: &Lookup, modified: &str) -> Vec<Object> {
@@ -245,6 +255,21 @@ mod tests {
             builder.content(path, EntryKind::File, content, 0).expect("an entry");
         }
         Lookup::parse(builder.finish(&[]).expect("a tree").into_bytes()).expect("a table")
+    }
+
+    #[test]
+    fn names_outside_the_page_are_not_opened() {
+        let shows = |prefix: &str, after: &str| {
+            let query = Query { prefix: prefix.to_owned(), after: after.to_owned(), ..Query::default() };
+            [("m:v1", false), ("m:v1", true), ("m:v10", true), ("m:v11", true)]
+                .map(|(name, is_tree)| query.may_show(name, is_tree))
+        };
+        assert_eq!(shows("m:v1", ""), [true; 4]);
+        assert_eq!(shows("m:v10/", ""), [false, false, true, false]);
+        assert_eq!(shows("m:v1/a", ""), [false, true, false, false]);
+        assert_eq!(shows("", "m:v1"), [false, true, true, true]);
+        assert_eq!(shows("", "m:v1-"), [false, true, true, true]);
+        assert_eq!(shows("", "m:v10/z"), [false, false, true, true]);
     }
 
     proptest! {

@@ -42,13 +42,14 @@ fn listed(ms: u64) -> String {
     )
 }
 
-/// The names that people have given, in the order of their objects.
-fn names(app: &App) -> Vec<Named> {
+/// The names that people have given and that a page may show, in the order of their objects.
+fn names(app: &App, query: &Query) -> Vec<Named> {
     let refs = app.services.names.refs();
     let held = refs.iter_live().filter_map(|held| {
         let name = held.current.record.name.as_str();
         let value = held.current.value();
-        let id = value.id.filter(|_| !is_internal(name))?;
+        let id =
+            value.id.filter(|id| query.may_show(name, id.kind == ObjectKind::Tree) && !is_internal(name))?;
         let begins = if id.kind == ObjectKind::Tree { format!("{name}/") } else { name.to_owned() };
         Some(Named { begins, id, written_ms: value.written_ms })
     });
@@ -59,7 +60,7 @@ fn names(app: &App) -> Vec<Named> {
 
 /// A page of objects. Only trees are opened of which it shows a part.
 pub(super) async fn list(app: &App, query: Query) -> Result<Page, S3Error> {
-    let (names, mut page) = (names(app), Page::new(query.clone()));
+    let (names, mut page) = (names(app, &query), Page::new(query.clone()));
     let mut rest = names.as_slice();
     while let [first, ..] = rest {
         // Names may stand within the tree of another: their objects are put in order together.
@@ -68,12 +69,6 @@ pub(super) async fn list(app: &App, query: Query) -> Result<Page, S3Error> {
         rest = others;
         if page.is_full() {
             break;
-        }
-        let is_apart = !first.begins.starts_with(&query.prefix) && !query.prefix.starts_with(&first.begins);
-        let last = format!("{}\u{10ffff}", first.begins);
-        if is_apart && group.iter().all(|name| !name.begins.starts_with(&query.prefix)) || last < query.after
-        {
-            continue;
         }
         if let Some(folder) = query.folder(&first.begins) {
             page.add_folder(folder);

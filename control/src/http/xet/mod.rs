@@ -192,7 +192,7 @@ async fn reconstruction(
     };
     let upstream = Upstream { endpoint: services.imports.hub.clone(), token: pass.token };
     let files = services.imports.trees.get(&upstream, &repo, &pass.commit).await?;
-    let Some(found) = files.files.iter().find(|file| file.xet_hash() == Some(hash)) else {
+    let Some(found) = files.xet_file(hash) else {
         let why = format!("{} has no file with the hash {hash} at {}", repo.name, pass.commit);
         return Ok(ApiError::not_found(why).into_response());
     };

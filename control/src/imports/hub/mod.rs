@@ -7,6 +7,7 @@ mod refusal;
 mod repo;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod turns;
 mod upstream;
 
@@ -18,8 +19,9 @@ pub(crate) use endpoint::leads_to;
 pub(crate) use known::Known;
 pub(crate) use refusal::{HubError, NO_REVISION, SAID};
 pub(crate) use repo::{Repo, RevisionPath, decoded, is_revision, kind, within};
+pub(crate) use tree::HubTree;
 pub(crate) use turns::HubTurns;
-pub(crate) use upstream::{Found, HUB, HubFile, HubTree, Revision, Upstream};
+pub(crate) use upstream::{Found, HUB, HubFile, Revision, Upstream};
 
 use self::known::{Right, key};
 use self::repo::is_commit;

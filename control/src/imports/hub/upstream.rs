@@ -1,12 +1,11 @@
 //! Requests to the hub: the commit of a revision, and its files.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
 use reqwest::Method;
 use reqwest::header::{HeaderMap, LINK};
-use serde_json::{Value, json};
+use serde_json::Value;
 use velo_proto::questions::{SourceFile, Version};
 
 use super::repo::encoded;
@@ -65,7 +64,7 @@ pub(crate) struct HubFile {
 
 impl HubFile {
     /// An entry of a listing. `Ok(None)` is no file, `Err` a file of which something is missing.
-    fn read(mut about: Value) -> Result<Option<Self>, String> {
+    pub(super) fn read(mut about: Value) -> Result<Option<Self>, String> {
         if about["type"] != "file" {
             return Ok(None);
         }
@@ -104,48 +103,6 @@ impl HubFile {
             (_, Ok(git)) => Version::Git(git),
             _ => Version::Seen(self.tag.clone()),
         }
-    }
-}
-
-/// The files of a commit, and their folders.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct HubTree {
-    /// The files, in the hub's order.
-    pub(crate) files: Vec<HubFile>,
-    /// Path → what the hub says of the folder.
-    pub(crate) folders: BTreeMap<String, Value>,
-}
-
-impl HubTree {
-    /// Reads the entries of a listing.
-    pub(super) fn read(entries: Vec<Value>) -> Result<Self, String> {
-        let mut tree = Self::default();
-        for entry in entries {
-            if entry["type"] == "directory"
-                && let Some(path) = entry["path"].as_str()
-            {
-                tree.folders.insert(path.to_owned(), entry);
-                continue;
-            }
-            tree.files.extend(HubFile::read(entry)?);
-        }
-        // A mirror may list the files alone.
-        for file in &tree.files {
-            for (end, _) in file.path.match_indices('/') {
-                let path = &file.path[..end];
-                if !tree.folders.contains_key(path) {
-                    let oid = &blake3::hash(path.as_bytes()).to_hex()[..40];
-                    let folder = json!({"type": "directory", "oid": oid, "size": 0, "path": path});
-                    tree.folders.insert(path.to_owned(), folder);
-                }
-            }
-        }
-        Ok(tree)
-    }
-
-    /// The file at a path.
-    pub(crate) fn file(&self, path: &str) -> Option<&HubFile> {
-        self.files.iter().find(|file| file.path == path)
     }
 }
 
@@ -305,23 +262,25 @@ fn failed(url: &str, why: String) -> RemoteError {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn a_file_is_known_by_the_digest_that_the_hub_gives() {
-        let large = serde_json::json!({"type": "file", "path": "a b/w", "size": 9, "oid": "00", "xetHash": "x",
+        let large = json!({"type": "file", "path": "a b/w", "size": 9, "oid": "00", "xetHash": "x",
             "lfs": {"oid": "11".repeat(32), "size": 9, "pointerSize": 1}});
         let file = HubFile::read(large).expect("read").expect("a file");
         assert_eq!((file.version(), file.xet_hash()), (Version::Sha256([0x11; 32]), Some(&*"11".repeat(32))));
-        let small = serde_json::json!({"type": "file", "path": "c", "size": 3, "oid": "22".repeat(20)});
+        let small = json!({"type": "file", "path": "c", "size": 3, "oid": "22".repeat(20)});
         let small = HubFile::read(small).expect("read").expect("a file");
         assert_eq!((small.version(), small.xet_hash()), (Version::Git([0x22; 20]), None));
-        let named = serde_json::json!({"type": "file", "path": "d", "size": 9, "xetHash": "AB".repeat(32),
+        let named = json!({"type": "file", "path": "d", "size": 9, "xetHash": "AB".repeat(32),
             "lfs": {"oid": "11".repeat(32), "size": 9, "pointerSize": 1}});
         let named = HubFile::read(named).expect("read").expect("a file");
         assert_eq!(named.xet_hash(), Some(&*"AB".repeat(32)), "the hub knows best");
-        assert_eq!(HubFile::read(serde_json::json!({"type": "directory", "path": "d"})), Ok(None));
-        let unknown = serde_json::json!({"type": "file", "path": "c", "size": 3});
+        assert_eq!(HubFile::read(json!({"type": "directory", "path": "d"})), Ok(None));
+        let unknown = json!({"type": "file", "path": "c", "size": 3});
         assert!(HubFile::read(unknown).expect_err("it has no digest").contains("`c`"));
         let hub = Upstream { endpoint: "http://h".to_owned(), token: None };
         let repo = Repo::new("datasets", "o/n").expect("a name");
