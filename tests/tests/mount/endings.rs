@@ -225,8 +225,9 @@ fn no_process_stays_behind_a_mount_that_was_ended() {
         // After the first one it may have ended.
         let _ = kill_process(serving, Signal::TERM);
     }
+    // In this order: the successor may still be in `exec`, where it has no command line.
+    wait_until("one of its processes has removed the mount", || !stopped.is_mounted());
     wait_until("its processes have ended", || !stopped.has_processes());
-    assert!(!stopped.is_mounted(), "one of them has removed the mount");
 }
 
 #[test]
