@@ -1,4 +1,4 @@
-//! The listing of one commit at a hub. Clients ask for each file and folder by itself, so no question may scan all files.
+//! The listing of one commit at a hub. Clients ask for each file by itself, so files are indexed.
 
 use std::collections::{BTreeMap, HashMap};
 
