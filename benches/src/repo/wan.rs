@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use velo_tests::namespaces::{DEVICE, End};
+use crate::harness::namespaces::{DEVICE, End};
 
 /// That of a new tun device.
 const MTU: u16 = 1500;

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use velo_tests::sim::members::{Setting, death, frozen, partition};
-
+use crate::harness::sim::members::{Setting, death, frozen, partition};
 use crate::report::Report;
 
 const NODES: usize = 16;
