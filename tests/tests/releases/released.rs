@@ -13,7 +13,8 @@ pub struct Release {
 }
 
 /// All of them, the last one first.
-pub const RELEASES: [Release; 12] = [
+pub const RELEASES: [Release; 13] = [
+    Release { version: "0.13.0", commit: "e0175d3f2689e1e58c5fdb2dc4e368d7e72c817b" },
     Release { version: "0.12.0", commit: "3302d23fd20b4ae55c84cb73eb0b026d032c836f" },
     Release { version: "0.11.0", commit: "c8341c5d3c799a5f30c3e3926a2bd69a337b10ee" },
     Release { version: "0.10.0", commit: "e447cf8b7b70349d2b6db44397ac534554e2f920" },
