@@ -26,7 +26,7 @@ pub struct Global {
     /// Print only the answer itself
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// Print whole ids, and shorten nothing to fit the terminal
+    /// Print full ids, and do not shorten output to fit the terminal
     #[arg(long, global = true)]
     pub long: bool,
 }

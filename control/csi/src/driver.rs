@@ -145,7 +145,7 @@ fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Refusal> {
     }
     let Some(content) = own.get("content").filter(|content| !content.is_empty()) else {
         return Err(invalid(
-            "the attribute `content` is missing: it names what is mounted, such as `models/llama-3`",
+            "the attribute `content` is missing: it names the content to mount, such as `models/llama-3`",
         ));
     };
     let lazy = match own.get("lazy").copied() {

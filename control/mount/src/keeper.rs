@@ -233,7 +233,7 @@ impl Shared {
                 // Whoever did that wants no more of it than what is read.
                 JobState::Cancelled => return Ok(End::Done),
                 JobState::Failed(error) if error.code == ErrorCode::Full => {
-                    tracing::warn!(tree = %self.work.tree, "only what is read is fetched: {error}");
+                    tracing::warn!(tree = %self.work.tree, "the mount now fetches only on demand: {error}");
                     self.work.full.store(true, Ordering::Release);
                     return Ok(End::Done);
                 }

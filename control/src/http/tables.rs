@@ -142,7 +142,9 @@ fn check(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
         let why = format!("the stored table of {id} is damaged: run `velo verify`, then try again");
         return Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", why));
     }
-    Lookup::parse(bytes).map(Arc::new).map_err(|error| ApiError::invalid(format!("{id} is no tree: {error}")))
+    Lookup::parse(bytes)
+        .map(Arc::new)
+        .map_err(|error| ApiError::invalid(format!("{id} is not a tree: {error}")))
 }
 
 #[cfg(test)]

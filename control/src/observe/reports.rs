@@ -35,7 +35,7 @@ impl Reports for Admission {
             return Vec::new();
         }
         let text = format!(
-            "the certificate of this node expires in {} hours and could not be renewed: check that a node that holds the cluster's authority runs and can be reached",
+            "the certificate of this node expires in {} h and could not be renewed: check that a node that holds the cluster's authority runs and can be reached",
             left_ms / 3_600_000
         );
         vec![(Severity::Warning, text)]
@@ -46,7 +46,7 @@ impl Reports for Replication {
     fn problems(&self) -> Vec<(Severity, String)> {
         let lacking = self.replication_deficit();
         let text = format!(
-            "{lacking} replication policies have fewer copies than requested: `velo replicate status` gives the reasons"
+            "the cluster has fewer copies than requested for {lacking} of its replication policies: `velo replicate status` gives the reasons"
         );
         (lacking > 0).then_some((Severity::Warning, text)).into_iter().collect()
     }

@@ -229,7 +229,7 @@ impl Engine {
             _ => false,
         };
         if !accepted {
-            let why = "it accepted what was not offered";
+            let why = "its answer does not match the offer";
             self.attempt_failed(now, node, fabric, FallBack::Protocol, why);
         }
     }

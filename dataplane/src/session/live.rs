@@ -335,7 +335,7 @@ async fn transmit(
         match written.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return failed(&error),
-            Err(_) => return "it does not read what it is sent".to_owned(),
+            Err(_) => return "it does not read from the connection".to_owned(),
         }
     }
 }

@@ -69,7 +69,7 @@ impl Session {
     }
 
     fn give_up(&self) -> String {
-        let reason = "it does not read what it is sent".to_owned();
+        let reason = "it does not read from the connection".to_owned();
         self.close(reason.clone());
         reason
     }

@@ -78,7 +78,7 @@ impl Destination {
         let context = || format!("cannot use {} as a destination", path.display());
         if std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_dir()) {
             return Err(Failure::usage(format!(
-                "{} is there and no directory: name another DEST",
+                "{} exists and is not a directory: choose another DEST",
                 path.display()
             )));
         }

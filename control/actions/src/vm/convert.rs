@@ -31,8 +31,9 @@ pub struct Format {
     /// Name of a snapshot inside the image, to store instead of its present state
     #[arg(long, value_name = "NAME")]
     snapshot: Option<String>,
-    /// Dirty bitmap that QEMU started when the disk equalled the base. Velo reads only the marked ranges. IMAGE is a qcow2 file that no
-    /// VM uses, or a QEMU export (nbd+unix:///EXPORT?socket=PATH or nbd://HOST/EXPORT) of a paused guest or of a backup
+    /// Dirty bitmap that QEMU started when the disk was identical to the base. Velo reads only the marked
+    /// ranges. IMAGE is a qcow2 file that no VM uses, or a QEMU export (nbd+unix:///EXPORT?socket=PATH or
+    /// nbd://HOST/EXPORT) of a paused guest or of a backup
     #[arg(long, value_name = "NAME", requires = "base", conflicts_with_all = ["snapshot"])]
     bitmap: Option<String>,
 }

@@ -49,7 +49,7 @@ pub enum Cluster {
         #[arg(long, env = "VELO_TOKEN", hide_env_values = true)]
         token: String,
     },
-    /// Exclude a node: its connections are closed, and it receives nothing any more
+    /// Exclude a node: its connections are closed, and it receives no more data
     Revoke {
         /// Name of the node, or at least 8 digits of its id
         node: String,

@@ -25,13 +25,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// A pod names its content in an inline volume of the driver csi.velo. The Helm chart starts this command on each host if `csi.enabled` is set.
 #[derive(Debug, clap::Args)]
 pub struct Csi {
-    /// The socket at which kubelet calls the driver
+    /// Socket on which the driver accepts calls from kubelet
     #[arg(long, value_name = "SOCKET", default_value = "/var/lib/kubelet/plugins/csi.velo/csi.sock")]
     endpoint: PathBuf,
     /// The directory where kubelet looks for drivers
     #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet/plugins_registry")]
     registry: PathBuf,
-    /// Let pods mount URLs, too. They are read with the credentials of this node
+    /// Also allow pods to mount URLs. Velo reads them with the credentials of this node
     #[arg(long)]
     urls: bool,
 }

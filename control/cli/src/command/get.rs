@@ -20,47 +20,61 @@ use velo_socket::Priority;
 
 /// Get content by id, name or URL and write it to DEST
 ///
-/// The cluster reads a URL once. Its nodes then get the content from each other:
+/// The cluster reads a URL once. Its nodes then get the content from each other.
 ///
-///   velo get s3://BUCKET/PREFIX DEST         a file, or all under a prefix; credentials: AWS_ACCESS_KEY_ID and so on in
-///                                            the environment of the daemon, another service: the key origin.endpoint
-///   velo get https://HOST/PATH DEST          a file
-///   velo get hf://ORG/MODEL@REVISION DEST    a model of Hugging Face (hf://datasets/… too), or a file or folder in it;
-///                                            the environment's HF_TOKEN and HF_ENDPOINT are used
+///   velo get s3://BUCKET/PREFIX DEST
+///       Gets one file, or all files under a prefix. Credentials come from the
+///       daemon's environment (AWS_ACCESS_KEY_ID and so on). The key
+///       origin.endpoint selects another S3 service.
+///   velo get https://HOST/PATH DEST
+///       Gets one file.
+///   velo get hf://ORG/MODEL@REVISION DEST
+///       Gets a Hugging Face model or dataset (hf://datasets/…), or a file or
+///       folder in it. Velo uses HF_TOKEN and HF_ENDPOINT from the environment.
 ///
-/// Where it goes:
+/// Destinations:
 ///
-///   velo get TREE DIR       the content of the tree into the directory DIR, which is made if need be, as by `aws s3 cp --recursive`.
-///                           What is there already and is the same stays, and so do other files
-///   velo get FILE DEST      a file to the path DEST, as by `curl -o DEST`
-///   velo get FILE DIR/      into the directory DIR under its own name, as by `cp` and `aws s3 cp`. A slash at the end means a
-///                           directory, and so does a directory that is there. What is named by its id has no name: write DIR/NAME
+///   velo get TREE DIR
+///       Writes the files of the tree into DIR, like `aws s3 cp --recursive`.
+///       Velo creates DIR if necessary. It keeps identical files and files that
+///       are not part of the tree.
+///   velo get FILE DEST
+///       Writes the file to the path DEST, like `curl -o DEST`.
+///   velo get FILE DIR/
+///       Writes the file into DIR under its own name, like `cp` and `aws s3 cp`.
+///       The slash is optional if DIR exists. A file requested by id has no name,
+///       so give DIR/NAME.
 ///   velo get hf://ORG/MODEL --hf-cache
-///                           into the cache of the Hugging Face library, where programs find it without a download
+///       Writes the model into the cache of the Hugging Face library. Programs
+///       find it there without a download.
 ///
-/// Large files are on the disk once: the node passes them on to other nodes from DEST, until they are changed or deleted.
+/// Large files are stored only once. The node serves them to other nodes from DEST
+/// until they are changed or deleted.
 ///
-/// A file appears under its name only when it is complete. After Ctrl-C, the same command resumes. Several commands can write to one
-/// DEST at the same time. No file becomes more readable than its source. A replaced file keeps its owner and permissions.
+/// A file appears under its name only when it is complete. After Ctrl-C, the same
+/// command resumes. Several commands can write to one DEST at the same time. No
+/// file gets wider read permissions than its source. A replaced file keeps its
+/// owner and permissions.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Get {
-    /// An id (or the first 8 digits of one or more), a name, or a URL
+    /// Content: an id or its first 8 or more digits, a name, or a URL
     #[arg(value_name = "ID|REF|URL")]
     what: String,
-    /// Where to write it: a path, or a directory (with a slash at the end if it is not there yet)
+    /// Destination: a path, or a directory (add a trailing slash if it does not exist yet)
     #[arg(required_unless_present = "hf_cache")]
     dest: Option<PathBuf>,
-    /// Place a repository of Hugging Face (hf://) in the cache of its Python library (HF_HUB_CACHE or HF_HOME). Large files are on the disk once
+    /// Write a Hugging Face repository (hf://) into the cache of its Python library (HF_HUB_CACHE or
+    /// HF_HOME). Large files are stored only once
     #[arg(long, conflicts_with_all = ["dest", "link", "no_keep", "in_place"])]
     hf_cache: bool,
-    /// Make read-only hard links to the store instead of copies, where a file is large and not executable
+    /// Create read-only hard links to the store instead of copies, for large files that are not executable
     #[arg(long, conflicts_with = "no_keep")]
     link: bool,
-    /// Receive straight into DEST and keep nothing in the store
+    /// Write directly to DEST and keep nothing in the store
     #[arg(long)]
     no_keep: bool,
-    /// Also move large files to DEST that the store has as cache, so that they are on the disk once
+    /// Also move large files that are already cached in the store to DEST, so that they are stored only once
     #[arg(long, conflicts_with_all = ["link", "no_keep"])]
     in_place: bool,
     /// Keep a copy in the store, so that the node still has the content after DEST is changed or deleted
@@ -72,10 +86,10 @@ pub struct Get {
     /// Priority among the transfers to this node
     #[arg(long, value_name = "PRIORITY", default_value = "normal", value_parser = priority())]
     priority: Priority,
-    /// How long to wait for a node that has what is missing, for instance 10min
+    /// Time to wait for a node that has the missing content, such as 10min
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
-    /// Say where the time went: looking up, waiting for peers, wire, verifying, disk
+    /// Show the time spent on lookup, waiting for peers, network transfer, verification and disk
     #[arg(long)]
     explain: bool,
 }

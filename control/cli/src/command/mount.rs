@@ -40,10 +40,10 @@ pub struct Mount {
     what: String,
     /// Mount point: an existing directory
     dir: PathBuf,
-    /// Fetch only the files that are read, and those that programs read first in earlier mounts
+    /// Fetch only the files that programs read, and the files that they read first in earlier mounts
     #[arg(long)]
     lazy: bool,
-    /// How long a read waits for its content before it fails
+    /// Time for which a read waits for its content before it fails
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
     /// Allow programs to change files. This directory keeps the changes, also for later mounts of the same content
@@ -55,10 +55,10 @@ pub struct Mount {
     /// Do not allow programs in the mount to run
     #[arg(long)]
     no_exec: bool,
-    /// Read complete files through this process, too, and not directly from the store
+    /// Serve complete files through this process too, instead of directly from the store
     #[arg(long)]
     no_passthrough: bool,
-    /// Neither record which content is read first nor fetch it in the order of earlier mounts
+    /// Do not record the order of reads, and do not prefetch in the order of earlier mounts
     #[arg(long)]
     no_profile: bool,
     /// Tells the process that started this one how it goes

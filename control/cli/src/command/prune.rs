@@ -15,10 +15,11 @@ use velo_socket::{BlobStat, Client};
 
 use super::ls::{every_blob, kept};
 
-/// Remove content that this node does not need, and say how much space that frees
+/// Remove content that this node does not need, and show the freed space
 ///
-/// Velo removes cached content that has no name: what `velo get` left in the store, imports by URL, and the remains of cancelled transfers.
-/// It never removes pinned content, unless it is an old version and --old-versions is given. Other nodes keep their copies.
+/// Velo removes cached content that has no name: copies that `velo get` left in the store, imports by URL,
+/// and the remains of cancelled transfers. It never removes pinned content, unless it is an old version and
+/// --old-versions is given. Other nodes keep their copies.
 #[derive(Debug, clap::Args)]
 pub struct Prune {
     /// Also remove cached content that has a name; it can be fetched again while another node has it
@@ -27,7 +28,7 @@ pub struct Prune {
     /// Also remove the content of old versions of names, even if it is pinned on this node
     #[arg(long)]
     old_versions: bool,
-    /// Only show what would be removed
+    /// List the content that would be removed, but remove nothing
     #[arg(long)]
     dry_run: bool,
 }

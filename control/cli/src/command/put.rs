@@ -33,12 +33,12 @@ pub struct Put {
     /// Also store it in the origin (the key origin.url)
     #[arg(long)]
     origin: bool,
-    /// Store the targets of links inside the directory instead of the links. A snapshot in the cache of Hugging
-    /// Face contains only links to files outside of it
+    /// Store the targets of links inside the directory instead of the links. A snapshot in the Hugging Face
+    /// cache contains only links to files outside the snapshot
     #[arg(short = 'L', long)]
     follow_links: bool,
-    /// Leave files of more than 1 MiB where they are instead of copying them: they are read once and sent to others from there. When such a file
-    /// is changed or deleted, this node loses that content
+    /// Do not copy files larger than 1 MiB into the store. Velo reads them once and serves them from their
+    /// original location. If such a file is changed or deleted, this node loses that content
     #[arg(long, conflicts_with = "base")]
     in_place: bool,
     /// Keep modification times; without this, equal directories have equal ids

@@ -9,7 +9,7 @@ use velo_control::refs::is_internal;
 
 use super::stat::short;
 
-/// Manage names: list them, change what they refer to, show their history
+/// Manage names: list them, change their targets, show their history
 #[derive(Debug, clap::Subcommand)]
 pub enum Refs {
     /// List all names
@@ -22,7 +22,7 @@ pub enum Refs {
         /// Name
         name: String,
     },
-    /// Create a name, or let it refer to other content
+    /// Create a name, or point it to other content
     Set {
         /// Name
         name: String,

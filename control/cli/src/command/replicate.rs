@@ -14,9 +14,9 @@ use super::refs;
 
 /// Keep a number of copies in the cluster, even when nodes fail
 ///
-/// `velo replicate NAME --copies 3` keeps three copies and spreads them over the zones. `--zone eu=1 --zone us=1` keeps one copy in each of
-/// these zones. Each node holds one copy at most. A policy applies to the content that the name refers to now: after the name has got a new
-/// version, run the command again.
+/// `velo replicate NAME --copies 3` keeps three copies and spreads them over the zones. `--zone eu=1 --zone
+/// us=1` keeps one copy in each of these zones. Each node holds one copy at most. A policy applies to the
+/// current version of the name. Run the command again after the name gets a new version.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Replicate {
@@ -35,13 +35,13 @@ pub struct Replicate {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Show which copies exist, which are on their way, and why others are missing
+    /// Show existing copies, copies in progress, and the reasons for missing copies
     Status {
         /// Show only this content
         #[arg(value_name = "ID|NAME")]
         what: Option<String>,
     },
-    /// Remove the policy of some content; existing copies become cache
+    /// Remove a replication policy; existing copies become cached content
     Rm {
         /// Content: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]

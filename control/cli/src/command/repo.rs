@@ -81,7 +81,7 @@ pub enum Repo {
         /// Search only this repository
         #[arg(long, value_name = "NAME")]
         repo: Option<RepositoryName>,
-        /// Print the type, size and place of the object instead
+        /// Print the type, size and location of the object instead
         #[arg(long)]
         stat: bool,
     },
@@ -94,7 +94,8 @@ pub enum Repo {
     Promote {
         /// Name of the repository
         name: RepositoryName,
-        /// Promote this node even if the current primary does not answer. Pushes that only it has will be kept under refs/velo/conflict/
+        /// Promote this node even if the current primary does not answer. Pushes that only the old primary
+        /// has will be kept under refs/velo/conflict/
         #[arg(long)]
         force: bool,
     },

@@ -12,13 +12,13 @@ use velo_socket::{ClientError, ErrorCode};
 
 /// Remove content from this node
 ///
-/// Other nodes keep their copies, and names stay. Files that other content on this node needs stay, too.
+/// Other nodes keep their copies. Velo keeps the names, and the files that other content on this node needs.
 #[derive(Debug, clap::Args)]
 pub struct Rm {
     /// Content: ids, at least 8 digits of them, or names
     #[arg(value_name = "ID|NAME", required = true)]
     what: Vec<String>,
-    /// Also remove content that VM images stored as deltas are built from
+    /// Remove the content even if VM images stored as deltas depend on it
     #[arg(long)]
     force: bool,
 }

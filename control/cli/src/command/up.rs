@@ -18,7 +18,8 @@ const INVITED: TokenRequest = TokenRequest { expires_s: 3600, uses: 10 };
 
 /// Run this node until Ctrl-C
 ///
-/// A node must belong to a cluster. --init creates one, and prints the command with which other nodes join it. --join joins one.
+/// A node must belong to a cluster. --init creates a cluster and prints the join command for other nodes.
+/// --join joins an existing cluster.
 #[derive(Debug, clap::Args)]
 pub struct Up {
     /// First create a cluster, unless the node belongs to one

@@ -16,7 +16,7 @@ const NAMED: usize = 5;
 const LATER: [(Release, &str); 1] =
     [(Release(0, 2), "cannot get directories with private files from upgraded nodes")];
 
-/// Check whether this node can be upgraded now, and say what to do first
+/// Check whether this node can be upgraded now, and list the steps to take first
 ///
 /// Run the new `velo` while the node still runs the old release. It changes nothing. Exit status: 0 no obstacles, 6 warnings, 1 the new release
 /// would not start.
@@ -184,7 +184,7 @@ fn copies(policies: &[ReplicationView]) -> Finding {
         some => Finding::new(
             Verdict::Warning,
             "copies",
-            format!("{some} of {} replication policies are not met", policies.len()),
+            format!("replication policies not met: {some} of {}", policies.len()),
             "wait until `velo replicate status` shows all copies",
         ),
     }

@@ -35,7 +35,7 @@ pub enum Vm {
         /// Name for the image
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
-        /// The image is sparse, and its holes mean "as in the base", as in diff snapshots of Firecracker
+        /// Treat holes in the sparse image as unchanged from the base, as in Firecracker diff snapshots
         #[arg(long, requires = "base", conflicts_with_all = ["format", "snapshot", "bitmap"])]
         diff: bool,
         #[command(flatten)]
@@ -43,7 +43,7 @@ pub enum Vm {
         #[command(flatten)]
         manner: vm::Manner,
     },
-    /// Get a version, and fetch only what differs from a version on this node
+    /// Get a version, and fetch only its differences from a version on this node
     ///
     /// DEST appears, or is replaced, when the image is complete and verified. After an interruption, the same command resumes.
     Get {
@@ -79,11 +79,11 @@ pub enum Vm {
         /// Name that refers to the newest version
         #[arg(long = "to", value_name = "NAME")]
         name: String,
-        /// Take the last version while the guest is paused, and exit. With --qmp, Velo pauses the guest when little is left to send.
-        /// Without it, pause the guest first (QMP `stop`)
+        /// Take the last version while the guest is paused, and exit. With --qmp, Velo pauses the guest when
+        /// little data is left to send. Without --qmp, pause the guest first (QMP `stop`)
         #[arg(long)]
         stop_and_copy: bool,
-        /// Socket of QEMU (-qmp unix:SOCKET,server=on,wait=off), with which Velo pauses the guest; the guest stays paused
+        /// QMP socket for pausing the guest (-qmp unix:SOCKET,server=on,wait=off). The guest stays paused
         #[arg(long, value_name = "SOCKET", requires = "stop_and_copy")]
         qmp: Option<PathBuf>,
         #[command(flatten)]

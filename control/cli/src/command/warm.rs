@@ -20,19 +20,26 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 
 /// Bring content to nodes before it is needed there, for example before a rollout
 ///
-///   velo warm models/llama-3 --nodes all        to all nodes that are up
-///   velo warm hf://ORG/MODEL --nodes eu-west    to all nodes of a zone; a URL is read once for the whole cluster
-///   velo warm s3://BUCKET/PREFIX --nodes 4      to four nodes, spread over the zones; the same command chooses the same nodes
+///   velo warm models/llama-3 --nodes all
+///       Copies the content to all nodes that are up.
+///   velo warm hf://ORG/MODEL --nodes eu-west
+///       Copies it to all nodes of a zone. The cluster reads a URL only once.
+///   velo warm s3://BUCKET/PREFIX --nodes 4
+///       Copies it to four nodes, spread over the zones. The same command chooses
+///       the same nodes.
 ///
-/// The exit status is 0 if all these nodes have all of the content. The copies are cache: a node that runs out of space deletes the oldest.
-/// `velo replicate` creates permanent copies. After Ctrl-C, the same command resumes.
+/// The exit status is 0 if all selected nodes have the complete content. After
+/// Ctrl-C, the same command resumes.
+///
+/// The copies are cached content: a node that runs out of space deletes the
+/// oldest. `velo replicate` creates permanent copies.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Warm {
     /// Content: an id or its first 8 or more digits, a name, or a URL
     #[arg(value_name = "ID|NAME|URL")]
     what: String,
-    /// Which nodes: `all`, a number of nodes, or a zone
+    /// Target nodes: `all`, a number of nodes, or a zone
     #[arg(long, value_name = "all|N|ZONE")]
     nodes: String,
 }

@@ -7,7 +7,7 @@ use velo_control::client::{TierView, TiersView};
 
 /// Show where `velo get` would find some content: this host, the shared cache, other nodes, the origin
 ///
-/// The places are asked in the order in which `velo get` asks them. Exit status 3: none has the content.
+/// Velo checks these sources in the same order as `velo get`. Exit status 3: no source has the content.
 #[derive(Debug, clap::Args)]
 pub struct Where {
     /// Content: an id, at least 8 digits of one, or a name

@@ -186,7 +186,7 @@ impl Described {
         let Self { base_host_virt_addr: address, size, offset, page_size, page_size_kib } = self;
         let page = page_size.or(page_size_kib).unwrap_or(PAGES.start);
         if !PAGES.contains(&page) || !page.is_power_of_two() {
-            return Err(RegionsError(format!("{page} is no size of a page")));
+            return Err(RegionsError(format!("{page} is not a valid page size")));
         }
         if size == 0 || size % page != 0 || address % page != 0 || address.checked_add(size).is_none() {
             return Err(RegionsError(format!(
@@ -279,7 +279,7 @@ mod tests {
         for (json, reason) in [
             ("[]".to_owned(), "0 regions"),
             ("{}".to_owned(), "expected a sequence"),
-            (region(0, 4096, 0, 1000), "no size of a page"),
+            (region(0, 4096, 0, 1000), "not a valid page size"),
             (region(0, 4097, 0, 4096), "no whole pages"),
             (region(5, 4096, 0, 4096), "no whole pages"),
             (region(u64::MAX - 4095, 4096, 0, 4096), "no whole pages"),

@@ -61,7 +61,7 @@ pub enum OriginError {
     #[error("{0} in the store does not match its hash: run `velo verify`")]
     Mismatch(BlobId),
     /// Not a tree.
-    #[error("{id} is no tree: {why}")]
+    #[error("{id} is not a tree: {why}")]
     Tree {
         /// What was taken for one.
         id: BlobId,
