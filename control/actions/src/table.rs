@@ -12,7 +12,7 @@ const GAP: usize = 2;
 const LONGEST_KEY: usize = 26;
 
 /// Columns under headings. Numbers (columns in `right`) are aligned to the right. Where the table is wider than `columns`, text in the last
-/// column is broken at words, and long cells elsewhere lose their middle.
+/// column is broken at words. Long cells elsewhere, and words that are wider than the last column, lose their middle.
 pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns: Option<usize>) -> String {
     let natural = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| width(cell));
@@ -48,7 +48,7 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
         let mut row = String::new();
         for (column, cell) in cells.iter().enumerate() {
             let cell = match &first {
-                Some(first) if column == last => first.clone(),
+                Some(first) if column == last => cut(first, widths[last]),
                 _ => cut(cell, widths[column]),
             };
             let pad = " ".repeat(widths[column].saturating_sub(width(&cell)));
@@ -62,7 +62,7 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
         text.push('\n');
         let indent = widths[..last].iter().sum::<usize>() + GAP * last;
         for line in lines {
-            text.push_str(&format!("{:indent$}{line}\n", ""));
+            text.push_str(&format!("{:indent$}{}\n", "", cut(&line, widths[last])));
         }
     };
     if headings.iter().any(|heading| !heading.is_empty()) {
@@ -103,7 +103,7 @@ fn broken(text: &str, first: usize, others: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut line = String::new();
     // Spaces belong to what follows them, so that those between a key and its text stay.
-    for word in text.split_inclusive(' ') {
+    for word in words(text) {
         let room = if lines.is_empty() { first } else { others };
         if width(&line) + width(word.trim_end()) > room && !line.trim().is_empty() {
             lines.push(line.trim_end().to_owned());
@@ -113,6 +113,22 @@ fn broken(text: &str, first: usize, others: usize) -> Vec<String> {
     }
     lines.push(line.trim_end().to_owned());
     lines
+}
+
+/// The words of a text with the spaces after them. A number and its unit are one word.
+fn words(text: &str) -> Vec<&str> {
+    const UNITS: [&str; 9] = ["%", "ms", "s", "min", "B", "kB", "MB", "GB", "TB"];
+    let is_unit =
+        |rest: &str| rest.split([' ', ',', ')', '/']).next().is_some_and(|word| UNITS.contains(&word));
+    let (mut words, mut start) = (Vec::new(), 0);
+    for (at, _) in text.match_indices(' ') {
+        if !(text[..at].ends_with(|c: char| c.is_ascii_digit()) && is_unit(&text[at + 1..])) {
+            words.push(&text[start..=at]);
+            start = at + 1;
+        }
+    }
+    words.extend(Some(&text[start..]).filter(|rest| !rest.is_empty()));
+    words
 }
 
 /// Replaces the middle of a long cell with `…`. Names often differ only at their end, such as in the tag.
@@ -166,6 +182,22 @@ mod tests {
         assert!(text.contains('…') && text.lines().count() > 3, "{text}");
         let whole = lay_out(&["name", "size", "state"], &[1], &rows, None);
         assert!(whole.contains("with-a-tag:v1") && whole.lines().count() == 3, "{whole}");
+    }
+
+    #[test]
+    fn long_words_in_the_last_column_fit_too() {
+        let long = "gpu-worker-a100-eu-west-1b-02-2";
+        let rows = rows(&[&["datasets/common-crawl/filtered:v1", &format!("{long}, vm-1, {long}")]]);
+        for columns in 24..90 {
+            let text = lay_out(&["transfer", "from"], &[], &rows, Some(columns));
+            assert!(text.lines().all(|line| width(line) <= columns), "{columns}:\n{text}");
+        }
+        assert_eq!(lay_out(&["transfer", "from"], &[], &rows, None).matches(long).count(), 2);
+    }
+
+    #[test]
+    fn a_number_stays_with_its_unit() {
+        assert_eq!(wrap("udp (0.28 ms, 4.60 % retries)", 18), "udp (0.28 ms,\n4.60 % retries)\n");
     }
 
     #[test]

@@ -229,6 +229,7 @@ function showMembers() {
       link?.rtt_us ? `${(link.rtt_us / 1000).toFixed(2)} ms${loss}` : "–",
     ];
     cells.forEach((text, cell) => say(row.children[cell], text));
+    row.children[0].title = member.name;
     row.children[1].className = member.state;
     return row;
   });

@@ -24,7 +24,7 @@ const COLUMNS: usize = 80;
 
 /// Show transfers, rates and connections of this node, updated every two seconds until Ctrl-C
 ///
-/// Finished transfers stay visible for a minute. NO_COLOR=1 turns colours off.
+/// Finished transfers stay visible for at least a minute. NO_COLOR=1 turns colours off.
 #[derive(Debug, clap::Args)]
 pub struct Top {
     /// Print one snapshot and exit; this is the default with --json and without a terminal

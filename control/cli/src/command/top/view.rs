@@ -74,6 +74,16 @@ fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
     !(is_small && later.state == "complete" && earlier.state == "complete")
 }
 
+/// The names of a transfer's sources, or their number if the names do not fit on one line. The table of nodes has their rates.
+fn sources(transfer: &Transfer) -> String {
+    const COLUMNS: usize = 18;
+    let names = transfer.from.join(", ");
+    if transfer.from.len() > 1 && names.chars().count() > COLUMNS {
+        return output::count(transfer.sources, "node");
+    }
+    names
+}
+
 /// The transfers that people care about, one for each name, and how many others there are.
 fn chosen(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
     let mut by_name: BTreeMap<&str, &Transfer> = BTreeMap::new();
@@ -175,7 +185,7 @@ impl View {
                     "tree" => format!("directory {}", output::id(&transfer.what)),
                     _ => transfer.what.clone(),
                 };
-                let from = transfer.error.clone().unwrap_or_else(|| transfer.from.join(", "));
+                let from = transfer.error.clone().unwrap_or_else(|| sources(transfer));
                 let size = output::bytes(transfer.total_bytes);
                 vec![what, size, paint.text(colour, &state), rate(speed(transfer)), time, from]
             });
@@ -204,12 +214,15 @@ impl View {
         let rows = links.iter().take(PEERS).map(|link| {
             let name = self.members.iter().find(|member| member.node == link.node);
             let name = name.map_or_else(|| short(&link.node).to_owned(), |member| member.name.clone());
-            let connection = format!("{}{}", link.fabric, output::link(link.rtt_us, link.loss_ppm));
-            vec![name, rate(link.received), rate(link.sent), connection]
+            let trip = link.rtt_us.map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1000.0));
+            let retries =
+                link.loss_ppm.map_or("-".to_owned(), |ppm| format!("{:.2} %", ppm as f64 / 10_000.0));
+            vec![name, rate(link.received), rate(link.sent), link.fabric.clone(), trip, retries]
         });
         *text += "\n";
         let rows: Vec<Vec<String>> = rows.collect();
-        *text += &lay_out(&["node", "from it", "to it", "connection"], &[1, 2], &rows, Some(columns));
+        let headings = ["node", "from it", "to it", "fabric", "round trip", "retries"];
+        *text += &lay_out(&headings, &[1, 2, 4, 5], &rows, Some(columns));
     }
 }
 
