@@ -136,7 +136,8 @@ impl Services {
         let mut reporting: Vec<Arc<dyn Reports>> =
             vec![Arc::clone(&admission) as _, Arc::clone(&replication) as _, Arc::clone(&repositories) as _];
         reporting.extend(cache.map(|cache| cache as Arc<dyn Reports>));
-        let live = Arc::new(Live::new(Arc::clone(&cluster), names.table(), reporting));
+        let live =
+            Arc::new(Live::new(Arc::clone(&cluster), names.table(), Arc::clone(&imports.urls), reporting));
         Ok(Arc::new(Self {
             node: cluster.node,
             velod,

@@ -62,6 +62,7 @@ impl Imports {
             return Err(format!("node {} signed a different size for {}", signer.short(), shown(&file.url)));
         }
         mapping.vouches.iter().try_for_each(|vouch| self.check_vouch(vouch, file, mapping.blob))?;
+        self.urls.remember(mapping.blob, mapping.size_bytes, &file.url);
         Ok(mapping)
     }
 
@@ -87,6 +88,7 @@ impl Imports {
         size_bytes: u64,
         vouches: Vec<Signed>,
     ) -> (Mapping, Signed) {
+        self.urls.remember(blob, size_bytes, &file.url);
         let (cluster, file) = (self.cluster.id, file.clone());
         let mapping = Mapping { cluster, file, blob, size_bytes, read_ms: now_ms(), vouches };
         let signed = self.cluster.identity.load().signer.sign(&mapping);

@@ -25,6 +25,7 @@ mod second;
 mod segments;
 mod sharing;
 mod tree;
+mod urls;
 mod version;
 
 use std::collections::{BTreeMap, HashMap};
@@ -45,6 +46,7 @@ pub(crate) use import::Import;
 pub(crate) use list::Source;
 pub(crate) use mapping::Mapping;
 pub(crate) use tree::{MakeError, TreeMaker};
+pub(crate) use urls::Urls;
 
 use self::hub::{HubTurns, Known, Trees};
 use crate::cluster::Cluster;
@@ -183,6 +185,7 @@ pub(crate) struct Imports {
     second_look: Mutex<SecondLook>,
     refused: bring::Refused,
     checked: mapping::Checked,
+    pub(crate) urls: Arc<Urls>,
 }
 
 impl Imports {
@@ -219,6 +222,7 @@ impl Imports {
             second_look: Mutex::default(),
             refused: bring::Refused::default(),
             checked: mapping::Checked::default(),
+            urls: Arc::default(),
         }
     }
 

@@ -8,10 +8,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use velo_object::{NodeId, ObjectId, Order as _};
 use velo_proto::refs::{Held, Refs, is_internal};
-use velo_socket::{JobId, JobState, JobStatus, Status};
+use velo_socket::{JobId, JobState, JobStatus, Moved, Status};
 
 use crate::client::{Link, MemberNow, Moment, Sample, TierNow, Transfer};
 use crate::cluster::Cluster;
+use crate::imports::Urls;
 use crate::metrics::{Lookups, Metrics};
 use crate::observe::paces::Paces;
 use crate::observe::problems::{self, Watched};
@@ -41,6 +42,7 @@ pub(crate) struct Live {
     pub(super) metrics: Arc<Metrics>,
     pub(super) cluster: Arc<Cluster>,
     names: Arc<Mutex<Refs>>,
+    urls: Arc<Urls>,
     pub(super) services: Vec<Arc<dyn Reports>>,
     history: Mutex<VecDeque<Sample>>,
     /// What had been looked up in the tiers at each of these samples.
@@ -56,6 +58,7 @@ impl Live {
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         names: Arc<Mutex<Refs>>,
+        urls: Arc<Urls>,
         services: Vec<Arc<dyn Reports>>,
     ) -> Self {
         let peers = cluster.peers();
@@ -65,6 +68,7 @@ impl Live {
             metrics: peers.metrics,
             cluster,
             names,
+            urls,
             services,
             history: Mutex::default(),
             lookups: Mutex::default(),
@@ -143,8 +147,8 @@ impl Live {
 struct Before {
     counters: HashMap<String, u64>,
     peers: HashMap<NodeId, (u64, u64)>,
-    /// Bytes that were done, and the pace in bytes per second.
-    jobs: HashMap<JobId, (u64, f64)>,
+    /// Bytes that were moved, and the pace in bytes per second.
+    jobs: HashMap<JobId, (Moved, f64)>,
     /// What jobs are called: names are looked up once for each.
     names: HashMap<JobId, String>,
     cache: u64,
@@ -288,13 +292,16 @@ impl Live {
         shown.order_by_key(|job| !goes_on(job));
         let transfer = |job: JobStatus| {
             let old = known.and_then(|known| known.jobs.get(&job.job).copied());
-            let newest = job.done_bytes.saturating_sub(old.map_or(0, |old| old.0)) as f64;
+            let mut moved = old.map(|old| old.0).unwrap_or_default();
+            let before = moved.done_bytes();
+            moved.update(&job);
+            let newest = moved.done_bytes().saturating_sub(before) as f64;
             let pace = match old {
                 Some((_, pace)) if pace > 0.0 => pace + NEWEST * (newest / took - pace),
                 Some(_) => newest / took,
                 None => first_pace(newest, job.elapsed_ms),
             };
-            next.jobs.insert(job.job, (job.done_bytes, pace));
+            next.jobs.insert(job.job, (moved, pace));
             let name = known.and_then(|known| known.names.get(&job.job).cloned());
             let what = name.unwrap_or_else(|| self.called(&job.roots));
             next.names.insert(job.job, what.clone());
@@ -325,7 +332,7 @@ impl Live {
         shown.into_iter().map(transfer).collect()
     }
 
-    /// A name that means one of these now, else the first id.
+    /// A name that means one of these now, else the URL or the id of the first.
     fn called(&self, roots: &[ObjectId]) -> String {
         let refs = lock(&self.names);
         let means = |held: &&Held| held.current.value().id.is_some_and(|id| roots.contains(&id));
@@ -334,7 +341,7 @@ impl Live {
         let named = refs.iter_live().filter(means).min_by_key(for_programs);
         match (named, roots) {
             (Some(held), _) => held.current.record.name.to_string(),
-            (None, [first, ..]) => first.to_string(),
+            (None, [first, ..]) => self.urls.of(&first.blob).unwrap_or_else(|| first.to_string()),
             (None, []) => String::new(),
         }
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use velo_control::client::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_object::{BlobId, ObjectId, Tree};
-use velo_socket::{Client, JobStatus};
+use velo_socket::{Client, JobStatus, Moved};
 
 use crate::job::{self, Limits};
 use crate::node::Node;
@@ -89,9 +89,10 @@ pub fn fetch(
 
 /// Waits for a job.
 pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Traffic> {
-    let mut asked = Instant::now();
+    let (mut asked, mut moved) = (Instant::now(), Moved::default());
     let status = job::follow(&node.paths().socket(), job, limits, |status| {
-        show(progress, status);
+        moved.update(status);
+        show(progress, status, &moved);
         // Control cancels a job that waits and about which nobody asks.
         if asked.elapsed() >= ASK_EVERY {
             asked = Instant::now();
@@ -105,13 +106,13 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
     Ok(traffic)
 }
 
-fn show(progress: &mut Progress, status: &JobStatus) {
-    progress.total(status.total_bytes);
+fn show(progress: &mut Progress, status: &JobStatus, moved: &Moved) {
+    progress.total(moved.total_bytes());
     let sources = status.sources.iter().filter(|(_, bytes)| *bytes > 0).count() as u64;
     let message = match status.state {
         velo_socket::JobState::Waiting => "waiting for a node that has it".to_owned(),
         _ if sources > 0 => format!("from {}", output::count(sources, "node")),
         _ => String::new(),
     };
-    progress.set(status.done_bytes, &message);
+    progress.set(moved.done_bytes(), &message);
 }

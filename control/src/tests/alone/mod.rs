@@ -366,7 +366,8 @@ async fn a_repository_gets_a_log_with_a_name() {
 async fn the_live_view_shows_members_and_problems() {
     let mut ground = Ground::new(has_all).await;
     let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
-    let live = Live::new(ground.cluster(), refs, vec![Arc::new(Trouble("a service is tired"))]);
+    let live =
+        Live::new(ground.cluster(), refs, Arc::default(), vec![Arc::new(Trouble("a service is tired"))]);
     let mut moments = live.follow();
     tokio::spawn(Arc::new(live).live_loop());
     moments.changed().await.expect("a moment");

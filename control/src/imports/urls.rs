@@ -1,0 +1,45 @@
+//! The URLs of recently imported content. The live view shows them instead of ids.
+
+use std::sync::Mutex;
+
+use velo_object::BlobId;
+
+use crate::bounded::Bounded;
+use crate::lock;
+use crate::remote::shown;
+
+/// More than the transfers that the live view shows.
+const MOST: usize = 1000;
+/// Smaller files get no label: the live view sums up small transfers without a name in one line.
+const LEAST_BYTES: u64 = 1_000_000;
+
+/// Content and its URL, without secrets.
+#[derive(Debug, Default)]
+pub(crate) struct Urls(Mutex<Bounded<BlobId, String, MOST>>);
+
+impl Urls {
+    pub(super) fn remember(&self, blob: BlobId, size_bytes: u64, url: &str) {
+        if size_bytes >= LEAST_BYTES {
+            lock(&self.0).insert(blob, shown(url));
+        }
+    }
+
+    pub(crate) fn of(&self, blob: &BlobId) -> Option<String> {
+        lock(&self.0).get(blob).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_files_have_their_url_without_its_secrets() {
+        let (urls, [large, small]) = (Urls::default(), [1, 2].map(|byte| BlobId::from_bytes([byte; 32])));
+        urls.remember(large, LEAST_BYTES, "https://user:secret@host/weights?signature=secret");
+        urls.remember(small, 10, "https://host/config.json");
+        let label = urls.of(&large).expect("it is large");
+        assert!(label.contains("host/weights") && !label.contains("secret"), "{label}");
+        assert_eq!(urls.of(&small), None);
+    }
+}
