@@ -22,7 +22,7 @@ impl fmt::Display for Location {
             Self::Default => f.write_str("the defaults"),
             Self::File(path, line) => write!(f, "{}, line {line}", path.display()),
             Self::Environment(name) => write!(f, "the environment variable {name}"),
-            Self::Flag => f.write_str("a flag"),
+            Self::Flag => f.write_str("the command line"),
         }
     }
 }

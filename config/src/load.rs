@@ -187,6 +187,11 @@ impl Merge {
         let elsewhere = all.min_by_key(|known| known.matches('.').count());
         let beside = || {
             let all = self.defaults.keys().chain(&self.sections);
+            if !section.is_empty() && !self.sections.iter().any(|known| known == section) {
+                return nearest(name, self.defaults.keys().map(String::as_str))
+                    .unwrap_or_default()
+                    .to_owned();
+            }
             let keys = all.filter_map(|known| match section {
                 "" => (!known.contains('.')).then_some(known.as_str()),
                 _ => known.strip_prefix(section)?.strip_prefix('.'),

@@ -89,6 +89,9 @@ fn an_unknown_key_names_the_nearest_and_its_place() {
     }
     let error = Config::load(None, env(&[("VELO_NET_TRUSTD", "1")]), &[]).unwrap_err().to_string();
     assert!(error.contains("VELO_NET_TRUSTD") && error.contains("`net.trusted`"), "{error}");
+    let error =
+        Config::load(None, env(&[]), &[("nett.trustd".to_owned(), "1".to_owned())]).unwrap_err().to_string();
+    assert!(error.contains("`net.trusted`"), "{error}");
     let error = Config::load(None, env(&[("VELO_NETT_LISTEN", "[::]:1")]), &[]).unwrap_err().to_string();
     assert!(error.contains("VELO_NETT_LISTEN") && error.contains("`net`"), "{error}");
     let wrong = env(&[("VELO_FABRIC_UDP_LISTN", "1")]);

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use velo_tests::content::random_file;
 use velo_tests::repository::{Author, git};
+use velo_tests::services::nginx;
 use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 
 const MIB: u64 = 1 << 20;
@@ -163,6 +164,67 @@ fn top_shows_the_newest_transfer_of_a_name() {
         node.ok(&["pin", "model"]);
         wait_until(shown, || row().contains(shown));
     }
+}
+
+#[test]
+fn top_shows_the_url_of_an_import() {
+    let cluster = Cluster::start(2);
+    let served = cluster.path("served");
+    fs::create_dir(&served).expect("a directory");
+    random_file(&served.join("weights"), 1, 20 * MIB);
+    let Some(server) = nginx(&served, cluster.scratch.path(), "") else { return };
+    let url = format!("{}/weights", server.url());
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        node.ok(&["get", &url, text(&cluster.path(&format!("dest{at}")))]);
+    }
+    // One node downloads it, and the other one gets it from there.
+    wait_until("a transfer has the URL", || {
+        cluster.nodes.iter().any(|node| node.ok(&["--json", "top"]).contains(&format!("\"what\":\"{url}\"")))
+    });
+}
+
+#[test]
+fn a_name_without_its_tag_gets_a_suggestion() {
+    let cluster = Cluster::start(2);
+    publish(&cluster, "model:prod", 1, 1000);
+    let output = cluster.nodes[1].run(&["get", "model", text(&cluster.path("dest"))]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(3) && said.contains("did you mean `model:prod`?"), "{said}");
+}
+
+#[test]
+fn the_policy_of_an_old_version_is_pointed_out() {
+    let cluster = Cluster::start(2);
+    let node = &cluster.nodes[1];
+    let replicate =
+        || String::from_utf8(node.run(&["replicate", "model", "--copies", "2"]).stderr).expect("UTF-8");
+    publish(&cluster, "model", 1, 2 * MIB);
+    assert_eq!(replicate(), "");
+    wait_until("a policy keeps a copy here", || node.ok(&["prune"]).contains("2.10 MB is kept by policies"));
+    publish(&cluster, "model", 2, 1000);
+    let said = replicate();
+    assert!(said.contains("Version 1 of model still has a policy"), "{said}");
+    let command = said.lines().find_map(|line| line.strip_prefix("  velo ")).expect("a command to copy");
+    node.ok(&command.split(' ').collect::<Vec<_>>());
+    assert_eq!(replicate(), "");
+}
+
+#[test]
+fn repo_names_a_working_tree_and_a_stopped_primary() {
+    let mut cluster = Cluster::start(2);
+    let (work, bare) = (cluster.path("work"), cluster.path("bare.git"));
+    git(cluster.scratch.path(), &["init", "--quiet", text(&work)]);
+    let refused = cluster.nodes[0].run(&["repo", "add", text(&work), "--name", "project"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && said.contains("has a working tree"), "{said}");
+    git(cluster.scratch.path(), &["init", "--quiet", "--bare", text(&bare)]);
+    cluster.nodes[0].ok(&["repo", "add", text(&bare), "--name", "project"]);
+    let status =
+        |node: &Node| String::from_utf8(node.run(&["repo", "status", "project"]).stdout).expect("UTF-8");
+    wait_until("the replica is there", || status(&cluster.nodes[1]).contains("replica"));
+    assert!(!status(&cluster.nodes[0]).contains("does not answer"));
+    cluster.nodes[0].stop();
+    wait_until("the primary is missed", || status(&cluster.nodes[1]).contains("does not answer"));
 }
 
 #[test]

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use anyhow::Context;
 use velo_config::{Config, Paths};
-use velo_control::client::Resolved;
+use velo_control::client::{RefView, Resolved};
 use velo_object::ObjectId;
 use velo_socket::Client;
 
 use crate::control::Control;
-use crate::exit::Failure;
+use crate::exit::{self, Failure};
 use crate::global::Global;
 use crate::instance;
 use crate::output::Output;
@@ -92,7 +92,25 @@ impl Node {
         {
             return Ok(id);
         }
-        let found: Resolved = self.control()?.get("/v1/resolve", &[("what", what)])?;
+        let control = self.control()?;
+        let found: Resolved = control
+            .get("/v1/resolve", &[("what", what)])
+            .map_err(|error| with_tags(&control, what, error))?;
         found.id.parse().with_context(|| format!("velo-control answered `{}` for `{what}`", found.id))
     }
+}
+
+/// Names the tags of a name that exists only with tags.
+fn with_tags(control: &Control, what: &str, error: anyhow::Error) -> anyhow::Error {
+    const SHOWN: usize = 3;
+    if exit::status(&error) != exit::NOT_FOUND {
+        return error;
+    }
+    let tagged: Vec<RefView> =
+        control.get("/v1/refs", &[("prefix", &format!("{what}:"))]).unwrap_or_default();
+    let names: Vec<String> = tagged.iter().take(SHOWN).map(|view| format!("`{}`", view.name)).collect();
+    if names.is_empty() {
+        return error;
+    }
+    Failure::not_found(format!("there is no name `{what}`: did you mean {}?", names.join(" or ")))
 }

@@ -55,6 +55,10 @@ pub fn with_suggestion(mut error: clap::Error, arguments: impl Iterator<Item = O
 
 /// What is wrong, without colours and without the usage that stands below it.
 pub fn message(error: &clap::Error) -> String {
+    // The text of this error is the help.
+    if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+        return "a subcommand is missing: add --help to list the subcommands".to_owned();
+    }
     let text = error.render().to_string();
     let paragraphs = text.split("\n\n").map(str::trim);
     let said = paragraphs
@@ -74,6 +78,12 @@ mod tests {
         let all = ["velo"].iter().chain(arguments);
         let error = crate::Cli::try_parse_from(all).expect_err("it is wrong");
         message(&with_suggestion(error, arguments.iter().map(OsString::from)))
+    }
+
+    #[test]
+    fn a_missing_subcommand_is_named() {
+        let error = crate::Cli::try_parse_from(["velo", "--json", "ref"]).expect_err("it is incomplete");
+        assert!(message(&error).starts_with("a subcommand is missing"), "{}", message(&error));
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(crate) enum WarmError {
         zones: String,
     },
     /// There are not so many.
-    #[error("{asked} nodes were requested, but only {there} are up")]
+    #[error("{asked} nodes were requested, but the number of nodes that are up is {there}")]
     TooFew {
         /// What was asked for.
         asked: String,

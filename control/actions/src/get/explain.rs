@@ -133,11 +133,15 @@ impl Explanation {
                 output::seconds(write_seconds),
             );
         }
-        // The upload limit of a source counts as waiting for peers.
-        let remote = self.parts.iter().filter(|part| WAITS[..2].iter().any(|(_, what)| part.what == *what));
-        let remote: f64 = remote.map(|part| part.seconds).sum();
-        if remote > 1.0 && remote > self.seconds / 2.0 {
-            text += "\nThe sources, the network or a rate limit set the speed. `velo doctor` shows the limits of a node: run it here and on the sources.";
+        let [peers, wire] = [0, 1].map(|wait| {
+            self.parts.iter().filter(|part| part.what == WAITS[wait].1).map(|part| part.seconds).sum::<f64>()
+        });
+        if peers + wire > 1.0 && peers + wire > self.seconds / 2.0 {
+            text += if peers > wire {
+                "\nThe sources were busy, or a rate limit set the speed.\nRun `velo doctor` here and on the sources: it shows the limits of a node."
+            } else {
+                "\nThe network, a slow source or a rate limit set the speed.\n`velo bench --peer NODE` measures a link, and `velo doctor` shows the limits of a node."
+            };
         }
         if self.others {
             text += "\nother transfers ran at the same time: they are in these figures, too";
@@ -175,7 +179,11 @@ mod tests {
                 && (part("writing") - 0.3).abs() < 1e-9
         );
         assert!(!explained.others);
-        assert!(explained.text().contains("rate limit"));
+        assert!(explained.text().contains("velo bench"));
+        let limited = status(&[(&wait("wire"), 5_500_000), (&wait("peers"), 3_500_000)]);
+        assert!(
+            explain(&before, &limited, phases.into_iter(), &traffic).text().contains("sources were busy")
+        );
         let nothing_came = explain(&before, &before, phases.into_iter(), &Traffic::default());
         assert!((nothing_came.seconds - 4.5).abs() < 1e-9 && nothing_came.parts.len() == 2);
     }

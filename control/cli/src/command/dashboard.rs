@@ -15,7 +15,7 @@ impl Dashboard {
         let port = address.rsplit_once(':').map_or("", |(_, port)| port);
         node.output.note(format!(
             "The address gives full access to this node. From another machine, first run:\n  ssh -L {port}:{address} {}",
-            node.config.node_name()
+            rustix::system::uname().nodename().to_string_lossy()
         ));
         node.output.answer(&json!({ "ok": true, "url": url }), || url.clone())
     }

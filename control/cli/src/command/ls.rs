@@ -24,8 +24,9 @@ const PAGE: u32 = 1000;
 
 /// List the content of this node, or the files of a directory
 ///
-/// Without an argument, the list has everything on this node that was put, pinned, named or imported by URL, including old versions
-/// of names. With a directory, it has the files in it.
+/// Without an argument, the list has everything on this node that was put, pinned or named, including old versions of names. It also
+/// has the URLs that `velo get` or `velo mount` read on this node. Only --all shows files that this node downloaded for other nodes.
+/// With a directory, the list has the files in it.
 #[derive(Debug, clap::Args)]
 pub struct Ls {
     /// Directory to list, by id or name
@@ -278,7 +279,11 @@ fn roots(node: &Node) -> anyhow::Result<()> {
         });
         let rows: Vec<Vec<String>> = shown.into_iter().map(Root::row).collect();
         match (rows.is_empty(), known.repositories.is_empty()) {
-            (true, true) => "This node has no content yet: `velo put PATH --name NAME` adds some.".into(),
+            (true, true) => {
+                "This node has no named or pinned content: `velo put PATH --name NAME` adds some.\n\
+                `velo ls --all` also lists the cache, and `velo prune` frees it."
+                    .into()
+            }
             (true, false) => {
                 "This node has no files or directories. `velo repo ls` lists Git repositories.".into()
             }

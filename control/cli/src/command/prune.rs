@@ -19,7 +19,7 @@ use super::ls::{every_blob, kept};
 ///
 /// Velo removes cached content that has no name: copies that `velo get` left in the store, imports by URL,
 /// and the remains of cancelled transfers. It never removes pinned content, unless it is an old version and
-/// --old-versions is given. Other nodes keep their copies.
+/// --old-versions is given. Content that a replication policy keeps always stays. Other nodes keep their copies.
 #[derive(Debug, clap::Args)]
 pub struct Prune {
     /// Also remove cached content that has a name; it can be fetched again while another node has it
@@ -53,6 +53,8 @@ struct Pruned {
 struct Left {
     /// Pinned by a user or a policy, or in use.
     pinned_bytes: u64,
+    /// The part of `pinned_bytes` that replication policies keep.
+    policy_bytes: u64,
     /// Cache with a name.
     named_bytes: u64,
     /// Versions that names meant before, as far as they are pinned.
@@ -70,11 +72,12 @@ impl Prune {
         let old = old_versions(&control, &refs, &pins)?;
         let mut pruned = Pruned { ok: true, dry_run: self.dry_run, ..Pruned::default() };
         // Files that only old versions need are cache once these are not pinned any more.
-        let others: Vec<ObjectId> =
-            pins.into_iter().filter(|id| !old.contains(id)).chain(kept(&mut velod)?).collect();
+        let others: Vec<ObjectId> = pins.into_iter().filter(|id| !old.contains(id)).collect();
+        let by_policies = kept(&mut velod)?;
+        let by_policies = files(&mut velod, by_policies.iter())?;
         let mut only_old = files(&mut velod, old.iter())?;
         let needed = files(&mut velod, others.iter())?;
-        only_old.retain(|blob| !needed.contains(blob));
+        only_old.retain(|blob| !needed.contains(blob) && !by_policies.contains(blob));
         if self.old_versions {
             pruned.old_versions = old.iter().map(ToString::to_string).collect();
             if !self.dry_run {
@@ -95,6 +98,9 @@ impl Prune {
                 pruned.left.old_versions_bytes += bytes;
             } else if (stat.pinned && !only_old.contains(&blob)) || (!stat.complete && busy) {
                 pruned.left.pinned_bytes += bytes;
+                if by_policies.contains(&blob) {
+                    pruned.left.policy_bytes += bytes;
+                }
             } else if names.contains(&blob) && !self.all {
                 pruned.left.named_bytes += bytes;
             } else {
@@ -175,9 +181,10 @@ impl Pruned {
             (_, true) => format!("{freed} can be freed ({files}). Nothing was removed.\n"),
             (_, false) => format!("{freed} freed ({files}).\n"),
         };
-        let Left { pinned_bytes, named_bytes, old_versions_bytes } = self.left;
+        let Left { pinned_bytes, policy_bytes, named_bytes, old_versions_bytes } = self.left;
         for (bytes, what) in [
-            (pinned_bytes, "is pinned or in use"),
+            (pinned_bytes - policy_bytes, "is pinned or in use: `velo ls` lists it, `velo rm` removes it"),
+            (policy_bytes, "is kept by policies: see `velo replicate status`"),
             (named_bytes, "is cache with a name: `velo prune --all` removes it"),
             (old_versions_bytes, "is in old versions of names: `velo prune --old-versions` removes it"),
         ] {

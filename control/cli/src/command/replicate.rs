@@ -74,13 +74,14 @@ impl Replicate {
             (Some(Action::Rm { what }), _) => {
                 let (id, version) = with_policy(node, &control, &what)?;
                 let view: ReplicationView = control.delete(&at(&id))?;
+                note_older_policies(node, &control, &what);
                 let answer = json!({ "ok": true, "removed": view, "version": version });
                 node.output.answer(&answer, || {
                     let which = match version {
                         Some(version) => format!("version {version} of {what}"),
                         None => what.clone(),
                     };
-                    format!("Removed the policy of {which}. Its copies are cache now and can be evicted.")
+                    format!("Removed the policy of {which}.\nIts copies are cache now, except on nodes where it was put or pinned.")
                 })
             }
             (None, Some(what)) => {
@@ -97,6 +98,7 @@ impl Replicate {
                 if let Some(why) = too_few_members(&view, &peers) {
                     node.output.warn(why);
                 }
+                note_older_policies(node, &control, &what);
                 node.output.answer(&json!({ "ok": true, "policy": view }), || {
                     let copies =
                         if view.desired == 1 { "1 copy" } else { &format!("{} copies", view.desired) };
@@ -148,6 +150,22 @@ fn with_policy(node: &Node, control: &Control, what: &str) -> anyhow::Result<(St
         None => Err(Failure::not_found(format!(
             "{what} has no replication policy: `velo replicate status` lists all policies"
         ))),
+    }
+}
+
+/// Tells of earlier versions of a name that still have a policy, because their copies take space.
+fn note_older_policies(node: &Node, control: &Control, what: &str) {
+    // `what` may be an id, and the command has already succeeded.
+    let Ok(name) = control.get::<RefView>(&refs::at(what), &[]) else { return };
+    let Ok(policies) = control.get::<Vec<ReplicationView>>("/v1/replication", &[]) else { return };
+    for policy in policies.iter().filter(|policy| policy.id != name.id) {
+        if let Some(past) = name.history.iter().find(|past| past.id == policy.id) {
+            node.output.note(format!(
+                "Version {} of {what} still has a policy. To remove it, run:\n  velo replicate rm {}",
+                past.version,
+                output::id(&past.id)
+            ));
+        }
     }
 }
 

@@ -264,6 +264,11 @@ fn add(
         mirror(node, from, &link)?;
     } else {
         let path = fs::canonicalize(from).with_context(|| format!("no repository at {from}"))?;
+        if path.join(".git").exists() && !path.join("HEAD").exists() {
+            anyhow::bail!(
+                "{from} has a working tree, and only bare repositories are replicated: `git clone --mirror` makes one"
+            );
+        }
         let refused = || {
             format!(
                 "cannot create {}: only the owner of the node and root may add repositories",
@@ -406,6 +411,13 @@ fn describe(view: &RepositoryView) -> String {
     };
     let rows: Vec<Vec<String>> = view.copies.iter().map(row).collect();
     let mut text = output::table(&["node", "zone", "role", "update", "state"], &[3], &rows);
+    if !view.copies.iter().any(|copy| copy.primary) {
+        text.push_str(&format!(
+            "The primary, {}, does not answer, so pushes may fail.\n`velo repo promote {}` on a replica makes it the primary.\n",
+            called(view),
+            view.name
+        ));
+    }
     if let Some(path) = &view.path {
         text.push_str(&format!("Path on this node: {path}\n"));
     }

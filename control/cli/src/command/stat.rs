@@ -4,7 +4,7 @@ use serde_json::json;
 use velo_actions::exit::Failure;
 use velo_actions::get;
 use velo_actions::node::Node;
-use velo_actions::output;
+use velo_actions::{output, vm};
 use velo_control::client::{Holder, Holders};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_socket::BlobStat;
@@ -39,6 +39,12 @@ impl Stat {
             && known.holders().next().is_none()
             && origin != Some(true)
         {
+            if vm::is_only_a_delta(node, &self.what)? {
+                return Err(Failure::not_found(format!(
+                    "{} is stored only as a delta: `velo get` builds it from its base",
+                    self.what
+                )));
+            }
             return Err(Failure::not_found(format!("no node in the cluster has {}", known.id)));
         }
         let answer = json!({

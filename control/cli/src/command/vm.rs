@@ -112,7 +112,7 @@ pub enum Vm {
         #[command(flatten)]
         manner: vm::Manner,
     },
-    /// Remove a version that is stored as a delta, and its names
+    /// Remove a version that is stored as a delta, and its names, on all nodes
     Rm {
         /// Version: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]
@@ -241,7 +241,7 @@ impl Vm {
                     let mut text = format!("Removed {}: {bytes} freed on this node.\n", output::id(&done.id));
                     for name in &done.names {
                         text.push_str(&format!(
-                            "Removed the name {name}: no node has its content any more.\n"
+                            "Removed the name {name}: the delta is gone from all nodes, and none has the whole image.\n"
                         ));
                     }
                     for name in &done.names_left {

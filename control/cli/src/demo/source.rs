@@ -59,7 +59,7 @@ impl Source {
         }
         let made = scratch.join("source");
         make(&made, interrupt).context("cannot create the sample directory")?;
-        Ok(Self { what: "a generated directory (there is no Rust toolchain)".into(), path: made })
+        Ok(Self { what: "generated sample files".into(), path: made })
     }
 }
 
