@@ -222,9 +222,9 @@ fn repo_names_a_working_tree_and_a_stopped_primary() {
     let status =
         |node: &Node| String::from_utf8(node.run(&["repo", "status", "project"]).stdout).expect("UTF-8");
     wait_until("the replica is there", || status(&cluster.nodes[1]).contains("replica"));
-    assert!(!status(&cluster.nodes[0]).contains("does not answer"));
+    assert!(!status(&cluster.nodes[0]).contains("is down or reports no copy"));
     cluster.nodes[0].stop();
-    wait_until("the primary is missed", || status(&cluster.nodes[1]).contains("does not answer"));
+    wait_until("the primary is missed", || status(&cluster.nodes[1]).contains("is down or reports no copy"));
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub struct Moment {
 pub struct Transfer {
     /// Its job.
     pub job: u64,
-    /// What it brings: a name, where there is one for it, else the id.
+    /// What it brings: its name, else the URL that it was imported from, else its id.
     pub what: String,
     /// `running`, `waiting`, `complete`, `cancelled` or `failed`.
     pub state: String,

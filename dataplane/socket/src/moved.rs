@@ -17,12 +17,13 @@ impl Moved {
         self.count(status.total_bytes, status.done_bytes, status.received_bytes);
     }
 
-    /// Bytes were present if they are done as soon as the job learns of them, and no peer sent them. Bytes from a cache or an origin
-    /// are not received either, but they arrive later.
+    /// Bytes that are done and that no peer sent were either present or came from a cache or an origin. They count as present if peers
+    /// are sending, or if they are done as soon as the job learns of them.
     fn count(&mut self, total: u64, done: u64, received: u64) {
-        let unreceived =
-            done.saturating_sub(self.done).saturating_sub(received.saturating_sub(self.received));
-        let present = (self.present + unreceived.min(total.saturating_sub(self.total))).min(done);
+        let sent = received.saturating_sub(self.received);
+        let unsent = done.saturating_sub(self.done).saturating_sub(sent);
+        let found = if sent > 0 { unsent } else { unsent.min(total.saturating_sub(self.total)) };
+        let present = (self.present + found).min(done);
         *self = Self { total, done, received, present };
     }
 
@@ -51,6 +52,7 @@ mod tests {
     fn an_update_counts_only_the_new_part() {
         assert_eq!(after(&[(1000, 910, 10)]), (10, 100));
         assert_eq!(after(&[(0, 0, 0), (1, 1, 1), (1001, 901, 1), (1001, 951, 51)]), (51, 101));
+        assert_eq!(after(&[(1000, 0, 0), (1000, 410, 10), (1000, 920, 20)]), (20, 100), "found later");
     }
 
     #[test]

@@ -183,7 +183,10 @@ impl Pruned {
         };
         let Left { pinned_bytes, policy_bytes, named_bytes, old_versions_bytes } = self.left;
         for (bytes, what) in [
-            (pinned_bytes - policy_bytes, "is pinned or in use: `velo ls` lists it, `velo rm` removes it"),
+            (
+                pinned_bytes - policy_bytes,
+                "is pinned or in use: see `velo ls`; `velo rm` removes pinned content",
+            ),
             (policy_bytes, "is kept by policies: see `velo replicate status`"),
             (named_bytes, "is cache with a name: `velo prune --all` removes it"),
             (old_versions_bytes, "is in old versions of names: `velo prune --old-versions` removes it"),

@@ -413,7 +413,7 @@ fn describe(view: &RepositoryView) -> String {
     let mut text = output::table(&["node", "zone", "role", "update", "state"], &[3], &rows);
     if !view.copies.iter().any(|copy| copy.primary) {
         text.push_str(&format!(
-            "The primary, {}, does not answer, so pushes may fail.\n`velo repo promote {}` on a replica makes it the primary.\n",
+            "The primary, {}, is down or reports no copy, so pushes may fail.\nIf it is lost, run `velo repo promote --force {}` on a replica. Pushes that only the old primary has then become conflicts.\n",
             called(view),
             view.name
         ));
