@@ -319,7 +319,9 @@ impl Engine {
             }
             peer.interested.insert(blob);
             self.interested.entry(blob).or_default().insert(node);
-            if self.wants.contains_key(&blob) {
+            // The store may already have a blob that a job wants and has not opened yet.
+            let opened = |stage| matches!(stage, Stage::Active | Stage::Committing);
+            if self.wants.get(&blob).is_some_and(|want| opened(want.stage)) {
                 self.send_have(node, &blob);
                 self.ask_about(node, blob);
             } else if !known {
@@ -353,6 +355,13 @@ impl Engine {
         }
     }
 
+    /// Tells all who are interested in a blob what the store has of it.
+    pub(super) fn announce_stored(&mut self, blob: BlobId) {
+        for node in self.interested.get(&blob).into_iter().flatten() {
+            self.tasks.push(Task::Haves { node: *node, blobs: vec![blob] });
+        }
+    }
+
     pub(super) fn haves_found(&mut self, node: NodeId, haves: Vec<(BlobId, Option<HaveMap>)>) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.lookups = peer.lookups.saturating_sub(haves.len());
@@ -368,6 +377,10 @@ impl Engine {
             let message = match have {
                 Some(HaveMap { size_bytes, have, holes }) => {
                     PeerMessage::Have { blob, size_bytes: Some(size_bytes), have, holes }
+                }
+                None if self.wants.contains_key(&blob) => {
+                    self.send_have(node, &blob);
+                    continue;
                 }
                 None => PeerMessage::HaveNot { blob },
             };

@@ -172,6 +172,8 @@ impl Engine {
         match opened {
             Err(error) => return self.fail_want(now, blob, error),
             Ok(Opened::Complete { size_bytes }) => {
+                // Opening may have completed what an earlier run left.
+                self.announce_stored(blob);
                 self.set_size(blob, size_bytes);
                 return self.all_here(now, blob);
             }
@@ -339,9 +341,7 @@ impl Engine {
 
     /// All of a blob came another way than from a peer.
     pub(super) fn stored(&mut self, now: u64, blob: BlobId, size_bytes: u64) {
-        for node in self.interested.get(&blob).into_iter().flatten() {
-            self.tasks.push(Task::Haves { node: *node, blobs: vec![blob] });
-        }
+        self.announce_stored(blob);
         let Some(want) = self.wants.get(&blob) else { return };
         let found = want.kind == StageKind::Blob || self.store.has_file(&blob).unwrap_or(false);
         // What is being committed ends by itself.

@@ -29,16 +29,18 @@ const PEER: NodeId = NodeId::from_bytes([2; 32]);
 const RDMA: u8 = 0;
 const TCP: u8 = 1;
 
-/// Sessions that exist in what is asked of them.
+/// Sessions that exist in what is asked of them: the blobs, the number of streams, and the piece counts of have-maps.
 #[derive(Clone, Default)]
-struct Asked(Arc<Mutex<(Vec<BlobId>, usize)>>);
+struct Asked(Arc<Mutex<(Vec<BlobId>, usize, Vec<u64>)>>);
 
 impl Peers for Asked {
     fn connect(&self, _: NodeId) {}
 
     fn send(&self, _: NodeId, message: PeerMessage) {
-        if let PeerMessage::Interest { blobs } = message {
-            self.0.lock().expect("no panic").0.extend(blobs);
+        match message {
+            PeerMessage::Interest { blobs } => self.0.lock().expect("no panic").0.extend(blobs),
+            PeerMessage::Have { have, .. } => self.0.lock().expect("no panic").2.push(have.count()),
+            _ => {}
         }
     }
 
@@ -201,6 +203,22 @@ fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
     assert_eq!(tags, [tag, next]);
     let counters = bench.engine.planner.counters();
     assert_eq!((counters.retries, counters.stalls), (0, 0), "the planner leaves a healthy peer alone");
+}
+
+#[test]
+fn a_peer_hears_of_a_stored_blob_that_a_job_has_not_opened_yet() {
+    let mut bench = Bench::new(1);
+    let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
+    let address = "127.0.0.1:7440".parse().expect("an address");
+    bench.handle.session_event(SessionEvent::Up { node: PEER, address, incoming: false, keying });
+    let blob = bench.engine.store.ingest_sized(&mut &b"here"[..], 4).expect("room").blob;
+    // The engine takes both in one turn, so the question comes before the store is asked.
+    let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
+    bench.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
+    let message = PeerMessage::Interest { blobs: vec![blob] };
+    bench.handle.session_event(SessionEvent::Message { node: PEER, message });
+    let pieces = bench.until("an answer", |bench| bench.asked.0.lock().expect("no panic").2.first().copied());
+    assert_eq!(pieces, 1);
 }
 
 #[test]
