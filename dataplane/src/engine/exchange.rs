@@ -319,9 +319,7 @@ impl Engine {
             }
             peer.interested.insert(blob);
             self.interested.entry(blob).or_default().insert(node);
-            // The store may already have a blob that a job wants and has not opened yet.
-            let opened = |stage| matches!(stage, Stage::Active | Stage::Committing);
-            if self.wants.get(&blob).is_some_and(|want| opened(want.stage)) {
+            if self.wants.contains_key(&blob) {
                 self.send_have(node, &blob);
                 self.ask_about(node, blob);
             } else if !known {
@@ -377,10 +375,6 @@ impl Engine {
             let message = match have {
                 Some(HaveMap { size_bytes, have, holes }) => {
                     PeerMessage::Have { blob, size_bytes: Some(size_bytes), have, holes }
-                }
-                None if self.wants.contains_key(&blob) => {
-                    self.send_have(node, &blob);
-                    continue;
                 }
                 None => PeerMessage::HaveNot { blob },
             };

@@ -172,7 +172,7 @@ impl Engine {
         match opened {
             Err(error) => return self.fail_want(now, blob, error),
             Ok(Opened::Complete { size_bytes }) => {
-                // Opening may have completed what an earlier run left.
+                // Peers that asked before it was opened were told that nothing is here yet.
                 self.announce_stored(blob);
                 self.set_size(blob, size_bytes);
                 return self.all_here(now, blob);

@@ -217,8 +217,9 @@ fn a_peer_hears_of_a_stored_blob_that_a_job_has_not_opened_yet() {
     bench.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
     let message = PeerMessage::Interest { blobs: vec![blob] };
     bench.handle.session_event(SessionEvent::Message { node: PEER, message });
-    let pieces = bench.until("an answer", |bench| bench.asked.0.lock().expect("no panic").2.first().copied());
-    assert_eq!(pieces, 1);
+    bench.until("the peer hears of its piece", |bench| {
+        (bench.asked.0.lock().expect("no panic").2.last() == Some(&1)).then_some(())
+    });
 }
 
 #[test]
