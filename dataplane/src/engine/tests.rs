@@ -29,23 +29,31 @@ const PEER: NodeId = NodeId::from_bytes([2; 32]);
 const RDMA: u8 = 0;
 const TCP: u8 = 1;
 
-/// Sessions that exist in what is asked of them: the blobs, the number of streams, and the piece counts of have-maps.
+/// Sessions that exist in what is asked of them.
 #[derive(Clone, Default)]
-struct Asked(Arc<Mutex<(Vec<BlobId>, usize, Vec<u64>)>>);
+struct Asked(Arc<Mutex<Recorded>>);
+
+#[derive(Default)]
+struct Recorded {
+    blobs: Vec<BlobId>,
+    streams: usize,
+    /// The number of pieces in each have-map.
+    pieces: Vec<u64>,
+}
 
 impl Peers for Asked {
     fn connect(&self, _: NodeId) {}
 
     fn send(&self, _: NodeId, message: PeerMessage) {
         match message {
-            PeerMessage::Interest { blobs } => self.0.lock().expect("no panic").0.extend(blobs),
-            PeerMessage::Have { have, .. } => self.0.lock().expect("no panic").2.push(have.count()),
+            PeerMessage::Interest { blobs } => self.0.lock().expect("no panic").blobs.extend(blobs),
+            PeerMessage::Have { have, .. } => self.0.lock().expect("no panic").pieces.push(have.count()),
             _ => {}
         }
     }
 
     fn open_streams(&self, _: NodeId, count: usize) {
-        self.0.lock().expect("no panic").1 += count;
+        self.0.lock().expect("no panic").streams += count;
     }
 }
 
@@ -158,7 +166,7 @@ impl Bench {
         let request = PullRequest { roots, sizes: vec![size], sources: vec![PEER], ..PullRequest::default() };
         self.handle.pull(request).expect("a job");
         self.until("the peer is asked", |bench| {
-            bench.asked.0.lock().expect("no panic").0.contains(&blob).then_some(())
+            bench.asked.0.lock().expect("no panic").blobs.contains(&blob).then_some(())
         });
         let message =
             PeerMessage::Have { blob, size_bytes: size, have: PieceSet::full(1), holes: PieceSet::new(1) };
@@ -196,7 +204,7 @@ fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
     // The last one goes: streams are asked for at once, and carry both.
     bench.refuse(2, second, tag);
     bench.refuse(2, second, next);
-    bench.until("streams", |bench| (bench.asked.0.lock().expect("no panic").1 == 2).then_some(()));
+    bench.until("streams", |bench| (bench.asked.0.lock().expect("no panic").streams == 2).then_some(()));
     bench.add_path(stream, 0, Fabric::Tcp);
     let mut tags = [bench.read(0, &mut others).1, bench.read(0, &mut others).1];
     tags.sort_unstable();
@@ -218,7 +226,7 @@ fn a_peer_hears_of_a_stored_blob_that_a_job_has_not_opened_yet() {
     let message = PeerMessage::Interest { blobs: vec![blob] };
     bench.handle.session_event(SessionEvent::Message { node: PEER, message });
     bench.until("the peer hears of its piece", |bench| {
-        (bench.asked.0.lock().expect("no panic").2.last() == Some(&1)).then_some(())
+        (bench.asked.0.lock().expect("no panic").pieces.last() == Some(&1)).then_some(())
     });
 }
 
@@ -246,15 +254,15 @@ fn what_nobody_has_is_looked_for_in_turns_and_keeps_nobody_waiting() {
                 bench.engine.look_at_turns(now);
                 bench.engine.activate(now);
             }
-            asked(&bench.asked.0.lock().expect("no panic").0).then_some(())
+            asked(&bench.asked.0.lock().expect("no panic").blobs).then_some(())
         });
     };
     turns_until(&mut bench, "as many are looked for as may be", &|asked| asked.len() >= 1_024);
     // Another job comes: its first turn is the next one.
     bench.handle.pull(request(roots(LOST..LOST + 1))).expect("a job");
-    let before = bench.asked.0.lock().expect("no panic").0.len();
+    let before = bench.asked.0.lock().expect("no panic").blobs.len();
     turns_until(&mut bench, "the other job's blob is asked for", &|asked| asked.contains(&blob(LOST)));
-    let asked = bench.asked.0.lock().expect("no panic").0.len();
+    let asked = bench.asked.0.lock().expect("no panic").blobs.len();
     assert!(asked <= before + 3 * 128, "{asked} blobs were asked for before it, {before} when it came");
     turns_until(&mut bench, "each has its turn", &|asked| {
         asked.iter().collect::<std::collections::HashSet<_>>().len() > LOST as usize
