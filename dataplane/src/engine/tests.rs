@@ -116,6 +116,13 @@ impl Bench {
         Self { engine, handle: EngineHandle::new(shared), workers, asked, _dir: dir }
     }
 
+    /// Reports a session with the peer.
+    fn connect(&self) {
+        let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
+        let address = "127.0.0.1:7440".parse().expect("an address");
+        self.handle.session_event(SessionEvent::Up { node: PEER, address, incoming: false, keying });
+    }
+
     /// Turns until something is so.
     fn until<T>(&mut self, what: &str, mut so: impl FnMut(&mut Self) -> Option<T>) -> T {
         let end = Instant::now() + Duration::from_secs(30);
@@ -177,9 +184,7 @@ impl Bench {
 #[test]
 fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
     let mut bench = Bench::new(3);
-    let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
-    let address = "127.0.0.1:7440".parse().expect("an address");
-    bench.handle.session_event(SessionEvent::Up { node: PEER, address, incoming: false, keying });
+    bench.connect();
     bench.until("the session is up", |bench| bench.engine.peer(PEER).up.then_some(()));
     let (first, second, stream) = (101, 102, 103);
     bench.add_path(first, 1, Fabric::Rdma);
@@ -216,9 +221,7 @@ fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
 #[test]
 fn a_peer_hears_of_a_stored_blob_that_a_job_has_not_opened_yet() {
     let mut bench = Bench::new(1);
-    let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
-    let address = "127.0.0.1:7440".parse().expect("an address");
-    bench.handle.session_event(SessionEvent::Up { node: PEER, address, incoming: false, keying });
+    bench.connect();
     let blob = bench.engine.store.ingest_sized(&mut &b"here"[..], 4).expect("room").blob;
     // The engine takes both in one turn, so the question comes before the store is asked.
     let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
@@ -233,9 +236,7 @@ fn a_peer_hears_of_a_stored_blob_that_a_job_has_not_opened_yet() {
 #[test]
 fn what_nobody_has_is_looked_for_in_turns_and_keeps_nobody_waiting() {
     let mut bench = Bench::new(1);
-    let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
-    let address = "127.0.0.1:7440".parse().expect("an address");
-    bench.handle.session_event(SessionEvent::Up { node: PEER, address, incoming: false, keying });
+    bench.connect();
     let blob = |number: u32| BlobId::of(&number.to_le_bytes());
     let roots = |of: std::ops::Range<u32>| {
         of.map(|number| ObjectId { kind: ObjectKind::Blob, blob: blob(number) }).collect()
@@ -272,9 +273,7 @@ fn what_nobody_has_is_looked_for_in_turns_and_keeps_nobody_waiting() {
 #[test]
 fn one_damaged_file_does_not_put_its_holder_out() {
     let mut bench = Bench::new(1);
-    let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
-    let address = "127.0.0.1:7440".parse().expect("an address");
-    bench.handle.session_event(SessionEvent::Up { node: PEER, address, incoming: false, keying });
+    bench.connect();
     let damaged = |content: &[u8], index| Blame {
         node: PEER,
         blob: BlobId::of(content),
