@@ -7,10 +7,10 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use velo_tests::namespaces::{End, Hub};
+use velo_tests::services::{add_torch, python_in};
+use velo_tests::{Cluster, Node, Settings, velo_executable, wait_until};
 
-use crate::harness::namespaces::{End, Hub};
-use crate::harness::services::{add_torch, python_in};
-use crate::harness::{Cluster, Node, Settings, velo_executable, wait_until};
 use crate::report::{Bars, Report};
 use crate::timing::median;
 

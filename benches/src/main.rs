@@ -25,15 +25,6 @@ mod transfer;
 mod vm;
 mod warm_memory;
 
-// The sources of velo-tests and velo-simulation, as modules. Cargo then compiles only this crate after `velo`, with this crate's
-// optimisation, and generates no code for the parts that only tests use.
-#[allow(dead_code, unused_imports)]
-#[path = "../../tests/src/lib.rs"]
-mod harness;
-#[allow(dead_code, unused_imports)]
-#[path = "../../dataplane/simulation/src/lib.rs"]
-mod simulation;
-
 use clap::{Parser, ValueEnum};
 
 use report::Report;

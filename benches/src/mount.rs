@@ -16,9 +16,9 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_tests::content::random_file;
+use velo_tests::{Cluster, Node, Settings, wait_until};
 
-use crate::harness::content::random_file;
-use crate::harness::{Cluster, Node, Settings, wait_until};
 use crate::report::{Bars, Report};
 use crate::timing::median;
 use crate::tools;

@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::JobState;
+use velo_tests::{Node, local};
 
-use crate::harness::{Node, local};
 use crate::timing::{Taken, timed};
 
 /// A path as an argument of `velo`.

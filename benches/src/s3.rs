@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
+use velo_tests::Cluster;
+use velo_tests::content::random_file;
+use velo_tests::services::{S3_KEY, python, s3_endpoint, s3_of_files};
 
-use crate::harness::Cluster;
-use crate::harness::content::random_file;
-use crate::harness::services::{S3_KEY, python, s3_endpoint, s3_of_files};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, gb_per_s, rounds};
 use crate::timing::{Taken, processor_seconds};

@@ -9,8 +9,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use velo_tests::{Cluster, Node, Settings, content};
 
-use crate::harness::{Cluster, Node, Settings, content};
 use crate::nodes::{pids, put, text};
 use crate::report::{Bars, Report};
 use crate::rounds::remove;

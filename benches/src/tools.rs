@@ -8,9 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-
-use crate::harness::Watchdog;
-use crate::harness::services::S3_KEY;
+use velo_tests::Watchdog;
+use velo_tests::services::S3_KEY;
 
 /// Where a program is, also in the places that only root has on the PATH.
 pub fn find(name: &str) -> Option<PathBuf> {
@@ -127,7 +126,7 @@ pub fn curl(server: &Server, tls: bool, name: &str, to: &Path) -> Command {
 
 /// Puts a file into a bucket of [`s3_of_files`], at this URL.
 ///
-/// [`s3_of_files`]: crate::harness::services::s3_of_files
+/// [`s3_of_files`]: velo_tests::services::s3_of_files
 pub fn upload(file: &Path, url: &str) -> anyhow::Result<()> {
     let mut command = Command::new("curl");
     command.args(["-s", "-S", "-f", "--aws-sigv4", "aws:amz:us-east-1:s3", "-T"]).arg(file);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::filter::{EnvFilter, ParseError};
 use tracing_subscriber::fmt::format::{Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -55,11 +55,9 @@ pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
     init(Registry::default().with(lines).with(filter), service, &config.collector)
 }
 
-/// The filter that `log.level` describes. Spaces are ignored, and so are parts that select spans, which Velo does not have.
-fn filter(level: &str) -> Result<Targets, ParseError> {
-    let level: String = level.split_whitespace().collect();
-    let parts: Vec<&str> = level.split(',').filter(|part| !part.contains('[')).collect();
-    if parts.is_empty() { Ok(Targets::new()) } else { parts.join(",").parse() }
+/// The filter that `log.level` describes. Spaces are ignored.
+fn filter(level: &str) -> Result<EnvFilter, ParseError> {
+    EnvFilter::try_new(level.split_whitespace().collect::<String>())
 }
 
 /// Has all that is said from now on written by `lines`, and sent to the collector if there is one.
@@ -177,13 +175,15 @@ mod tests {
 
     #[test]
     fn a_list_of_levels_names_parts_of_the_program() {
-        let filter = filter("warn, velod=debug,velod::session=error,[x{a=1}]=trace").expect("a filter");
-        let most = |target| {
-            let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
-            levels.into_iter().find(|level| filter.would_enable(target, level))
-        };
-        let expected = [Level::WARN, Level::DEBUG, Level::ERROR].map(Some);
-        assert_eq!(["velo_control", "velod::engine", "velod::session::dial"].map(most), expected);
+        let filter = filter("warn, velod=debug,velod::session=error,[job{id=1}]=trace").expect("a filter");
+        tracing::subscriber::with_default(Registry::default().with(filter), || {
+            assert!(tracing::event_enabled!(target: "velo_control", Level::WARN));
+            assert!(!tracing::event_enabled!(target: "velo_control", Level::INFO));
+            assert!(tracing::event_enabled!(target: "velod::engine", Level::DEBUG));
+            assert!(!tracing::event_enabled!(target: "velod::session::dial", Level::WARN));
+            let _job = tracing::info_span!("job", id = 1).entered();
+            assert!(tracing::event_enabled!(target: "velo_control", Level::TRACE));
+        });
     }
 
     #[test]

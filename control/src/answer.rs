@@ -11,9 +11,9 @@ use velo_proto::warming::WarmQuestion;
 use velo_socket::Caller;
 
 use crate::cluster::authority::CERTIFICATE_LIFETIME;
+use crate::now_ms;
 use crate::services::Services;
 use crate::velod::{Incoming, VelodError};
-use crate::{now_ms, tasks};
 
 /// Questions of members that are answered at once.
 const MEMBERS_AT_ONCE: usize = 64;
@@ -43,7 +43,7 @@ impl Services {
                             continue;
                         };
                         let this = Arc::clone(&self);
-                        tasks::spawn(async move {
+                        tokio::spawn(async move {
                             this.answer(call).await;
                             drop(turn);
                         });
@@ -64,7 +64,7 @@ impl Services {
         let calls = self.velod.serve().await?;
         self.cluster.look_for_velod().await;
         // Those that run were begun by a control plane that is gone: nobody else feeds them.
-        tasks::spawn(Arc::clone(&self.transfers).feed_all());
+        tokio::spawn(Arc::clone(&self.transfers).feed_all());
         Ok(calls)
     }
 

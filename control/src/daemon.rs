@@ -28,7 +28,6 @@ use crate::cluster::identity::Identity;
 use crate::http::{self, Addresses, HostNames};
 use crate::remote::Places;
 use crate::services::{Services, Setup};
-use crate::tasks;
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
 use crate::velod::{Socket, Velod, VelodError};
@@ -71,7 +70,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 async fn daemon(config: Config) -> anyhow::Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (stop, stopped) = watch::channel(false);
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
@@ -160,34 +159,34 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     gossip.prove(known);
     let _ = services.cluster.gossip.set(gossip.clone());
     let (holdings, held) = mpsc::channel(HINTS);
-    tasks::spawn(Arc::clone(&services.cluster).gossip_loop(events, holdings));
-    tasks::spawn(Arc::clone(&services.directory).hot_loop(held));
+    tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, holdings));
+    tokio::spawn(Arc::clone(&services.directory).hot_loop(held));
     let changes = services.names.hold_changes().await;
     let (serves, serves_nodes) = tokio::sync::oneshot::channel();
-    tasks::spawn(Arc::clone(&services).serve_loop(serves));
-    tasks::spawn(Arc::clone(&services.cluster).members_loop());
+    tokio::spawn(Arc::clone(&services).serve_loop(serves));
+    tokio::spawn(Arc::clone(&services.cluster).members_loop());
     let sync = Arc::clone(&services.sync);
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         // A node that was restored from a backup would reuse the versions of its names, and these changes would lose against the older ones.
         sync.catch_up_after_start().await;
         drop(changes);
         sync.sync_loop().await;
     });
-    tasks::spawn(Arc::clone(&services.admission).renewal_loop());
-    tasks::spawn(Arc::clone(&services.admission).holders_loop());
-    tasks::spawn(Arc::clone(&services.cluster).record_loop());
-    tasks::spawn(Arc::clone(&services.directory).directory_loop());
-    tasks::spawn(Arc::clone(&services.replication).replication_loop());
-    tasks::spawn(Arc::clone(&services.replication).refill_loop());
-    tasks::spawn(Arc::clone(&services.repositories).repositories_loop());
-    tasks::spawn(Arc::clone(&services.transfers).try_origin());
-    tasks::spawn(Arc::clone(&services.imports).limit_loop());
-    tasks::spawn(Arc::clone(&services).tidy_loop());
-    tasks::spawn(return_memory());
+    tokio::spawn(Arc::clone(&services.admission).renewal_loop());
+    tokio::spawn(Arc::clone(&services.admission).holders_loop());
+    tokio::spawn(Arc::clone(&services.cluster).record_loop());
+    tokio::spawn(Arc::clone(&services.directory).directory_loop());
+    tokio::spawn(Arc::clone(&services.replication).replication_loop());
+    tokio::spawn(Arc::clone(&services.replication).refill_loop());
+    tokio::spawn(Arc::clone(&services.repositories).repositories_loop());
+    tokio::spawn(Arc::clone(&services.transfers).try_origin());
+    tokio::spawn(Arc::clone(&services.imports).limit_loop());
+    tokio::spawn(Arc::clone(&services).tidy_loop());
+    tokio::spawn(return_memory());
     if let Some(cache) = &services.transfers.cache {
-        tasks::spawn(Arc::clone(cache).check_loop());
+        tokio::spawn(Arc::clone(cache).check_loop());
     }
-    tasks::spawn(Arc::clone(&services.live).live_loop());
+    tokio::spawn(Arc::clone(&services.live).live_loop());
 
     if let Some(listen) = config.hub.listen {
         let listener = TcpListener::bind(listen).await;
@@ -198,7 +197,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
             "HF_ENDPOINT=http://{address} downloads through this node"
         );
         let router = http::hub_router(Arc::clone(&services), names.clone());
-        tasks::spawn(http::serve(listener, router, async move {
+        tokio::spawn(http::serve(listener, router, async move {
             let _ = stop.wait_for(|&stop| stop).await;
         }));
         hub = Some(address);
@@ -209,7 +208,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         let (address, mut stop) = (listener.local_addr()?, stopped.clone());
         tracing::info!("AWS_ENDPOINT_URL=http://{address} reads S3 through this node");
         let router = http::s3_router(Arc::clone(&services), config.s3.clone(), names.clone());
-        tasks::spawn(http::serve(listener, router, async move {
+        tokio::spawn(http::serve(listener, router, async move {
             let _ = stop.wait_for(|&stop| stop).await;
         }));
         s3 = Some(address);
@@ -221,7 +220,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         git = Some(listener.local_addr()?);
         let mut stop = stopped.clone();
         let router = http::git_router(Arc::clone(&services), names.clone());
-        tasks::spawn(http::serve(listener, router, async move {
+        tokio::spawn(http::serve(listener, router, async move {
             let _ = stop.wait_for(|&stop| stop).await;
         }));
     }
@@ -229,7 +228,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let addresses = Addresses { http: http_address, gossip: gossip_address };
     let router = http::router(Arc::clone(&services), &token, addresses, names.clone());
     let mut stop_http = stopped.clone();
-    let serving = tasks::spawn(http::serve(listener, router, async move {
+    let serving = tokio::spawn(http::serve(listener, router, async move {
         let _ = stop_http.wait_for(|&stop| stop).await;
     }));
     if let Some(address) = config.http.metrics {
@@ -238,7 +237,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
             listener.await.with_context(|| format!("`http.metrics`: cannot listen on {address}"))?;
         let mut stop = stopped.clone();
         let router = http::open_router(Arc::clone(&services), names);
-        tasks::spawn(http::serve(listener, router, async move {
+        tokio::spawn(http::serve(listener, router, async move {
             let _ = stop.wait_for(|&stop| stop).await;
         }));
     }

@@ -24,7 +24,6 @@ mod repositories;
 mod resolve;
 mod services;
 mod sync;
-mod tasks;
 #[cfg(test)]
 mod tests;
 mod transfers;

@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
-use crate::{lock, now_ms, tasks};
+use crate::{lock, now_ms};
 
 /// How long a change waits for the members to confirm it.
 const TELL_PATIENCE: Duration = Duration::from_millis(500);
@@ -136,7 +136,7 @@ impl Names {
         self.refs().restore(held.clone());
         drop(one);
         let (this, news) = (Arc::clone(self), News::Ref(record.signed.clone()));
-        let telling = tasks::spawn(async move {
+        let telling = tokio::spawn(async move {
             let (_, silent) = this.cluster.tell_all(vec![news]).await;
             if !silent.is_empty() {
                 tracing::debug!(
@@ -154,7 +154,7 @@ impl Names {
     pub(crate) async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
         let (cluster, count) = (self.cluster.id, signed.len());
         // A thousand signatures take longer than a thread may be kept from others.
-        let checked = tasks::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
+        let checked = tokio::task::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
         let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
         let (mut heard, mut believed, mut places) = (Vec::with_capacity(count), Vec::new(), Vec::new());
         for record in checked {

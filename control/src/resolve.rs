@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
-use velo_object::{BlobId, Gather as _, IdPrefix, NodeId, ObjectId, ObjectKind, Order as _};
+use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind};
 use velo_proto::directory::Key;
 use velo_proto::messages::{Ask, Reply};
 use velo_proto::refs::Refs;
@@ -126,7 +126,7 @@ impl Resolver {
         named.retain(|node| {
             *node != self.node && self.cluster.was_member(node) && !self.cluster.revoked(node)
         });
-        named.order();
+        named.sort();
         named.dedup();
         named.truncate(EVERYBODY);
         named
@@ -146,7 +146,7 @@ impl Resolver {
         let pins = self.velod.pins().await?;
         kinds.extend(pins.into_iter().filter(|id| prefix.matches(&id.blob)).map(|id| (id.blob, id)));
         let stored = self.velod.resolve(prefix.clone()).await?;
-        let mut ids: BTreeMap<BlobId, Option<ObjectId>> = stored.into_iter().map(|id| (id, None)).gather();
+        let mut ids: BTreeMap<BlobId, Option<ObjectId>> = stored.into_iter().map(|id| (id, None)).collect();
         ids.extend(kinds.into_iter().map(|(id, object)| (id, Some(object))));
         Ok(ids.into_iter().take(64).collect())
     }

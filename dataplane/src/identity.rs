@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring as provider;
+use rustls::crypto::aws_lc_rs as provider;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{
@@ -345,7 +345,7 @@ fn parse_revoked(bytes: &[u8], authority: &[u8]) -> Option<Vec<NodeId>> {
         return None;
     }
     let message = [b"velo/revoked/1\0", &signed.body[..]].concat();
-    ring::signature::UnparsedPublicKey::new(&ring::signature::ED25519, key.as_bytes())
+    aws_lc_rs::signature::UnparsedPublicKey::new(&aws_lc_rs::signature::ED25519, key.as_bytes())
         .verify(&message, &signed.signature)
         .ok()?;
     let list: RevocationList = postcard::from_bytes(&signed.body).ok()?;

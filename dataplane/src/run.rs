@@ -99,7 +99,7 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
             Durability::Fsync => velo_store::Durability::Fsync,
             Durability::Process => velo_store::Durability::Process,
         },
-        direct_io: direct_io(config.store.direct_io, velo_topology::online_processors()),
+        direct_io: direct_io(config.store.direct_io, crate::topology::online_processors()),
         threads: 0,
     };
     let new = !options.dir.join("index").exists();

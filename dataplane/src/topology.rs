@@ -1,8 +1,11 @@
 //! Which core each worker is pinned to.
 
+mod cores;
+
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use velo_config::Pin;
-pub(crate) use velo_topology::{Core, cores};
+
+pub(crate) use self::cores::{Core, cores, online_processors};
 
 /// Below this many allowed cores pinning does more harm than good: the other threads need room to move.
 const CORES_FOR_PINNING: usize = 4;

@@ -19,7 +19,7 @@ pub const MAX_DELTA_BYTES: usize = 1 << 30;
 const RUNS: u8 = 1;
 const LZ4: u8 = 2;
 const ZSTD: u8 = 3;
-/// zstd's own default: higher ones take several times as long for one per cent. `.cargo/config.toml` leaves their code out.
+/// zstd's own default: higher ones take several times as long for one per cent.
 const ZSTD_LEVEL: i32 = 3;
 /// Zeros that are worth two numbers of their own.
 const WORTH: usize = 4;

@@ -16,16 +16,13 @@ pub mod content;
 pub mod disk;
 pub mod guest;
 pub mod local;
-#[path = "../../dataplane/fabric/tests/support/namespaces.rs"]
-pub mod namespaces;
 pub mod rdma;
 pub mod repository;
 pub mod services;
 pub mod sim;
-#[path = "../../dataplane/fabric/tests/support/stranger.rs"]
-pub mod stranger;
 mod watchdog;
 
+pub use velo_simulation::{namespaces, stranger};
 pub use watchdog::Watchdog;
 
 /// How long anything that should happen may take. Generous: it only decides how soon a failure is told.

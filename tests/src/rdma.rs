@@ -6,8 +6,8 @@ use std::time::Instant;
 use serde_json::Value;
 use velo_fabric::rdma::device::{Plugin, addresses};
 
-use super::content::random_file;
-use super::{Cluster, Node, PATIENCE, Settings, skip};
+use crate::content::random_file;
+use crate::{Cluster, Node, PATIENCE, Settings, skip};
 
 /// Whether there is a device and the plugin for it; says so where not. A guest that was made for it must have both.
 pub fn ready() -> bool {

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::{PATIENCE, Settings, has_program, skip};
+use crate::{PATIENCE, Settings, has_program, skip};
 
 /// A process that ends with this value.
 pub struct Service {

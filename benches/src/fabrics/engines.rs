@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use velo_tests::services::python_without_dependencies;
 
 use super::region::{self, COLD, Region, Target};
 use super::sockets::Side;
 use super::{median, median_ratio, packets, tcp};
-use crate::harness::services::python_without_dependencies;
 use crate::report::{Bars, Report};
 
 /// The transfers need none of their dependencies but numpy. NIXL would bring torch.

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use velo_fabric::packet::protocol::seal::Protection;
+use velo_tests::stranger::{Heard, Overheard, PACKETS_PER_S, Stranger};
 
 use super::region::{self, COLD, Region, Target};
 use super::sockets::Side;
 use super::{median, packets};
-use crate::harness::stranger::{Heard, Overheard, PACKETS_PER_S, Stranger};
 use crate::report::{Bars, Report};
 
 /// Datagrams of one Ethernet packet, as strangers' are.

@@ -10,9 +10,9 @@ use velo_fabric::packet::port::{Departure, Ecn};
 use velo_fabric::packet::protocol::Timestamp;
 use velo_fabric::packet::protocol::frame::{Credit, Data, Message};
 use velo_fabric::packet::protocol::seal::{Cipher, Frame, PathKeys, PathName, PathSecret, Protection, Role};
+use velo_simulation::network::{Link, Network};
 
 use crate::report::Report;
-use crate::simulation::network::{Link, Network};
 
 /// Frames at a time: they stay in the second cache.
 const BATCH: usize = 64;

@@ -14,10 +14,10 @@ use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions};
 use velo_fabric::supply::Threads;
 use velo_fabric::{Completion, Fabric as _, PathId};
 use velo_object::NodeId;
+use velo_tests::Cluster;
+use velo_tests::content::random_file;
 
 use super::region::{COLD, Region, Target, between_threads};
-use crate::harness::Cluster;
-use crate::harness::content::random_file;
 use crate::report::{Bars, Report};
 use crate::tools;
 
@@ -50,7 +50,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     if !missing.is_empty() {
         let why =
             format!("nothing was measured: the Debian packages {} are not installed", missing.join(", "));
-        crate::harness::skip(&format!("RDMA: {why}"));
+        velo_tests::skip(&format!("RDMA: {why}"));
         report.note(why);
         return Ok(());
     }
@@ -266,7 +266,7 @@ fn stored(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let mebibytes: u64 = if quick { 32 } else { 128 };
-    let cluster = Cluster::start_with(2, &crate::harness::rdma::settings(""));
+    let cluster = Cluster::start_with(2, &velo_tests::rdma::settings(""));
     let get = |seed, bytes: u64| -> anyhow::Result<f64> {
         let source = cluster.path("source");
         random_file(&source, seed, bytes);

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use velo_simulation::transfer::{INCAST_RATE, LOSSES, SETTINGS, TwoFlows, beside_tcp, incast, jain};
 
 use super::median;
 use crate::chart::{self, Curve, Scale};
 use crate::report::{Bars, Report};
-use crate::simulation::transfer::{INCAST_RATE, LOSSES, SETTINGS, TwoFlows, beside_tcp, incast, jain};
 
 /// All of them.
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {

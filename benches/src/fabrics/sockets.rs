@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use velo_fabric::packet::limits::DATAGRAM_MAX_BYTES;
 use velo_fabric::packet::protocol::seal::Protection;
+use velo_tests::namespaces::{End, Link};
 
 use super::region::{self, COLD, Extent, Region, Target, WARM};
 use super::{median, median_ratio, packets, port_loop, tcp};
-use crate::harness::namespaces::{End, Link};
 use crate::report::{Bars, Report};
 use crate::tools;
 

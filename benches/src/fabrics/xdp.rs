@@ -9,10 +9,10 @@ use velo_fabric::packet::port::Port as _;
 use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort as _, Neighbourhood};
 use velo_fabric::packet::port::xdp::{Xdp, XdpOptions};
 use velo_fabric::packet::protocol::seal::Protection;
+use velo_tests::namespaces::{DEVICE, End, Link};
 
 use super::region::{COLD, Region, Target};
 use super::{median, median_ratio, packets, port_loop, region};
-use crate::harness::namespaces::{DEVICE, End, Link};
 use crate::report::{Bars, Report};
 
 fn open(end: &End) -> anyhow::Result<Ether<Xdp>> {

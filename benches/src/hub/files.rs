@@ -4,11 +4,11 @@ use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 use serde_json::json;
 use velo_object::{BlobId, PageBuffer};
+use velo_tests::content::random_file;
 
-use crate::harness::content::random_file;
 use crate::tools::{self, Server};
 
 /// The name of the repository.

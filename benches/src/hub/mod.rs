@@ -13,11 +13,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use velo_tests::content::same_file;
+use velo_tests::services::python;
+use velo_tests::{Cluster, Node, Settings};
 
 use self::files::{COMMIT, MODEL, ModelFile};
-use crate::harness::content::same_file;
-use crate::harness::services::python;
-use crate::harness::{Cluster, Node, Settings};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, rounds};
 use crate::timing::{Taken, median, timed};

@@ -10,11 +10,11 @@ use anyhow::{Context as _, ensure};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
+use velo_tests::content::random_file;
+use velo_tests::guest::Guest;
+use velo_tests::{Cluster, Settings, wait_until};
 
 use super::{MIB, forget};
-use crate::harness::content::random_file;
-use crate::harness::guest::Guest;
-use crate::harness::{Cluster, Settings, wait_until};
 use crate::report::Report;
 use crate::timing::median;
 

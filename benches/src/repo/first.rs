@@ -8,11 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use velo_tests::namespaces::Hub;
+use velo_tests::repository::{Author, git, git_command, refs};
+use velo_tests::{Cluster, Node, Settings};
 
 use super::{PATIENCE, check_all, copy, pack_bytes, text};
-use crate::harness::namespaces::Hub;
-use crate::harness::repository::{Author, git, git_command, refs};
-use crate::harness::{Cluster, Node, Settings};
 use crate::report::{Bars, Report};
 use crate::timing::median;
 

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use velo_tests::Node;
+use velo_tests::repository::{assert_same_repository, git, refs};
 
-use crate::harness::Node;
-use crate::harness::repository::{assert_same_repository, git, refs};
 use crate::report::Report;
 
 /// Nothing takes longer than this.

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use velo_tests::repository::{Author, git, git_command};
+use velo_tests::{Cluster, Settings};
 
 use super::first::Daemon;
 use super::wan::Wan;
 use super::{check_all, text, wait_for_all};
-use crate::harness::repository::{Author, git, git_command};
-use crate::harness::{Cluster, Settings};
 use crate::report::{Bars, Report};
 
 /// What the repository is called.

@@ -1,17 +1,15 @@
 //! Zones far apart: a network namespace for each, and between each two a line with a rate and a delay. The kernels that this runs on have no
 //! `netem`, so packets pass through this program (tun devices), which holds them back and counts what they carry.
 
-use std::fs::File;
-use std::io::{self, Read as _, Write as _};
-use std::os::fd::AsRawFd as _;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use crate::harness::namespaces::{DEVICE, End};
+use tun_rs::{DeviceBuilder, SyncDevice};
+use velo_tests::namespaces::{DEVICE, End};
 
-/// That of a new tun device.
 const MTU: u16 = 1500;
 /// Packets that wait for a line or are on their way; what comes beyond is lost, as in a router.
 const QUEUE: usize = 1000;
@@ -35,7 +33,7 @@ impl Wan {
         let ends = (1..=zones).map(End::alone).collect::<io::Result<Vec<End>>>()?;
         let mut devices = Vec::new();
         for end in &ends {
-            let device = end.run(tun_device)?;
+            let device = end.run(|| DeviceBuilder::new().name(DEVICE).mtu(MTU).build_sync())?;
             end.up()?;
             devices.push(Arc::new(device));
         }
@@ -63,27 +61,10 @@ impl Wan {
     }
 }
 
-/// Creates [`DEVICE`] in the network namespace of this thread. Each read and write is one IP packet.
-#[allow(unsafe_code)]
-fn tun_device() -> io::Result<File> {
-    let file = File::options().read(true).write(true).open("/dev/net/tun")?;
-    let ifr_ifru =
-        libc::__c_anonymous_ifr_ifru { ifru_flags: (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short };
-    let mut request = libc::ifreq { ifr_name: [0; libc::IFNAMSIZ], ifr_ifru };
-    for (to, from) in request.ifr_name.iter_mut().zip(DEVICE.bytes()) {
-        *to = from as libc::c_char;
-    }
-    // SAFETY: TUNSETIFF reads and writes one `ifreq`, which lives until the call has returned.
-    match unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } {
-        0 => Ok(file),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
 /// Hands what a zone sends to the line that leads where it is to go. Ends with the device.
-fn route(mut device: &File, lines: &[SyncSender<Packet>], carried: &[AtomicU64]) {
+fn route(device: &SyncDevice, lines: &[SyncSender<Packet>], carried: &[AtomicU64]) {
     let mut buffer = vec![0; usize::from(MTU) + 100];
-    while let Ok(length) = device.read(&mut buffer) {
+    while let Ok(length) = device.recv(&mut buffer) {
         let packet = &buffer[..length];
         let Some((to, payload)) = destination(packet).filter(|(to, _)| *to < lines.len()) else { continue };
         if lines[to].try_send((Instant::now(), packet.to_vec())).is_ok() {
@@ -105,12 +86,12 @@ fn destination(packet: &[u8]) -> Option<(usize, u64)> {
 }
 
 /// Gives packets on when they would have come over the line.
-fn carry(packets: &Receiver<Packet>, mut to: &File, mbit: u32, delay: Duration) {
+fn carry(packets: &Receiver<Packet>, to: &SyncDevice, mbit: u32, delay: Duration) {
     let mut free = Instant::now();
     while let Ok((came, packet)) = packets.recv() {
         free = free.max(came) + Duration::from_secs_f64(packet.len() as f64 * 8.0 / (f64::from(mbit) * 1e6));
         std::thread::sleep((free + delay).saturating_duration_since(Instant::now()));
         // A packet that is not taken is lost, as anywhere.
-        let _ = to.write(&packet);
+        let _ = to.send(&packet);
     }
 }

@@ -1,6 +1,7 @@
 //! The directory in virtual time, as `tests/tests/directory.rs` has it: what it costs a node, and how soon all is found again.
 
-use crate::harness::sim::directory::{Setting, run};
+use velo_tests::sim::directory::{Setting, run};
+
 use crate::report::Report;
 
 const ZONES: usize = 3;

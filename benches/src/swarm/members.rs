@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::harness::sim::members::{Setting, death, frozen, partition};
+use velo_tests::sim::members::{Setting, death, frozen, partition};
+
 use crate::report::Report;
 
 const NODES: usize = 16;

@@ -10,10 +10,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use velo_tests::content::random_file;
+use velo_tests::namespaces::{End, Hub};
+use velo_tests::{Cluster, Settings};
 
-use crate::harness::content::random_file;
-use crate::harness::namespaces::{End, Hub};
-use crate::harness::{Cluster, Settings};
 use crate::report::{Bars, Report};
 use crate::tools::find;
 

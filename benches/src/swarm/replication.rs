@@ -1,6 +1,7 @@
 //! Replication in virtual time, as `tests/tests/replication.rs` has it: a disk is lost, then a zone, which comes back.
 
-use crate::harness::sim::replication::{Setting, disk_and_zone};
+use velo_tests::sim::replication::{Setting, disk_and_zone};
+
 use crate::report::Report;
 
 pub(super) fn measure(report: &mut Report, quick: bool) {

@@ -6,9 +6,9 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::Context as _;
+use velo_tests::sim::swarm::{End, GBIT, Outcome, Setting, World, chaos};
 
 use crate::chart::{self, Curve, Scale};
-use crate::harness::sim::swarm::{End, GBIT, Outcome, Setting, World, chaos};
 use crate::report::Report;
 
 const BYTES: u64 = 140_000_000_000;

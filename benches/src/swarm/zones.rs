@@ -4,8 +4,9 @@ use std::fs::File;
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
-use crate::harness::content::random_file;
-use crate::harness::{Cluster, Settings};
+use velo_tests::content::random_file;
+use velo_tests::{Cluster, Settings};
+
 use crate::nodes::{into_the_store, node_id, put};
 use crate::report::{Bars, Report};
 use crate::rounds::{gb_per_s, rounds};

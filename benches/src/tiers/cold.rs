@@ -4,9 +4,9 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::Context as _;
+use velo_tests::sim::cold::{Outcome, Setting, World};
+use velo_tests::sim::swarm::GBIT;
 
-use crate::harness::sim::cold::{Outcome, Setting, World};
-use crate::harness::sim::swarm::GBIT;
 use crate::report::Report;
 
 const BYTES: u64 = 140_000_000_000;

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use rustix::process::{Pid, Signal, kill_process};
 use velo_object::BlobId;
+use velo_tests::content::random_file;
+use velo_tests::services::{Service, ask_redis, http, nginx, redis};
+use velo_tests::{Cluster, Node, Settings};
 
 use super::text;
-use crate::harness::content::random_file;
-use crate::harness::services::{Service, ask_redis, http, nginx, redis};
-use crate::harness::{Cluster, Node, Settings};
 use crate::report::{Report, Row};
 
 const PASSWORD: &str = "measured";

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use velo_object::BlobId;
+use velo_tests::content::{random_file, same_file};
+use velo_tests::services::{S3_KEY, http, nginx, nginx_sent_bytes, s3_of_files};
+use velo_tests::{Cluster, Settings};
 
 use super::text;
-use crate::harness::content::{random_file, same_file};
-use crate::harness::services::{S3_KEY, http, nginx, nginx_sent_bytes, s3_of_files};
-use crate::harness::{Cluster, Settings};
 use crate::report::Report;
 use crate::tools;
 

@@ -3,9 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
+use velo_tests::Settings;
+
 use super::volume::{EXT4, Volume, XFS};
 use super::{NAME, Run, clear, cluster, cp, get};
-use crate::harness::Settings;
 use crate::nodes::{pids, put};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, gb_per_s, remove, rounds};

@@ -1,7 +1,8 @@
 //! One node to four at the same time on a trusted network, beside nginx and four curl.
 
+use velo_tests::content;
+
 use super::{NAME, Run, clear, cluster, get};
-use crate::harness::content;
 use crate::nodes::{pids, put};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, remove, rounds};

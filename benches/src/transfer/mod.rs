@@ -14,8 +14,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::ensure;
+use velo_tests::{Cluster, Node, Settings, content};
 
-use crate::harness::{Cluster, Node, Settings, content};
 use crate::nodes::text;
 use crate::report::Report;
 use crate::rounds::remove;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use velo_object::BlobId;
+use velo_tests::{Cluster, Node};
 
 use super::{NAME, Run, clear, cluster, cp, get, writing};
-use crate::harness::{Cluster, Node};
 use crate::nodes::{into_the_store, node_id, pids, put};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, gb_per_s, rounds};

@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
+use velo_tests::content;
+
 use super::{NAME, Run, clear, cluster, get, writing};
-use crate::harness::content;
 use crate::nodes::{pids, put};
 use crate::report::{Bars, Report};
 use crate::rounds::{Contender, remove, rounds};

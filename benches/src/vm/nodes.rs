@@ -6,9 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use velo_tests::{Cluster, Node, Settings};
 
 use super::image::{self, Pattern};
-use crate::harness::{Cluster, Node, Settings};
 use crate::report::{Bars, Report};
 
 const MIB: usize = 1 << 20;

@@ -15,7 +15,7 @@ pub(super) fn layer(
     collector: &str,
 ) -> Result<OpenTelemetryTracingBridge<SdkLoggerProvider, SdkLogger>, String> {
     // Somebody else in this process may have chosen one already, which does as well.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let exporter =
         LogExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_endpoint(collector);
     let exporter = exporter.build().map_err(|error| {

@@ -1,18 +1,35 @@
 //! `velo`: the one executable that users run, and the daemons that it starts.
 //!
 //! This file reads the command line, runs the command and turns its result into an exit status. Every command has a file of its own in
-//! `command`. The work on files is in the crate velo-actions.
+//! `command`. The work on files is in `get`, `put`, `mount` and `vm`.
 #![forbid(unsafe_code)]
 
+mod beneath;
 mod command;
+mod control;
 mod demo;
 mod doctor;
+mod exit;
+mod get;
+mod global;
 mod guess;
+mod imported;
+mod instance;
+mod interrupt;
+mod job;
+mod mount;
+mod node;
+mod output;
+mod progress;
+mod put;
+mod readers;
 mod remote_helper;
 mod running;
 mod service;
 mod speed_test;
 mod supervise;
+mod table;
+mod vm;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -20,10 +37,10 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use velo_actions::global::Global;
-use velo_actions::node::Node;
-use velo_actions::output::Output;
-use velo_actions::{exit, mount, output};
+
+use crate::global::Global;
+use crate::node::Node;
+use crate::output::Output;
 
 /// Velo moves large, immutable content between machines: model weights, VM images, directories.
 ///

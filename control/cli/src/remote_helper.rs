@@ -5,9 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
-use velo_actions::exit::{Failure, Said};
 use velo_control::client::RepositoryView;
 use velo_repository::RepositoryName;
+
+use crate::exit::{Failure, Said};
 
 /// What git has told this program of the repository that it works for: the other end must not take it for its own.
 const LOCAL: [&str; 15] = [
@@ -84,5 +85,5 @@ fn run(service: &str, path: &Path) -> anyhow::Result<()> {
     // The node's user owns it, and whoever may read it may clone it.
     command.arg("-c").arg(format!("safe.directory={}", path.display())).arg(service).arg(path);
     let status = command.status().context("cannot run git: install the package `git`")?;
-    if status.success() { Ok(()) } else { Err(Said(velo_actions::exit::FAILED).into()) }
+    if status.success() { Ok(()) } else { Err(Said(crate::exit::FAILED).into()) }
 }

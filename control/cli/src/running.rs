@@ -8,9 +8,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use velo_actions::node::Node;
 use velo_config::Limits;
 
+use crate::node::Node;
 use crate::supervise::{self, VelodJson};
 
 /// The file in the run directory.

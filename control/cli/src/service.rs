@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 use serde::de::DeserializeOwned;
-use velo_actions::exit::{FAILED, Failure, Said};
-use velo_actions::node::Node;
 
+use crate::exit::{FAILED, Failure, Said};
+use crate::node::Node;
 use crate::supervise::Ready;
 
 const UNITS: [&str; 2] = ["velod.service", "velo-control.service"];

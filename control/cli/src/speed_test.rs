@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use rustix::fs::{MemfdFlags, memfd_create};
-use velo_actions::control::Control;
-use velo_actions::exit::Failure;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
 use velo_config::Fabric;
 use velo_control::client::{PeerView, SpeedTestReply, SpeedTestRequest};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{Client, JobState, Pull, Response};
+
+use crate::control::Control;
+use crate::exit::Failure;
+use crate::interrupt::Interrupt;
+use crate::node::Node;
 
 /// What the first, short measurement moves: connections are made and fabrics proven by it.
 const WARM_UP_BYTES: u64 = 32 << 20;

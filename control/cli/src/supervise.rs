@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
-use velo_actions::exit::{FAILED, Failure, Said};
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
 use velo_control::client::ControlJson;
 use velo_proto::backoff::Backoff;
+
+use crate::exit::{FAILED, Failure, Said};
+use crate::interrupt::Interrupt;
+use crate::node::Node;
 
 /// The wait before the first new start of a daemon; it doubles with each that follows soon.
 const FIRST_WAIT: Duration = Duration::from_millis(250);

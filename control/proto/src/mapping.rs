@@ -1,7 +1,7 @@
 //! Signed records of which content a URL had, and the rule that removes them from a node's book.
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, NodeId, Order as _};
+use velo_object::{BlobId, NodeId};
 
 use crate::questions::SourceFile;
 use crate::signed::{Signed, Statement};
@@ -57,7 +57,7 @@ pub fn forgettable<'a>(
         }
     }
     if dated.len() > MAX_MAPPINGS {
-        dated.order();
+        dated.sort();
         gone.extend(dated[..dated.len() - MAX_MAPPINGS * 3 / 4].iter().map(|(_, key)| *key));
     }
     gone

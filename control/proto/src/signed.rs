@@ -3,7 +3,7 @@
 //! The signature covers `DOMAIN ‖ 0 ‖ body`, so a statement of one kind cannot pass for another. The body is stored as received, so a node
 //! forwards it byte for byte.
 
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::de::DeserializeOwned;

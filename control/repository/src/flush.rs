@@ -10,8 +10,6 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use velo_object::Gather as _;
-
 use crate::GitError;
 use crate::git::io_error;
 
@@ -21,7 +19,7 @@ pub(crate) const FSYNC: &str = "all";
 /// The folders that a change of these refs can modify, relative to the repository. The empty path has `packed-refs` and `HEAD`.
 fn folders<'a>(refs: impl IntoIterator<Item = &'a [u8]>) -> BTreeSet<&'a Path> {
     let above = refs.into_iter().flat_map(|name| Path::new(OsStr::from_bytes(name)).ancestors().skip(1));
-    above.chain(["", "reftable"].map(Path::new)).gather()
+    above.chain(["", "reftable"].map(Path::new)).collect()
 }
 
 /// Flushes the folders of refs that Git has just changed.

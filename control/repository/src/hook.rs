@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
-use velo_object::Order as _;
 
 use crate::flush::FSYNC;
 use crate::git::io_error;
@@ -304,7 +303,7 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         !is_own && !other.is_gone(dir)
     });
     all.push(own);
-    all.order_by(|one, other| (&one.name, &one.data_dir).cmp(&(&other.name, &other.data_dir)));
+    all.sort_by(|one, other| (&one.name, &one.data_dir).cmp(&(&other.name, &other.data_dir)));
     let mut changed = !hooks.is_dir();
     if changed {
         fs::create_dir_all(&hooks).map_err(io_error(&hooks))?;

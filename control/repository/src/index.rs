@@ -8,8 +8,6 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use velo_object::Order as _;
-
 use crate::git::{Input, io_error};
 use crate::{Git, GitError, ObjectFormat, Oid};
 
@@ -174,7 +172,7 @@ impl Git {
             .filter_map(|entry| entry.file_name().into_string().ok())
             .filter(|name| name.starts_with("pack-") && name.ends_with(".pack"))
             .collect();
-        packs.order();
+        packs.sort();
         if packs.is_empty() || self.pack_index().is_some_and(|index| index.packs == packs) {
             return Ok(false);
         }

@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use rustix::fs::CWD;
 use tempfile::NamedTempFile;
 use velo_files::link_open_file;
-use velo_object::{BlobId, Named, Order as _, OutboardBuilder, PIECE_BYTES, chaining_value};
+use velo_object::{BlobId, Named, OutboardBuilder, PIECE_BYTES, chaining_value};
 
 use crate::git::{copy_part, io_error};
 use crate::hook::{INCLUDE, put_hooks};
@@ -211,7 +211,7 @@ fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), 
     let rank =
         |path: &str| PACK_FILES.iter().position(|kind| path.ends_with(kind)).unwrap_or(PACK_FILES.len());
     let mut files = files.to_vec();
-    files.order_by_key(|(file, _)| rank(&file.path));
+    files.sort_by_key(|(file, _)| rank(&file.path));
     files.retain(|(file, _)| !objects.join(&file.path).exists());
     let write = |(file, source): &(&FileBlob, &Source)| {
         let path = objects.join(&file.path);
@@ -229,7 +229,7 @@ fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), 
 /// Makes sure that the refs of a snapshot point to objects that are there.
 fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
     let mut tips: Vec<Oid> = snapshot.refs.iter().map(|(_, oid)| *oid).collect();
-    tips.order();
+    tips.sort();
     tips.dedup();
     if !tips.is_empty() && git.existing(&tips)?.len() != tips.len() {
         return Err(git.unfit("the snapshot has refs whose objects it lacks"));

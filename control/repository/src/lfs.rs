@@ -6,9 +6,9 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use velo_object::{Named, Order as _};
+use velo_object::Named;
 
 use crate::git::{Input, copy_part, io_error};
 use crate::pack::lines;
@@ -134,7 +134,7 @@ impl Git {
             let printed = self.run(&["cat-file", "--batch"], Input::Bytes(asked.as_bytes()))?;
             oids.extend(contents(&printed).into_iter().filter_map(pointer));
         }
-        oids.order();
+        oids.sort();
         oids.dedup();
         oids.into_iter().filter_map(|oid| self.large_file(oid).transpose()).collect()
     }
@@ -161,7 +161,7 @@ impl Git {
                 found.extend(names.filter_map(|name| LargeOid::parse(&name)));
             }
         }
-        found.order();
+        found.sort();
         Ok(found)
     }
 

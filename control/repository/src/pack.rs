@@ -6,8 +6,6 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use velo_object::Gather as _;
-
 use crate::git::{Input, io_error};
 use crate::refs::is_empty_tree;
 use crate::snapshot::{COMMIT_GRAPH, PACK_FILES, is_object_file};
@@ -119,7 +117,7 @@ impl Git {
         }
         // In this order: what was loose before and is packed by now is in one of these.
         let dir = objects.join("pack");
-        let mut known: BTreeSet<String> = found.iter().map(|file| file.path.clone()).gather();
+        let mut known: BTreeSet<String> = found.iter().map(|file| file.path.clone()).collect();
         let (mut gone, mut settled) = (BTreeSet::new(), false);
         for _ in 0..TRIES {
             let (packs, missing) = open_packs(&dir)?;

@@ -13,8 +13,6 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
-use velo_object::Gather as _;
-
 use crate::hook::owners_hook;
 use crate::relay::{self, Pattern};
 use crate::update_ref::Transaction;
@@ -303,7 +301,7 @@ fn target(repository: &Path, name: &[u8]) -> Vec<u8> {
 
 /// Frees refs that a push which was killed has left locked.
 fn free(repository: &Path, rules: &Rules, wishes: &[Wish]) {
-    let mut refs: BTreeSet<Vec<u8>> = wishes.iter().map(|wish| target(repository, &wish.name)).gather();
+    let mut refs: BTreeSet<Vec<u8>> = wishes.iter().map(|wish| target(repository, &wish.name)).collect();
     refs.extend(wishes.iter().map(|wish| wish.name.clone()));
     if refs.contains(&rules.head) {
         refs.insert(b"HEAD".to_vec());

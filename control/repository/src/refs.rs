@@ -9,8 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use velo_object::{Gather as _, Order as _};
-
 use crate::git::Input;
 use crate::{Git, GitError, ObjectFormat, Oid, RefChange, Refs, check_ref_name};
 
@@ -101,7 +99,7 @@ pub fn with_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange>
         }
     }
     changes.extend(added.into_iter().filter(|change| change.old != change.new));
-    changes.order_by(|one, other| one.name.cmp(&other.name));
+    changes.sort_by(|one, other| one.name.cmp(&other.name));
     changes
 }
 
@@ -188,7 +186,7 @@ impl Git {
     pub fn refs(&self, names: Option<&[&str]>) -> Result<Refs, GitError> {
         let mut refs = self.find_refs(names)?.logged();
         if let Some(names) = names {
-            let names: BTreeSet<&str> = names.iter().copied().gather();
+            let names: BTreeSet<&str> = names.iter().copied().collect();
             refs.retain(|name, _| names.contains(name.as_str()));
         }
         Ok(refs)

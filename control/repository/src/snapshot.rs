@@ -4,7 +4,7 @@
 //! indexed again. Written with `postcard`, beginning with [`VERSION`], as the body of a signed statement.
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, Gather as _, Named};
+use velo_object::{BlobId, Named};
 
 use crate::update::{check_head, check_names, parse};
 use crate::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, UpdateError};
@@ -91,7 +91,7 @@ impl Snapshot {
 
     /// Its refs.
     pub fn refs(&self) -> Refs {
-        self.refs.iter().cloned().gather()
+        self.refs.iter().cloned().collect()
     }
 }
 

@@ -4,7 +4,7 @@
 //! it, so that whoever has the newest can find all others, and can trust them as much. Written with `postcard`, beginning with [`VERSION`].
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, Named, Order as _};
+use velo_object::{BlobId, Named};
 
 use crate::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
 
@@ -227,7 +227,7 @@ impl RefChange {
             .map(|name| Self { name: name.clone(), old: old.get(name).copied(), new: new.get(name).copied() })
             .filter(|change| change.old != change.new)
             .collect();
-        changes.order_by(|one, other| one.name.cmp(&other.name));
+        changes.sort_by(|one, other| one.name.cmp(&other.name));
         changes
     }
 }

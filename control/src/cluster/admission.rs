@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use serde::{Deserialize, Serialize};
-use velo_object::{NodeId, Order as _};
+use velo_object::NodeId;
 use velo_proto::messages::{Ask, Reply};
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token};
 
@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::cluster::authority::{self, Authority, AuthorityError, CERTIFICATE_LIFETIME, Tokens};
 use crate::cluster::identity::{Identity, own_certificate, validity_ms};
 use crate::peers::CALL_TIMEOUT;
-use crate::{lock, now_ms, tasks};
+use crate::{lock, now_ms};
 
 /// The longest life of a token.
 const MAX_TOKEN_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -136,7 +136,7 @@ impl Admission {
             }
         }
         let this = Arc::clone(self);
-        let joined = tasks::spawn_blocking(move || this.admit(&request)).await;
+        let joined = tokio::task::spawn_blocking(move || this.admit(&request)).await;
         let (node, joined) = match joined {
             Ok(joined) => joined.map_err(|error| error.to_string())?,
             Err(error) => return Err(error.to_string()),
@@ -163,7 +163,7 @@ impl Admission {
         let mut members = self.cluster.members();
         members.retain(|member| member.node != node);
         // This node first: it is the one that the newcomer can surely reach.
-        members.order_by_key(|member| member.node != self.node);
+        members.sort_by_key(|member| member.node != self.node);
         members.truncate(MOST_SEEDS);
         let authority = authority.certificate().to_vec();
         Ok((node, Joined { certificate: certificate.to_vec(), authority, members }))

@@ -13,7 +13,7 @@ use velo_proto::membership::{
 use velo_proto::signed::Signed;
 
 use super::finder::Duplicates;
-use crate::{now_ms, tasks};
+use crate::now_ms;
 
 /// Commands and events that may wait.
 const QUEUE: usize = 1024;
@@ -51,7 +51,7 @@ impl Gossip {
         let (commands, inbox) = mpsc::channel(QUEUE);
         let (events, outbox) = mpsc::channel(QUEUE);
         let task = Task { machine: Machine::new(options, seed), socket, events, duplicates };
-        tasks::spawn(task.run(inbox));
+        tokio::spawn(task.run(inbox));
         Ok((Self { commands }, outbox))
     }
 

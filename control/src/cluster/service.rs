@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Notify, mpsc};
 use velo_config::Paths;
 use velo_object::NodeId;
@@ -32,7 +33,7 @@ use crate::cluster::gossip::Gossip;
 use crate::metrics::Metrics;
 use crate::peers::{ASK_TIMEOUT, CALL_TIMEOUT, PeerError, Peers};
 use crate::velod::{self, Velod, VelodError};
-use crate::{lock, now_ms, tasks};
+use crate::{lock, now_ms};
 
 /// In [`CLUSTER`]: the key of gossip, as the authority has signed it.
 pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
@@ -372,7 +373,7 @@ impl Cluster {
         }
     }
 
-    /// Asks each of these members the same.
+    /// Sends one request to each of these members. The replies are in the order of their arrival.
     pub(crate) async fn ask_each(
         &self,
         members: Vec<NodeId>,
@@ -381,7 +382,7 @@ impl Cluster {
         let asks = members
             .into_iter()
             .map(|node| async move { (node, self.peers.ask(node, ask, ASK_TIMEOUT).await) });
-        crate::tasks::each(AT_ONCE, asks).await
+        stream::iter(asks).buffer_unordered(AT_ONCE).collect().await
     }
 
     /// Takes over what gossip hears, and calls members that gossip has lost.
@@ -400,7 +401,7 @@ impl Cluster {
                 },
                 _ = again.tick() => {
                     if self.doubles.is_suspicious() {
-                        tasks::spawn(Arc::clone(&self).look_into_strange_record());
+                        tokio::spawn(Arc::clone(&self).look_into_strange_record());
                     }
                     let lost = seeker.tick(&self.roster(), self.node);
                     if !lost.is_empty() && let Some(gossip) = self.gossip.get() {
@@ -439,7 +440,7 @@ impl Cluster {
                     let _ = holdings.try_send((node, announcement));
                 }
             }
-            GossipEvent::Duplicate(found) => drop(tasks::spawn(Arc::clone(self).meet_duplicate(found))),
+            GossipEvent::Duplicate(found) => drop(tokio::spawn(Arc::clone(self).meet_duplicate(found))),
             GossipEvent::UnknownEpoch => self.sync_wanted.notify_one(),
             GossipEvent::RevokedSerial(serial) => {
                 if serial > self.revocations().serial() {
@@ -492,7 +493,7 @@ impl Cluster {
                 (node, matches!(reply, Ok(Reply::Done)))
             }
         });
-        let told = crate::tasks::each(AT_ONCE, told).await;
+        let told: Vec<_> = stream::iter(told).buffer_unordered(AT_ONCE).collect().await;
         let (told, silent): (Vec<_>, Vec<_>) = told.into_iter().partition(|(_, told)| *told);
         let nodes = |list: Vec<(NodeId, bool)>| list.into_iter().map(|(node, _)| node).collect();
         (nodes(told), nodes(silent))

@@ -16,7 +16,6 @@ use velo_proto::messages::{Ask, Holding, MAX_IDS, Named, Reply};
 
 use super::DirectoryService;
 use crate::peers::ASK_TIMEOUT;
-use crate::tasks;
 
 /// Members that are asked at once.
 const AT_ONCE: usize = 32;
@@ -67,7 +66,7 @@ impl DirectoryService {
             lacking: HashSet::new(),
             answers,
         };
-        tasks::spawn(search.run());
+        tokio::spawn(search.run());
         receiver
     }
 
@@ -90,7 +89,8 @@ impl DirectoryService {
             let ask = Ask::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
             (keys, self.peers.ask(node, &ask, ASK_TIMEOUT).await)
         });
-        for (keys, reply) in crate::tasks::each(AT_ONCE, asks).await {
+        let mut replies = futures_util::stream::iter(asks).buffer_unordered(AT_ONCE);
+        while let Some((keys, reply)) = replies.next().await {
             if let Ok(Reply::Named(found)) = reply {
                 note(&keys, &found);
             }

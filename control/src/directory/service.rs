@@ -14,7 +14,7 @@ use crate::cluster::service::{HotHoldings, UNHEARD};
 use crate::cluster::{Cluster, stamp};
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
-use crate::{lock, now_ms, tasks};
+use crate::{lock, now_ms};
 
 /// How often it is looked whether the store has changed.
 const LOOK: Duration = Duration::from_secs(1);
@@ -87,7 +87,7 @@ impl DirectoryService {
 
     /// Keeps the directory going for as long as the node runs.
     pub(crate) async fn directory_loop(self: Arc<Self>) {
-        tasks::spawn(Arc::clone(&self).holdings_loop());
+        tokio::spawn(Arc::clone(&self).holdings_loop());
         loop {
             let due = {
                 let mut directory = self.index();
@@ -95,7 +95,7 @@ impl DirectoryService {
                 self.tell_verdicts(&mut directory);
                 while let Some((node, announcement)) = directory.poll_transmit(Instant::now(), now_ms()) {
                     let signed = self.cluster.identity.load().signer.sign(&announcement);
-                    tasks::spawn(Arc::clone(&self).deliver(node, signed));
+                    tokio::spawn(Arc::clone(&self).deliver(node, signed));
                 }
                 if let (Some(gossip), Some(hot)) =
                     (self.cluster.gossip.get(), directory.poll_hot(Instant::now(), now_ms()))
@@ -222,7 +222,7 @@ impl DirectoryService {
         }
         for (indexer, keys) in told {
             let this = Arc::clone(self);
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 // One that is not told finds out by itself.
                 let _ = this.peers.ask(indexer, &Ask::Disprove { node, keys }, CALL_TIMEOUT).await;
             });

@@ -10,12 +10,12 @@ use velo_object::NodeId;
 use super::api::{Answer, Body, member};
 use super::{ApiError, App};
 use crate::client::{HolderReply, HolderRequest, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+use crate::now_ms;
 use crate::services::Services;
-use crate::{now_ms, tasks};
 
 pub(super) async fn token(State(app): State<App>, Body(request): Body<TokenRequest>) -> Answer<TokenReply> {
     let services = app.services.clone();
-    let made = tasks::spawn_blocking(move || {
+    let made = tokio::task::spawn_blocking(move || {
         services.admission.make_token(request.uses, Duration::from_secs(request.expires_s))
     });
     let token =

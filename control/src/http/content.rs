@@ -23,7 +23,6 @@ use super::reading::{Opened, open};
 use super::tables::table;
 use super::{ApiError, App};
 use crate::client::{TreeEntryView, TreeView};
-use crate::tasks;
 
 /// What a body is made of.
 pub(super) enum Content {
@@ -130,7 +129,7 @@ pub(super) fn chunks(
             if let Some(range) = ranges.and_then(|ranges| ranges.stand_in(&file, offset + at, next - at)) {
                 return Ok(Some((range, next)));
             }
-            let read = tasks::spawn_blocking(move || {
+            let read = tokio::task::spawn_blocking(move || {
                 let mut chunk = vec![0; usize::try_from(next - at).unwrap_or(0)];
                 file.read_exact_at(&mut chunk, offset + at).map(|()| Bytes::from(chunk))
             });
@@ -222,7 +221,7 @@ async fn small(
     }
     opened.wait(range).await?;
     let bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
-    let read = tasks::spawn_blocking(move || {
+    let read = tokio::task::spawn_blocking(move || {
         let mut content = vec![0; bytes];
         opened.file.read_exact_at(&mut content, opened.offset + at).map(|()| content)
     });

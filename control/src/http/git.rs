@@ -20,7 +20,6 @@ use velo_repository::RepositoryName;
 
 use super::ApiError;
 use crate::services::Services;
-use crate::tasks;
 
 /// Clones and fetches that are answered at once; each makes a pack.
 const AT_ONCE: usize = 32;
@@ -92,7 +91,7 @@ async fn answer(State(serving): State<Serving>, request: Request) -> Result<Resp
     let mut child = command.spawn().map_err(failed)?;
     let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
     let mut body = request.into_body().into_data_stream();
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let Some(mut stdin) = stdin else { return };
         // Where git stops to read, its answer says why.
         while let Ok(Some(Ok(chunk))) = timeout(SILENCE, body.next()).await {
@@ -118,7 +117,7 @@ async fn answer(State(serving): State<Serving>, request: Request) -> Result<Resp
         }
     }
     let (chunks, taken) = mpsc::channel(4);
-    tasks::spawn(pass_on(output, chunks, child, turn));
+    tokio::spawn(pass_on(output, chunks, child, turn));
     let next = |mut taken: mpsc::Receiver<_>| async { taken.recv().await.map(|chunk| (chunk, taken)) };
     *response.body_mut() = Body::from_stream(futures_util::stream::unfold(taken, next));
     Ok(response)

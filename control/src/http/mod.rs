@@ -18,7 +18,6 @@ mod reading;
 mod recent;
 mod replication;
 mod repositories;
-mod routing;
 mod s3;
 mod serve;
 mod tables;
@@ -30,7 +29,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, FromRef};
-use axum::routing::MethodRouter;
+use axum::routing::{MethodRouter, get, post, put};
 use tokio::sync::Semaphore;
 
 pub(crate) use error::ApiError;
@@ -38,7 +37,6 @@ pub(crate) use guard::HostNames;
 pub(crate) use hub::url as hub_url;
 pub(crate) use serve::serve;
 
-use self::routing::{delete, get, post, put};
 use crate::services::Services;
 
 /// The largest body of a request, in bytes.
@@ -100,7 +98,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/status", get(api::status))
         .route("/v1/peers", get(api::peers))
         .route("/v1/refs", get(api::refs))
-        .route("/v1/refs/{*name}", get(api::get_ref).merge(put(api::put_ref)).merge(delete(api::delete_ref)))
+        .route("/v1/refs/{*name}", get(api::get_ref).put(api::put_ref).delete(api::delete_ref))
         .route("/v1/resolve", get(api::resolve))
         .route("/v1/where", get(transfers::whereabouts))
         .route("/v1/tiers", get(transfers::tiers))
@@ -108,21 +106,21 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/lookup", post(transfers::look_up))
         .route("/v1/sources", post(transfers::sources))
         .route("/v1/jobs", get(transfers::jobs))
-        .route("/v1/jobs/{job}", get(transfers::job).merge(delete(transfers::cancel)))
+        .route("/v1/jobs/{job}", get(transfers::job).delete(transfers::cancel))
         .route("/v1/jobs/{job}/events", get(transfers::events))
         .route("/v1/replication", get(replication::status))
-        .route("/v1/replication/{id}", put(replication::set).merge(delete(replication::remove)))
+        .route("/v1/replication/{id}", put(replication::set).delete(replication::remove))
         .route("/v1/repositories", get(repositories::list))
         .route("/v1/repositories/{*name}", repository())
         .route("/v1/imports", post(imports::begin))
-        .route("/v1/imports/{import}", get(imports::look).merge(delete(imports::give_up)))
+        .route("/v1/imports/{import}", get(imports::look).delete(imports::give_up))
         .route("/v1/imports/{import}/snapshot", get(imports::snapshot))
         .route("/v1/warm", post(warm::begin))
-        .route("/v1/warm/{warm}", get(warm::look).merge(delete(warm::stop)))
+        .route("/v1/warm/{warm}", get(warm::look).delete(warm::stop))
         .route("/v1/origin/put", post(transfers::origin_put))
         .route("/v1/cluster/token", post(cluster::token))
         .route("/v1/cluster/revoke", post(cluster::revoke))
-        .route("/v1/cluster/authority", post(cluster::add_holder).merge(delete(cluster::release_authority)))
+        .route("/v1/cluster/authority", post(cluster::add_holder).delete(cluster::release_authority))
         .route("/v1/blobs/{id}", get(content::blob))
         .route("/v1/trees/{id}", get(content::tree))
         .route("/v1/trees/{id}/{*path}", get(content::tree_path))
@@ -143,7 +141,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
 }
 
 fn repository() -> MethodRouter<App> {
-    let look = get(repositories::status).merge(put(repositories::add)).merge(delete(repositories::remove));
+    let look = get(repositories::status).put(repositories::add).delete(repositories::remove);
     // A push may change very many refs.
     look.merge(post(repositories::act).layer(DefaultBodyLimit::max(MAX_CHANGES_BYTES)))
 }
@@ -153,9 +151,9 @@ pub(crate) fn open_router(services: Arc<Services>, names: HostNames) -> Router {
     let turns = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
     let metrics = Arc::clone(&services);
     let router = Router::new()
-        .route("/metrics", axum::routing::get(api::open_metrics))
-        .route("/healthz", axum::routing::get(api::health))
-        .route("/readyz", axum::routing::get(api::ready))
+        .route("/metrics", get(api::open_metrics))
+        .route("/healthz", get(api::health))
+        .route("/readyz", get(api::ready))
         .fallback(api::unknown)
         .layer(axum::middleware::from_fn_with_state(turns, guard::take_turn))
         .with_state(services);

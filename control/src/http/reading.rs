@@ -15,10 +15,10 @@ use velo_socket::{ErrorCode, JobId, JobState, JobStatus, Priority, check_current
 
 use super::recent::Recent;
 use super::{ApiError, App};
+use crate::lock;
 use crate::services::Services;
 use crate::transfers::pull::goes_on;
 use crate::velod::VelodError;
-use crate::{lock, tasks};
 
 /// How long a read waits while nothing comes, from somebody who said that he has it.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -76,7 +76,7 @@ impl Wanted {
     async fn begin(services: &Arc<Services>, root: ObjectId, size: Option<u64>) -> Result<Self, VelodError> {
         let (begun, receiver) = oneshot::channel();
         let services = Arc::clone(services);
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             let job = services.transfers.pull_sized(vec![(root, size)], true, Priority::Interactive).await;
             // Where nobody waits for it any more, it is dropped here.
             let _ = begun.send(job.map(|job| Self { services, job, opened: false }));

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use velo_object::{NodeId, Order as _};
+use velo_object::NodeId;
 use velo_proto::questions::Copy;
 use velo_repository::RepositoryName;
 
@@ -80,7 +80,7 @@ fn view(
         .filter_map(|(_, copy)| copy.as_ref().ok())
         .flat_map(|copy| copy.conflicts.clone())
         .collect();
-    conflicts.order();
+    conflicts.sort();
     conflicts.dedup();
     // The primary comes first.
     let acknowledgement =

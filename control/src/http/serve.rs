@@ -16,7 +16,6 @@ use velo_socket::set_tcp_options;
 
 use super::direct::{Ranges, Socket};
 use super::guard::Ends;
-use crate::tasks;
 
 /// Connections at once to one address. Another waits until one of them ends.
 const MAX_CONNECTIONS: usize = 1024;
@@ -55,7 +54,7 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Futu
                 async move { ranges.answer(router.call(request)).await }
             });
             let connection = going_on.watch(http.serve_connection(TokioIo::new(socket), service));
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 // Whoever breaks off is no concern of the node.
                 let _ = connection.await;
                 drop(place);

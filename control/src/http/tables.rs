@@ -12,9 +12,9 @@ use velo_object::{BlobId, Lookup, ObjectId};
 
 use super::reading::{NEXT_PIECE, open};
 use super::{ApiError, App};
+use crate::lock;
 use crate::one_by_one::OneByOne;
 use crate::transfers::origin::{MAX_TABLE_BYTES, read};
-use crate::{lock, tasks};
 
 /// The largest tree that is listed or looked into, in bytes of its table.
 const MAX_LISTED_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
@@ -86,7 +86,7 @@ impl Tables {
         let mut kept = lock(&self.kept);
         // That task runs for as long as there are tables.
         if kept.tables.is_empty() {
-            tasks::spawn(expire(Arc::downgrade(&self.kept)));
+            tokio::spawn(expire(Arc::downgrade(&self.kept)));
         }
         kept.bytes += cost(&table);
         if let Some((replaced, _)) = kept.tables.put(id, (table, Instant::now())) {
@@ -130,7 +130,7 @@ pub(super) async fn table(app: &App, id: ObjectId) -> Result<Arc<Lookup>, ApiErr
         return Ok(table);
     }
     let bytes = read(&app.services.velod, id.blob, MAX_LISTED_BYTES).await?;
-    let checked = tasks::spawn_blocking(move || check(id, bytes)).await;
+    let checked = tokio::task::spawn_blocking(move || check(id, bytes)).await;
     let table = checked.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
     app.tables.insert(id.blob, Arc::clone(&table));
     Ok(table)

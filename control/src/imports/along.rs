@@ -15,7 +15,6 @@ use velo_proto::readers::segment_bytes;
 use super::mapping::Mapping;
 use super::segments::segments;
 use super::{ImportError, Imports};
-use crate::tasks;
 use crate::velod::VelodError;
 
 /// A content that some member has, and which bytes of a file it is.
@@ -70,7 +69,7 @@ impl Imports {
         let (_, signed) = self.sign_mapping(file, blob, size_bytes, Vec::new());
         self.keep_mapping(&key, &signed).await?;
         let this = Arc::clone(self);
-        tasks::spawn(async move { this.tell_witnesses(&key, signed).await });
+        tokio::spawn(async move { this.tell_witnesses(&key, signed).await });
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use velo_proto::readers::Key;
 
 use super::mapping::Mapping;
 use super::{ImportError, Imports, caught};
-use crate::{lock, tasks};
+use crate::lock;
 
 /// How often somebody who waits says so.
 const SAID: Duration = Duration::from_millis(200);
@@ -89,7 +89,7 @@ impl Imports {
         drop(arrivals);
         let (this, file, token) = (Arc::clone(self), file.clone(), token.map(str::to_owned));
         let (coming, begun) = (Arc::clone(&arrival), Instant::now());
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             let unwanted = async {
                 while lock(&coming.wanted).elapsed() < UNWANTED {
                     tokio::time::sleep(SAID * 5).await;
@@ -122,7 +122,7 @@ impl Imports {
 
 #[cfg(test)]
 mod tests {
-    use ring::digest::{SHA256, digest};
+    use aws_lc_rs::digest::{SHA256, digest};
     use velo_proto::questions::Version;
 
     use super::*;

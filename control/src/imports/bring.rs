@@ -188,9 +188,9 @@ impl Imports {
 
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::digest::{SHA256, digest};
     use axum::Router;
     use axum::http::StatusCode;
-    use ring::digest::{SHA256, digest};
 
     use super::*;
     use crate::remote::RemoteError;

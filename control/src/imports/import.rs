@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
-use velo_object::{BlobId, Named, ObjectId, ObjectKind, Order as _};
+use velo_object::{BlobId, Named, ObjectId, ObjectKind};
 use velo_proto::questions::SourceFile;
 use velo_proto::readers::LOOK_AGAIN;
 use velo_socket::Priority;
@@ -16,10 +16,10 @@ use super::list::{Directory, Listing, Source};
 use super::mapping::Mapping;
 use super::{ImportError, Imports, caught, version};
 use crate::client::{LeftOut, SnapshotView};
+use crate::lock;
 use crate::remote::{Edition, Expected, server, shown, waiting_for};
 use crate::transfers::progress::Ended;
 use crate::velod::VelodError;
-use crate::{lock, tasks};
 
 /// Files of one import that are read or fetched at once. All who import the same do so in one order, so that what has been read is
 /// spread while the next is read.
@@ -176,7 +176,7 @@ impl Imports {
         imports.insert(number, Arc::clone(&import));
         drop(imports);
         let (this, running) = (Arc::clone(self), Arc::clone(&import));
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             let given_up = async {
                 while !running.is_unwanted() && lock(&running.ended).is_none() {
                     tokio::time::sleep(LOOK * 4).await;
@@ -226,7 +226,7 @@ impl Imports {
     ) -> Result<ObjectId, ImportError> {
         let Directory { mut files, left_out } = directory;
         lock(&import.left_out).extend(left_out);
-        files.order_by(|(a, _), (b, _)| a.cmp(b));
+        files.sort_by(|(a, _), (b, _)| a.cmp(b));
         import.files[0].store(files.len() as u64, Ordering::Relaxed);
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
         import.total_bytes.store(total, Ordering::Relaxed);

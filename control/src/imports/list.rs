@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use reqwest::header::HeaderMap;
+use velo_object::path_order;
 use velo_object::tree::{check_path, is_under};
-use velo_object::{Order as _, path_order};
 use velo_proto::questions::{SourceFile, Version};
 
 use super::{Imports, version};
@@ -161,7 +161,7 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
             Some(why) => leave_out(&object.key, why),
         }
     }
-    named.order_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
+    named.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
     for (at, (path, object)) in named.iter().enumerate() {
         // What lies under a name follows it at once.
         if named.get(at + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {

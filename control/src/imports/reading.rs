@@ -16,10 +16,10 @@ use velo_socket::Ingested;
 use super::mapping::Mapping;
 use super::{ImportError, Imports, caught, version};
 use crate::directory::Purpose;
+use crate::lock;
 use crate::remote::NO_CONNECTION;
 use crate::remote::{Digest, Pour, Remote, RemoteError, begun, server, shown, waiting_for};
 use crate::velod::VelodError;
-use crate::{lock, tasks};
 
 /// How long it is remembered that a read failed, so that all hear it who wait.
 const REMEMBERED: Duration = Duration::from_secs(3);
@@ -86,7 +86,7 @@ impl Imports {
         readings.insert(key, Arc::clone(&reading));
         drop(readings);
         let (this, file) = (Arc::clone(self), file.clone());
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             if let Err(error) = caught(&file.url, this.read_for_all(&key, &file, token, &reading)).await {
                 tracing::warn!(%error, url = shown(&file.url), "cannot download a file for the cluster");
                 *lock(&reading.failed) = Some((Instant::now(), error.to_string()));
@@ -179,7 +179,7 @@ impl Imports {
         let mut size_bytes = 0;
         while let Some(chunk) = chunks.try_next().await? {
             size_bytes += chunk.len() as u64;
-            let written = tasks::spawn_blocking(move || kept.write_all(&chunk).map(|()| kept));
+            let written = tokio::task::spawn_blocking(move || kept.write_all(&chunk).map(|()| kept));
             kept = written.await.map_err(std::io::Error::other).and_then(|kept| kept).map_err(failed)?;
         }
         kept.rewind().map_err(failed)?;

@@ -21,9 +21,9 @@ use velo_socket::ErrorCode;
 use super::mapping::Mapping;
 use super::sealed::seal;
 use super::{ImportError, Imports, version};
+use crate::lock;
 use crate::remote::{Chunks, Pour, RemoteError};
 use crate::velod::VelodError;
-use crate::{lock, tasks};
 
 /// Segments that a node brings at once which has nobody to share them with: what it reads at the same time. More would only stand in front of one that
 /// somebody waits for.
@@ -73,7 +73,7 @@ impl Content {
         futures_util::stream::iter((0..size_bytes).step_by(LAID_BYTES as usize)).then(move |start| {
             let file = Arc::clone(&file);
             async move {
-                let read = tasks::spawn_blocking(move || {
+                let read = tokio::task::spawn_blocking(move || {
                     let mut bytes = vec![0; LAID_BYTES.min(size_bytes - start) as usize];
                     file.read_exact_at(&mut bytes, offset_bytes + start).map(|()| Bytes::from(bytes))
                 });
@@ -166,7 +166,7 @@ impl Imports {
         let (mapping, signed) = self.sign_mapping(file, blob, size_bytes, vouches);
         self.keep_mapping(&key, &signed).await?;
         let this = Arc::clone(self);
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             this.tell_witnesses(&key, signed).await;
             tokio::time::sleep(KEPT).await;
             let _ = this.velod.forget(segments).await;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use velo_object::BlobId;
 use velo_proto::directory::Key;
 use velo_proto::messages::{Ask, Named, Reply};
@@ -47,7 +48,7 @@ impl Imports {
                 _ => None,
             }
         });
-        let answers: Vec<Named> = crate::tasks::all(asked).await.into_iter().flatten().collect();
+        let answers: Vec<Named> = join_all(asked).await.into_iter().flatten().collect();
         let most = answers.iter().map(|named| named.nodes().len() + 1).max()?;
         (most < EVERYBODY).then_some(most)
     }

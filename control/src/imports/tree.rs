@@ -1,8 +1,8 @@
 //! Makes trees, also of imported directories. The result is the same on every node.
 
 use velo_object::{
-    BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, Order as _, PACKED_FILE_BYTES, PackBuilder,
-    PackStep, Readers, TreeBuilder, TreeError, path_order,
+    BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PACKED_FILE_BYTES, PackBuilder, PackStep, Readers,
+    TreeBuilder, TreeError, path_order,
 };
 
 use super::{ImportError, Imports};
@@ -84,7 +84,7 @@ impl Imports {
             MakeError::Tree(error) => wrong(error.to_string()),
             MakeError::Velod(error) => error.into(),
         };
-        files.order_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
+        files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
         let mut maker = TreeMaker::new(velod);
         for (path, Named { blob, size_bytes }) in &files {
             let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
-use velo_object::{NodeId, ObjectId, Order as _};
+use velo_object::{NodeId, ObjectId};
 use velo_proto::refs::{Held, Refs, is_internal};
 use velo_socket::{JobId, JobState, JobStatus, Moved, Status};
 
@@ -289,7 +289,7 @@ impl Live {
         ended.retain(|job| job.job + job.elapsed_ms >= since);
         shown.extend(last_ended(ended, |job| job.total_bytes));
         shown.reverse();
-        shown.order_by_key(|job| !goes_on(job));
+        shown.sort_by_key(|job| !goes_on(job));
         let transfer = |job: JobStatus| {
             let old = known.and_then(|known| known.jobs.get(&job.job).copied());
             let mut moved = old.map(|old| old.0).unwrap_or_default();
@@ -308,7 +308,7 @@ impl Live {
             let rest = job.total_bytes.saturating_sub(job.done_bytes) as f64;
             let running = job.state == JobState::Running;
             let mut sources = job.sources.clone();
-            sources.order_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+            sources.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
             let given = sources.iter().filter(|(_, bytes)| *bytes > 0);
             Transfer {
                 job: job.job,

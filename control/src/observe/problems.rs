@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use velo_object::{NodeId, Order as _};
+use velo_object::NodeId;
 use velo_proto::membership::{Liveness, Roster, RosterEntry};
 use velo_socket::Status;
 
@@ -144,7 +144,7 @@ pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Opti
             status.notes.iter().for_each(|note| say(Severity::Note, note.clone()));
         }
     }
-    found.order_by_key(|problem| problem.severity);
+    found.sort_by_key(|problem| problem.severity);
     found
 }
 

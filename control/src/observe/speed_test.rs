@@ -6,14 +6,15 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use velo_object::{BlobId, NodeId};
 use velo_proto::messages::{Ask, Reply};
 
 use crate::client::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 use crate::cluster::Cluster;
+use crate::now_ms;
 use crate::peers::{ASK_TIMEOUT, PeerError, Peers};
 use crate::velod::Velod;
-use crate::{now_ms, tasks};
 
 /// How long it may take to make them.
 const MAKING: Duration = Duration::from_secs(60);
@@ -69,8 +70,9 @@ impl SpeedTests {
             let (from, into) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
                 .map_err(|error| error.to_string())?;
             let (say, said) = tokio::sync::oneshot::channel();
-            let writes =
-                tasks::spawn_blocking(move || write(&seed, size_bytes, into, |blob| _ = say.send(blob)));
+            let writes = tokio::task::spawn_blocking(move || {
+                write(&seed, size_bytes, into, |blob| _ = say.send(blob))
+            });
             let blob = said.await.map_err(|error| error.to_string())?;
             let ingested = self.velod.ingest(blob, from).await;
             writes.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
@@ -78,7 +80,7 @@ impl SpeedTests {
             blobs.push(blob);
         }
         let (this, made) = (Arc::clone(self), blobs.clone());
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             tokio::time::sleep(KEPT).await;
             let _ = this.velod.forget(made).await;
         });
@@ -112,7 +114,7 @@ impl SpeedTests {
             let ahead_ms = i64::try_from(theirs).ok()? - i64::try_from(middle).ok()?;
             Some(ClockView { node: node.to_hex(), name: self.cluster.name_of(&node), ahead_ms })
         });
-        ClocksView { clocks: crate::tasks::all(asks).await.into_iter().flatten().collect() }
+        ClocksView { clocks: join_all(asks).await.into_iter().flatten().collect() }
     }
 }
 

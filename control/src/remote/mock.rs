@@ -10,8 +10,6 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 
-use crate::tasks;
-
 /// A request.
 pub(crate) struct Asked {
     /// How many came before it.
@@ -47,7 +45,7 @@ pub(crate) async fn serve(answer: impl Fn(Asked) -> Response + Clone + Send + Sy
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("its address"));
-    tasks::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
+    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
     url
 }
 

@@ -209,5 +209,5 @@ impl Remote {
 pub(crate) fn provide_tls() {
     static ONCE: Once = Once::new();
     // Where somebody has chosen a provider already, that one will do.
-    ONCE.call_once(|| _ = rustls::crypto::ring::default_provider().install_default());
+    ONCE.call_once(|| _ = rustls::crypto::aws_lc_rs::default_provider().install_default());
 }

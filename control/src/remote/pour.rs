@@ -2,9 +2,9 @@
 
 use std::os::fd::OwnedFd;
 
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
 

@@ -11,7 +11,6 @@ use reqwest::{Body, Client, Method, Response};
 
 use super::http::failed;
 use super::{Bucket, CONNECT, FIRST_BYTE, RemoteError, provide_tls};
-use crate::tasks;
 
 /// The slowest upload that is not given up, in bytes for each second.
 const SLOWEST: u64 = 64 << 10;
@@ -46,7 +45,7 @@ impl Content {
                 if at == size_bytes {
                     return Ok(None);
                 }
-                let read = tasks::spawn_blocking(move || {
+                let read = tokio::task::spawn_blocking(move || {
                     let mut chunk = vec![0; (size_bytes - at).min(CHUNK_BYTES) as usize];
                     file.read_exact_at(&mut chunk, at).map(|()| Bytes::from(chunk))
                 });

@@ -9,7 +9,7 @@ use super::Replication;
 use super::service::key;
 use crate::book::POLICIES;
 use crate::velod::VelodError;
-use crate::{lock, now_ms, tasks};
+use crate::{lock, now_ms};
 
 impl Replication {
     /// Policies that a member has sent. Whether each was news, or why it is not believed or could not be kept.
@@ -21,7 +21,7 @@ impl Replication {
             signed.into_iter().enumerate().filter(|(_, signed)| !policies.has(signed)).unzip()
         };
         let (cluster, count) = (self.cluster.id, unknown.len());
-        let checked = tasks::spawn_blocking(move || Policy::check_all(unknown, &cluster)).await;
+        let checked = tokio::task::spawn_blocking(move || Policy::check_all(unknown, &cluster)).await;
         let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
         let (mut believed, mut believed_places) = (Vec::new(), Vec::new());
         for (place, policy) in places.into_iter().zip(checked) {

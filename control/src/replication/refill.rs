@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use velo_object::{Gather as _, NodeId, ObjectId, Order as _, PIECE_BYTES};
+use futures_util::{StreamExt as _, stream};
+use velo_object::{NodeId, ObjectId, PIECE_BYTES};
 
 use super::Replication;
 use crate::velod::{VelodError, gauge, store_room_bytes};
@@ -86,7 +87,7 @@ impl Replication {
         let status = self.velod.status().await.ok()?;
         let incomplete = gauge(&status, "store_incomplete_pins");
         let places = if incomplete == 0 { Vec::new() } else { self.places() };
-        let members = places.iter().map(|place| place.node).gather();
+        let members = places.iter().map(|place| place.node).collect();
         Some(Situation { incomplete, room_bytes: store_room_bytes(&status), members })
     }
 
@@ -96,9 +97,9 @@ impl Replication {
 
     async fn refill(&self) -> Result<(), VelodError> {
         let mut roots = [self.velod.pins().await?, self.velod.kept().await?].concat();
-        roots.order();
+        roots.sort();
         roots.dedup();
-        crate::tasks::each(AT_ONCE, roots.into_iter().map(|id| self.refill_one(id))).await;
+        stream::iter(roots).for_each_concurrent(AT_ONCE, |id| self.refill_one(id)).await;
         Ok(())
     }
 

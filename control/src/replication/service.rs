@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use velo_object::{Gather as _, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
+use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::membership::MemberRecord;
 use velo_proto::messages::{Ask, MAX_IDS, MAX_POLICY_IDS, News, Reply};
@@ -22,7 +22,7 @@ use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::transfers::Jobs;
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
 use crate::velod::{Velod, VelodError};
-use crate::{lock, now_ms, tasks};
+use crate::{lock, now_ms};
 
 /// How often members, policies and what is kept are looked at.
 const LOOK: Duration = Duration::from_secs(1);
@@ -114,7 +114,7 @@ impl Replication {
         self.take_policies(vec![policy]).await.pop().transpose()?;
         // Who does not hear it now hears it by anti-entropy.
         let this = Arc::clone(self);
-        let telling = tasks::spawn(async move { this.cluster.tell_all(vec![news]).await });
+        let telling = tokio::spawn(async move { this.cluster.tell_all(vec![news]).await });
         let _ = tokio::time::timeout(LOOK, telling).await;
         Ok(())
     }
@@ -135,7 +135,7 @@ impl Replication {
         loop {
             let this = Arc::clone(&self);
             // Where members change, many policies are weighed against many members.
-            let steps = tasks::spawn_blocking(move || {
+            let steps = tokio::task::spawn_blocking(move || {
                 let (places, gone_for) = (this.places(), this.shortest_absence());
                 let mut reconciler = lock(&this.reconciler);
                 reconciler.handle_absent(Instant::now(), gone_for);
@@ -144,7 +144,7 @@ impl Replication {
                 std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
             });
             for step in steps.await.unwrap_or_default() {
-                tasks::spawn(Arc::clone(&self).carry_out(step));
+                tokio::spawn(Arc::clone(&self).carry_out(step));
             }
             self.keep_what_is_due().await;
             tokio::select! {
@@ -185,7 +185,7 @@ impl Replication {
                     .into_iter()
                     .zip(keys)
                     .map(|(id, key)| (id, named.get(&key).cloned().unwrap_or_default()))
-                    .gather();
+                    .collect();
                 lock(&self.reconciler).handle_found(Instant::now(), &found);
             }
             Step::Look(node, ids) => {
@@ -316,7 +316,7 @@ impl Replication {
         loop {
             let Some(id) = lock(&self.keeper).poll_fetch(Instant::now()) else { return };
             let this = Arc::clone(self);
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 let fetched = this.fetch_kept(id).await;
                 if let Err(error) = &fetched {
                     tracing::warn!(%id, error, "cannot fetch a copy that a policy requires; retrying");
@@ -367,7 +367,7 @@ impl Replication {
         let wanted: BTreeMap<ObjectId, Wanted> = {
             let policies = lock(&self.policies);
             let asked = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
-            asked.map(|(id, wanted, _)| (id, wanted.clone())).gather()
+            asked.map(|(id, wanted, _)| (id, wanted.clone())).collect()
         };
         let members: Members = self.places().into_iter().map(|place| place.node).collect();
         let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use velo_object::{BlobId, NodeId, Order as _};
+use velo_object::{BlobId, NodeId};
 use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
 use velo_repository::{Acknowledgement, Link, Oid, Position, RefChange, RepositoryName, Update};
 
@@ -106,7 +106,7 @@ impl Repositories {
             };
             let mut changes: Vec<RefChange> =
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
-            changes.order_by(|one, other| one.name.cmp(&other.name));
+            changes.sort_by(|one, other| one.name.cmp(&other.name));
             if !changes.is_empty() {
                 let points_to = log.last.as_ref().expect("recalled").update.head.clone();
                 self.log_these(hosted, &mut log, changes, points_to).await?;

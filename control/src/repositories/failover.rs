@@ -10,7 +10,7 @@ use velo_proto::membership::Liveness;
 
 use super::takeover::Manner;
 use super::{Head, Hosted, Repositories, RepositoryError};
-use crate::{lock, tasks};
+use crate::lock;
 
 impl Repositories {
     /// Notes since when the primary of a repository is gone; takes its place when that has been long enough.
@@ -40,7 +40,7 @@ impl Repositories {
         shown.orphaned = Some(Instant::now());
         drop(shown);
         let (this, hosted) = (Arc::clone(self), Arc::clone(hosted));
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             if let Err(error) = this.fail_over(&hosted, head.writer).await {
                 tracing::warn!(repository = %hosted.name, %error, "the primary is down, and this node does not take over");
             }

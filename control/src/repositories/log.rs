@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_object::{BlobId, Named, NodeId, Order as _};
+use velo_object::{BlobId, Named, NodeId};
 use velo_proto::signed::{Signed, Statement};
 use velo_repository::{
     EARLIER, LargeFile, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update, UpdateError,
@@ -12,7 +12,6 @@ use velo_repository::{
 use velo_socket::Priority;
 
 use super::{Hosted, Repositories, RepositoryError, blob, blocking};
-use crate::tasks;
 use crate::transfers::origin;
 
 /// Why an entry is refused whose signer is not in the table of members.
@@ -57,7 +56,7 @@ impl Log {
     /// All that replicas have, each once.
     pub(super) fn tips(&self) -> Vec<Oid> {
         let mut tips: Vec<Oid> = self.refs.values().copied().collect();
-        tips.order();
+        tips.sort();
         tips.dedup();
         tips
     }
@@ -161,7 +160,7 @@ impl Repositories {
             if progress.idle() > NAMED_FIRST && !fed {
                 fed = true;
                 let this = Arc::clone(self);
-                tasks::spawn(async move { this.transfers.feed_job(job).await });
+                tokio::spawn(async move { this.transfers.feed_job(job).await });
             }
             if progress.idle() > SILENCE {
                 progress.cancel().await;

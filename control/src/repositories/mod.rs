@@ -338,7 +338,7 @@ fn blob(id: BlobId) -> ObjectId {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GitError> + Send + 'static,
 ) -> Result<T, RepositoryError> {
-    let done = crate::tasks::spawn_blocking(work).await;
+    let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| RepositoryError::Refused(error.to_string()))?.map_err(RepositoryError::from)
 }
 

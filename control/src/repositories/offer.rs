@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use velo_object::{BlobId, Gather as _, NodeId, Order as _};
+use velo_object::{BlobId, NodeId};
 use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
 use velo_repository::{
     CONFLICTS, Link, Oid, Quarantine, RefChange, Refs, RepositoryName, Update, is_reserved, symbolic_refs,
@@ -88,7 +88,7 @@ fn through_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> 
             change.name.clone_from(target);
         }
     }
-    changes.order_by(|one, other| one.name.cmp(&other.name));
+    changes.sort_by(|one, other| one.name.cmp(&other.name));
     changes.dedup_by(|one, other| one.name == other.name);
     changes
 }
@@ -137,7 +137,7 @@ impl Repositories {
             };
             let mut changes: Vec<RefChange> =
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
-            changes.order_by(|one, other| one.name.cmp(&other.name));
+            changes.sort_by(|one, other| one.name.cmp(&other.name));
             self.write_offer(hosted, &log, head, through_symbolic(&log.refs, changes)).await?
         };
         let question = RepositoryQuestion::Push(name.clone(), offer);
@@ -170,9 +170,9 @@ impl Repositories {
             let log = hosted.log.lock().await;
             let git = hosted.git.clone();
             let here: Refs = blocking(move || git.refs(None)).await?;
-            let kept: Refs = here.into_iter().filter(|(name, _)| name.starts_with(&own)).gather();
+            let kept: Refs = here.into_iter().filter(|(name, _)| name.starts_with(&own)).collect();
             let known = log.refs.iter().filter(|(name, _)| name.starts_with(&own));
-            let known: Refs = known.map(|(name, oid)| (name.clone(), *oid)).gather();
+            let known: Refs = known.map(|(name, oid)| (name.clone(), *oid)).collect();
             let mut changes = RefChange::between(&known, &kept);
             changes.retain(|change| change.new.is_some());
             if changes.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use velo_object::{BlobId, Gather as _, Named};
+use velo_object::{BlobId, Named};
 use velo_proto::refs::Change;
 use velo_repository::{
     Acknowledgement, LargeFile, Link, ObjectFormat, Oid, RefChange, RepositoryName, Update, with_symbolic,
@@ -202,7 +202,7 @@ impl Repositories {
                 let intents = lock(&hosted.intents);
                 (intents.committed(), intents.pending())
             };
-            let names: BTreeSet<String> = told.iter().flat_map(|(_, names)| names.iter().cloned()).gather();
+            let names: BTreeSet<String> = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
             self.publish_once(hosted, &mut log, &names, all, &pending).await?;
             self.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
             if lock(&hosted.intents).committed().is_empty() {
@@ -268,7 +268,7 @@ impl Repositories {
         let mut changes = if all {
             RefChange::between(&log.refs, &seen)
         } else {
-            let known = told.iter().filter_map(|name| Some((name.clone(), *log.refs.get(name)?))).gather();
+            let known = told.iter().filter_map(|name| Some((name.clone(), *log.refs.get(name)?))).collect();
             RefChange::between(&known, &seen)
         };
         changes.retain(|change| told.contains(&change.name) || !pending.contains(&change.name));

@@ -10,7 +10,7 @@ use velo_repository::{GitError, RepositoryName, remove_hook};
 use super::log::Log;
 use super::service::STANDINGS;
 use super::{Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
-use crate::{lock, tasks};
+use crate::lock;
 
 /// The book's table of logs that this node wrote until another became the primary: the repository and the last update → nothing.
 const FORMER: &str = "repositories-written";
@@ -60,7 +60,7 @@ impl Repositories {
         };
         for (writer, hosted) in gone {
             let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 let _no_additions = no_additions;
                 if let Err(error) = this.clear_away(writer, &hosted).await {
                     tracing::warn!(repository = %hosted.name, %error, "cannot clean up a removed repository");

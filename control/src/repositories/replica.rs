@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use velo_object::{BlobId, Gather as _, Named, NodeId};
+use velo_object::{BlobId, Named, NodeId};
 use velo_repository::{
     Applied, CONFLICTS, Chain, ChainError, Link, Meeting, Oid, Position, Quarantine, Refs, Snapshot, Source,
     Update, UpdateError, Wanted, install,
@@ -59,7 +59,7 @@ impl Repositories {
         }
         // A primary until now may have taken what it never logged.
         let all = all || log.last.as_ref().is_none_or(|last| last.signer == self.node);
-        let unlogged = told.iter().flat_map(|(_, names)| names.iter().cloned()).gather();
+        let unlogged = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
         let kept = self.advance_to(hosted, &mut log, head, newest, all, unlogged).await?;
         self.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
         Ok(kept)
@@ -253,7 +253,7 @@ impl Repositories {
         let mut refs = way.base.clone();
         way.links.iter().for_each(|link| link.update.apply(&mut refs));
         let changed = way.links.iter().flat_map(|link| &link.update.changes).map(|change| &change.name);
-        let mut names: BTreeSet<String> = changed.chain(&way.undone).cloned().gather();
+        let mut names: BTreeSet<String> = changed.chain(&way.undone).cloned().collect();
         let last = way.links.last().or(way.from.as_ref());
         let head = last.map(|last| last.update.head.clone()).unwrap_or_default();
         let (git, node, known) = (hosted.git.clone(), self.node.short(), way.base.clone());
@@ -268,7 +268,7 @@ impl Repositories {
                 .into_iter()
                 .map(|name| (refs.get(&name).copied(), name))
                 .map(|(oid, name)| (name, oid))
-                .gather();
+                .collect();
             let quarantine = Quarantine::new(&git)?;
             for (pack, offset_bytes, size_bytes) in &files {
                 quarantine.take(pack, *offset_bytes, *size_bytes)?;

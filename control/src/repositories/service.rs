@@ -12,7 +12,7 @@ use velo_repository::{CONFLICTS, RepositoryName};
 use super::acknowledgement::Reached;
 use super::log::Log;
 use super::{Head, Hosted, Repositories, RepositoryError, blocking};
-use crate::{lock, tasks};
+use crate::lock;
 
 /// The book's table of how far replicas are.
 pub(super) const STANDINGS: &str = "repositories";
@@ -89,7 +89,7 @@ impl Repositories {
         }
         if self.etcd.is_some() {
             let this = Arc::clone(&self);
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 if let Some(etcd) = &this.etcd {
                     etcd.stay_alive(this.node).await;
                 }
@@ -101,7 +101,7 @@ impl Repositories {
                 self.look_after_primary(&hosted, head);
                 if self.is_due(&hosted, head) {
                     let this = Arc::clone(&self);
-                    tasks::spawn(async move { this.work_on(hosted, head).await });
+                    tokio::spawn(async move { this.work_on(hosted, head).await });
                 }
             }
             self.give_up_removed();
@@ -226,7 +226,7 @@ impl Repositories {
             return Ok(());
         }
         if new {
-            tasks::spawn(Arc::clone(self).check_behind(Arc::clone(hosted)));
+            tokio::spawn(Arc::clone(self).check_behind(Arc::clone(hosted)));
         }
         if scan || kept {
             self.offer_conflicts(hosted).await?;

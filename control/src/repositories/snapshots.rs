@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use velo_object::{Gather as _, Named};
+use velo_object::Named;
 use velo_repository::{
     FileBlob, LargeFile, LargeOid, ObjectFile, ObjectFormat, Oid, Position, Refs, RepositoryName, Snapshot,
     StoredFile,
@@ -44,7 +44,7 @@ impl Repositories {
         refs: &Refs,
         known: Option<&Snapshot>,
     ) -> Result<Named, RepositoryError> {
-        let (git, tips) = (hosted.git.clone(), refs.values().copied().gather::<BTreeSet<Oid>>());
+        let (git, tips) = (hosted.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
         let found =
             move || Ok((git.object_files(&tips.into_iter().collect::<Vec<_>>())?, git.large_files()?));
         let (found, large) = blocking(found).await?;

@@ -11,7 +11,7 @@ use velo_repository::{GitError, RefChange, Refs, RepositoryName, is_reserved};
 
 use super::{Hosted, Repositories, RepositoryError, blocking};
 use crate::client::Severity;
-use crate::{lock, tasks};
+use crate::lock;
 
 /// The book's table of copies that have not passed `git fsck`: the repository → what is wrong; empty where git has not looked yet.
 const UNSOUND: &str = "repositories-unsound";
@@ -75,7 +75,7 @@ impl Repositories {
             let found = String::from_utf8_lossy(&found).into_owned();
             hosted.show_soundness(Some(&found));
             if found.is_empty() {
-                tasks::spawn(Arc::clone(self).check_behind(hosted));
+                tokio::spawn(Arc::clone(self).check_behind(hosted));
             }
         }
         Ok(())

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use velo_object::{NodeId, Order as _};
+use futures_util::{StreamExt as _, stream};
+use velo_object::NodeId;
 use velo_proto::questions::{Copy, RepositoryAnswer, RepositoryQuestion};
 use velo_repository::{CONFLICTS, Oid, RefChange, RepositoryName};
 
@@ -72,10 +73,10 @@ impl Repositories {
                 Err(why) => Some((node, Err(why))),
             }
         });
-        let asked = crate::tasks::each(AT_ONCE, asked).await;
+        let asked: Vec<_> = stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
         let own = self.repository_copy(name).map(|copy| (self.node, Ok(copy)));
         let mut copies: Vec<_> = own.into_iter().chain(asked.into_iter().flatten()).collect();
-        copies.order_by_key(|(node, _)| (*node != primary, *node));
+        copies.sort_by_key(|(node, _)| (*node != primary, *node));
         Ok(Whereabouts { primary, copies })
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use velo_object::{BlobId, Gather as _};
+use velo_object::BlobId;
 use velo_repository::{Applied, Oid, Refs, RepositoryName, Wanted, check_ref_name};
 
 use super::{Hosted, Repositories, RepositoryError, blocking};
@@ -93,7 +93,7 @@ impl Intents {
     /// The refs that git is about to change.
     pub(super) fn pending(&self) -> BTreeSet<String> {
         let begun = self.begun.values().filter(|intent| !intent.committed);
-        begun.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).gather()
+        begun.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
     }
 
     /// Notes a change that this process makes itself, and that is in the log before it.
@@ -286,7 +286,7 @@ impl Repositories {
                 // that they are gone.
                 let left =
                     changes.iter().filter(|(name, old, new)| new.is_some() && here.get(name) == old.as_ref());
-                let refs = left.map(|(name, _, new)| (name.clone(), *new)).gather();
+                let refs = left.map(|(name, _, new)| (name.clone(), *new)).collect();
                 let known: Refs = here;
                 git.apply(&Wanted { known: &known, refs, head: "", node: "", stale })
             });

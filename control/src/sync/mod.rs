@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use velo_object::NodeId;
 use velo_proto::membership::Liveness;
 use velo_proto::messages::{Ask, Knowledge, MAX_RECORDS, News, PAGE_NAMES, Reply};
@@ -172,7 +173,7 @@ impl AntiEntropy {
     pub(crate) async fn catch_up(&self) {
         let members = self.cluster.reachable().into_iter().take(CAUGHT_UP_WITH);
         let syncs = members.map(|node| tokio::time::timeout(CATCH_UP, self.sync_with(node)));
-        for result in crate::tasks::all(syncs).await {
+        for result in join_all(syncs).await {
             if let Ok(Err(error)) = result {
                 tracing::debug!(%error, "cannot synchronise with a member");
             }

@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 
 /// From the lowest to the highest.
-const LAYERS: [&str; 26] = [
+const LAYERS: [&str; 25] = [
     "lib",
-    "tasks",
     "bounded",
     "one_by_one",
     "client",

@@ -13,8 +13,8 @@ use redis::{AsyncConnectionConfig, Client, RedisError, RedisResult};
 use velo_object::{BlobId, Outboard};
 use velo_proto::backoff::Backoff;
 
+use crate::lock;
 use crate::remote::{provide_tls, shown_in};
-use crate::{lock, tasks};
 
 /// The time between two attempts to reach a cache that failed; it doubles.
 const TRY_AGAIN: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
@@ -214,7 +214,7 @@ impl Cache {
                 drop(state);
                 if !again {
                     tracing::warn!(error, cache = ?self, "the cache is bypassed until it answers again: {why}");
-                    tasks::spawn(Arc::clone(self).recover(key.to_owned()));
+                    tokio::spawn(Arc::clone(self).recover(key.to_owned()));
                 }
             }
         }

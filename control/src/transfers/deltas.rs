@@ -7,7 +7,6 @@ use velo_object::{BlobId, Delta};
 use velo_proto::refs::DELTAS;
 
 use super::Transfers;
-use crate::tasks;
 use crate::velod::VelodError;
 
 impl Transfers {
@@ -30,7 +29,7 @@ impl Transfers {
     async fn target_bytes(&self, delta: BlobId) -> Result<Option<(u64, u64)>, VelodError> {
         let (file, offset_bytes, size_bytes, _) = self.velod.open(delta, false).await?;
         let Some(at) = size_bytes.checked_sub(Delta::FOOTER_BYTES as u64) else { return Ok(None) };
-        let read = tasks::spawn_blocking(move || {
+        let read = tokio::task::spawn_blocking(move || {
             let mut footer = [0; Delta::FOOTER_BYTES];
             File::from(file).read_exact_at(&mut footer, offset_bytes + at).ok()?;
             Delta::target_of(&footer).ok()

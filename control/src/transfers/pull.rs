@@ -6,18 +6,19 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use velo_object::{BlobId, Gather as _, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{BlobStat, ErrorCode, JobId, JobState, JobStatus, Priority};
 
 use super::{Parts, Transfers};
 use crate::directory::{Answered, Purpose};
+use crate::lock;
 use crate::metrics::Tier;
 use crate::transfers::feed::Round;
 use crate::velod::VelodError;
-use crate::{lock, tasks};
 
 /// How long a pull waits for the first holder before the job begins without one.
 const FIRST_HOLDER: Duration = Duration::from_millis(800);
@@ -72,7 +73,7 @@ impl Pulls {
     fn pullers(&self, ids: &[BlobId]) -> BTreeSet<NodeId> {
         let elsewhere = lock(&self.elsewhere);
         let fresh = elsewhere.iter().filter(|(at, _, blob)| at.elapsed() < MEMORY && ids.contains(blob));
-        fresh.map(|(_, node, _)| *node).gather()
+        fresh.map(|(_, node, _)| *node).collect()
     }
 
     /// The sources that a job has been given.
@@ -162,13 +163,13 @@ impl Transfers {
         let ids: Vec<BlobId> = roots.iter().map(|root| root.blob).collect();
         // A caller that goes drops this future. What velod has begun must be fed all the same, so a task does the rest.
         let this = Arc::clone(self);
-        let beginning = tasks::spawn(async move {
+        let beginning = tokio::spawn(async move {
             let job = this.velod.pull(roots.clone(), sizes, tables_only, round.sources(), priority).await?;
             this.metrics.pulls.inc();
             if this.pulls.begin(job, &roots) {
                 this.pulls.add(job, &round.sources());
                 this.add_pullers(job, &ids).await;
-                tasks::spawn(async move {
+                tokio::spawn(async move {
                     this.finish_round(job, &mut answers, &mut round).await;
                     this.feed(job, round).await;
                 });
@@ -254,14 +255,14 @@ impl Transfers {
     /// The task ends after the first round of questions. Whoever asked may go, and the job is fed all the same.
     fn begin_feeding(self: &Arc<Self>, status: JobStatus) -> JoinHandle<()> {
         let this = Arc::clone(self);
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             let (job, ids): (_, Vec<BlobId>) =
                 (status.job, status.roots.iter().map(|root| root.blob).collect());
             let mut answers = this.directory.search(&ids, Purpose::Pull);
             let mut round = Round::of(&ids);
             this.add_pullers(job, &ids).await;
             this.finish_round(job, &mut answers, &mut round).await;
-            tasks::spawn(async move { this.feed(job, round).await });
+            tokio::spawn(async move { this.feed(job, round).await });
         })
     }
 
@@ -276,7 +277,7 @@ impl Transfers {
                 }
             }
         });
-        crate::tasks::each(FED_AT_ONCE, feeding).await;
+        stream::iter(feeding).buffer_unordered(FED_AT_ONCE).collect::<()>().await;
     }
 
     /// Where one job stands.

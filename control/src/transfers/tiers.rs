@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::{StreamExt as _, stream};
 use velo_object::{BlobId, Named, ObjectId, ObjectKind, Outboard, Tree};
 
 use super::Transfers;
@@ -56,7 +57,9 @@ impl Transfers {
                 self.look_in_cache(cache, pack).await;
             }
             let large = large.into_iter().filter(|_| parts == Parts::All);
-            crate::tasks::each(AT_ONCE, large.map(|large| self.outboard_from_cache(cache, large))).await;
+            stream::iter(large)
+                .for_each_concurrent(AT_ONCE, |large| self.outboard_from_cache(cache, large))
+                .await;
         }
     }
 
@@ -149,7 +152,7 @@ impl Transfers {
                 cache.put(value, &outboard).await;
             }
         });
-        crate::tasks::each(AT_ONCE, outboards).await;
+        stream::iter(outboards).buffer_unordered(AT_ONCE).collect::<()>().await;
     }
 
     /// What each tier says of an id, and how long it takes to say so.

@@ -14,7 +14,7 @@ use velo_socket::{
 };
 
 use super::{Answer, Incoming, Link, VelodError};
-use crate::{lock, tasks};
+use crate::lock;
 
 /// Carries the calls.
 #[derive(Default)]
@@ -272,7 +272,7 @@ impl Link for Fake {
                 }
                 request => {
                     let velod = self.clone();
-                    let asked = tasks::spawn_blocking(move || velod.answer(request, descriptors));
+                    let asked = tokio::task::spawn_blocking(move || velod.answer(request, descriptors));
                     asked.await.expect("no panic")
                 }
             }

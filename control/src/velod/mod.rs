@@ -13,13 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
 use velo_socket::{
     BlobStat, Caller, Ingested, JobId, JobStatus, Member, Priority, Request, Response, Status,
 };
-
-use crate::tasks;
 
 pub use socket::Socket;
 
@@ -220,7 +219,7 @@ impl Velod {
 
     /// Ingests a content that is in memory.
     pub async fn ingest_bytes(&self, blob: BlobId, content: Vec<u8>) -> Result<Ingested, VelodError> {
-        let file = tasks::spawn_blocking(move || {
+        let file = tokio::task::spawn_blocking(move || {
             let mut file = velo_socket::memory_file("velo-content", &content)?;
             std::io::Seek::rewind(&mut file).map(|()| file)
         });
@@ -363,7 +362,7 @@ impl Velod {
     pub async fn book_put_all(&self, table: &str, entries: Vec<BookChange>) -> Vec<Result<(), VelodError>> {
         let puts =
             entries.into_iter().map(|(key, value)| async move { self.book_put(table, &key, value).await });
-        crate::tasks::each(BOOK_CHANGES, puts).await
+        stream::iter(puts).buffered(BOOK_CHANGES).collect().await
     }
 
     /// All entries of a table of the book.

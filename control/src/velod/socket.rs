@@ -22,7 +22,6 @@ use velo_socket::{
 };
 
 use super::{Answer, Incoming, Link, VelodError};
-use crate::tasks;
 
 /// Connections that are kept open between questions.
 const IDLE: usize = 32;
@@ -241,7 +240,7 @@ impl Link for Socket {
                 _ => return Err(VelodError::Unexpected("watch")),
             };
             let (statuses, receiver) = mpsc::channel(4);
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 let mut status = first;
                 loop {
                     let going = matches!(status.state, JobState::Running | JobState::Waiting);
@@ -268,7 +267,7 @@ impl Link for Socket {
             let (calls, receiver) = mpsc::channel(64);
             let (answers, mut answered) = mpsc::channel::<(u64, Result<Vec<u8>, String>)>(64);
             let stream = Arc::clone(&connection.stream);
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 while let Some((call, reply)) = answered.recv().await {
                     if let Err(error) = send(&stream, &Request::Answer { call, reply }, &[]).await {
                         tracing::debug!(%error, "an answer to a call was lost");
@@ -276,7 +275,7 @@ impl Link for Socket {
                     }
                 }
             });
-            tasks::spawn(async move {
+            tokio::spawn(async move {
                 while let Ok((response, _)) = connection.receive().await {
                     let Response::Incoming { call, from, payload } = response else {
                         if let Response::Error(error) = response {

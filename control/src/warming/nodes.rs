@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
-use velo_object::{BlobId, Gather as _, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::{Ask, Holding, Reply};
 use velo_proto::replication::{Candidate, Copy, Wanted, place};
 use velo_proto::warming::{WarmContent, WarmEnd, WarmQuestion, WarmState};
@@ -107,7 +108,7 @@ impl Warming {
             places.retain(|place| chosen.contains(&place.node));
             down.clear();
         } else if nodes != "all" {
-            let zones: BTreeSet<&str> = places.iter().map(|place| place.zone.as_str()).gather();
+            let zones: BTreeSet<&str> = places.iter().map(|place| place.zone.as_str()).collect();
             if !zones.contains(nodes) {
                 let zones = zones.into_iter().collect::<Vec<_>>().join(", ");
                 return Err(WarmError::Zone { zone: nodes.to_owned(), zones });
@@ -130,7 +131,7 @@ impl Warming {
             holdings.into_iter().flatten().flatten().any(|holding| holding.complete)
         };
         let mut holders: BTreeSet<NodeId> =
-            answers.into_iter().filter_map(|(node, holdings)| has(holdings).then_some(node)).gather();
+            answers.into_iter().filter_map(|(node, holdings)| has(holdings).then_some(node)).collect();
         if id.kind == ObjectKind::Tree {
             // They have its table, and perhaps not all that it names.
             let trees = self.transfers.ask_trees(&[id.blob], &holders).await;
@@ -138,7 +139,7 @@ impl Warming {
                 trees.get(&(*node, id.blob)).is_some_and(|parts| parts.complete == parts.total)
             });
         }
-        holders.into_iter().map(|node| (node, Copy::Complete)).gather()
+        holders.into_iter().map(|node| (node, Copy::Complete)).collect()
     }
 
     /// Begins to bring something to nodes.
@@ -179,7 +180,7 @@ impl Warming {
         let _one = warm.asking.lock().await;
         let open = warm.nodes().into_iter().enumerate().filter(|(_, chosen)| chosen.state.ended.is_none());
         let asked = open.map(|(at, chosen)| async move { (at, self.ask_node(warm, chosen).await) });
-        for (at, chosen) in crate::tasks::all(asked).await {
+        for (at, chosen) in join_all(asked).await {
             lock(&warm.nodes)[at] = chosen;
         }
     }
@@ -245,7 +246,7 @@ impl Warming {
         let _one = warm.asking.lock().await;
         let open = warm.nodes().into_iter().filter(|chosen| chosen.begun && chosen.state.ended.is_none());
         let stopped = open.map(|chosen| self.ask_one(chosen.node, WarmQuestion::Stop(chosen.state.number)));
-        crate::tasks::all(stopped).await;
+        join_all(stopped).await;
         for chosen in lock(&warm.nodes).iter_mut().filter(|chosen| chosen.state.ended.is_none()) {
             let (code, why) = (ErrorCode::Cancelled, "it was stopped".to_owned());
             chosen.state.ended = Some(WarmEnd::Failed { code, why });

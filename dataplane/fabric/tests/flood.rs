@@ -4,8 +4,6 @@
 
 #[path = "packet/pair.rs"]
 mod pair;
-#[path = "support/stranger.rs"]
-mod stranger;
 mod support;
 
 use std::net::UdpSocket;
@@ -14,11 +12,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use pair::{Pair, options, udp};
-use stranger::{Heard, Overheard, Stranger};
 use support::{MIB, ended, noise};
 use velo_fabric::packet::Packet;
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_fabric::{Completion, Fabric};
+use velo_simulation::stranger::{Heard, Overheard, Stranger};
 
 /// Packets in a round: short ones, taken in turns at the closed port and the live one, so that both meet the same machine.
 const ROUND: u64 = 20_000;

@@ -1,10 +1,7 @@
 //! DPDK does not take an interface that the host uses, whatever the host uses it by: addresses and routes may be on interfaces above it.
 
-#[path = "support/namespaces.rs"]
-mod namespaces;
-
-use namespaces::{DEVICE, End, link_or_skip, skip};
 use velo_fabric::packet::port::dpdk::Sharing;
+use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
 
 /// What is said of a device in the namespace of `end`; nothing where DPDK may take all its traffic.
 fn refusal(end: &End, device: &str) -> Option<String> {

@@ -10,8 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use velo_object::{
-    BlobId, ChangedPiece, Delta, Named, Order as _, Outboard, OutboardBuilder, PIECE_BYTES, PieceBody,
-    PieceHasher, Pieces, hole_chaining_value,
+    BlobId, ChangedPiece, Delta, Named, Outboard, OutboardBuilder, PIECE_BYTES, PieceBody, PieceHasher,
+    Pieces, hole_chaining_value,
 };
 
 use crate::FileError;
@@ -216,7 +216,7 @@ impl Version {
                 parts.extend(self.body(number, piece)?.parts());
             }
         }
-        parts.order_by_key(|part| part.start);
+        parts.sort_by_key(|part| part.start);
         // What several deltas change is written once.
         parts.dedup_by(|next, last| {
             let joins = next.start < last.end;

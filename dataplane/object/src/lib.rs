@@ -27,7 +27,6 @@
 pub mod delta;
 mod id;
 mod many;
-mod order;
 mod outboard;
 pub mod pack;
 mod page_buffer;
@@ -42,7 +41,6 @@ pub use velo_simd::Compression;
 
 pub use delta::{ChangedPiece, Delta, DeltaBuilder, DeltaError, PieceBody, PieceEncoder};
 pub use id::{BlobId, IdError, IdPrefix, NodeId, ObjectId, ObjectKind};
-pub use order::{Gather, Order};
 pub use outboard::{
     MAX_BLOB_BYTES, Outboard, OutboardBuilder, OutboardError, PieceHasher, chaining_value,
     hole_chaining_value,

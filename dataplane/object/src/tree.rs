@@ -261,7 +261,6 @@ impl<B: AsRef<[u8]>> Tree<B> {
     /// # Errors
     /// [`TreeError`] for everything that [`TreeBuilder`] would not write.
     pub fn parse(bytes: B) -> Result<Self, TreeError> {
-        // The checks are not generic, so they are compiled once, with the optimisation of this crate.
         let Tree { bytes: _, entries, packs, offsets_at, names_at, packs_at, total_bytes, firsts } =
             check::parse(bytes.as_ref())?;
         Ok(Self { bytes, entries, packs, offsets_at, names_at, packs_at, total_bytes, firsts })

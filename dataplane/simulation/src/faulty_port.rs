@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
 
-use super::random::Random;
+use crate::random::Random;
 
 /// The most datagrams that are held back at once in each direction.
 const HELD_MAX: usize = 256;

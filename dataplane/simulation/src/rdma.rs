@@ -11,7 +11,7 @@ use velo_fabric::pool::Buffer;
 use velo_fabric::rdma::limits::{RECEIVES_PER_PATH, SENDS_PER_PATH};
 use velo_fabric::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs, WorkError};
 
-use super::random::Random;
+use crate::random::Random;
 
 /// The faults of a device. Numbers are probabilities for each work request, unless the field says otherwise.
 #[derive(Debug, Clone, Copy, Default)]

@@ -150,8 +150,7 @@ impl Connection {
         let mut body = Vec::new();
         while body.len() < len {
             let at = body.len();
-            // `resize` would write byte by byte in builds with little optimisation.
-            body.append(&mut vec![0; STEP_BYTES.min(len - at)]);
+            body.resize(len.min(at + STEP_BYTES), 0);
             self.receive_exactly(&mut body[at..], deadline)?;
         }
         match postcard::take_from_bytes(&body) {

@@ -4,7 +4,7 @@
 //! reads were outstanding all the time. UDP stays unless TCP is clearly faster.
 
 use velo_config::Fabric;
-use velo_object::{Order as _, PIECE_BYTES};
+use velo_object::PIECE_BYTES;
 
 /// Bytes that a node receives before it measures. A node with few transfers has nothing to gain.
 const FIRST_BYTES: u64 = 256 << 20;
@@ -105,7 +105,7 @@ impl Calibration {
         if trial.rates.len() == 2 * PAIRS {
             let mut pairs: Vec<Rates> =
                 trial.rates.chunks(2).map(|pair| Rates { udp: pair[0].max(1), tcp: pair[1] }).collect();
-            pairs.order_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
+            pairs.sort_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
             *self = Self::Done(pairs[PAIRS / 2]);
             return Some(pairs[PAIRS / 2]);
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use velo_config::Fabric;
 use velo_fabric::tcp::{READS_PER_PATH, TcpPath};
-use velo_object::{BlobId, NodeId, Order as _, PIECE_BYTES, PieceSet, Pieces};
+use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
 use velo_swarm::{Failure, Have, SourceInfo};
 
 use super::core::Engine;
@@ -303,7 +303,7 @@ impl Engine {
     /// A peer wants to hear of blobs: what is being received is answered now, the rest when the store has been asked.
     fn interest(&mut self, node: NodeId, mut blobs: Vec<BlobId>) {
         // Each answer may be a whole have-map: one for each blob.
-        blobs.order();
+        blobs.sort();
         blobs.dedup();
         let mut others = Vec::new();
         for blob in blobs {

@@ -7,7 +7,7 @@
 use velo_config::Fabric;
 use velo_fabric::tcp::READS_PER_PATH;
 use velo_fabric::{PathError, PathId, rdma};
-use velo_object::{NodeId, Order as _};
+use velo_object::NodeId;
 
 use super::core::Engine;
 use super::packets::{agree, new_path, protections};
@@ -88,7 +88,7 @@ impl Engine {
         if fabrics.is_empty() {
             return;
         }
-        fabrics.order_by_key(|(rank, ..)| *rank);
+        fabrics.sort_by_key(|(rank, ..)| *rank);
         self.next_offer = self.next_offer.wrapping_add(1);
         let number = self.next_offer;
         let mut offer = PathOffer { offer: number, fabrics: Vec::new() };

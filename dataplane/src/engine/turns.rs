@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use velo_object::{BlobId, Order as _};
+use velo_object::BlobId;
 use velo_socket::{JobId, Priority};
 
 use super::core::Engine;
@@ -81,7 +81,7 @@ impl Engine {
         let in_vain: HashSet<JobId> = wants.flat_map(|want| want.jobs.iter().copied()).collect();
         let order = |(priority, job): &(Reverse<Priority>, JobId)| (*priority, in_vain.contains(job), *job);
         let mut lines: Vec<_> = self.turns.lines.keys().map(order).collect();
-        lines.order();
+        lines.sort();
         let mut longest = self.longest_sought();
         for (priority, in_vain, job) in lines {
             // What is less urgent does not keep it waiting.
@@ -139,7 +139,7 @@ impl Engine {
         let empty = |blob: &BlobId| self.wants.get(blob).is_some_and(|want| want.done_bytes == 0);
         let sought = self.turns.sought.iter().filter(|(blob, _)| empty(blob));
         let mut longest: Vec<(u64, BlobId)> = sought.map(|(blob, since)| (*since, *blob)).collect();
-        longest.order_by(|a, b| b.cmp(a));
+        longest.sort_by(|a, b| b.cmp(a));
         longest
     }
 

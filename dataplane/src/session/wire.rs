@@ -96,8 +96,7 @@ pub(super) async fn read_bytes(
     let mut bytes = Vec::new();
     while bytes.len() < len {
         let at = bytes.len();
-        // `resize` would write byte by byte in builds with little optimisation.
-        bytes.append(&mut vec![0; STEP_BYTES.min(len - at)]);
+        bytes.resize(len.min(at + STEP_BYTES), 0);
         from.read_exact(&mut bytes[at..]).await?;
     }
     Ok(bytes)

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use velo_object::{BlobId, Order as _};
+use velo_object::BlobId;
 
 use crate::StoreError;
 
@@ -170,7 +170,7 @@ impl Table {
     fn close_oldest(&mut self, but: &BlobId) {
         let idle = self.open.iter().filter(|(id, (file, _))| *id != but && Arc::strong_count(file) == 1);
         let mut idle: Vec<(u64, BlobId)> = idle.map(|(id, (_, used))| (*used, *id)).collect();
-        idle.order_by_key(|(used, _)| *used);
+        idle.sort_by_key(|(used, _)| *used);
         for (used, id) in idle.into_iter().take(MOST_IDLE / 8) {
             self.open.remove(&id);
             self.closed.insert(id, used);

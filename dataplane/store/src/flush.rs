@@ -13,7 +13,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use velo_files::cores::on_all_cores;
-use velo_object::Order as _;
 
 use crate::error::At;
 use crate::publish::Arrival;
@@ -140,7 +139,7 @@ impl Inner {
         if self.durability == Durability::Process {
             return Ok(());
         }
-        folders.order();
+        folders.sort();
         folders.dedup();
         let disk = &volume.opened()?.disk;
         if folders.len() >= FLUSH_ALL_FROM && disk.flush().is_ok() {

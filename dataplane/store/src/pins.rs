@@ -10,7 +10,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 
-use velo_object::{BlobId, ObjectId, ObjectKind, Order as _};
+use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use crate::index::{FileRecord, Indexed};
 use crate::store::{Inner, Store, lock};
@@ -194,7 +194,7 @@ impl Store {
         let pins = lock(&self.0.pins);
         let mut roots: Vec<ObjectId> =
             pins.by.iter().filter(|(_, pinned)| *pinned & by != 0).map(|(root, _)| *root).collect();
-        roots.order();
+        roots.sort();
         roots
     }
 

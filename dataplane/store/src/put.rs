@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use velo_object::pack::MAX_PACK_BYTES;
 use velo_object::{
-    BlobId, ObjectId, ObjectKind, Order as _, Outboard, PACKED_FILE_BYTES, PIECE_BYTES, PackBuilder,
-    PackEntry, PackStep, PageBuffer, Tree,
+    BlobId, ObjectId, ObjectKind, Outboard, PACKED_FILE_BYTES, PIECE_BYTES, PackBuilder, PackEntry, PackStep,
+    PageBuffer, Tree,
 };
 
 use crate::dir::FileKind;
@@ -196,7 +196,7 @@ impl Put {
                 read_all_in(&inner, files, sizes)
             };
             let mut all = on_all_cores(groups.len() as u64, inner.threads, &inner.buffers, &read)?;
-            all.order_by_key(|(index, _)| *index);
+            all.sort_by_key(|(index, _)| *index);
             for read in all.into_iter().flat_map(|(_, group)| group) {
                 ingested.push(self.take_read(read)?);
             }

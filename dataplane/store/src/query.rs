@@ -8,9 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use velo_object::tree::MAX_TABLE_BYTES;
-use velo_object::{
-    BlobId, IdPrefix, Order as _, Outboard, OutboardBuilder, PieceSet, Pieces, TreeError, chaining_value,
-};
+use velo_object::{BlobId, IdPrefix, Outboard, OutboardBuilder, PieceSet, Pieces, TreeError, chaining_value};
 
 use crate::dir::FileKind;
 use crate::error::At;
@@ -77,14 +75,14 @@ impl Store {
             .filter(|id| after.is_none_or(|after| *id > after))
             .copied()
             .collect();
-        partial.order();
+        partial.sort();
         for id in partial.into_iter().take(limit) {
             if let Some(staging) = self.staging_unless_busy(&id) {
                 found.push((id, self.0.stat_partial(&staging)));
             }
         }
         // What the store holds itself comes first.
-        found.order_by_key(|(id, _)| *id);
+        found.sort_by_key(|(id, _)| *id);
         found.dedup_by_key(|(id, _)| *id);
         found.truncate(limit);
         Ok(found)
@@ -100,7 +98,7 @@ impl Store {
         let referred = self.0.references.from(&first, limit).into_iter().take_while(|id| prefix.matches(id));
         found.extend(referred);
         found.extend(lock(&self.0.stagings).keys().filter(|id| prefix.matches(id)));
-        found.order();
+        found.sort();
         found.dedup();
         found.truncate(limit);
         Ok(found)

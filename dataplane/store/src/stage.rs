@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use rustix::fs::OFlags;
-use velo_object::{BlobId, Order as _, Outboard, PieceSet, Pieces, Verified};
+use velo_object::{BlobId, Outboard, PieceSet, Pieces, Verified};
 
 use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At;
@@ -410,7 +410,7 @@ impl Store {
         let inner = &*self.0;
         // Locked in one order, whoever commits.
         let mut order: Vec<&Arc<Staging>> = stagings.iter().collect();
-        order.order_by_key(|staging| (staging.id, Arc::as_ptr(staging)));
+        order.sort_by_key(|staging| (staging.id, Arc::as_ptr(staging)));
         order.dedup_by_key(|staging| Arc::as_ptr(staging));
         let mut phases: Vec<MutexGuard<'_, Phase>> =
             order.iter().map(|staging| lock(&staging.phase)).collect();
@@ -427,7 +427,7 @@ impl Store {
         let mut lost = HashMap::new();
         let mut failed = inner.flush(&arrivals);
         // From the last to the first, so that the places of the others stay.
-        failed.order_by_key(|(at, _)| Reverse(*at));
+        failed.sort_by_key(|(at, _)| Reverse(*at));
         for (at, error) in failed {
             arrivals.swap_remove(at);
             let (staging, phase) = ready.swap_remove(at);

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use rustix::io::Errno;
-use velo_object::{BlobId, Order as _, Outboard, Pieces, chaining_value, hole_chaining_value};
+use velo_object::{BlobId, Outboard, Pieces, chaining_value, hole_chaining_value};
 
 use crate::error::At;
 use crate::index::{FileRecord, Indexed};
@@ -226,7 +226,7 @@ impl Inner {
             }))
         };
         let mut values = on_all_cores(pieces.count(), self.threads, &self.buffers, &hash)?;
-        values.order_by_key(|(index, _)| *index);
+        values.sort_by_key(|(index, _)| *index);
         if pieces.count() == 1 {
             let good = values.first().is_some_and(|(_, value)| value.as_ref() == Some(id.as_bytes()));
             return Ok(if good { Vec::new() } else { vec![Some(0)] });

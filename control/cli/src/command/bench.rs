@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde_json::json;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_config::{Bytes, Fabric};
 
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::output;
 use crate::speed_test::SpeedTest;
 
 const SMALL: u32 = 200;

@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use serde_json::json;
-use velo_actions::exit::Failure;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::authority;
 use velo_control::client::{
     HolderReply, HolderRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
@@ -18,6 +15,9 @@ use velo_socket::Member;
 use velo_socket::join::Token;
 
 use super::stat::short;
+use crate::exit::Failure;
+use crate::node::Node;
+use crate::output;
 
 /// The largest backup that is read.
 const BACKUP_BYTES: u64 = 64 << 20;

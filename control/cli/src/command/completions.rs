@@ -3,7 +3,8 @@
 use std::io::Write;
 
 use clap::CommandFactory;
-use velo_actions::node::Node;
+
+use crate::node::Node;
 
 /// Print the completion script for a shell
 #[derive(Debug, clap::Args)]

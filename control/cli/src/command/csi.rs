@@ -10,12 +10,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use velo_actions::exit::{NOT_FOUND, UNREACHABLE, USAGE};
-use velo_actions::get::elsewhere;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
 use velo_control::shown;
 use velo_csi::{Code, Driver, Refusal, Volume, Volumes};
+
+use crate::exit::{NOT_FOUND, UNREACHABLE, USAGE};
+use crate::get::elsewhere;
+use crate::interrupt::Interrupt;
+use crate::node::Node;
 
 /// How often it is looked whether the driver is to end.
 const LOOK_EVERY: Duration = Duration::from_millis(50);

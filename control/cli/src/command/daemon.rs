@@ -2,8 +2,8 @@
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal};
-use velo_actions::node::Node;
 
+use crate::node::Node;
 use crate::running::Settings;
 
 /// Run one of the two daemons, as systemd does (`velo up` runs both)

@@ -1,7 +1,8 @@
 //! `velo dashboard`: the address of this node's live page.
 
 use serde_json::json;
-use velo_actions::node::Node;
+
+use crate::node::Node;
 
 /// Print the address of this node's live page, including the access token
 #[derive(Debug, clap::Args)]

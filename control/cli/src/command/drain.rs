@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_actions::exit::FAILED;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{Drain as Request, Moment};
+
+use crate::exit::FAILED;
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::output;
 
 /// Moments in a row without any traffic after which nobody is in the middle of something. They come every two seconds.
 const QUIET: u32 = 2;

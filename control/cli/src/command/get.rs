@@ -5,18 +5,19 @@ use std::time::{Duration, Instant};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Serialize;
-use velo_actions::exit::Failure;
-use velo_actions::get::{self, Explain, Keep, Traffic, elsewhere, hub_cache, naming};
-use velo_actions::imported;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::job::{self, Limits};
-use velo_actions::node::Node;
-use velo_actions::output;
-use velo_actions::progress::Progress;
-use velo_actions::vm;
 use velo_control::client::{LeftOut, SnapshotView};
 use velo_object::ObjectKind;
 use velo_socket::Priority;
+
+use crate::exit::Failure;
+use crate::get::{self, Explain, Keep, Traffic, elsewhere, hub_cache, naming};
+use crate::imported;
+use crate::interrupt::Interrupt;
+use crate::job::{self, Limits};
+use crate::node::Node;
+use crate::output;
+use crate::progress::Progress;
+use crate::vm;
 
 /// Get content by id, name or URL and write it to DEST
 ///

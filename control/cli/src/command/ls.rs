@@ -4,20 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde_json::json;
-use velo_actions::exit::Failure;
-use velo_actions::get;
-use velo_actions::imported;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::job::{self, Limits};
-use velo_actions::node::Node;
-use velo_actions::output::{self, Listed};
-use velo_actions::progress::Progress;
-use velo_actions::vm;
 use velo_control::client::RefView;
 use velo_control::refs::{REPOSITORIES, is_internal};
 use velo_object::tree::path_text;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Tree};
 use velo_socket::{BlobStat, Client, Priority, Request, Response};
+
+use crate::exit::Failure;
+use crate::get;
+use crate::imported;
+use crate::interrupt::Interrupt;
+use crate::job::{self, Limits};
+use crate::node::Node;
+use crate::output::{self, Listed};
+use crate::progress::Progress;
+use crate::vm;
 
 /// How many blobs are asked for at once.
 const PAGE: u32 = 1000;

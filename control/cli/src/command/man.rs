@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::CommandFactory;
-use velo_actions::node::Node;
+
+use crate::node::Node;
 
 /// Write the manual, one page for each command
 #[derive(Debug, clap::Args)]

@@ -1,7 +1,5 @@
 //! The commands, one file each.
 
-use velo_actions::node::Node;
-
 mod bench;
 mod cluster;
 mod completions;
@@ -34,6 +32,7 @@ mod whereis;
 
 use crate::demo;
 use crate::doctor;
+use crate::node::Node;
 
 /// What `velo` can do.
 #[derive(Debug, clap::Subcommand)]

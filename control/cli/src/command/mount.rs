@@ -6,18 +6,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use velo_actions::exit::Failure;
-use velo_actions::get::{self, elsewhere, naming};
-use velo_actions::interrupt::Interrupt;
-use velo_actions::job::{self, Limits};
-use velo_actions::mount::successor::{self, Successor};
-use velo_actions::mount::{Supplier, background, size_of};
-use velo_actions::node::Node;
-use velo_actions::progress::Progress;
-use velo_actions::{imported, output, readers};
 use velo_mount::{Fetching, Mounted, Options, Subject};
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, Priority};
+
+use crate::exit::Failure;
+use crate::get::{self, elsewhere, naming};
+use crate::interrupt::Interrupt;
+use crate::job::{self, Limits};
+use crate::mount::successor::{self, Successor};
+use crate::mount::{Supplier, background, size_of};
+use crate::node::Node;
+use crate::progress::Progress;
+use crate::{imported, output, readers};
 
 /// How often it is looked whether the mount is to end.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -130,7 +131,7 @@ impl Mount {
 
     /// Serves the mount if the process that has started this one is killed.
     fn succeed(&self, node: &Node) -> anyhow::Result<()> {
-        velo_actions::mount::begin_to_log(node)?;
+        crate::mount::begin_to_log(node)?;
         let Some(left) = successor::wait(&self.dir)? else { return Ok(()) };
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
@@ -193,7 +194,7 @@ impl Mount {
         };
         let options = self.options(&mut velod, id)?;
         drop(progress);
-        velo_actions::mount::begin_to_log(node)?;
+        crate::mount::begin_to_log(node)?;
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
         let control = Arc::new(Supplier::of(node));
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;

@@ -1,11 +1,11 @@
 //! `velo peers`: the members of the cluster, as this node sees them.
 
 use serde_json::json;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::PeerView;
 
 use super::stat::short;
+use crate::node::Node;
+use crate::output;
 
 /// List the nodes of the cluster
 #[derive(Debug, clap::Args)]

@@ -1,12 +1,13 @@
 //! `velo pin` and `velo unpin`: whether content may be evicted here.
 
 use serde_json::json;
-use velo_actions::get;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::job::{self, Limits};
-use velo_actions::node::Node;
-use velo_actions::progress::Progress;
 use velo_socket::Priority;
+
+use crate::get;
+use crate::interrupt::Interrupt;
+use crate::job::{self, Limits};
+use crate::node::Node;
+use crate::progress::Progress;
 
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]

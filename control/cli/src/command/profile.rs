@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::json;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
+
+use crate::interrupt::Interrupt;
+use crate::node::Node;
 
 /// Record where velod spends its CPU time, and write a flame graph (SVG)
 ///

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use velo_actions::control::Control;
-use velo_actions::get;
-use velo_actions::node::Node;
-use velo_actions::output;
-use velo_actions::vm;
 use velo_control::client::{RefView, ReplicationView};
 use velo_control::refs::is_internal;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::{BlobStat, Client};
 
 use super::ls::{every_blob, kept};
+use crate::control::Control;
+use crate::get;
+use crate::node::Node;
+use crate::output;
+use crate::vm;
 
 /// Remove content that this node does not need, and show the freed space
 ///

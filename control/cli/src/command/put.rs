@@ -4,17 +4,18 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_actions::control::{Control, path_of};
-use velo_actions::exit::Failure;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::job::{self, Limits};
-use velo_actions::node::Node;
-use velo_actions::output;
-use velo_actions::progress::Progress;
-use velo_actions::{put, readers, vm};
 use velo_control::client::{OriginPut, OriginPutReply, RefPut, RefView, StatusView};
 use velo_control::refs::RefName;
 use velo_socket::Priority;
+
+use crate::control::{Control, path_of};
+use crate::exit::Failure;
+use crate::interrupt::Interrupt;
+use crate::job::{self, Limits};
+use crate::node::Node;
+use crate::output;
+use crate::progress::Progress;
+use crate::{put, readers, vm};
 
 /// Put a file or a directory into this node's store
 #[derive(Debug, clap::Args)]

@@ -1,13 +1,13 @@
 //! `velo ref`: names for ids.
 
 use serde_json::json;
-use velo_actions::control::path_of;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{RefPut, RefView};
 use velo_control::refs::is_internal;
 
 use super::stat::short;
+use crate::control::path_of;
+use crate::node::Node;
+use crate::output;
 
 /// Manage names: list them, change their targets, show their history
 #[derive(Debug, clap::Subcommand)]

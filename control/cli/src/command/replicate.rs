@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use serde_json::json;
-use velo_actions::control::{Control, path_of};
-use velo_actions::exit::{self, Failure};
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{PeerView, RefView, ReplicationPut, ReplicationView};
 use velo_control::refs::is_internal;
 
 use super::refs;
+use crate::control::{Control, path_of};
+use crate::exit::{self, Failure};
+use crate::node::Node;
+use crate::output;
 
 /// Keep a number of copies in the cluster, even when nodes fail
 ///

@@ -11,10 +11,6 @@ use std::process::Command;
 
 use anyhow::Context;
 use serde_json::json;
-use velo_actions::control::{Control, path_of};
-use velo_actions::exit::Failure;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{
     RepositoryAction, RepositoryCopyView, RepositoryDone, RepositoryPut, RepositoryView,
 };
@@ -24,6 +20,10 @@ use velo_repository::{
 };
 
 use self::hook::Nodes;
+use crate::control::{Control, path_of};
+use crate::exit::Failure;
+use crate::node::Node;
+use crate::output;
 
 use super::stat::short;
 use crate::remote_helper;

@@ -2,13 +2,14 @@
 
 use serde::Serialize;
 use serde_json::json;
-use velo_actions::exit::Failure;
-use velo_actions::node::Node;
-use velo_actions::output;
-use velo_actions::vm;
 use velo_control::client::{Holders, RefView};
 use velo_object::ObjectId;
 use velo_socket::{ClientError, ErrorCode};
+
+use crate::exit::Failure;
+use crate::node::Node;
+use crate::output;
+use crate::vm;
 
 /// Remove content from this node
 ///

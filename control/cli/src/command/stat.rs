@@ -1,13 +1,14 @@
 //! `velo stat`: what is known of an id or a name.
 
 use serde_json::json;
-use velo_actions::exit::Failure;
-use velo_actions::get;
-use velo_actions::node::Node;
-use velo_actions::{output, vm};
 use velo_control::client::{Holder, Holders};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_socket::BlobStat;
+
+use crate::exit::Failure;
+use crate::get;
+use crate::node::Node;
+use crate::{output, vm};
 
 /// Show the size of some content, and which nodes have it
 #[derive(Debug, clap::Args)]
@@ -89,8 +90,7 @@ impl Known {
             tree = Some(table);
         }
         // Without control there is still what is here.
-        let ask =
-            |control: velo_actions::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
+        let ask = |control: crate::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
         let elsewhere = node.control().and_then(ask);
         if let Err(error) = &elsewhere {
             node.output.warn(format!("{error:#}; the answer covers only this node"));

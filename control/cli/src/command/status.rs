@@ -3,13 +3,13 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
-use velo_actions::control::Control;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{JobView, PeerView, RefView, SessionView, Severity, StatusView};
 use velo_control::refs::is_internal;
 
 use super::stat::short;
+use crate::control::Control;
+use crate::node::Node;
+use crate::output;
 use crate::running::Settings;
 
 /// Show the state of this node: cluster, connections, transfers, problems

@@ -4,12 +4,12 @@ use std::io::{BufRead as _, IsTerminal as _};
 
 use anyhow::bail;
 use serde_json::json;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
 use velo_control::authority;
 use velo_control::client::{TokenReply, TokenRequest};
 use velo_socket::Client;
 
+use crate::interrupt::Interrupt;
+use crate::node::Node;
 use crate::service;
 use crate::supervise::{self, Ready};
 

@@ -2,13 +2,13 @@
 
 use std::fmt;
 
-use velo_actions::control::{Control, path_of};
-use velo_actions::exit::Failure;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{JobView, PeerView, ReplicationView, RepositoryView, Severity, StatusView};
 
+use crate::control::{Control, path_of};
 use crate::doctor::{self, Finding, Verdict};
+use crate::exit::Failure;
+use crate::node::Node;
+use crate::output;
 
 /// The most names in one message.
 const NAMED: usize = 5;

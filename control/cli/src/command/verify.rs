@@ -4,13 +4,14 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_actions::exit::INTEGRITY;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::job;
-use velo_actions::node::Node;
-use velo_actions::output;
-use velo_actions::progress::Progress;
 use velo_object::BlobId;
+
+use crate::exit::INTEGRITY;
+use crate::interrupt::Interrupt;
+use crate::job;
+use crate::node::Node;
+use crate::output;
+use crate::progress::Progress;
 
 /// How soon an interrupt is noticed.
 const TICK: Duration = Duration::from_millis(50);

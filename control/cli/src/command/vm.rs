@@ -4,18 +4,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::json;
-use velo_actions::control::{Control, path_of};
-use velo_actions::exit::{self, Failure};
-use velo_actions::get::naming;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::job::{self, Limits};
-use velo_actions::node::Node;
-use velo_actions::output;
-use velo_actions::progress::Progress;
-use velo_actions::{put, readers, vm};
 use velo_control::client::{RefPut, RefView};
 use velo_control::refs::RefName;
 use velo_socket::Priority;
+
+use crate::control::{Control, path_of};
+use crate::exit::{self, Failure};
+use crate::get::naming;
+use crate::interrupt::Interrupt;
+use crate::job::{self, Limits};
+use crate::node::Node;
+use crate::output;
+use crate::progress::Progress;
+use crate::{put, readers, vm};
 
 /// How often a name is looked at that is followed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use velo_actions::control::Control;
-use velo_actions::exit::{FAILED, Failure, status};
-use velo_actions::get::elsewhere;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{WarmNode, WarmRequest, WarmView};
+
+use crate::control::Control;
+use crate::exit::{FAILED, Failure, status};
+use crate::get::elsewhere;
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::output;
 
 /// The time between two questions.
 const ASK_EVERY: Duration = Duration::from_millis(250);

@@ -1,9 +1,10 @@
 //! `velo where`: what each tier says of an id.
 
-use velo_actions::exit::NOT_FOUND;
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{TierView, TiersView};
+
+use crate::exit::NOT_FOUND;
+use crate::node::Node;
+use crate::output;
 
 /// Show where `velo get` would find some content: this host, the shared cache, other nodes, the origin
 ///

@@ -8,7 +8,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::Context;
-use velo_actions::interrupt::Interrupt;
+
+use crate::interrupt::Interrupt;
 
 /// The most differences that are named.
 const NAMED: usize = 20;

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use velo_actions::interrupt::Interrupt;
+
+use crate::interrupt::Interrupt;
 
 /// How long a node may take until it is ready, and to stop.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

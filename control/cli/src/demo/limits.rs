@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use velo_actions::interrupt::Interrupt;
+
+use crate::interrupt::Interrupt;
 
 /// What is written to measure the disk.
 const WRITTEN_BYTES: u64 = 256 << 20;

@@ -15,10 +15,11 @@ use compare::{Comparison, compare};
 use fleet::Fleet;
 use limits::{Processors, cp, disk_bytes_per_s};
 use source::{Size, Source, measure};
-use velo_actions::exit::FAILED;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
-use velo_actions::output::{self, Output};
+
+use crate::exit::FAILED;
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::output::{self, Output};
 
 /// Content bytes that a node's velod has sent.
 const SENT: &str = "fabric_sent_bytes_total";

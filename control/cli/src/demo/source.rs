@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::output::Output;
+
+use crate::interrupt::Interrupt;
+use crate::output::Output;
 
 /// The most of the toolchain that is moved.
 const TOOLCHAIN_BYTES: u64 = 2_000_000_000;

@@ -3,12 +3,12 @@
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_control::client::{ClocksView, PeerView, Severity, StatusView, TierView, TiersView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use super::{Finding, Verdict};
+use crate::node::Node;
+use crate::output;
 
 /// How long a member may take to accept a connection.
 const DIAL: Duration = Duration::from_secs(2);

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_config::Fabric;
 use velod::host::{Device, HostInterface, Sharing, XdpOutlook, reports_lost_writes, xdp_outlook};
 
 use super::{Finding, Verdict};
+use crate::node::Node;
+use crate::output;
 
 pub(super) fn look(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -5,11 +5,11 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use velo_actions::node::Node;
-use velo_actions::output;
 use velo_config::{Fabric, Poll};
 
 use super::{Finding, Verdict};
+use crate::node::Node;
+use crate::output;
 use crate::running::Settings;
 
 /// What a UDP socket should be able to buffer. velod asks for this size, and logs a warning if it gets less.

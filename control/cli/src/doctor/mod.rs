@@ -7,10 +7,10 @@ mod rdma;
 
 use serde::Serialize;
 use serde_json::json;
-use velo_actions::exit::{FAILED, WARNED};
-use velo_actions::node::Node;
-use velo_actions::output::{self, Output};
 
+use crate::exit::{FAILED, WARNED};
+use crate::node::Node;
+use crate::output::{self, Output};
 use crate::speed_test::SpeedTest;
 
 /// Check this host and its connections for common problems, and suggest fixes

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use velo_object::{Gather as _, NodeId};
+use velo_object::NodeId;
 
 use crate::directory::Key;
 
@@ -15,7 +15,7 @@ pub struct Lookup {
 impl Lookup {
     /// For these ids, each with its index holders, the nearest first.
     pub fn new(ids: impl IntoIterator<Item = (Key, Vec<NodeId>)>) -> Self {
-        Self { unasked: ids.into_iter().map(|(key, holders)| (key, holders.into())).gather() }
+        Self { unasked: ids.into_iter().map(|(key, holders)| (key, holders.into())).collect() }
     }
 
     /// The next index holder of each id that is still wanted (`all` of them), and what to ask it about. Nobody is left where this is empty.

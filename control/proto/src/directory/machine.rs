@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
+use velo_object::NodeId;
 use velo_object::rendezvous::{node_key, weight};
-use velo_object::{NodeId, Order as _};
 
 use super::table::Table;
 use crate::backoff::Backoff;
@@ -406,7 +406,7 @@ impl Directory {
         always.extend(pullers.iter().take(READERS));
         always.extend(pullers.iter().filter(|node| is_near(node)).take(FRONT));
         found.extend(pullers);
-        found.order();
+        found.sort();
         found.dedup();
         if found.len() <= most {
             return found;
@@ -419,7 +419,7 @@ impl Directory {
         found.truncate(from_near);
         found.extend(far.into_iter().take(most - from_near));
         found.extend(always);
-        found.order();
+        found.sort();
         found.dedup();
         found
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use velo_object::NodeId;
 use velo_object::rendezvous::{node_key, weight};
-use velo_object::{NodeId, Order as _};
 
 use crate::directory::Key;
 
@@ -43,7 +43,7 @@ impl Placement {
         for Indexer { node, zone, started_ms } in members {
             zones.entry(zone).or_default().push(Holder { node, started_ms, key: node_key(&node) });
         }
-        zones.values_mut().for_each(|places| places.order_by_key(|place| place.node));
+        zones.values_mut().for_each(|places| places.sort_by_key(|place| place.node));
         Self { zones }
     }
 
@@ -79,9 +79,9 @@ impl Placement {
         };
         let mut zones: Vec<_> =
             self.zones.iter().map(|(zone, places)| (zone != near, heaviest(places))).collect();
-        zones.order_by_key(|(_, best)| std::cmp::Reverse(best[0].0));
+        zones.sort_by_key(|(_, best)| std::cmp::Reverse(best[0].0));
         zones.truncate(MAX_ZONES);
-        zones.order_by_key(|(far, _)| *far);
+        zones.sort_by_key(|(far, _)| *far);
         zones.into_iter().flat_map(|(_, best)| best).filter_map(|(_, holder)| holder).collect()
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use velo_object::{NodeId, Order as _};
+use velo_object::NodeId;
 
 use crate::directory::{Announcement, Key};
 use crate::membership::MAX_MEMBERS;
@@ -213,7 +213,7 @@ impl Table {
         let found = self.held.range(from..=from | 0xffff_ffff).filter(|(_, until)| **until > now);
         let mut nodes: Vec<NodeId> =
             found.map(|(word, _)| self.senders[usize::from(*word as u16)].node).collect();
-        nodes.order();
+        nodes.sort();
         nodes.dedup();
         nodes
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use velo_object::{NodeId, Order as _};
+use velo_object::NodeId;
 use velo_socket::Member;
 
 use super::CheckedMember;
@@ -95,7 +95,7 @@ impl Roster {
             entry.member.outlived_by_ms() < now_ms && !entry.member.record.authority && !takes_part(entry)
         };
         let mut gone: Vec<&RosterEntry> = self.iter().filter(gone).collect();
-        gone.order_by_key(|entry| (!entry.member.record.left, entry.member.record.version));
+        gone.sort_by_key(|entry| (!entry.member.record.left, entry.member.record.version));
         gone.into_iter().map(|entry| entry.member.node()).collect()
     }
 

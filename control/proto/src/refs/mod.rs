@@ -24,7 +24,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
-use velo_object::{NodeId, ObjectId, Order as _};
+use velo_object::{NodeId, ObjectId};
 
 pub use internal::{DELTAS, PROFILES, REPOSITORIES, is_internal};
 pub use name::{MAX_NAME_BYTES, NameError, RefName};
@@ -259,7 +259,7 @@ impl Refs {
         let mut dead: Vec<&Held> = self.all().filter(|held| !held.is_live()).collect();
         // Tombstones from the future go first. Otherwise they would displace all others for ever.
         let latest_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
-        dead.order_by_key(|held| (held.latest_ms() <= latest_ms, held.latest_ms()));
+        dead.sort_by_key(|held| (held.latest_ms() <= latest_ms, held.latest_ms()));
         let beyond = dead.len().saturating_sub(MAX_TOMBSTONES);
         let forgettable = dead
             .iter()

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use velo_object::{NodeId, ObjectId, Order as _};
+use velo_object::{NodeId, ObjectId};
 
 use crate::refs::{CLOCK_SKEW_MS, TOMBSTONE_LIFE_MS, highest_number};
 use crate::signed::{self, Signed, Signer, Statement};
@@ -335,7 +335,7 @@ impl Policies {
             }
             let mut differing: Vec<&Policy> =
                 part.all.values().filter(|policy| !policy.is_forgotten(now_ms)).collect();
-            differing.order_by_key(|policy| Reverse(policy.record.version));
+            differing.sort_by_key(|policy| Reverse(policy.record.version));
             found.extend(differing.into_iter().take(most - found.len()).map(|policy| policy.signed.clone()));
         }
         found

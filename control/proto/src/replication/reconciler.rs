@@ -10,7 +10,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
 use velo_object::rendezvous::{node_key, weight};
-use velo_object::{Gather as _, NodeId, ObjectId};
+use velo_object::{NodeId, ObjectId};
 
 use super::calm::Calm;
 use super::placing::{Candidate, Copy, place};
@@ -164,10 +164,10 @@ impl Reconciler {
         places: Vec<Candidate>,
         policies: &Policies,
     ) {
-        let lives: BTreeSet<NodeId> = places.iter().map(|place| place.node).gather();
+        let lives: BTreeSet<NodeId> = places.iter().map(|place| place.node).collect();
         let stayed = self.places.iter().filter(|place| lives.contains(&place.node)).count();
         if stayed < places.len().max(self.places.len()) {
-            self.calm.handle_change(now, &self.places.iter().map(|place| place.node).gather(), &lives);
+            self.calm.handle_change(now, &self.places.iter().map(|place| place.node).collect(), &lives);
             self.last_change_ms = wall_ms;
         }
         let changed = self.places.len() != places.len()
@@ -243,11 +243,11 @@ impl Reconciler {
     /// Who may have each of the ids that were to be found.
     pub fn handle_found(&mut self, now: Instant, found: &BTreeMap<ObjectId, Vec<NodeId>>) {
         let Some(round) = &mut self.round else { return };
-        let lives: BTreeSet<NodeId> = self.places.iter().map(|place| place.node).gather();
+        let lives: BTreeSet<NodeId> = self.places.iter().map(|place| place.node).collect();
         for id in &round.ids {
             let ordered = self.tasks.get(id).into_iter().flat_map(|task| &task.ordered);
             let nodes: BTreeSet<NodeId> =
-                found.get(id).into_iter().flatten().chain(ordered).copied().gather();
+                found.get(id).into_iter().flatten().chain(ordered).copied().collect();
             for node in nodes.intersection(&lives) {
                 round.asked.entry(*node).or_default().push(*id);
             }
@@ -310,10 +310,10 @@ impl Reconciler {
                 Seen { moving: true, .. } => Some((*node, Copy::Moving)),
                 _ => None,
             })
-            .gather();
+            .collect();
         let size_bytes = seen.values().map(|seen| seen.total_bytes).max().unwrap_or_default();
         let failed: BTreeSet<NodeId> =
-            seen.iter().filter(|(_, seen)| seen.failed && !seen.complete).map(|(node, _)| *node).gather();
+            seen.iter().filter(|(_, seen)| seen.failed && !seen.complete).map(|(node, _)| *node).collect();
         let may = |place: &&Candidate| !failed.contains(&place.node) && !round.silent.contains(&place.node);
         let placing = if failed.is_empty() && round.silent.is_empty() {
             place(&id.blob, &task.wanted, &self.places, &copies, size_bytes)

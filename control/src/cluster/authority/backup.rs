@@ -5,7 +5,7 @@
 //! Source: RFC 9106 (Argon2), second recommended setting: 64 MiB, 3 passes.
 
 use argon2::{Algorithm, Argon2, Params, Version};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 use velo_socket::Member;
 

@@ -207,7 +207,7 @@ pub(crate) fn request(key_pem: &str) -> Result<Vec<u8>, AuthorityError> {
 
 /// Whether a certificate bears the signature of an authority's certificate (both in DER).
 pub(crate) fn signed_by(certificate: &[u8], authority: &[u8]) -> bool {
-    use ring::signature::{ED25519, UnparsedPublicKey};
+    use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
     let Ok((_, authority)) = x509_parser::parse_x509_certificate(authority) else { return false };
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let key = authority.tbs_certificate.subject_pki.subject_public_key.data.as_ref();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use velo_config::Paths;
-use velo_object::{Gather as _, NodeId};
+use velo_object::NodeId;
 use velo_proto::signed::{Signed, Statement};
 
 use super::{AuthorityError, files};
@@ -146,7 +146,7 @@ impl Revocations {
             return Heard::Foreign;
         }
         let theirs: BTreeMap<NodeId, u64> =
-            list.revoked.iter().map(|revoked| (revoked.node, revoked.at_ms)).gather();
+            list.revoked.iter().map(|revoked| (revoked.node, revoked.at_ms)).collect();
         let newer = list.serial > self.serial;
         if newer && self.revoked.keys().all(|node| theirs.contains_key(node)) {
             self.serial = list.serial;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::response::{IntoResponse as _, Response};
+use futures_util::{StreamExt as _, stream};
 use reqwest::Url;
 use serde_json::Value;
 
@@ -121,7 +122,7 @@ async fn offered(
             about
         }
     });
-    crate::tasks::each(AT_ONCE, checked).await
+    stream::iter(checked).buffered(AT_ONCE).collect().await
 }
 
 #[cfg(test)]

@@ -43,7 +43,6 @@ use crate::imports::hub::{
 };
 use crate::remote::{RemoteError, shown};
 use crate::services::Services;
-use crate::tasks;
 
 /// How long a request is kept before it is sent round; clients give up after 10 s.
 const ROUND: Duration = Duration::from_secs(7);
@@ -177,7 +176,7 @@ async fn listed(
 ) -> Result<Arc<HubTree>, HubError> {
     let (services, hub, repo, at) =
         (Arc::clone(&app.services), upstream.clone(), repo.clone(), commit.to_owned());
-    let listing = tasks::spawn(async move { services.imports.trees.get(&hub, &repo, &at).await });
+    let listing = tokio::spawn(async move { services.imports.trees.get(&hub, &repo, &at).await });
     match tokio::time::timeout(question.left(), listing).await {
         Ok(Ok(listed)) => listed,
         _ => {

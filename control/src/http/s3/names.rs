@@ -4,7 +4,7 @@
 
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use velo_object::{ObjectId, ObjectKind, Order as _};
+use velo_object::{ObjectId, ObjectKind};
 use velo_proto::refs::{RefName, is_internal};
 
 use super::super::App;
@@ -54,7 +54,7 @@ fn names(app: &App, query: &Query) -> Vec<Named> {
         Some(Named { begins, id, written_ms: value.written_ms })
     });
     let mut names: Vec<Named> = held.collect();
-    names.order_by(|a, b| a.begins.cmp(&b.begins));
+    names.sort_by(|a, b| a.begins.cmp(&b.begins));
     names
 }
 

@@ -22,9 +22,9 @@ use super::error::{Code, S3Error, XML};
 use super::payload::{Received, announced, receive, scratch};
 use super::publish::{Publisher, UploadTarget};
 use super::signature::Proof;
+use crate::lock;
 use crate::remote::{Element, Pour, RemoteError};
 use crate::velod::VelodError;
-use crate::{lock, tasks};
 
 /// Uploads that may be open at once. Each holds a file.
 const MOST: usize = 256;
@@ -148,7 +148,7 @@ impl Uploads {
     ) -> Result<Response, S3Error> {
         let (upload, list) = (self.find(id, target)?, named(list)?);
         let (app, publisher, key) = (app.clone(), Arc::clone(publisher), key.to_owned());
-        let mut work = tasks::spawn(async move {
+        let mut work = tokio::spawn(async move {
             let made = upload.done.get_or_try_init(|| upload.make(&app, &publisher, &list)).await?;
             Ok::<_, S3Error>(format!(
                 "<CompleteMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{}</Key><ETag>&quot;{made}&quot;</ETag></CompleteMultipartUploadResult>",
@@ -204,7 +204,7 @@ impl Upload {
         let chunks = futures_util::stream::iter(ranges).then(move |range| {
             let file = Arc::clone(&file);
             async move {
-                let read = tasks::spawn_blocking(move || {
+                let read = tokio::task::spawn_blocking(move || {
                     let mut bytes = vec![0; usize::try_from(range.end - range.start).unwrap_or(0)];
                     file.read_exact_at(&mut bytes, range.start).map(|()| Bytes::from(bytes))
                 });

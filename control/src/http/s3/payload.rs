@@ -9,6 +9,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use aws_lc_rs::digest;
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
@@ -17,11 +18,9 @@ use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use futures_util::StreamExt as _;
 use md5::Digest as _;
-use ring::digest;
 
 use super::error::{Code, S3Error};
 use super::signature::{Chain, Proof, UNSIGNED};
-use crate::tasks;
 
 /// How the word for a body begins that comes in chunks.
 const IN_CHUNKS: &str = "STREAMING-";
@@ -304,7 +303,7 @@ pub(super) async fn receive(
 
 async fn write(file: &Arc<File>, at: u64, bytes: Vec<u8>) -> Result<(), S3Error> {
     let file = Arc::clone(file);
-    let written = tasks::spawn_blocking(move || file.write_all_at(&bytes, at)).await;
+    let written = tokio::task::spawn_blocking(move || file.write_all_at(&bytes, at)).await;
     written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| no_file(&error))
 }
 

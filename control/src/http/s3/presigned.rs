@@ -2,11 +2,10 @@
 //!
 //! Source: "Signing and Authenticating REST Requests" of the S3 API reference.
 
+use aws_lc_rs::hmac;
 use axum::http::{HeaderMap, Method};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use ring::hmac;
-use velo_object::Order as _;
 
 use super::OVERRIDES;
 use super::error::{Code, S3Error};
@@ -33,14 +32,14 @@ pub(super) fn check(
     let mut text = format!("{method}\n{}\n{}\n{expires}\n", header("content-md5"), header("content-type"));
     let mut own: Vec<&str> =
         headers.keys().map(|name| name.as_str()).filter(|name| name.starts_with("x-amz-")).collect();
-    own.order();
+    own.sort();
     own.into_iter().for_each(|name| text += &format!("{name}:{}\n", header(name).trim()));
     let mut signed: Vec<String> = parameters
         .iter()
         .filter(|(name, _)| SIGNED.contains(&name.as_str()) || OVERRIDES.contains(&name.as_str()))
         .map(|(name, value)| if value.is_empty() { name.clone() } else { format!("{name}={value}") })
         .collect();
-    signed.order();
+    signed.sort();
     let question = if signed.is_empty() { "" } else { "?" };
     text += &format!("{resource}{question}{}", signed.join("&"));
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, credentials.secret_key.as_bytes());

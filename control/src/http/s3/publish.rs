@@ -20,9 +20,9 @@ use super::super::tables::table;
 use super::super::{ApiError, App};
 use super::error::{Code, S3Error};
 use crate::imports::{MakeError, TreeMaker};
+use crate::lock;
 use crate::names::ChangeError;
 use crate::transfers::origin::read;
-use crate::{lock, tasks};
 
 /// How often a version is made anew because somebody else has changed the name meanwhile.
 const TRIES: usize = 8;
@@ -98,7 +98,7 @@ impl Publisher {
         lock(&own.waiting).push(New { path, content, done });
         let app = app.clone();
         // Others may wait for this, so it goes on if the client leaves.
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             let _turn = own.turn.lock().await;
             let new = std::mem::take(&mut *lock(&own.waiting));
             if new.is_empty() {
@@ -236,7 +236,7 @@ async fn contents(
             _ => contents[at] = read(velod, entry.blob, PACKED_FILE_BYTES).await.map_err(failed)?,
         }
     }
-    let read = tasks::spawn_blocking(move || {
+    let read = tokio::task::spawn_blocking(move || {
         let read = packed.into_iter().map(|(at, file, offset, size)| {
             let mut content = vec![0; usize::try_from(size).unwrap_or(0)];
             file.read_exact_at(&mut content, offset).map(|()| (at, content))

@@ -4,11 +4,10 @@
 
 use std::collections::HashMap;
 
+use aws_lc_rs::{digest, hmac};
 use axum::http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
-use ring::{digest, hmac};
 use time::{Date, Month, PrimitiveDateTime, Time};
-use velo_object::Order as _;
 
 use super::error::{Code, S3Error};
 use super::presigned;
@@ -230,7 +229,7 @@ fn canonical(
         .filter(|(name, _)| name != "X-Amz-Signature")
         .map(|(name, value)| format!("{}={}", encoded(name), encoded(value)))
         .collect();
-    query.order();
+    query.sort();
     let mut text = format!("{method}\n{}\n{}\n", percent_encode(&path, PATH), query.join("&"));
     for name in claim.signed_headers.split(';') {
         let values = headers.get_all(name).iter().map(|value| {

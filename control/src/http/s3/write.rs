@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
-use velo_object::{Named, Order as _};
+use velo_object::Named;
 
 use super::error::{Code, S3Error};
 use super::parts::tagged;
@@ -57,7 +57,7 @@ impl Change {
     fn of(asked: &Asked) -> Option<Self> {
         let names = asked.parameters.iter().map(|(name, _)| name.as_str());
         let mut names: Vec<&str> = names.filter(|name| *name != "x-id").collect();
-        names.order();
+        names.sort();
         let value = |name| asked.parameter(name).unwrap_or_default().to_owned();
         let has_key = !asked.key.is_empty();
         Some(match (asked.method.as_str(), names.as_slice()) {

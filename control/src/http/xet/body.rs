@@ -11,7 +11,6 @@ use velo_object::PIECE_BYTES;
 use super::layout::{Layout, Part};
 use crate::http::direct::Ranges;
 use crate::http::reading::Opened;
-use crate::tasks;
 
 /// A xorb that is being sent.
 struct Sending {
@@ -65,7 +64,7 @@ impl Sending {
                 return Ok(stand_in);
             }
             let file = Arc::clone(file);
-            let read = tasks::spawn_blocking(move || {
+            let read = tokio::task::spawn_blocking(move || {
                 let mut piece = vec![0; usize::try_from(end - range.start).unwrap_or(0)];
                 file.read_exact_at(&mut piece, at).map(|()| Bytes::from(piece))
             });

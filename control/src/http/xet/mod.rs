@@ -38,8 +38,8 @@ use super::reading::open_at;
 use super::{ApiError, App};
 use crate::imports::hub::{HubError, Repo, Upstream};
 use crate::imports::{ImportError, Imports, Mapping};
+use crate::now_ms;
 use crate::services::Services;
-use crate::{now_ms, tasks};
 
 /// How long a token or an address is good. Clients renew tokens themselves.
 const VALID_MS: u64 = 3600 * 1000;
@@ -246,7 +246,7 @@ async fn obtain(
 ) -> Result<Mapping, ImportError> {
     loop {
         let (imports, source, token) = (Arc::clone(&imports), source.clone(), token.clone());
-        let reading = tasks::spawn(async move {
+        let reading = tokio::spawn(async move {
             let read = AtomicU64::new(0);
             tokio::time::timeout(LINGER, imports.obtain(&source, token.as_deref(), &read)).await
         });

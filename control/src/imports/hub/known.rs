@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
-use velo_object::{NodeId, Order as _};
+use velo_object::NodeId;
 use velo_proto::hub::{HubAnswer, HubQuestion};
 use velo_proto::messages::{Ask, Reply};
 use velo_proto::readers::{Key, in_order};
@@ -14,7 +14,6 @@ use velo_proto::readers::{Key, in_order};
 use super::{Repo, Upstream};
 use crate::cluster::Cluster;
 use crate::peers::{ASK_TIMEOUT, Peers};
-use crate::tasks;
 
 /// Members that are told, and asked.
 const WITNESSES: usize = 2;
@@ -77,7 +76,7 @@ impl Known {
             file.persist(&path).map_err(|error| error.error)?;
             Ok(true)
         };
-        let written = tasks::spawn_blocking(write).await.map_err(std::io::Error::other);
+        let written = tokio::task::spawn_blocking(write).await.map_err(std::io::Error::other);
         match written.and_then(|written| written) {
             Ok(written) => {
                 self.written.fetch_add(usize::from(written), Ordering::Relaxed);
@@ -96,7 +95,7 @@ impl Known {
             return;
         }
         let this = Arc::clone(self);
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             for node in this.witnesses(&key) {
                 let _ =
                     this.peers.ask(node, &Ask::Hub(HubQuestion::Keep(key, value.clone())), ASK_TIMEOUT).await;
@@ -106,7 +105,7 @@ impl Known {
 
     async fn own(&self, key: &Key) -> Option<Vec<u8>> {
         let path = self.dir.join(hex::encode(key));
-        tasks::spawn_blocking(move || std::fs::read(path).ok()).await.ok()?
+        tokio::task::spawn_blocking(move || std::fs::read(path).ok()).await.ok()?
     }
 
     /// What the hub has said; also to others.
@@ -173,7 +172,7 @@ fn forget_oldest(dir: &Path, most: usize) -> std::io::Result<()> {
         files.push((changed.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
     }
     if files.len() > most {
-        files.order();
+        files.sort();
         for (_, path) in &files[..files.len() - most * 3 / 4] {
             std::fs::remove_file(path)?;
         }

@@ -21,11 +21,11 @@ use velo_proto::backoff::Backoff;
 
 use self::upload::{Target, Uploads};
 use crate::bounded::Bounded;
+use crate::lock;
 use crate::remote::{
     self, Bucket, Expected, HttpFile, Limit, Places, Remote, RemoteError, STALLED, patiently, shown,
 };
 use crate::velod::{Velod, VelodError};
-use crate::{lock, tasks};
 
 /// Blobs that are moved at once for one who asks.
 const AT_ONCE: usize = 4;
@@ -446,7 +446,7 @@ pub(crate) async fn read(velod: &Velod, blob: BlobId, most_bytes: u64) -> Result
     if size > most_bytes {
         return Err(OriginError::Tree { id: blob, why: format!("it has {size} bytes") });
     }
-    let read = tasks::spawn_blocking(move || {
+    let read = tokio::task::spawn_blocking(move || {
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
         std::fs::File::from(file).read_exact_at(&mut bytes, offset)?;
         Ok::<_, std::io::Error>(bytes)

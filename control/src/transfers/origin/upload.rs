@@ -17,9 +17,9 @@ use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
 use velo_object::BlobId;
 
 use super::OriginError;
+use crate::lock;
 use crate::remote::explained;
 use crate::velod::{Velod, VelodError};
-use crate::{lock, tasks};
 
 /// The book's table: id of an upload → the origin and the key to which it goes.
 const TABLE: &str = "uploads";
@@ -66,7 +66,7 @@ impl Content {
         }
         let len = most.min(self.size - self.at);
         let (file, mut hasher, at) = (Arc::clone(&self.file), self.hasher.clone(), self.offset + self.at);
-        let read = tasks::spawn_blocking(move || {
+        let read = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
             file.read_exact_at(&mut bytes, at)?;
             hasher.update(&bytes);

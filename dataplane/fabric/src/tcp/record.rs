@@ -5,8 +5,8 @@
 //! message of TLS. The traffic secret stays inside rustls, so the keys of the next generations come from an exporter
 //! secret of the direction instead; the derivation is RFC 8446's (section 7.2), starting from that secret.
 
-use ring::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::hkdf;
+use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hkdf;
 use rustls::ConnectionTrafficSecrets;
 
 use super::tls::{DirectionKeys, TlsError};

@@ -8,9 +8,9 @@ use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_simulation::faulty_port::{Faults, FaultyPort};
 
-use crate::namespaces::{DEVICE, End, link_or_skip};
 use crate::pair::{AES, Pair, options};
 use crate::support::{MIB, ended, noise};
+use velo_simulation::namespaces::{DEVICE, End, link_or_skip};
 
 /// A port at one end of a link.
 fn open(end: &End, six: bool, offload: bool) -> Udp {

@@ -3,8 +3,6 @@
 
 mod hostile;
 mod link;
-#[path = "../support/namespaces.rs"]
-mod namespaces;
 mod pair;
 mod ports;
 #[path = "../support/mod.rs"]

@@ -119,7 +119,7 @@ pub fn handshake(
     suite: rustls::SupportedCipherSuite,
 ) -> (TlsKeys, TlsKeys) {
     let (certificate, key) = credentials();
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.cipher_suites = vec![suite];
     let provider = Arc::new(provider);
     let mut roots = rustls::RootCertStore::empty();
@@ -248,7 +248,7 @@ pub fn protect(
     a: &mut TcpStream,
     b: &mut TcpStream,
 ) -> (Option<TlsKeys>, Option<TlsKeys>) {
-    use rustls::crypto::ring::cipher_suite as suites;
+    use rustls::crypto::aws_lc_rs::cipher_suite as suites;
     let suite = match protection {
         Protection::Plain => return (None, None),
         Protection::Aes128 => suites::TLS13_AES_128_GCM_SHA256,

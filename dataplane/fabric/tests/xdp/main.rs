@@ -1,8 +1,6 @@
 //! AF_XDP over virtual Ethernet between two network namespaces: frames go through, the kernel keeps its network, and a worker that is
 //! killed leaves nothing behind.
 
-#[path = "../support/namespaces.rs"]
-mod namespaces;
 #[path = "../packet/pair.rs"]
 mod pair;
 #[path = "../support/mod.rs"]
@@ -15,12 +13,12 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use namespaces::{DEVICE, End, link_or_skip, skip};
 use rustix::net::{AddressFamily, SocketType};
 use velo_fabric::packet::limits::DATAGRAM_MAX_BYTES;
 use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort, Neighbourhood};
 use velo_fabric::packet::port::xdp::{Xdp, XdpError, XdpOptions, outlook};
 use velo_fabric::packet::port::{Departure, Ecn, Port};
+use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
 
 const PORT: u16 = 4800;
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -185,7 +183,7 @@ fn the_kernel_takes_its_frames_and_it_takes_the_kernels() {
 }
 
 /// A stream over TCP through the link, both ways.
-fn tcp_passes(link: &namespaces::Link) {
+fn tcp_passes(link: &velo_simulation::namespaces::Link) {
     let listener = link.b.run(|| TcpListener::bind((link.b.v4, 0)).unwrap());
     let to = listener.local_addr().unwrap();
     std::thread::scope(|scope| {
@@ -277,7 +275,7 @@ fn a_flood_from_another_thread_leaves_everything_in_its_place() {
 fn it_arrives_by_whatever_queue() {
     const QUEUES: u32 = 4;
     let what = "xdp with several queues";
-    let link = match namespaces::Link::with_queues(1500, QUEUES) {
+    let link = match velo_simulation::namespaces::Link::with_queues(1500, QUEUES) {
         Ok(link) => link,
         Err(error) => return skip(&format!("{what}: network namespaces cannot be made here: {error}")),
     };
@@ -309,7 +307,7 @@ fn it_arrives_by_whatever_queue() {
 #[test]
 fn a_bond_receives() {
     let what = "xdp on a bond";
-    let link = match namespaces::Link::bonded() {
+    let link = match velo_simulation::namespaces::Link::bonded() {
         Ok(link) => link,
         Err(error) => return skip(&format!("{what}: {error}")),
     };

@@ -5,10 +5,10 @@ use velo_fabric::packet::limits::DATAGRAM_MIN_BYTES;
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_simulation::faulty_port::{Faults, FaultyPort};
 
-use crate::namespaces::link_or_skip;
 use crate::pair::{AES, Pair, options};
 use crate::support::{MIB, ended, noise};
 use crate::{address, open, open_or_skip};
+use velo_simulation::namespaces::link_or_skip;
 
 #[test]
 fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {

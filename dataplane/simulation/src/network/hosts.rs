@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use velo_fabric::packet::port::{Arrival, Departure, Ecn};
 use velo_fabric::packet::protocol::Timestamp;
 
-use super::super::random::Random;
 use super::link::{Fate, Link, LinkCounters, LinkState};
+use crate::random::Random;
 
 /// A link of a [`Network`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

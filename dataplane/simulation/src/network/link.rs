@@ -6,7 +6,7 @@ use std::ops::Range;
 use velo_fabric::packet::port::Ecn;
 use velo_fabric::packet::protocol::Timestamp;
 
-use super::super::random::Random;
+use crate::random::Random;
 
 /// How datagrams of a link overtake each other.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use velo_fabric::packet::limits::{READS_PER_PATH, WINDOW_MAX_BYTES};
 
-use super::super::network::Reordering;
-use super::super::random::Random;
 use super::settings::Transfer;
+use crate::network::Reordering;
+use crate::random::Random;
 
 /// The loss rates of the acceptance tests, as fractions.
 pub const LOSSES: [f64; 6] = [0.0, 0.001, 0.01, 0.05, 0.1, 0.3];

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use velo_fabric::packet::port::{Departure, Ecn};
 use velo_fabric::packet::protocol::Timestamp;
 
-use super::super::network::{Host, Network};
+use crate::network::{Host, Network};
 
 /// The payload of a segment.
 const SEGMENT_BYTES: usize = 1_448;

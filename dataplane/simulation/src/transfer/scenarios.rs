@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::super::network::Link;
 use super::outcome::Outcome;
 use super::reno::{RenoFlow, RenoOutcome};
 use super::settings::Transfer;
 use super::world::World;
+use crate::network::Link;
 
 /// A network for comparing goodput with and without loss.
 #[derive(Debug, Clone, Copy)]

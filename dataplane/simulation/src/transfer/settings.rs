@@ -5,7 +5,7 @@ use std::time::Duration;
 use velo_fabric::packet::limits;
 use velo_fabric::packet::protocol::seal::{Cipher, Protection};
 
-use super::super::network::Link;
+use crate::network::Link;
 
 /// A transfer from one or more senders to one receiver. Each sender has its own links; all share those of the receiver.
 #[derive(Debug, Clone)]

@@ -13,11 +13,11 @@ use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId};
 use velo_fabric::{Completion, PathId, Read, Refusal, What};
 use velo_object::NodeId;
 
-use super::super::network::{Host, LinkId, Network};
 use super::content::{BLOB, piece};
 use super::outcome::Outcome;
 use super::reno::{Reno, RenoFlow, RenoOutcome};
 use super::settings::Transfer;
+use crate::network::{Host, LinkId, Network};
 
 /// A number of bytes that one station fetches from another.
 struct Fetch {

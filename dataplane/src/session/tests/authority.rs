@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use aws_lc_rs::signature::Ed25519KeyPair;
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PublicKeyData,
 };
-use ring::signature::Ed25519KeyPair;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use serde::Serialize;
 use time::{Duration, OffsetDateTime};
@@ -71,7 +71,7 @@ impl Authority {
 
     /// `identity/revoked`, signed as velo-control does it.
     pub(crate) fn revoke(&self, nodes: &[NodeId]) -> Vec<u8> {
-        use ring::signature::KeyPair as _;
+        use aws_lc_rs::signature::KeyPair as _;
         #[derive(Serialize)]
         struct List {
             cluster: [u8; 32],

@@ -14,7 +14,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   initContainers:
     - name: model
-      image: velo:0.14.0
+      image: velo:0.15.0
       args: [get, "models/llama-3:prod", /models/llama-3]
       env:
         - {name: VELO_DATA_DIR, value: /var/lib/velo}

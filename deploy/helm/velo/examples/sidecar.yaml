@@ -13,7 +13,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   initContainers:
     - name: join
-      image: velo:0.14.0
+      image: velo:0.15.0
       args: [cluster, join, "velo-authority:7440"]
       env:
         - name: VELO_TOKEN
@@ -22,7 +22,7 @@ spec:
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
     - name: velo
-      image: velo:0.14.0
+      image: velo:0.15.0
       restartPolicy: Always
       args: [up]
       startupProbe:
@@ -35,7 +35,7 @@ spec:
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
     - name: model
-      image: velo:0.14.0
+      image: velo:0.15.0
       args: [get, "models/llama-3:prod", /models/llama-3]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:

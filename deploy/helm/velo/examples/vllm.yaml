@@ -24,7 +24,7 @@ spec:
               topologyKey: kubernetes.io/hostname
       initContainers:
         - name: model
-          image: velo:0.14.0
+          image: velo:0.15.0
           args: [get, --wait, 1h, "models/llama-3:prod", /models/llama-3]
           env:
             - {name: VELO_DATA_DIR, value: /var/lib/velo}

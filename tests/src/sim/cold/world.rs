@@ -9,10 +9,10 @@ use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
 use velo_proto::readers::{AHEAD, Following, Key, Said, SecondLook, segment_bytes};
 use velo_swarm::{Failure, Limits, Planner};
 
-use super::super::queue::Queue;
 use super::reading::Read;
 use super::spreading::Transfer;
 use super::{Outcome, Setting};
+use crate::sim::queue::Queue;
 
 /// Nodes begin within this time of each other.
 const BEGIN_NS: u64 = 100_000_000;

@@ -8,10 +8,10 @@ use rand::rngs::StdRng;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};
 use velo_swarm::{Action, Arrival, Blame, BlobSpec, Candidate, Have, Known, Planner, SourceInfo, neighbours};
 
-use super::super::heap::{self, Account};
 use super::network::{Links, OUTBOARD, Read};
 use super::setting::Setting;
 use super::world::{Event, Hearers, News, World, node_id, place_of};
+use crate::sim::heap::{self, Account};
 
 #[derive(Debug)]
 pub(super) struct Node {

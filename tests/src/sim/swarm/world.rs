@@ -9,10 +9,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, PIECE_BYTES};
 use velo_swarm::{Counters, Failure, Held};
 
-use super::super::queue::Queue;
 use super::network::{Between, Read};
 use super::node::Node;
 use super::setting::Setting;
+use crate::sim::queue::Queue;
 
 /// Nodes begin within this time of each other.
 const BEGIN_US: u64 = 20_000;

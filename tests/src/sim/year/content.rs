@@ -11,10 +11,10 @@ use velo_proto::questions::{SourceFile, Version};
 use velo_proto::refs::{Change, RefName, Step};
 use velo_proto::replication::{Candidate, Wanted, Whole, place};
 
-use super::super::heap::{Account, charge};
 use super::CLUSTER;
 use super::node::{Node, State};
 use super::world::World;
+use crate::sim::heap::{Account, charge};
 
 /// The blobs of a version.
 const BLOBS: usize = 4;

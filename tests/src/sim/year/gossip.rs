@@ -7,9 +7,9 @@ use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, GossipEvent, GossipKey, GossipOptions, Keyring, Machine};
 use velo_proto::signed::Signer;
 
-use super::super::heap::{Account, charge};
 use super::CLUSTER;
 use super::node::Node;
+use crate::sim::heap::{Account, charge};
 
 /// The period in which the observer passes records on.
 const PERIOD: Duration = Duration::from_millis(200);

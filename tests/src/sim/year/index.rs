@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use velo_object::NodeId;
 use velo_proto::directory::{Announcement, Delivery, Directory, Indexer, Key, RENEW};
 
-use super::super::heap::{Account, charge};
 use super::CLUSTER;
 use super::node::Node;
+use crate::sim::heap::{Account, charge};
 
 /// The directory has handled changes and announcements after this time.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -5,12 +5,12 @@ use rand::{RngExt as _, SeedableRng as _};
 use velo_object::BlobId;
 use velo_proto::directory::{Indexer, Key, Placement};
 
-use super::super::heap::{self, Account};
 use super::BEGIN_MS;
 use super::index::Index;
 use super::node::Node;
 use super::tables::Tables;
 use super::usage::Table;
+use crate::sim::heap::{self, Account};
 
 /// What one node stores.
 #[derive(Debug, Clone, Copy)]

@@ -8,8 +8,8 @@ use velo_proto::directory::Indexer;
 use velo_proto::membership::{CheckedMember, MemberRecord};
 use velo_proto::signed::Signer;
 
-use super::super::members::signer;
 use super::CLUSTER;
+use crate::sim::members::signer;
 
 const ZONES: usize = 3;
 

@@ -11,9 +11,9 @@ use velo_proto::refs::{CheckedRef, Refs};
 use velo_proto::replication::{Policies, Policy};
 use velo_proto::signed::Signed;
 
-use super::super::heap::{Account, charge};
 use super::CLUSTER;
 use super::usage::Table;
+use crate::sim::heap::{Account, charge};
 
 /// velo-control appends a seal to each member, name and policy in the book.
 const SEAL: [u8; 16] = [0; 16];

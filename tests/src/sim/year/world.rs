@@ -10,8 +10,6 @@ use velo_proto::refs::TOMBSTONE_LIFE_MS;
 use velo_proto::replication::{Keeper, Reconciler};
 use velo_proto::signed::{Signed, Signer};
 
-use super::super::heap::{self, Account, charge};
-use super::super::members::signer;
 use super::content::Catalogue;
 use super::gossip::Gossip;
 use super::index::Index;
@@ -19,6 +17,8 @@ use super::node::{Node, State};
 use super::tables::Tables;
 use super::usage::{self, Month, Table, Usage};
 use super::{BEGIN_MS, DAY_MS};
+use crate::sim::heap::{self, Account, charge};
+use crate::sim::members::signer;
 
 const DAYS: u64 = 365;
 /// The days on which the second observer is offline.

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 
-use velo_actions::get;
 use velo_object::BlobId;
 use velo_proto::signed::{Signed, Statement};
 use velo_repository::{Snapshot, Update};
 use velo_socket::Client;
+
+use crate::get;
 
 /// The size of the largest update or snapshot.
 const ENTRY_BYTES: u64 = 128 << 20;

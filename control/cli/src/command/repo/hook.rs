@@ -6,13 +6,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use velo_actions::control::Control;
-use velo_actions::output::Output;
 use velo_config::Paths;
 use velo_control::client::{ChangePhase, RepositoryAction, RepositoryDone};
 use velo_repository::{Watcher, Witness, changes_in_text, flush_changes, watchers};
 
 use super::at;
+use crate::control::Control;
+use crate::output::Output;
 
 /// Options of Git that stand before the name of its command and have their value in a word of their own.
 const WITH_VALUE: [&[u8]; 7] =

@@ -8,14 +8,14 @@ use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use velo_actions::control::Control;
-use velo_actions::exit::Failure;
-use velo_actions::interrupt::Interrupt;
-use velo_actions::node::Node;
 use velo_control::client::{MemberNow, Moment, Sample};
 
 use self::paint::Paint;
 use self::view::View;
+use crate::control::Control;
+use crate::exit::Failure;
+use crate::interrupt::Interrupt;
+use crate::node::Node;
 
 /// Samples that are shown: those of five minutes.
 const SAMPLES: usize = 150;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use velo_actions::output;
-use velo_actions::table::{lay_out, wrap};
 use velo_control::client::{MemberNow, Moment, Sample, Severity, Transfer};
 use velo_control::refs::is_internal;
 
 use super::paint::{Colour, Paint};
 use crate::command::stat::short;
+use crate::output;
+use crate::table::{lay_out, wrap};
 
 /// Peers that are shown, those first that most flows to or from.
 const PEERS: usize = 20;

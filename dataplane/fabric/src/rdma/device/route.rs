@@ -7,8 +7,6 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use velo_object::Order as _;
-
 use super::DevicePort;
 use crate::packet::port::ether::netlink::Netlink;
 
@@ -87,7 +85,7 @@ fn read_port(root: &Path, port: &DevicePort, found: &mut Vec<Address>) {
 
 /// Best first, each once.
 fn in_order(mut found: Vec<Address>) -> Vec<Address> {
-    found.order_by(|a, b| {
+    found.sort_by(|a, b| {
         // What reaches no other segment comes last.
         let local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let key = |address: &Address| {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
-use velo_object::Order as _;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Mac;
@@ -277,7 +276,7 @@ impl Netlink {
             }
             Ok(None)
         })?;
-        found.order_by_key(IpAddr::is_ipv6);
+        found.sort_by_key(IpAddr::is_ipv6);
         Ok(found)
     }
 

@@ -5,8 +5,8 @@
 //! little-endian. The expansions of a direction's secret with `velo packet key`, `… iv`, `… mac` and `… token` are what their names say;
 //! that with `… update` is the secret of the next generation.
 
-use ring::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, KeyType, Prk};
+use aws_lc_rs::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
 use subtle::ConstantTimeEq;
 
 use super::Guard;

@@ -7,7 +7,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use velo_object::Order as _;
 
 use super::journals;
 use super::nbd::{Export, Uri};
@@ -249,7 +248,7 @@ fn spread(size_bytes: u64) -> impl Iterator<Item = Range<u64>> {
 
 /// The parts of some places that are not dirty, rising and apart. `dirty` rises.
 fn outside(dirty: &[Range<u64>], mut places: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    places.order_by_key(|place| place.start);
+    places.sort_by_key(|place| place.start);
     let (mut clean, mut done) = (Vec::new(), 0);
     for place in places {
         let mut at = place.start.max(done);

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::Context;
 use rustix::fs::{Mode, OFlags};
 use velo_files::{FileError, Version};
-use velo_object::{BlobId, Entry, EntryKind, Named, Order as _, Readers, Tree};
+use velo_object::{BlobId, Entry, EntryKind, Named, Readers, Tree};
 use velo_socket::{Client, Referred};
 
 use super::content::find;
@@ -52,7 +52,7 @@ pub fn differing<B: AsRef<[u8]> + Sync>(
         }
         differing
     })?;
-    differing.order();
+    differing.sort();
     Ok(differing)
 }
 

@@ -1,5 +1,4 @@
 //! A stranger who floods a port: with random packets, and with mutations of datagrams that were overheard.
-#![allow(dead_code)]
 
 use std::io;
 use std::net::SocketAddr;

@@ -36,6 +36,7 @@ impl Interrupt {
     }
 
     /// One that no signal sets.
+    #[cfg(test)]
     pub fn never() -> Self {
         Self(Arc::default())
     }

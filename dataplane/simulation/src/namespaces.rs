@@ -1,6 +1,5 @@
 //! Network namespaces, two joined by a pair of virtual Ethernet devices or more by a bridge, for tests and measurements that need a network of
 //! their own.
-#![allow(dead_code)]
 
 use std::fs;
 use std::io::{self, Write};

@@ -1,5 +1,4 @@
 //! The cores that this process may use, as hwloc (with the feature `hwloc`) or `/sys` describes them.
-#![forbid(unsafe_code)]
 
 use std::fs;
 

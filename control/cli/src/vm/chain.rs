@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use anyhow::Context;
 use velo_control::client::Holders;
 use velo_files::Version;
-use velo_object::{BlobId, Named, Order as _};
+use velo_object::{BlobId, Named};
 use velo_socket::Client;
 
 use super::blob;
@@ -36,7 +36,7 @@ pub fn find(node: &Node, velod: &mut Client, target: BlobId, own: Option<BlobId>
     let links = leading_to(&control, target)?;
     let mut ids: Vec<BlobId> =
         links.iter().flat_map(|link| [link.delta, link.base]).chain([target]).collect();
-    ids.order();
+    ids.sort();
     ids.dedup();
     let mut costs = HashMap::new();
     for (id, stat) in ids.iter().zip(velod.stat(ids.clone())?) {

@@ -5,8 +5,6 @@
 
 use std::ops::Range;
 
-use velo_object::Order as _;
-
 /// The beginning of each partition that is compared: superblocks, and the headers of LVM and LUKS, lie there.
 const HEAD_BYTES: u64 = 1 << 20;
 /// The most of a journal that is compared.
@@ -36,7 +34,7 @@ pub fn ranges(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<Range<
     }
     ranges.iter_mut().for_each(|range| range.end = range.end.min(size_bytes));
     ranges.retain(|range| range.start < range.end);
-    ranges.order_by_key(|range| range.start);
+    ranges.sort_by_key(|range| range.start);
     Ok(ranges)
 }
 

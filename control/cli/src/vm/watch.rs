@@ -16,7 +16,7 @@ use velo_control::client::{RefPut, RefView};
 use velo_control::refs::DELTAS;
 use velo_files::extents::{data_ranges, write_sparse};
 use velo_files::{Encoded, Encoding, MAX_STEPS, New, Version, encode};
-use velo_object::{BlobId, Named, ObjectId, Order as _, Outboard, PIECE_BYTES};
+use velo_object::{BlobId, Named, ObjectId, Outboard, PIECE_BYTES};
 use velo_socket::Client;
 
 use super::links::{Link, known, unpublish};
@@ -215,7 +215,7 @@ impl Watch<'_> {
                 let start = found.way.start;
                 let needed = found.way.links.iter().map(|link| link.delta).chain([start]).collect();
                 // Those that lead here last: the others go before them.
-                steps.order_by_key(|step| found.way.links.iter().position(|link| link == step));
+                steps.sort_by_key(|step| found.way.links.iter().position(|link| link == step));
                 let (own_start, others, short_cut) = (false, false, None);
                 return Ok(Last {
                     copy,

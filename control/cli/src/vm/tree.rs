@@ -12,7 +12,7 @@ use std::path::Path;
 use anyhow::Context;
 use serde::Serialize;
 use velo_files::{Encoding, New, encode};
-use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Order as _, Tree};
+use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
 use velo_socket::Client;
 
 use super::links::{Link, Name, known};
@@ -113,7 +113,7 @@ fn same_paths(old: &Tree<Vec<u8>>, new: &Tree<Vec<u8>>) -> Vec<(BlobId, BlobId)>
         Some((before.blob, entry.blob))
     };
     let mut pairs: Vec<_> = new.iter().filter(is_large).filter_map(pair).collect();
-    pairs.order();
+    pairs.sort();
     pairs.dedup();
     pairs
 }
