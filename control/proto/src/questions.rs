@@ -74,7 +74,7 @@ pub enum Fetching {
     InSegments,
     /// Others come first; so many bytes of all that is read here have come.
     Queued(u64),
-    /// It reads, and its origin puts it off. Releases before 0.2 take this for silence, and ask the next reader.
+    /// It reads, and its origin puts it off. Nodes of 0.1.0 take this for silence, and ask the next reader.
     Waiting {
         /// So many bytes have come.
         read_bytes: u64,

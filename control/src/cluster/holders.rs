@@ -153,7 +153,7 @@ impl Admission {
             let release = release.unwrap_or_default();
             let name = self.cluster.name_of(&node);
             AuthorityError::Refused(format!(
-                "{name} (release {release}) did not take the authority; it must run, and releases before 0.3 cannot hold a copy: {why}"
+                "{name} (release {release}) did not take the authority; it must run, and release 0.1.0 cannot hold a copy: {why}"
             ))
         };
         match self.cluster.peers.ask(node, &ask, CALL_TIMEOUT).await {

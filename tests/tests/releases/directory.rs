@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{CertificateParams, KeyPair};
@@ -13,22 +12,12 @@ use velo_tests::content::{listing, random_file, same_file};
 use velo_tests::repository::{Author, git};
 use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 
-use crate::released::{RELEASES, Release};
+use crate::archive::{DISKS, IN_PLACE, unpack};
+use crate::released::{FIRST, RELEASES, Release};
 use crate::text;
 
-/// The node whose directory was kept with a release; not started.
-fn node_of(release: &Release, within: &Path) -> Node {
-    let node = Node::new(within, &Settings::default());
-    let data = node.dir.join("data");
-    std::fs::create_dir(&data).expect("a data directory");
-    let mut unpack = Command::new("tar");
-    unpack.args(["-xz", "--strip-components=1", "--no-same-owner", "-C", text(&data), "-f"]);
-    assert!(unpack.arg(release.file("node.tar.gz")).status().expect("tar starts").success());
-    node
-}
-
-/// Everything that the directory of release 0.1.0 had, as that release tells it.
-fn assert_complete(node: &Node) {
+/// Checks everything that the archived node contains.
+fn assert_complete(release: &Release, node: &Node) {
     let ids = |answer: serde_json::Value, list: &str| -> BTreeMap<String, String> {
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
         let items = answer[list].as_array().expect("a list").clone();
@@ -55,6 +44,18 @@ fn assert_complete(node: &Node) {
     assert_eq!(policies.as_array().map(Vec::len), Some(1), "{policies}");
     wait_until("its copy is there", || node.json(&["replicate", "status"])["policies"][0]["present"] == 1);
     assert!(node.socket().pins().expect("velod answers").len() > 1, "the pin and what the policy keeps");
+    if release.version != FIRST.version {
+        let (source, copy) = (node.dir.join(IN_PLACE), node.dir.join("copy"));
+        let hash = blake3::hash(&std::fs::read(&source).expect("the file in place"));
+        node.ok(&["get", &format!("blob:{hash}"), text(&copy)]);
+        assert!(same_file(&source, &copy));
+        std::fs::remove_file(copy).expect("removed");
+        for disk in DISKS {
+            let is_blob = |path: &PathBuf| path.metadata().is_ok_and(|file| file.len() > 1 << 20);
+            assert!(everything(&node.dir.join(disk)).keys().any(is_blob), "{disk} has content");
+        }
+    }
+    assert_eq!(node.json(&["status"])["status"]["authority"], true);
     node.ok(&["verify"]);
     assert_eq!(node.counter("pieces_received_total"), 0);
 }
@@ -77,13 +78,13 @@ fn assert_repository(node: &Node) {
 fn a_directory_of_a_release_opens_with_one_command() {
     for release in &RELEASES {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut node = node_of(release, scratch.path());
+        let mut node = unpack(release, scratch.path());
         node.up(&[]);
-        assert_complete(&node);
+        assert_complete(release, &node);
         node.stop();
         // What this tree has written there, it reads as well.
         node.up(&[]);
-        assert_complete(&node);
+        assert_complete(release, &node);
         assert_repository(&node);
     }
 }
@@ -92,7 +93,7 @@ fn a_directory_of_a_release_opens_with_one_command() {
 fn a_directory_whose_certificate_has_ended_opens_too() {
     for release in &RELEASES {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut node = node_of(release, scratch.path());
+        let mut node = unpack(release, scratch.path());
         let files = Paths::new(node.dir.join("data"));
         let key = std::fs::read_to_string(files.node_key()).expect("a key");
         let request =
@@ -108,7 +109,7 @@ fn a_directory_whose_certificate_has_ended_opens_too() {
             let expires = node.json(&["status"])["status"]["certificate_expires_ms"].as_u64();
             expires.is_some_and(|expires| u128::from(expires) > now.as_millis())
         });
-        assert_complete(&node);
+        assert_complete(release, &node);
     }
 }
 
@@ -132,7 +133,7 @@ fn everything(dir: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, blake3::Hash)> {
 #[test]
 fn a_directory_of_a_later_release_is_refused_and_stays_as_it_is() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let node = node_of(&RELEASES[0], scratch.path());
+    let node = unpack(&RELEASES[0], scratch.path());
     let data = node.dir.join("data");
     std::fs::write(data.join("format"), format!("{}\n9.8.7\n", FORMAT + 1)).expect("written");
     let before = everything(&data);
@@ -170,7 +171,7 @@ fn releases_open_what_this_tree_has_written() {
 
 fn assert_opens(release: &Release, executable: PathBuf) {
     let scratch = tempfile::tempdir().expect("a directory");
-    let mut node = node_of(release, scratch.path());
+    let mut node = unpack(release, scratch.path());
     node.up(&[]);
     let file = scratch.path().join("file");
     random_file(&file, 1, 3 << 20);
@@ -178,7 +179,7 @@ fn assert_opens(release: &Release, executable: PathBuf) {
     node.stop();
     node.executable = Some(executable);
     node.up(&[]);
-    assert_complete(&node);
+    assert_complete(release, &node);
     let dest = scratch.path().join("dest");
     node.ok(&["get", &id, text(&dest)]);
     assert!(same_file(&file, &dest));
@@ -187,7 +188,7 @@ fn assert_opens(release: &Release, executable: PathBuf) {
 /// Release 0.1.0 does not know the hooks of this tree: docs/compatibility.md says how they are taken away.
 #[test]
 fn repositories_take_pushes_after_a_return_to_the_first_release() {
-    let Some(executable) = RELEASES[RELEASES.len() - 1].executable() else { return };
+    let Some(executable) = FIRST.executable() else { return };
     if !has_program("git") {
         return skip("repositories after a return to the first release: git is missing");
     }

@@ -1,9 +1,10 @@
 //! What was released goes on working: commands, answers, routes, metrics, the configuration, data directories, and nodes of an earlier release in one
 //! cluster with those of this tree.
 //!
-//! Each folder here describes a release; docs/compatibility.md says how one is added.
+//! Each folder here describes a release; docs/development.md says how one is added.
 
 mod answers;
+mod archive;
 mod commands;
 mod directory;
 mod manual;

@@ -61,11 +61,11 @@ impl<'a> Fleet<'a> {
         });
     }
 
-    /// Starts a node again as one of this tree.
-    fn upgrade(&self, at: usize) {
+    /// Starts a node again with a newer program; `None` is that of this tree.
+    fn upgrade(&self, at: usize, newer: Option<PathBuf>) {
         let mut node = self.nodes[at].write().expect("no panic on another thread");
         // The new program looks at the node while the old one runs. Warnings are no wonder here.
-        node.executable = None;
+        node.executable = newer;
         let checked = node.run(&["--json", "upgrade", "--check"]);
         let said = String::from_utf8_lossy(&checked.stdout).into_owned();
         assert!(matches!(checked.status.code(), Some(0 | 6)) && said.contains("the node runs"), "{said}");
@@ -81,12 +81,17 @@ fn kept(node: &Node) -> Option<usize> {
     policies.iter().all(|policy| policy["present"].is_u64() && as_asked(policy)).then_some(policies.len())
 }
 
+/// Upgrades each release to the next one, and the newest to this tree.
 fn upgrade_in_order(order: [usize; NODES]) {
-    RELEASES.iter().for_each(|release| upgrade(release, order));
+    let mut newer = None;
+    for release in &RELEASES {
+        let Some(executable) = release.executable() else { return };
+        upgrade(release, executable.clone(), newer, order);
+        newer = Some(executable);
+    }
 }
 
-fn upgrade(release: &Release, order: [usize; NODES]) {
-    let Some(executable) = release.executable() else { return };
+fn upgrade(release: &Release, executable: PathBuf, newer: Option<PathBuf>, order: [usize; NODES]) {
     if !has_program("git") {
         return skip("mixed clusters: git is missing");
     }
@@ -139,7 +144,7 @@ fn upgrade(release: &Release, order: [usize; NODES]) {
         });
         let finish = Finish(&done);
         for (step, at) in order.into_iter().enumerate() {
-            fleet.upgrade(at);
+            fleet.upgrade(at, newer.clone());
             // Each pair, both ways, of which one may be older than the other.
             for from in 0..NODES {
                 let to = (from + 1 + step % 2) % NODES;

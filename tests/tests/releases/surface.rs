@@ -84,18 +84,14 @@ fn configurations_mean_what_they_meant() {
     for release in &RELEASES {
         let path = release.file("velo.toml");
         let text = std::fs::read_to_string(&path).expect("its default configuration");
-        let mut read = Config::from_toml(&path, &text).expect("each of its keys is known");
-        // An exception in docs/compatibility.md.
-        if release.version == "0.11.0" {
-            assert_eq!(std::mem::take(&mut read.store.direct_io), velo_config::DirectIo::Off);
-        }
+        let read = Config::from_toml(&path, &text).expect("each of its keys is known");
         assert_eq!(read, Config::default(), "a default of release {} is another one now", release.version);
     }
 }
 
 /// Writes the files of a release: what `VELO_RELEASED` offers goes to the folder that `VELO_RECORD` names.
 #[test]
-#[ignore = "describes a new release: docs/compatibility.md says how"]
+#[ignore = "describes a new release: docs/development.md says how"]
 fn record() {
     let variable = |name: &str| std::env::var_os(name).unwrap_or_else(|| panic!("{name} is not set"));
     let (velo, to) = (variable("VELO_RELEASED"), variable("VELO_RECORD"));
@@ -111,4 +107,5 @@ fn record() {
         let text: String = lines.into_iter().map(|line| line + "\n").collect();
         std::fs::write(to.join(file), text).expect("written");
     }
+    crate::archive::record(velo.to_owned(), &to.join("node.tar.gz"));
 }

@@ -12,9 +12,8 @@ use crate::output;
 
 /// The most names in one message.
 const NAMED: usize = 5;
-/// What nodes of earlier releases cannot do in a cluster with later ones, and since which release.
-const LATER: [(Release, &str); 1] =
-    [(Release(0, 2), "cannot get directories with private files from upgraded nodes")];
+/// All releases, the oldest first. Nodes work in one cluster if no release lies between their versions.
+const RELEASES: [Release; 2] = [Release(0, 1), Release(0, 14)];
 
 /// Check whether this node can be upgraded now, and list the steps to take first
 ///
@@ -41,9 +40,9 @@ impl Release {
         Some(Self(numbers.next()??, numbers.next()??))
     }
 
-    /// Whether nodes of both releases work in one cluster.
-    fn is_next_to(self, other: Self) -> bool {
-        self.0 == other.0 && self.1.abs_diff(other.1) <= 1
+    /// The next release that a node of this version must run on its way to `target`.
+    fn step_towards(self, target: Self) -> Option<Self> {
+        RELEASES.into_iter().find(|&release| self < release && release < target)
     }
 }
 
@@ -140,7 +139,7 @@ fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 /// Compares the releases of the members with this one: what was found, and the remedy.
-fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, &'static str)> {
+fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
     let there = peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
     let there: Vec<(&PeerView, Release)> =
         there.filter_map(|peer| Some((peer, Release::of(&peer.version)?))).collect();
@@ -153,24 +152,21 @@ fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, &'static s
         names.peek().is_some().then(|| named(names))
     };
     let mut found = Vec::new();
-    if let Some(names) = those(&|release| !release.is_next_to(own)) {
-        found.push((
-            Verdict::Warning,
-            format!("not compatible with {own}: {names}"),
-            "upgrade all nodes to each release in between first",
-        ));
+    for step in RELEASES {
+        if let Some(names) = those(&|release| release.step_towards(own) == Some(step)) {
+            found.push((
+                Verdict::Warning,
+                format!("not compatible with {own}: {names}"),
+                format!("upgrade all nodes to {step} first"),
+            ));
+        }
     }
     if let Some(names) = those(&|release| release > own) {
         found.push((
             Verdict::Warning,
             format!("newer than {own}: {names}"),
-            "install the newer release here",
+            "install the newer release here".to_owned(),
         ));
-    }
-    for (since, what) in LATER {
-        if let Some(names) = those(&|release| release < since && since <= own) {
-            found.push((Verdict::Hint, format!("these nodes {what}: {names}"), "upgrade them soon"));
-        }
     }
     found
 }
@@ -233,20 +229,28 @@ mod tests {
 
     #[test]
     fn releases_next_to_each_other_are_compatible() {
-        let found = |own, versions: &[&str]| -> Vec<(Verdict, String)> {
-            let peers: Vec<PeerView> =
-                versions.iter().map(|version| peer(version, version, "alive")).collect();
-            members(own, &peers).into_iter().map(|(verdict, found, _)| (verdict, found)).collect()
+        let found = |own, version: &str| -> Vec<String> {
+            let findings = members(own, &[peer("a", version, "alive")]);
+            findings.into_iter().map(|(_, found, remedy)| format!("{found}; {remedy}")).collect()
         };
-        assert_eq!(found(Release(0, 3), &["0.3.0", "0.3.7", "0.2.9"]), []);
-        let apart = found(Release(0, 3), &["0.1.0", "0.2.0"]);
-        assert_eq!(apart[0], (Verdict::Warning, "not compatible with 0.3: 0.1.0".to_owned()));
+        assert!(found(Release(0, 14), "0.1.0").is_empty());
+        assert!(found(Release(0, 15), "0.14.3").is_empty());
+        assert!(found(Release(0, 15), "0.15.0").is_empty());
         assert_eq!(
-            found(Release(0, 2), &["0.3.1-dev"]),
-            [(Verdict::Warning, "newer than 0.2: 0.3.1-dev".to_owned())]
+            found(Release(0, 15), "0.1.0"),
+            ["not compatible with 0.15: a; upgrade all nodes to 0.14 first"]
         );
-        assert_eq!(found(Release(0, 2), &["0.1.0"])[0].0, Verdict::Hint, "it cannot do everything");
-        assert_eq!(found(Release(1, 0), &["0.9.0"])[0].0, Verdict::Warning);
-        assert_eq!(members(Release(0, 9), &[peer("a", "0.1.0", "left"), peer("own", "0.1.0", "alive")]), []);
+        assert_eq!(
+            found(Release(0, 15), "0.16.1-dev"),
+            ["newer than 0.15: a; install the newer release here"]
+        );
+        assert_eq!(members(Release(0, 15), &[peer("a", "0.1.0", "left"), peer("own", "0.1.0", "alive")]), []);
+    }
+
+    #[test]
+    fn the_releases_are_those_of_the_changelog() {
+        let changelog = include_str!("../../../../CHANGELOG.md");
+        let headings = changelog.lines().rev().filter_map(|line| line.strip_prefix("## "));
+        assert_eq!(headings.filter_map(Release::of).collect::<Vec<_>>(), RELEASES);
     }
 }

@@ -144,7 +144,7 @@ impl Directory {
     }
 
     /// Makes the announcements later than `stamp_ms`, which this node may have used before its clock was set back. A time that is more than
-    /// a day ahead is ignored, because members up to release 0.8 refuse such announcements.
+    /// a day ahead is ignored, because members of release 0.1.0 refuse such announcements.
     pub fn begin_after(&mut self, stamp_ms: u64, wall_ms: u64) {
         if stamp_ms <= wall_ms.saturating_add(CLOCK_SKEW_MS) {
             self.last_ms = stamp_ms.max(self.last_ms);

@@ -70,7 +70,7 @@ impl Revocations {
         Self { cluster, authority, serial: 0, revoked: BTreeMap::new(), signed: None, others: Vec::new() }
     }
 
-    /// What `identity/revoked` says: the current list, and behind it those with further nodes. Releases before 0.3 read the first only. A file that does not
+    /// What `identity/revoked` says: the current list, and behind it those with further nodes. Release 0.1.0 reads the first only. A file that does not
     /// verify is an error: going on without it would let a revoked node in.
     ///
     /// # Errors
