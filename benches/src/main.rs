@@ -1,7 +1,7 @@
 //! Measures Velo: `velo-benches AREA [--quick] [--json]`.
 //!
 //! Every figure is a row, compared with something measured in the same run on the same machine. A full run writes
-//! `benches/results/AREA.md`, one with `--only` renews its rows there; the exit status is 1 if a row misses its bar.
+//! `benches/results/AREA.md`. The exit status is 1 if a row misses its bar.
 #![deny(unsafe_code)]
 
 mod chart;
@@ -99,7 +99,7 @@ struct Arguments {
     only: Option<String>,
 }
 
-/// Cargo, without what `cargo run` says of this program: the crate `ring`, and whatever uses it, would be built again for that.
+/// Cargo, without the variables that `cargo run` sets for this program. Build scripts that watch them would run again.
 fn cargo() -> std::process::Command {
     let mut cargo = std::process::Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     for (name, _) in std::env::vars_os() {

@@ -134,10 +134,9 @@ impl Report {
         self.rows.iter().all(|row| row.ok)
     }
 
-    /// Writes the section of this kind of processor in `benches/results/AREA.md`. Where only a part was measured, its rows there are renewed, or
-    /// added. A quick run leaves the file alone.
+    /// Writes the section of this kind of processor in `benches/results/AREA.md`. Only a full run does so.
     pub fn write(&self, area: &str) -> anyhow::Result<()> {
-        if self.rows.is_empty() || self.quick {
+        if self.rows.is_empty() || self.quick || self.only.is_some() {
             return Ok(());
         }
         let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("results");
@@ -149,19 +148,13 @@ impl Report {
             )
         });
         let processor = machine::processor();
-        let text = with_section(&old, &processor, |old| self.section(old));
+        let text = with_section(&old, &processor, &self.section());
         Ok(fs::write(file, text)?)
     }
 
-    fn section(&self, old: Option<&str>) -> String {
+    fn section(&self) -> String {
         let measured = format!("{}: {}", machine::today(), machine::describe());
         let rows: Vec<String> = self.rows.iter().map(table_line).collect();
-        if let (Some(only), Some(old)) = (&self.only, old) {
-            let note = format!("\nRows of `--only {only:?}` were measured on ");
-            let kept: Vec<&str> =
-                old.split_inclusive("\n\n").filter(|part| !part.starts_with(&note[1..])).collect();
-            return format!("{}{note}{measured}.\n", renewed(kept.concat().trim_end(), &rows));
-        }
         let mut text = format!(
             "Measured on {measured}.\n\n| what | value | unit | against | ratio | floor | goal | ok |\n|---|---|---|---|---|---|---|---|\n{}\n",
             rows.join("\n")
@@ -174,13 +167,13 @@ impl Report {
     }
 }
 
-/// The text with a new section under this heading. `make` gets the old one. Other sections stay.
-fn with_section(text: &str, heading: &str, make: impl FnOnce(Option<&str>) -> String) -> String {
+/// The text with a new section under this heading. Other sections stay.
+fn with_section(text: &str, heading: &str, section: &str) -> String {
     let mut parts: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
     let head = format!("{heading}\n\n");
     match parts.iter_mut().skip(1).find(|part| part.starts_with(&head)) {
-        Some(part) => *part = format!("{head}{}", make(Some(&part[head.len()..]))),
-        None => parts.push(format!("{head}{}", make(None))),
+        Some(part) => *part = format!("{head}{section}"),
+        None => parts.push(format!("{head}{section}")),
     }
     parts.join("\n## ")
 }
@@ -200,26 +193,6 @@ fn table_line(row: &Row) -> String {
     )
 }
 
-/// The text with these rows in the place of those that measured the same, or at the end of its table. A row that begins with "the same" belongs to the one before it.
-fn renewed(text: &str, rows: &[String]) -> String {
-    let follows = |line: &str| line.starts_with("| the same");
-    let name = |line: &str| line.split('|').nth(1).map(str::to_owned);
-    let mut lines: Vec<&str> = text.lines().collect();
-    for group in rows.chunk_by(|_, next| follows(next)) {
-        let known = lines.iter().position(|line| name(line).is_some() && name(line) == name(&group[0]));
-        let place = match known {
-            Some(at) => at..at + 1 + lines[at + 1..].iter().take_while(|line| follows(line)).count(),
-            None => {
-                let end =
-                    lines.iter().rposition(|line| line.starts_with('|')).map_or(lines.len(), |at| at + 1);
-                end..end
-            }
-        };
-        lines.splice(place, group.iter().map(String::as_str));
-    }
-    lines.join("\n") + "\n"
-}
-
 fn line(row: &Row) -> String {
     let number = |value: Option<f64>| value.map_or_else(String::new, |value| format!("{value:.2}"));
     format!(
@@ -237,22 +210,14 @@ fn line(row: &Row) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{renewed, with_section};
+    use super::with_section;
 
     #[test]
     fn results_of_other_processors_stay() {
-        let one = with_section("# area\n", "one", |old| format!("{old:?}\n"));
-        let two = with_section(&one, "two", |_| "2\n".into());
-        assert_eq!(two, "# area\n\n## one\n\nNone\n\n## two\n\n2\n");
-        let again = with_section(&two, "one", |old| format!("{}1\n", old.unwrap_or_default()));
-        assert_eq!(again, "# area\n\n## one\n\nNone\n1\n\n## two\n\n2\n");
-    }
-
-    #[test]
-    fn rows_of_a_part_take_the_place_of_the_old_ones() {
-        let old = "# area\n\n| what | value |\n|---|---|\n| a | 1 |\n| the same: b | 2 |\n| c | 3 |\n| the same: b | 4 |\n";
-        let rows = ["| c | 5 |".to_owned(), "| the same: d | 6 |".to_owned(), "| unknown | 7 |".to_owned()];
-        let new = "# area\n\n| what | value |\n|---|---|\n| a | 1 |\n| the same: b | 2 |\n| c | 5 |\n| the same: d | 6 |\n| unknown | 7 |\n";
-        assert_eq!(renewed(old, &rows), new);
+        let one = with_section("# area\n", "one", "0\n");
+        let two = with_section(&one, "two", "2\n");
+        assert_eq!(two, "# area\n\n## one\n\n0\n\n## two\n\n2\n");
+        let again = with_section(&two, "one", "1\n");
+        assert_eq!(again, "# area\n\n## one\n\n1\n\n## two\n\n2\n");
     }
 }
