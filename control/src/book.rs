@@ -2,6 +2,9 @@
 //!
 //! A value that this node has verified ends with a seal of 16 bytes, which readers of the value ignore. Sealed values are not verified again, so a
 //! start with 100,000 names is fast. Values without a valid seal (for example from an earlier release) are verified.
+//!
+//! Tables that change often are kept by velod so that a node has one database and one way to flush it.
+//! Secrets, and data that must be readable without velod, are files.
 
 use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, Roster};

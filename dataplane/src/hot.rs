@@ -1,5 +1,8 @@
 //! Pieces that peers ask for again and again, in memory: the disk is read for them once. The kernel keeps files in memory, too, but it has to make
 //! room for whatever else this host does, and what it keeps is copied for each peer that is not reached by plain TCP.
+//!
+//! The cache is off unless `store.hot_memory` is set. It is ordinary memory: RDMA copies a piece into
+//! registered memory for each loan.
 
 use std::fs::File;
 use std::num::NonZeroUsize;

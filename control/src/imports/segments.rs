@@ -3,6 +3,9 @@
 //! So all nodes read a file together, segments spread while the rest is still being read, and the failure of a node costs little. Every node that
 //! wants the file joins the segments in order as they arrive. At the end its id is known, and its digest must match the one that the server gives.
 //! Only then can the file be read.
+//!
+//! Segments are blobs so that they are verified, spread and resumed like all others. In return, a node writes
+//! a large file twice, and keeps its segments for two minutes for later readers.
 
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};

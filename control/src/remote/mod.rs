@@ -205,7 +205,7 @@ impl Remote {
     }
 }
 
-/// TLS to the outside is that of `ring`, as everywhere in Velo: whoever opens a connection calls this before.
+/// Installs the cryptography provider of rustls. Call this before opening a TLS connection to another service.
 pub(crate) fn provide_tls() {
     static ONCE: Once = Once::new();
     // Where somebody has chosen a provider already, that one will do.

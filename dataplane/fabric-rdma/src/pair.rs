@@ -1,4 +1,7 @@
 //! A reliable-connected queue pair.
+//!
+//! Memory windows are deallocated before their queue pair is destroyed. Those of soft-RoCE hold a reference
+//! to it, and the other order takes most of a minute.
 
 use std::ffi::c_int;
 use std::mem::zeroed;

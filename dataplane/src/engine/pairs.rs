@@ -2,6 +2,8 @@
 //!
 //! A device takes its time to make, connect and destroy a queue pair, so tasks do it and the engine goes on meanwhile. One pair is made
 //! for each port that reaches the peer: pieces go over the path with the fewest reads outstanding, so a slower one gets fewer.
+//!
+//! One pair for each port is enough, because a device keeps 32 READs of it in flight.
 
 use std::fmt;
 use std::sync::Arc;

@@ -7,6 +7,9 @@
 //! - Holders of content that many ask for at once also announce it by gossip.
 //!
 //! This module decides; `velo-control` carries it out.
+//!
+//! When members change, holders announce their content again. Index holders hand nothing over: a dead one
+//! could not, and its entries may be out of date.
 
 mod announcement;
 mod lookup;

@@ -1,5 +1,10 @@
 //! The protocol of the packet fabric: reliable, authenticated reads over datagrams, controlled by the receiver. It has neither socket nor
 //! clock: callers pass in time, datagrams and random numbers, and fetch the results by `poll_*`.
+//!
+//! The receiver owns all reliability. A CREDIT names the segments that may be sent, which acknowledges the
+//! others, and a lost segment is granted again. So the sender needs only one timer, for idle slots. It sends
+//! READY when it has the bytes of a read without credit, so that the window is not spent on reads that wait
+//! for a buffer.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,7 @@
 //! One queue of a device as a [`FramePort`]. Each burst of frames is one call of the plugin.
+//!
+//! Payloads are copied into the frames of the device. External buffers need several segments for each frame,
+//! which memif of DPDK 22.11 damages.
 #![allow(unsafe_code)]
 
 use std::fmt;

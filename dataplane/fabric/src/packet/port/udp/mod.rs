@@ -4,6 +4,8 @@
 //! Sockets that share one port ([`Udp::group`]) are told apart by the low byte of the path's number in each datagram.
 //! Where every worker may have a port of its own, [`Udp::bind`] is faster: the kernel joins datagrams that differ in no
 //! address, so that joining is off in a group of several.
+//!
+//! A socket leaves its epoll set while its thread is busy, because wake-ups cost the sender 5 % of its time.
 
 mod message;
 mod places;

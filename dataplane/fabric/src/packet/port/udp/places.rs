@@ -1,4 +1,8 @@
 //! Remembers which datagrams of a message were received directly at their destination.
+//!
+//! Payloads of trusted paths are received in place if they have at least 4 KiB; for smaller ones a copy is
+//! faster. The endpoint predicts their locations, and a datagram that arrives instead is copied out again. So
+//! a buffer may hold unchecked bytes, but only in ranges that have not arrived yet.
 
 use std::ops::Range;
 

@@ -2,6 +2,9 @@
 //! traffic.
 //!
 //! An XDP program selects UDP for one address and port. The kernel removes the program when the process ends, also after `kill -9`.
+//!
+//! One worker serves all queues of an interface. Receive-side scaling picks the queue, so a worker for each
+//! queue would lose the frames that arrive at another.
 
 mod bpf;
 mod interface;

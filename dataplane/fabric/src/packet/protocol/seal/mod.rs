@@ -2,6 +2,13 @@
 //! trusted mode: by anybody who has not seen the path's token), and nothing comes out of it twice.
 //!
 //! No call allocates or blocks.
+//!
+//! Keys change with the packet number, every 2^22 packets, so an update needs no agreement between the sides.
+//!
+//! On a trusted path, payloads have no CRC32C where the UDP checksum of the kernel covers them or the device
+//! is shared memory (memif, vhost). The READ of the reader allows that. Summing cold memory takes 38 % of a
+//! sender's time, and TCP has no better check. BLAKE3 finds the remaining damage, for which the peer is then
+//! blamed. Other ports keep the CRC, and headers always have one.
 
 mod keys;
 mod opener;
