@@ -85,7 +85,16 @@ pub fn record(executable: PathBuf, archive: &Path) {
     let mut node = Node::new(&dir, &Settings { executable, ..with_disks(&dir) });
     let founder = &mut cluster.nodes[0];
     let token = founder.json(&["cluster", "token"])["token"].as_str().expect("a token").to_owned();
-    node.up(&["--join", &founder.listen().expect("it listens").to_string(), "--token", &token]);
+    // The tree goes to the first disk. The second one is added afterwards, and gets the image.
+    let one_disk = format!("store.dirs={}", text(&dir.join(DISKS[0])));
+    node.up(&[
+        "--set",
+        &one_disk,
+        "--join",
+        &founder.listen().expect("it listens").to_string(),
+        "--token",
+        &token,
+    ]);
     wait_until("the node holds the authority", || {
         founder.run(&["cluster", "authority", "add", &node.id()]).status.success()
     });
@@ -97,6 +106,8 @@ pub fn record(executable: PathBuf, archive: &Path) {
     }
     node.ok(&["put", text(&tree), "--name", "models/test:1"]);
     node.ok(&["replicate", "models/test:1", "--copies", "1"]);
+    node.stop();
+    node.up(&[]);
 
     let mut content = compressible("image");
     fs::write(&image, &content).expect("written");
