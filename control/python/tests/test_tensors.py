@@ -1,3 +1,4 @@
+import itertools
 import json
 import os
 import resource
@@ -9,10 +10,12 @@ import numpy
 import pytest
 from cluster import received_bytes, wait_until
 from conftest import Put
+from safetensors import SafetensorError, deserialize
 from safetensors.numpy import load_file, save_file
 
 import velo
 from velo import Node
+from velo.safetensors import read_header
 
 
 @pytest.fixture(scope="module")
@@ -120,20 +123,49 @@ def test_wrong_files_are_refused(put: Put, first: Node, tmp_path: Path, new_name
 
 def test_torch(put: Put, first: Node, model: Path, expected: Dict[str, Any], new_name: str) -> None:
     torch = pytest.importorskip("torch")
+    from safetensors.torch import load_file as load
     from safetensors.torch import save_file as save
 
     put(model, new_name)
     found = velo.load_file(new_name, "torch", node=first)
     assert_same({name: tensor.numpy() for name, tensor in found.items()}, expected)
-    kinds = ["bfloat16", "float8_e4m3fn", "float8_e5m2", "bool", "int16", "complex64"]
+    kinds = ["bfloat16", "float8_e4m3fn", "float8_e5m2", "float8_e4m3fnuz", "float8_e5m2fnuz", "bool", "int16", "complex64"]
     tensors = {kind: torch.arange(7).to(getattr(torch, kind)) for kind in kinds}
     tensors.update(scalar=torch.tensor(5.0), empty=torch.empty(0, 3))
+    tensors["packed"] = torch.arange(6, dtype=torch.uint8).reshape(2, 3).view(torch.float4_e2m1fn_x2)
     file = model.parent / "kinds.safetensors"
     save(tensors, file)
-    found = velo.load_file(velo.put(file, node=first), "torch", node=first)
-    for name, tensor in tensors.items():
-        assert (found[name].dtype, found[name].shape) == (tensor.dtype, tensor.shape)
-        assert found[name].view(torch.uint8).tolist() == tensor.view(torch.uint8).tolist() if tensor.dim() else True
+    published = model.parent / "published.safetensors"
+    velo.get(velo.publish(tensors, new_name, node=first), published, node=first)
+    for found in (velo.load_file(velo.put(file, node=first), "torch", node=first), load(published)):
+        for name, tensor in tensors.items():
+            assert (found[name].dtype, found[name].shape) == (tensor.dtype, tensor.shape)
+            assert found[name].view(torch.uint8).tolist() == tensor.view(torch.uint8).tolist() if tensor.dim() else True
+
+
+@pytest.mark.parametrize("kind", ["F4", "F6_E2M3", "F6_E3M2", "F8_E4M3FNUZ", "F8_E5M2FNUZ", "BF16"])
+def test_sizes_are_checked_as_by_safetensors(kind: str) -> None:
+    accepted = 0
+    for rows, columns, size in itertools.product(range(4), range(5), range(13)):
+        header = json.dumps({"w": {"dtype": kind, "shape": [rows, columns], "data_offsets": [0, size]}}).encode()
+        content = struct.pack("<Q", len(header)) + header + bytes(size)
+        try:
+            deserialize(content)  # type: ignore[no-untyped-call]
+        except SafetensorError:
+            with pytest.raises(velo.InvalidError):
+                read_header(memoryview(content))
+        else:
+            assert read_header(memoryview(content))[0].shape == (rows, columns)
+            accepted += size > 0
+    assert accepted
+
+
+@pytest.mark.parametrize(("kind", "length", "remedy"), [("F4", 6, "framework='torch'"), ("F6_E2M3", 4, "velo.open")])
+def test_numpy_refuses_packed_types(first: Node, tmp_path: Path, kind: str, length: int, remedy: str) -> None:
+    header = json.dumps({"w": {"dtype": kind, "shape": [length], "data_offsets": [0, 3]}}).encode()
+    (tmp_path / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + bytes(3))
+    with pytest.raises(velo.InvalidError, match=remedy):
+        velo.load_file(velo.put(tmp_path, node=first), node=first)
 
 
 def test_a_stream_that_ends_early_ends_its_transfer(put: Put, second: Node, tmp_path: Path, new_name: str) -> None:

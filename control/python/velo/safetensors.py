@@ -4,30 +4,45 @@ from __future__ import annotations
 
 import json
 import math
-from typing import Any, BinaryIO, Callable, Dict, List, Mapping, NamedTuple, Tuple
+from typing import Any, BinaryIO, Callable, Dict, List, Mapping, NamedTuple, Optional, Tuple
 
 from .errors import InvalidError
 
 _HEADER_BYTES = 100_000_000
-# Sizes of the elements, and what numpy and torch call them.
+
+
+class _Type(NamedTuple):
+    """The size of a value, and the name of the type in numpy and torch, if they have one."""
+
+    bits: int
+    name: Optional[str]
+    packed: int = 1
+    """Values per element of a tensor. The shape in a header counts values."""
+
+
 _TYPES = {
-    "BOOL": (1, "bool", "bool"),
-    "U8": (1, "uint8", "uint8"),
-    "I8": (1, "int8", "int8"),
-    "U16": (2, "uint16", "uint16"),
-    "I16": (2, "int16", "int16"),
-    "U32": (4, "uint32", "uint32"),
-    "I32": (4, "int32", "int32"),
-    "U64": (8, "uint64", "uint64"),
-    "I64": (8, "int64", "int64"),
-    "F16": (2, "float16", "float16"),
-    "BF16": (2, "bfloat16", "bfloat16"),
-    "F32": (4, "float32", "float32"),
-    "F64": (8, "float64", "float64"),
-    "C64": (8, "complex64", "complex64"),
-    "F8_E4M3": (1, "float8_e4m3fn", "float8_e4m3fn"),
-    "F8_E5M2": (1, "float8_e5m2", "float8_e5m2"),
-    "F8_E8M0": (1, "float8_e8m0fnu", "float8_e8m0fnu"),
+    "BOOL": _Type(8, "bool"),
+    "U8": _Type(8, "uint8"),
+    "I8": _Type(8, "int8"),
+    "U16": _Type(16, "uint16"),
+    "I16": _Type(16, "int16"),
+    "U32": _Type(32, "uint32"),
+    "I32": _Type(32, "int32"),
+    "U64": _Type(64, "uint64"),
+    "I64": _Type(64, "int64"),
+    "F16": _Type(16, "float16"),
+    "BF16": _Type(16, "bfloat16"),
+    "F32": _Type(32, "float32"),
+    "F64": _Type(64, "float64"),
+    "C64": _Type(64, "complex64"),
+    "F8_E4M3": _Type(8, "float8_e4m3fn"),
+    "F8_E5M2": _Type(8, "float8_e5m2"),
+    "F8_E8M0": _Type(8, "float8_e8m0fnu"),
+    "F8_E4M3FNUZ": _Type(8, "float8_e4m3fnuz"),
+    "F8_E5M2FNUZ": _Type(8, "float8_e5m2fnuz"),
+    "F6_E2M3": _Type(6, None),
+    "F6_E3M2": _Type(6, None),
+    "F4": _Type(4, "float4_e2m1fn_x2", packed=2),
 }
 
 
@@ -81,7 +96,7 @@ def _described(name: str, told: Dict[str, Any], base: int) -> Described:
     shape = tuple(int(length) for length in told["shape"])
     if told["dtype"] not in _TYPES:
         raise ValueError(f"{name} has the unknown type {told['dtype']}")
-    if start < 0 or min(shape, default=0) < 0 or end - start != math.prod(shape) * _TYPES[told["dtype"]][0]:
+    if start < 0 or min(shape, default=0) < 0 or 8 * (end - start) != math.prod(shape) * _TYPES[told["dtype"]].bits:
         raise ValueError(f"{name} has {end - start} bytes, which is not what its shape takes")
     return Described(name, told["dtype"], shape, base + start, base + end)
 
@@ -91,7 +106,7 @@ def write(file: BinaryIO, tensors: Mapping[str, Any]) -> None:
 
     Equal names, types and shapes give equal places, so that versions of the same weights can be compared.
     """
-    names = {numpy: name for name, (_, numpy, _) in _TYPES.items()}
+    names = {kind.name: name for name, kind in _TYPES.items()}
     header: Dict[str, Any] = {}
     at = 0
     # Large elements first: then all lie where the processor expects them.
@@ -100,8 +115,11 @@ def write(file: BinaryIO, tensors: Mapping[str, Any]) -> None:
         kind = str(tensors[name].dtype).replace("torch.", "")
         if kind not in names:
             raise InvalidError(f"safetensors has no type {kind} for {name}", "invalid")
-        size = math.prod(tensors[name].shape) * tensors[name].dtype.itemsize
-        header[name] = {"dtype": names[kind], "shape": list(tensors[name].shape), "data_offsets": [at, at + size]}
+        shape, packed = list(tensors[name].shape), _TYPES[names[kind]].packed
+        size = math.prod(shape) * tensors[name].dtype.itemsize
+        if packed > 1:
+            shape[-1:] = [math.prod(shape[-1:]) * packed]
+        header[name] = {"dtype": names[kind], "shape": shape, "data_offsets": [at, at + size]}
         at += size
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
@@ -135,17 +153,19 @@ def _numpy() -> Make:
     import numpy
 
     def make(file: Mapped, tensor: Described) -> Any:
-        size, name, _ = _TYPES[tensor.type]
+        name, size, shape = _elements(tensor)
+        if _TYPES[tensor.type].packed > 1:
+            raise InvalidError(f"numpy has no packed type {tensor.type} for {tensor.name}: use framework='torch'", "invalid")
+        kind = name
         if not hasattr(numpy, name):
             try:
                 import ml_dtypes
-            except ImportError:
-                message = f"numpy has no type {name} for {tensor.name}: install ml_dtypes, or use framework='torch'"
+
+                kind = getattr(ml_dtypes, name)
+            except (ImportError, AttributeError):
+                message = f"numpy has no type {name} for {tensor.name}: install or update ml_dtypes, or use framework='torch'"
                 raise InvalidError(message, "invalid") from None
-            kind = numpy.dtype(getattr(ml_dtypes, name))
-        else:
-            kind = numpy.dtype(name)
-        return numpy.frombuffer(_aligned(file, tensor, size), kind).reshape(tensor.shape)
+        return numpy.frombuffer(_aligned(file, tensor, size), kind).reshape(shape)
 
     return make
 
@@ -154,16 +174,25 @@ def _torch() -> Make:
     import torch
 
     def make(file: Mapped, tensor: Described) -> Any:
-        size, _, name = _TYPES[tensor.type]
+        name, size, shape = _elements(tensor)
         kind = getattr(torch, name, None)
         if kind is None:
             message = f"this release of torch has no type {name} for {tensor.name}: install a newer one"
             raise InvalidError(message, "invalid")
         if tensor.start == tensor.end:
-            return torch.empty(tensor.shape, dtype=kind)
-        return torch.frombuffer(_aligned(file, tensor, size), dtype=kind).reshape(tensor.shape)
+            return torch.empty(shape, dtype=kind)
+        return torch.frombuffer(_aligned(file, tensor, size), dtype=kind).reshape(shape)
 
     return make
+
+
+def _elements(tensor: Described) -> Tuple[str, int, Tuple[int, ...]]:
+    """Returns the type name, the bytes per element and the shape that a tensor has in a framework."""
+    (bits, name, packed), shape = _TYPES[tensor.type], tensor.shape
+    if name is None or (packed > 1 and shape[-1] % packed):
+        message = f"numpy and torch cannot represent {tensor.name} ({tensor.type}, {shape}): read its bytes with velo.open"
+        raise InvalidError(message, "invalid")
+    return name, bits * packed // 8, (*shape[:-1], shape[-1] // packed) if shape else ()
 
 
 def _aligned(file: Mapped, tensor: Described, size: int) -> Any:
