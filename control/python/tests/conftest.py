@@ -80,3 +80,12 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def new_name(request: pytest.FixtureRequest) -> str:
     """A name that no other test uses."""
     return f"tests/{os.urandom(4).hex()}-{request.node.name.partition('[')[0]}"
+
+
+@pytest.fixture(autouse=True)
+def token_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    """Hides the developer's Hugging Face token, and returns the path for that of a test."""
+    for name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_HUB_DISABLE_IMPLICIT_TOKEN"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("HF_TOKEN_PATH", str(tmp_path / "token"))
+    return tmp_path / "token"

@@ -8,7 +8,7 @@ import json
 import os
 import threading
 from pathlib import Path
-from typing import Any
+from typing import Any, Optional
 
 COMMIT = "0" * 40
 
@@ -22,8 +22,8 @@ def git_id(path: Path) -> str:
     return digest.hexdigest()
 
 
-def hub(folder: Path) -> http.server.ThreadingHTTPServer:
-    """Serves a folder as `org/model`. The kernel sends the files."""
+def hub(folder: Path, token: Optional[str] = None) -> http.server.ThreadingHTTPServer:
+    """Serves a folder as `org/model`, which is private if it has a token. The kernel sends the files."""
     ids = {path.name: git_id(path) for path in folder.iterdir()}
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -36,6 +36,9 @@ def hub(folder: Path) -> http.server.ThreadingHTTPServer:
             self.answer(with_body=True)
 
         def answer(self, with_body: bool) -> None:
+            if token and self.headers["Authorization"] != f"Bearer {token}":
+                self.send_error(401)
+                return
             if self.path.startswith("/api/"):
                 paths = sorted(folder.iterdir())
                 answer: Any = {"id": "org/model", "sha": COMMIT, "siblings": [{"rfilename": path.name} for path in paths]}

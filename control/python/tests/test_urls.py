@@ -7,7 +7,7 @@ from hub import hub
 from safetensors.numpy import load_file, save_file
 
 import velo
-from velo import Node, Progress
+from velo import Node, Progress, hub_token
 
 
 def test_content_elsewhere(monkeypatch: pytest.MonkeyPatch, first: Node, tmp_path: Path) -> None:
@@ -32,3 +32,21 @@ def test_content_elsewhere(monkeypatch: pytest.MonkeyPatch, first: Node, tmp_pat
     with pytest.raises(velo.NotFoundError):
         velo.open(f"{url}/files/nothing", node=first)
     server.shutdown()
+
+
+def test_precedence_of_tokens(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    files = {"HOME": ".cache/huggingface/token", "XDG_CACHE_HOME": "huggingface/token", "HF_HOME": "token", "HF_TOKEN_PATH": ""}
+    for variable in files:
+        monkeypatch.delenv(variable, raising=False)
+    for variable, path in files.items():
+        monkeypatch.setenv(variable, str(tmp_path / variable))
+        assert hub_token.find() is None
+        file = tmp_path / variable / path
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"{variable}\n")
+        assert hub_token.find() == variable
+    monkeypatch.setenv("HF_HUB_DISABLE_IMPLICIT_TOKEN", "true")
+    assert hub_token.find() is None
+    for variable in ("HUGGING_FACE_HUB_TOKEN", "HF_TOKEN"):
+        monkeypatch.setenv(variable, variable)
+        assert hub_token.find() == variable

@@ -8,6 +8,7 @@ import time
 from typing import Any, List, NamedTuple, Optional
 from urllib.parse import quote
 
+from . import hub_token
 from .errors import CancelledError, NotFoundError, UnreachableError, VeloError, from_code
 from .node import Node
 from .progress import OnProgress, Progress
@@ -31,6 +32,8 @@ class Source(NamedTuple):
     node: Node
     wait: float = PATIENCE_S
     progress: Optional[OnProgress] = None
+    token: Optional[str] = None
+    """The token for ``hf://`` URLs. None selects the user's token, and an empty one sends none."""
 
     def tell(self, done: int, total: int, waiting: Optional[str] = None) -> None:
         """Calls the callback, if there is one."""
@@ -75,7 +78,8 @@ def import_url(source: Source, url: str) -> str:
     """Brings what a URL names here, and gives its id."""
     request = {"url": url}
     if url.startswith("hf://"):
-        hub, token = os.environ.get("HF_ENDPOINT"), os.environ.get("HF_TOKEN")
+        hub = os.environ.get("HF_ENDPOINT")
+        token = hub_token.find() if source.token is None else source.token
         # The node may answer like the hub itself: then it knows which one is behind it.
         if hub and source.node.is_hub(hub):
             hub = None
