@@ -51,12 +51,13 @@ def test_links_lead_to_files(put: Put, second: Node, tmp_path: Path, new_name: s
     (tmp_path / "link").symlink_to("blobs/a")
     (tmp_path / "folder").symlink_to("blobs")
     (tmp_path / "outside").symlink_to("../elsewhere")
+    (tmp_path / "absolute").symlink_to("/nothing/here")
     (tmp_path / "odd\\name é").write_text("odd")
     put(tmp_path, new_name)
     for path in ("link", "folder/a", "./blobs/../link"):
         assert velo.open(f"{new_name}/{path}", node=second).read() == b"found"
     assert velo.open(f"{new_name}/odd\\name é", node=second).read() == b"odd"
-    for path in ("outside", "nothing", "link/a"):
+    for path in ("outside", "absolute", "nothing", "link/a"):
         with pytest.raises(velo.NotFoundError):
             velo.open(f"{new_name}/{path}", node=second)
     with pytest.raises(velo.InvalidError, match="directory"):

@@ -1,12 +1,14 @@
+import os
 from pathlib import Path
 from typing import Any, Dict
+from unittest import mock
 
 import fsspec
 import pytest
 from conftest import Put
 
 import velo
-from velo import Node
+from velo import Node, trees
 
 
 @pytest.fixture(scope="module")
@@ -89,3 +91,58 @@ def test_datasets_reads_versions_by_their_ids(first: Node, tmp_path: Path, monke
         id = velo.put(tmp_path / "data")
         found = datasets.load_dataset("csv", data_files=f"velo://{id}/part.csv", cache_dir=str(tmp_path / "cache"))
         assert found["train"][0] == {"version": version}
+
+
+def test_opening_a_file_reads_no_table(put: Put, second: Node, tmp_path: Path, new_name: str) -> None:
+    expected = {"empty": b"", "large": os.urandom(300_000), "odd\\x41 é?#%": b"odd", os.fsdecode(b"\xff"): b"no UTF-8"}
+    for name, content in expected.items():
+        (tmp_path / name).write_bytes(content)
+    (tmp_path / "link").symlink_to("large")
+    put(tmp_path, new_name)
+    files = fsspec.filesystem("velo", data_dir=second.data_dir)
+    with mock.patch.object(trees.Tree, "read", wraps=trees.Tree.read) as read:
+        assert {name: files.cat_file(f"{new_name}/{name}") for name in expected} == expected
+        assert read.call_count == 0
+        # Links, listings and velo.open share one copy of the table.
+        assert files.cat_file(f"{new_name}/link") == velo.open(f"{new_name}/large", node=second).read() == expected["large"]
+        assert len(files.ls(new_name)) == 5
+        with pytest.raises(FileNotFoundError):
+            files.open(f"{new_name}/nothing")
+        assert read.call_count == 1
+
+
+def test_the_least_recently_used_table_is_dropped(first: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trees, "_MAX_CACHED_ENTRIES", 1)
+    monkeypatch.setattr(trees, "_MIN_CACHED_TABLES", 2)
+    ids = []
+    for _ in range(3):
+        (tmp_path / "file").write_bytes(os.urandom(8))
+        ids.append(velo.put(tmp_path, node=first))
+    with mock.patch.object(trees.Tree, "read", wraps=trees.Tree.read) as read:
+        for index in (0, 1, 0, 2, 0, 1):
+            velo.open(f"{ids[index]}/file", node=first).close()
+    assert [call.args[1] for call in read.call_args_list] == [*ids, ids[1]]
+
+
+def test_the_modification_time_is_that_of_the_name(first: Node, tmp_path: Path, new_name: str) -> None:
+    files, name = fsspec.filesystem("velo", data_dir=first.data_dir), f"{new_name}/data:v1"
+    for version in range(2):
+        (tmp_path / "file").write_text(str(version))
+        id = velo.put(tmp_path, name, node=first)
+        updated_ms = first.ask("GET", f"/v1/refs/{name}")["updated_ms"]
+        for path in (f"velo://{name}/file", name, new_name, ""):
+            assert round(files.modified(path).timestamp() * 1000) == updated_ms
+        assert files.modified(f"{id}/file").timestamp() == 0
+    with pytest.raises(FileNotFoundError):
+        files.modified(f"{name}/nothing")
+
+
+def test_duckdb_reads_each_version_of_a_name(first: Node, tmp_path: Path, new_name: str) -> None:
+    """Only `tests/run --full` installs DuckDB."""
+    database = pytest.importorskip("duckdb").connect()
+    database.register_filesystem(fsspec.filesystem("velo", data_dir=first.data_dir))
+    for version in range(3):
+        database.sql(f"copy (select {version} as version) to '{tmp_path}/part.parquet'")
+        id = velo.put(tmp_path, new_name, node=first)
+        for root in (new_name, id):
+            assert database.sql(f"select * from read_parquet('velo://{root}/*.parquet')").fetchall() == [(version,)]

@@ -130,7 +130,7 @@ def open(
         return File(bring(source, place.id))
     if not place.path:
         raise InvalidError(f"{what} is a directory: open {what}/PATH", "invalid")
-    return File(open_in(source, Tree.read(source, place.id), place.path))
+    return File(open_in(source, Tree.cached(source, place.id), place.path))
 
 
 def open_in(source: Source, tree: Tree, path: str) -> Extent:

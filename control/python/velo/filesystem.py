@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from datetime import datetime, timezone
 from typing import Any, Dict, List, Optional, Union
 
 from fsspec.spec import AbstractFileSystem
@@ -31,7 +32,6 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def __init__(self, data_dir: Optional[StrPath] = None, wait: float = PATIENCE_S, **options: Any) -> None:
         super().__init__(**options)
         self._source = Source(Node(data_dir), wait)
-        self._trees: Dict[str, Tree] = {}
 
     def info(self, path: str, **_: Any) -> Info:
         """What is known of a file or a directory. Names of directories end where their path begins."""
@@ -41,7 +41,7 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
         try:
             place = transfers.find(self._source, path)
         except FileNotFoundError:
-            if any(name.startswith(f"{path}/") for name in self._names()):
+            if self._refs_below(path):
                 return _directory(path)
             raise
         if place.id.startswith("blob:") and not place.path:
@@ -50,11 +50,23 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return _file(path, int(answer.headers["Content-Length"]), place.id)
         if not place.path:
             return _directory(path)
-        tree = self._tree(place.id)
+        tree = Tree.cached(self._source, place.id)
         entry = tree.entries.get(place.path)
         if entry is not None and entry.kind == "directory":
             return _directory(path)
         return _info(path, contents.follow(self._source, tree, place.path))
+
+    def modified(self, path: str) -> datetime:
+        """Returns the time at which the name in a path was last set. Ids never change, and give the epoch."""
+        path, node = self._strip_protocol(path).strip("/"), self._source.node
+        refs = self._refs_below(path) if self.info(path)["type"] == "directory" else []
+        # A common prefix of names is a directory without being a name.
+        with contextlib.suppress(NotFoundError, InvalidError):
+            root = path.removesuffix(transfers.find(self._source, path).path).rstrip("/")
+            name = node.ask("GET", "/v1/resolve", query={"what": root}).get("name")
+            if name:
+                refs.append(node.ask("GET", f"/v1/refs/{in_url(name)}"))
+        return datetime.fromtimestamp(max((ref["updated_ms"] for ref in refs), default=0) / 1000, timezone.utc)
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> Union[List[Info], List[str]]:
         """The entries of a directory."""
@@ -64,14 +76,12 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _children(self, path: str) -> List[Info]:
         below = f"{path}/" if path else ""
-        names = self._names()
         found: Dict[str, Info] = {}
-        for name, id in names.items():
-            if name.startswith(below):
-                first, slash, _ = name[len(below) :].partition("/")
-                is_file = not slash and id.startswith("blob:")
-                # The size of a file is known to those who have it: only `info` asks them.
-                found[first] = _file(name, None, id) if is_file else _directory(below + first)
+        for ref in self._refs_below(path):
+            first, slash, _ = ref["name"][len(below) :].partition("/")
+            is_file = not slash and ref["id"].startswith("blob:")
+            # The size of a file is known to those who have it: only `info` asks them.
+            found[first] = _file(ref["name"], None, ref["id"]) if is_file else _directory(below + first)
         try:
             place = transfers.find(self._source, path) if path else None
         except FileNotFoundError:
@@ -81,15 +91,13 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if place is not None:
             if place.id.startswith("blob:"):
                 return [*found.values()] or [self.info(path)]
-            tree = self._tree(place.id)
+            tree = Tree.cached(self._source, place.id)
             entry = tree.entries.get(place.path)
             if place.path and (entry is None or entry.kind != "directory"):
                 return [self.info(path)]
-            start = f"{place.path}/" if place.path else ""
-            for entry in tree.entries.values():
-                name = entry.path[len(start) :]
-                if entry.path.startswith(start) and name and "/" not in name:
-                    found.setdefault(name, _info(below + name, self._followed(tree, entry)))
+            for entry in tree.children(place.path):
+                name = entry.path.rpartition("/")[2]
+                found.setdefault(name, _info(below + name, self._followed(tree, entry)))
         return [found[name] for name in sorted(found)]
 
     def _followed(self, tree: Tree, entry: Entry) -> Entry:
@@ -102,18 +110,16 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _open(self, path: str, mode: str = "rb", **_: Any) -> contents.File:
         if mode != "rb":
             raise InvalidError("velo:// only reads: store files with velo.put", "invalid")
-        return contents.open(path, node=self._source.node, wait=self._source.wait)
+        place = transfers.find(self._source, path)
+        if place.id.startswith("blob:") or not place.path:
+            return contents.open(path, node=self._source.node, wait=self._source.wait)
+        tree = Tree.for_file(self._source, place.id, place.path)
+        return contents.File(contents.open_in(self._source, tree, place.path))
 
-    def _tree(self, id: str) -> Tree:
-        """What an id means never changes, so its table is read once."""
-        if id not in self._trees:
-            self._trees[id] = Tree.read(self._source, id)
-        return self._trees[id]
-
-    def _names(self) -> Dict[str, str]:
-        """All names and their ids, without those that Velo keeps for itself."""
-        refs = self._source.node.ask("GET", "/v1/refs")
-        return {ref["name"]: ref["id"] for ref in refs if not ref["name"].startswith(_INTERNAL)}
+    def _refs_below(self, path: str) -> List[Dict[str, Any]]:
+        """Returns the names below a path, without those that Velo keeps for itself."""
+        refs = self._source.node.ask("GET", "/v1/refs", query={"prefix": f"{path}/"} if path else None)
+        return [ref for ref in refs if not ref["name"].startswith(_INTERNAL)]
 
 
 def _directory(path: str) -> Info:

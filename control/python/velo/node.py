@@ -42,7 +42,7 @@ class Node:
 
         :raises VeloError: with the code of the API.
         """
-        target = f"{path}?{urlencode(query)}" if query else path
+        target = f"{path}?{urlencode(query, errors='backslashreplace')}" if query else path
         connection, answer = self.request(method, target, None if body is None else json.dumps(body).encode())
         try:
             return json.loads(answer.read())

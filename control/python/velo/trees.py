@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import os
 import posixpath
 import re
-from typing import Callable, Dict, NamedTuple, Optional
+from pathlib import Path
+from typing import Callable, Dict, List, NamedTuple, Optional, Tuple
+from urllib.parse import quote
 
-from .errors import InvalidError, NotFoundError
+from .errors import InvalidError, NotFoundError, VeloError
 from .transfers import Source, in_url, pull
 
 _LINKS = 40
+# Limits of the table cache. The most recently used tables stay regardless of their size.
+_MAX_CACHED_ENTRIES = 200_000
+_MAX_CACHED_TABLES = 64
+_MIN_CACHED_TABLES = 4
+
+# Tables by data directory and id. It has no lock, because data loaders fork:
+# each operation on it is atomic, and a race only reads a table twice.
+_cache: Dict[Tuple[Path, str], Tree] = {}
+_uses = itertools.count()
 
 
 class Entry(NamedTuple):
@@ -35,6 +48,7 @@ class Tree:
     def __init__(self, id: str, entries: Dict[str, Entry]) -> None:
         self.id = id
         self.entries = entries
+        self._last_use = next(_uses)
 
     @classmethod
     def read(cls, source: Source, id: str) -> Tree:
@@ -57,6 +71,49 @@ class Tree:
                 folder = posixpath.dirname(folder)
         return cls(id, entries)
 
+    @classmethod
+    def cached(cls, source: Source, id: str) -> Tree:
+        """Like :meth:`read`, but keeps the table for later calls. The table of an id never changes."""
+        key = (source.node.data_dir, id)
+        tree = _cache.get(key)
+        if tree is None:
+            tree = _cache[key] = cls.read(source, id)
+            entries = 0
+            for index, (other, table) in enumerate(sorted(_cache.copy().items(), key=lambda item: -item[1]._last_use)):
+                entries += len(table.entries)
+                if index >= _MAX_CACHED_TABLES or (index >= _MIN_CACHED_TABLES and entries > _MAX_CACHED_ENTRIES):
+                    _cache.pop(other, None)
+        tree._last_use = next(_uses)
+        return tree
+
+    @classmethod
+    def for_file(cls, source: Source, id: str, path: str) -> Tree:
+        """Returns enough of a tree to open one path: for a regular file, only its entry.
+
+        The lookup makes the node start a transfer of the file, which the caller cannot cancel.
+        """
+        path = posixpath.normpath(path)
+        escaped = _escaped(path)
+        try:
+            connection, response = source.node.request("HEAD", f"/v1/trees/{in_url(id)}/{quote(escaped)}")
+        except VeloError:
+            # The API follows no links, and does not wait long for other nodes.
+            return cls.cached(source, id)
+        connection.close()
+        blob = "blob:" + response.headers["ETag"].strip('"')
+        return cls(id, {path: Entry(path, "file", int(response.headers["Content-Length"]), blob, escaped)})
+
+    def children(self, folder: str) -> List[Entry]:
+        """Returns the entries that are directly in a folder."""
+        return self._folders.get(folder, [])
+
+    @functools.cached_property
+    def _folders(self) -> Dict[str, List[Entry]]:
+        folders: Dict[str, List[Entry]] = {}
+        for path, entry in self.entries.items():
+            folders.setdefault(posixpath.dirname(path), []).append(entry)
+        return folders
+
     def file(self, path: str, target_of: Callable[[Entry], str]) -> Entry:
         """The file at a path, also if links lead there. ``target_of`` reads a link.
 
@@ -77,12 +134,17 @@ class Tree:
 
     def _through(self, path: str) -> Optional[Entry]:
         """The link to a directory that a path leads through."""
-        while path:
+        while path.strip("/"):
             path = posixpath.dirname(path)
             entry = self.entries.get(path)
             if entry is not None:
                 return entry if entry.kind == "symlink" else None
         return None
+
+
+def _escaped(path: str) -> str:
+    """The inverse of :func:`_unescaped`."""
+    return os.fsencode(path).replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
 
 
 def _unescaped(text: str) -> str:
