@@ -1,5 +1,6 @@
 """The folders that vLLM and SGLang start from."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -26,7 +27,7 @@ def test_a_folder_has_headers_and_no_weights(put: Put, second: Node, model: Path
     missing = subprocess.run([*words, "no/name", str(tmp_path)], env=environment, stderr=subprocess.PIPE, text=True)
     assert (missing.returncode, missing.stderr.partition(" `")[0]) == (1, "error: there is no name")
     assert Checkpoint.of_folder(tmp_path) == (id, 90)
-    shards = [path.name for path in model.glob("model-*")]
+    shards = [path.name for path in model.glob("*.safetensors")]
     assert {path.name for path in tmp_path.iterdir()} == {"config.json", "model.safetensors.index.json", "velo.json", *shards}
     assert (tmp_path / "config.json").read_text() == '{"layers": 2}'
     for shard in shards:
@@ -84,3 +85,40 @@ def test_an_index_must_name_files_of_the_model(first: Node, tmp_path: Path, shar
     (tmp_path / "model.safetensors.index.json").write_text(f'{{"weight_map": {{"layer": "{shard}"}}}}')
     with pytest.raises(velo.InvalidError, match="missing files"):
         prepare(velo.put(tmp_path, node=first), tmp_path / "served", node=first)
+
+
+def test_other_weight_files_are_complete(put: Put, first: Node, second: Node, model: Path, tmp_path: Path, new_name: str) -> None:
+    plain, served = tmp_path / "plain", tmp_path / "served"
+    shutil.copytree(model, plain)
+    others = ["2_Dense/model.safetensors", "mask_embedding.pt", "mtp.safetensors", "pytorch_model.bin", "original/model.pth"]
+    for index, path in enumerate(others):
+        (plain / path).parent.mkdir(exist_ok=True)
+        save_file({"weight": numpy.full(30_000, index)}, plain / path)
+    id = put(plain, new_name)
+    prepare(new_name, served, node=second)
+    assert all((served / path).read_bytes() == (plain / path).read_bytes() for path in others)
+    assert Checkpoint.of_folder(served) == Checkpoint(id)
+
+    command = [sys.executable, "-m", "velo.vllm", new_name, str(served), "--exclude", "original/*", "--exclude", "*.bin"]
+    subprocess.run(command, env={**os.environ, "VELO_DATA_DIR": str(second.data_dir)}, check=True)
+    assert [path for path in others if (served / path).exists()] == others[:3]
+
+    prepare(velo.put(model, node=first), served, node=first)
+    assert not any((served / path).exists() for path in others)
+    (served / "mask_embedding.pt").write_text("of the user")
+    with pytest.raises(velo.InvalidError, match=r"mask_embedding\.pt contains weights"):
+        prepare(id, served, node=first)
+
+
+def test_a_folder_of_an_older_release_loads_and_is_completed(
+    first: Node, model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    id = velo.put(model, node=first)
+    prepare(id, tmp_path, node=first)
+    for name in ("consolidated.safetensors", "velo.json"):
+        (tmp_path / name).unlink()
+    (tmp_path / "velo.json").write_text(json.dumps({"weights": id, "files": sorted(path.name for path in tmp_path.iterdir())}))
+    assert Checkpoint.of_folder(tmp_path) == Checkpoint(id)
+    assert "repeat the command" in caplog.text
+    prepare(id, tmp_path, node=first)
+    assert (tmp_path / "consolidated.safetensors").exists()

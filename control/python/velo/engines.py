@@ -1,4 +1,4 @@
-"""What the loaders for vLLM and SGLang share: folders that have all of a model but the values of its tensors."""
+"""Engine folders for vLLM and SGLang: complete models, except for the tensors that the loaders supply."""
 
 from __future__ import annotations
 
@@ -13,20 +13,24 @@ import shutil
 import sys
 import time
 from pathlib import Path
-from typing import Any, BinaryIO, Dict, Iterator, List, NamedTuple, Optional, Tuple
+from typing import Any, BinaryIO, Dict, Iterator, NamedTuple, Optional, Sequence, Set, Tuple
 
 from . import contents, tensors, transfers
 from .errors import InvalidError, VeloError
 from .node import Node, StrPath
 from .safetensors import header_end
+from .shards import Layouts
 from .transfers import PATIENCE_S, Source
 from .trees import Tree
 
-# Says which weights belong to a folder, and which of its files `prepare` wrote.
+# Records the id of the model (`weights`), the `files` that `prepare` wrote, and those that are `complete`.
 _FILE = "velo.json"
+# Files of the user with these names are never overwritten.
 _WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.gguf", "*.h5", "*.msgpack", "*.onnx", "*.onnx_data")
 # Those that engines load besides safetensors files.
 _OTHER_WEIGHTS = ("pytorch_model*.bin", "consolidated*.pt*", "*.gguf")
+
+_log = logging.getLogger("velo")
 
 
 class Checkpoint(NamedTuple):
@@ -43,28 +47,44 @@ class Checkpoint(NamedTuple):
             return None
         if not record.get("weights"):
             raise InvalidError(f"{folder} is incomplete: repeat the command that wrote it", "invalid")
-        _refuse_own_weights(Path(folder))
+        _refuse_own_weights(Path(folder), record)
+        if "complete" not in record:
+            _log.warning("%s is from an older Velo and may lack layers of the model: repeat the command that wrote it", folder)
         return cls(record["weights"], record.get("wait", PATIENCE_S))
 
-    def stream(self, log: logging.Logger) -> Iterator[Tuple[str, Any]]:
-        """The tensors in the order of their arrival. They are mapped: a rank that needs a part of one reads only that."""
+    def stream(
+        self, log: logging.Logger, *, prefer_mistral: bool = False, token: Optional[str] = None
+    ) -> Iterator[Tuple[str, Any]]:
+        """Streams the tensors. They are mapped: a rank that needs a part of one reads only that.
+
+        :param prefer_mistral: selects the layout of Mistral if the model has its weights twice.
+        :param token: replaces the user's Hugging Face token.
+        """
         began = time.monotonic()
-        yield from tensors.stream_file(self.what, "torch", wait=self.wait)
-        log.info("Loading the weights of %s took %.2f seconds", self.what, time.monotonic() - began)
+        stream = tensors.stream_in_order(Source(Node(), self.wait, token=token), self.what, "torch", prefer_mistral)
+
+        def timed() -> Iterator[Tuple[str, Any]]:
+            yield from stream
+            log.info("Loading the weights of %s took %.2f seconds", self.what, time.monotonic() - began)
+
+        return timed()
 
 
-def unsupported(model: str) -> InvalidError:
-    """The error for models whose code selects files other than the usual ones."""
-    return InvalidError(f"{model} selects its own weight files: write it with `velo get`, and use the default loader", "invalid")
+def unsupported(model: str, reason: str = "selects its own weight files") -> InvalidError:
+    """Returns the error for a model that needs the engine's own loader."""
+    return InvalidError(f"{model} {reason}: write it with `velo get`, and use the default loader", "invalid")
 
 
-def prepare(what: str, folder: StrPath, *, wait: float = PATIENCE_S, node: Optional[Node] = None) -> None:
-    """Writes the files of a model but its weights, and which weights belong to them.
+def prepare(
+    what: str, folder: StrPath, *, exclude: Sequence[str] = (), wait: float = PATIENCE_S, node: Optional[Node] = None
+) -> None:
+    """Writes all files of a model, but only the headers of the shards that the loaders supply.
 
-    Of safetensors files it writes the headers, from which engines learn which layers exist and which are quantized.
-    What an earlier call wrote for another model is replaced.
+    Engines learn from the headers which layers exist and which are quantized. They open other weight files
+    themselves, and may skip missing ones silently. The files of an earlier call are replaced.
 
     :param what: a name or an id of a directory, or a URL.
+    :param exclude: shell patterns for paths to leave out, such as ``original/*``. Headers are always written.
     :param wait: how many seconds to wait for a node that has the content, now and when the weights are loaded.
     """
     folder, source = Path(folder), Source(node or Node(), wait)
@@ -72,23 +92,27 @@ def prepare(what: str, folder: StrPath, *, wait: float = PATIENCE_S, node: Optio
     if place.id.startswith("blob:") or place.path:
         raise InvalidError(f"{what} is no model: name its directory", "invalid")
     tree = Tree.read(source, place.id)
-    shards = tensors.weight_paths(source, tree, "", what)
-    if not set(shards) <= tree.entries.keys():
-        raise InvalidError(f"the index of {what} names missing files: {sorted(set(shards) - tree.entries.keys())}", "invalid")
-    others = [
-        path
-        for path, entry in tree.entries.items()
-        if entry.kind != "directory" and not any(fnmatch.fnmatch(path, pattern) for pattern in (*_WEIGHTS, _FILE))
-    ]
-    paths = sorted({*shards, *others})
+    shards = {path for layout in Layouts.find(source, tree, "", what) for path in layout}
+    patterns = [_FILE, *([exclude] if isinstance(exclude, str) else exclude)]
+    complete = {
+        path for path, entry in tree.entries.items() if entry.kind != "directory" and not _matches(path, patterns)
+    } - shards
+    paths = sorted(shards | complete)
     with _locked(folder):
-        _refuse_own_weights(folder)
         record = _read_record(folder) or {}
+        _refuse_own_weights(folder, record, sorted(complete))
         # An engine may be starting from the folder, so the same model is not written again.
-        if record.get("weights") != place.id or not all((folder / path).is_file() for path in paths):
-            _write_files(source, tree, folder, shards, others)
+        is_same = record.get("weights") == place.id and record.get("files") == paths
+        if not is_same or not all((folder / path).is_file() for path in paths):
+            _remove_files(folder, record)
+            _write_record(folder, {"files": paths, "complete": sorted(complete)})
+            _write_files(source, tree, folder, shards, complete)
         # The id, because the name may mean other weights later.
-        _write_record(folder, {"weights": place.id, "wait": wait, "files": paths})
+        _write_record(folder, {"weights": place.id, "wait": wait, "files": paths, "complete": sorted(complete)})
+
+
+def _matches(path: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatch.fnmatch(path, pattern) for pattern in patterns)
 
 
 @contextlib.contextmanager
@@ -105,18 +129,22 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _write_files(source: Source, tree: Tree, folder: Path, shards: List[str], others: List[str]) -> None:
-    """Replaces the files of an earlier model by the headers of ``shards`` and by ``others``."""
-    paths, earlier = {*shards, *others}, set((_read_record(folder) or {}).get("files", ()))
+def _remove_files(folder: Path, record: Dict[str, Any]) -> None:
+    """Removes the files of an earlier model."""
     # After an interruption, the configuration of one model must not be used with the weights of another.
-    _write_record(folder, {"files": sorted(paths | earlier)})
+    _write_record(folder, {**record, "weights": None})
+    earlier = set(record.get("files", ()))
     for file in list(folder.rglob("*")):
         if str(file.relative_to(folder)) in earlier:
             file.unlink()
-    for path in others:
+
+
+def _write_files(source: Source, tree: Tree, folder: Path, shards: Set[str], complete: Set[str]) -> None:
+    """Writes the files ``complete``, and the headers of ``shards``."""
+    for path in sorted(complete):
         with contents.File(contents.open_in(source, tree, path)) as content, _create(folder / path) as written:
             shutil.copyfileobj(content, written)
-    for path in shards:
+    for path in sorted(shards):
         size = header_end(memoryview(contents.read_start(source, tree, path, 8)))
         with _create(folder / path) as written:
             written.write(contents.read_start(source, tree, path, size))
@@ -129,13 +157,16 @@ def _create(path: Path) -> BinaryIO:
     return path.open("wb")
 
 
-def _refuse_own_weights(folder: Path) -> None:
-    """Weights in the folder must neither be overwritten nor ignored."""
-    own = [path for pattern in _OTHER_WEIGHTS for path in folder.glob(pattern)]
+def _refuse_own_weights(folder: Path, record: Dict[str, Any], to_write: Sequence[str] = ()) -> None:
+    """The user's weights in the folder must neither be overwritten nor ignored."""
+    unrecorded = set(to_write) - set(record.get("files", ()))
+    own = [folder / path for path in unrecorded if _matches(path, _WEIGHTS) and (folder / path).exists()]
+    own += [path for pattern in _OTHER_WEIGHTS for path in folder.glob(pattern)]
     for path in folder.rglob("*.safetensors"):
         with path.open("rb") as file:
             if path.stat().st_size > 8 + int.from_bytes(file.read(8), "little"):
                 own.append(path)
+    own = sorted(set(own) - {folder / path for path in record.get("complete", ())})
     if own:
         message = f"{own[0]} contains weights: use another folder for weights from Velo, and keep no {_FILE} in this one"
         raise InvalidError(message, "invalid")
@@ -161,13 +192,17 @@ def _write_record(folder: Path, record: Dict[str, Any]) -> None:
 
 def main(module: str) -> None:
     """Runs :func:`prepare` as ``python -m MODULE``."""
-    parser = argparse.ArgumentParser(f"python -m {module}", description="Write the files of a model but its weights.")
+    parser = argparse.ArgumentParser(
+        f"python -m {module}", description="Write a model without the tensors that the loader supplies."
+    )
     parser.add_argument("model", help="a name or an id of a directory, or a URL")
-    parser.add_argument("folder", help="where to write them")
+    parser.add_argument("folder", help="where to write it")
+    exclude = "leave out files that the engine does not read, such as 'original/*'; may be repeated"
+    parser.add_argument("--exclude", action="append", default=[], metavar="PATTERN", help=exclude)
     wait = "how long this command and the engine wait for a node that has the content (default: %(default)g)"
     parser.add_argument("--wait", type=float, default=PATIENCE_S, metavar="SECONDS", help=wait)
     arguments = parser.parse_args()
     try:
-        prepare(arguments.model, arguments.folder, wait=arguments.wait)
+        prepare(arguments.model, arguments.folder, exclude=arguments.exclude, wait=arguments.wait)
     except (VeloError, OSError) as error:
         sys.exit(f"error: {error}")

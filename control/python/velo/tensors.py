@@ -6,14 +6,12 @@ They are mapped from the store of the node, so all processes of a host share one
 from __future__ import annotations
 
 import contextlib
-import fnmatch
-import json
 import os
-import posixpath
 import time
-from typing import TYPE_CHECKING, Any, Dict, Generator, Iterator, List, Literal, NamedTuple, Optional, Tuple, overload
+from collections import deque
+from typing import TYPE_CHECKING, Any, Callable, Dict, Generator, Iterator, List, Literal, NamedTuple, Optional, Tuple, overload
 
-from . import contents, transfers
+from . import contents, shards, transfers
 from .contents import Extent
 from .errors import CancelledError, InvalidError, NotFoundError
 from .local import OtherRelease, Velod
@@ -28,7 +26,6 @@ if TYPE_CHECKING:
     import numpy
     import torch
 
-_INDEX = ".safetensors.index.json"
 _SHORTEST_PAUSE_S = 0.005
 
 
@@ -89,8 +86,20 @@ def stream_file(
     """Gives the same tensors as :func:`load_file` one by one with their names, each as soon as it has arrived."""
     make = maker(framework)
     source = Source(node or Node(), wait, progress)
-    with contextlib.closing(_stream(source, _Weights.find(source, what), make)) as tensors:
-        yield from _unique(what, tensors)
+    yield from _stream(source, what, _Weights.find(source, what), make, ordered=False)
+
+
+def stream_in_order(source: Source, what: str, framework: str, prefer_mistral: bool) -> Iterator[Tuple[str, Any]]:
+    """Streams tensors in the order of the engines' own loaders: file by file, and by name within a file.
+
+    Models rely on this order, for example to pair an FP8 weight with its scale. The files are selected
+    before this returns, so that a wrong name fails before an engine discards its present weights.
+    """
+
+    def select(source: Source, tree: Tree, path: str, what: str) -> List[str]:
+        return shards.Layouts.find(source, tree, path, what).choose(prefer_mistral)
+
+    return _stream(source, what, _Weights.find(source, what, select), maker(framework), ordered=True)
 
 
 def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str, Any]]:
@@ -108,17 +117,17 @@ def _complete(source: Source, weights: _Weights, make: Make) -> Iterator[Tuple[s
             yield tensor.name, make(file, tensor)
 
 
-def _stream(source: Source, weights: _Weights, make: Make) -> Generator[Tuple[str, Any], None, None]:
+def _stream(source: Source, what: str, weights: _Weights, make: Make, ordered: bool) -> Iterator[Tuple[str, Any]]:
     velod: Optional[Velod] = None
     with contextlib.suppress(OtherRelease):
         velod = Velod(source.node.socket)
-    # What is small comes at once.
-    streamed = [file for file in weights.files if velod and (weights.tree is None or file.size > contents.PACKED_BYTES)]
-    at_once = weights._replace(files=[file for file in weights.files if file not in streamed])
     with velod or contextlib.nullcontext():
-        yield from _complete(source, at_once, make)
-        if velod:
-            yield from _arriving(source, velod, streamed, make)
+        # Small files are fetched at once, and so are all files from a node of another release.
+        at_once = [file for file in weights.files if not velod or (weights.tree and file.size <= contents.PACKED_BYTES)]
+        mapped = dict(zip(at_once, contents.map_private(weights._replace(files=at_once).bring(source))))
+        files = [_Arriving(velod, file, mapped.get(file)) for file in weights.files]
+        with contextlib.closing(_arriving(source, files, make, ordered)) as tensors:
+            yield from _unique(what, tensors)
 
 
 class _Weights(NamedTuple):
@@ -128,14 +137,16 @@ class _Weights(NamedTuple):
     files: List[Entry]
 
     @classmethod
-    def find(cls, source: Source, what: str) -> _Weights:
+    def find(
+        cls, source: Source, what: str, select: Callable[[Source, Tree, str, str], List[str]] = shards.weight_paths
+    ) -> _Weights:
         place = transfers.find(source, what)
         if place.id.startswith("blob:"):
             if place.path:
                 raise NotFoundError(f"{place.id} is a file and has no {place.path!r} in it", "not_found")
             return cls(None, [Entry(what, "file", 0, place.id, what)])
         tree = Tree.read(source, place.id)
-        paths = weight_paths(source, tree, place.path, what)
+        paths = select(source, tree, place.path, what)
         return cls(tree, [contents.follow(source, tree, path) for path in paths])
 
     def bring(self, source: Source) -> List[Extent]:
@@ -145,53 +156,24 @@ class _Weights(NamedTuple):
         return contents.bring_entries(source, self.tree, self.files)
 
 
-def weight_paths(source: Source, tree: Tree, path: str, what: str) -> List[str]:
-    """The safetensors files that a file, an index or a folder of a tree stands for. Errors call it ``what``."""
-    entry = tree.entries.get(path)
-    paths = _in_folder(tree, path) if entry is None or entry.kind == "directory" else [path]
-    if paths and paths[0].endswith(_INDEX):
-        paths = _indexed(source, tree, paths[0])
-    if not paths:
-        raise NotFoundError(f"{what} has no safetensors files", "not_found")
-    return paths
-
-
-def _in_folder(tree: Tree, folder: str) -> List[str]:
-    """The index of a folder if it has one, else its files."""
-    here = [path for path in tree.entries if posixpath.dirname(path) == folder]
-    usual = posixpath.join(folder, f"model{_INDEX}")
-    indexes = [usual] if usual in here else fnmatch.filter(here, f"*{_INDEX}")
-    if len(indexes) > 1:
-        raise InvalidError(f"{tree.id} has several indexes: load one of {', '.join(indexes)}", "invalid")
-    return indexes or fnmatch.filter(here, "*.safetensors")
-
-
-def _indexed(source: Source, tree: Tree, index: str) -> List[str]:
-    """The files that an index names."""
-    with contents.File(contents.open_in(source, tree, index)) as file:
-        try:
-            names = set(json.load(file)["weight_map"].values())
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise InvalidError(f"the index {index} cannot be read: {error!r}", "invalid") from error
-    return sorted(posixpath.normpath(posixpath.join(posixpath.dirname(index), str(name))) for name in names)
-
-
-def _arriving(source: Source, velod: Velod, entries: List[Entry], make: Make) -> Iterator[Tuple[str, Any]]:
-    files = [_Arriving(entry) for entry in entries]
+def _arriving(source: Source, files: List[_Arriving], make: Make, ordered: bool) -> Generator[Tuple[str, Any], None, None]:
     job: Optional[transfers.Job] = None
     try:
         while files:
             began = time.monotonic()
+            # The transfer of later files runs while the caller processes the first ones.
+            if job is None and not all(file.open() and file.is_complete for file in files):
+                job = transfers.Job(source, [file.entry.id or "" for file in files if not file.is_complete])
             moved = False
             for file in files:
-                for tensor in file.ready(velod):
+                for tensor in file.ready(ordered):
                     moved = True
                     assert file.mapped is not None
                     yield tensor.name, make(file.mapped, tensor)
+                if ordered and not file.is_done:
+                    break
             files = [file for file in files if not file.is_done]
-            if job is None and any(not file.is_complete for file in files):
-                job = transfers.Job(source, [file.entry.id or "" for file in files])
-            elif job is not None and not moved:
+            if job is not None and not moved:
                 if job.is_complete():
                     # What is still missing was evicted since: it is brought again.
                     job = None
@@ -209,18 +191,19 @@ def _arriving(source: Source, velod: Velod, entries: List[Entry], make: Make) ->
 class _Arriving:
     """A file of which some tensors have been given out and others are on their way."""
 
-    def __init__(self, entry: Entry) -> None:
+    def __init__(self, velod: Optional[Velod], entry: Entry, complete: Optional[Mapped]) -> None:
         self.entry = entry
-        self.mapped: Optional[Mapped] = None
-        self.is_complete = False
+        self.mapped = complete
+        self.is_complete = complete is not None
+        self._velod = velod
         self._descriptor = -1
         self._size = 0
-        self._left: Optional[List[Described]] = None
+        self._left: Optional[deque[Described]] = None
 
     @property
     def is_done(self) -> bool:
         """Whether all tensors have been given out."""
-        return self._left == []
+        return self._left is not None and not self._left
 
     def close(self) -> None:
         """Closes the file. Its memory stays for those who use it."""
@@ -228,30 +211,41 @@ class _Arriving:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def ready(self, velod: Velod) -> Iterator[Described]:
-        """Tensors that are there and were not given out."""
-        if self.mapped is None and not self._open(velod):
+    def ready(self, ordered: bool) -> Iterator[Described]:
+        """Yields the remaining tensors that have arrived. If ``ordered``, by name up to the first missing one."""
+        if not self.open():
             return
         assert self.mapped is not None
         if self._left is None:
             memory = self.mapped.memory
-            if not self._has(velod, 0, 8) or not self._has(velod, 0, header_end(memory)):
+            if not self._has(0, 8) or not self._has(0, header_end(memory)):
                 return
-            self._left = read_header(memory)
-        for tensor in list(self._left):
-            if self._has(velod, tensor.start, tensor.end):
-                self._left.remove(tensor)
-                yield tensor
+            tensors = read_header(memory)
+            self._left = deque(sorted(tensors, key=lambda tensor: tensor.name) if ordered else tensors)
+        for _ in range(len(self._left)):
+            if self._has(self._left[0].start, self._left[0].end):
+                yield self._left.popleft()
+            elif ordered:
+                return
+            else:
+                self._left.rotate(-1)
         if self.is_done:
             self.close()
+            self.mapped = None
 
-    def _open(self, velod: Velod) -> bool:
+    def open(self) -> bool:
+        """Maps the file if the node has at least a part of it. Returns whether it is mapped."""
+        if self.mapped is not None:
+            return True
+        assert self._velod is not None
         try:
-            opened = velod.open(self.entry.id or "", partial=True)
+            opened = self._velod.open(self.entry.id or "", partial=True)
         except NotFoundError:
             return False
         self._descriptor, self._size, self.is_complete = opened.descriptor, opened.size, opened.complete
         self.mapped = Mapped(Extent(*opened[:3]).map(writable=True), opened.offset)
+        if self.is_complete:
+            self.close()
         return True
 
     def _is_current(self, velod: Velod) -> bool:
@@ -265,15 +259,16 @@ class _Arriving:
         finally:
             os.close(now)
 
-    def _has(self, velod: Velod, start: int, end: int) -> bool:
+    def _has(self, start: int, end: int) -> bool:
         """Whether a range can be read."""
-        if self.is_complete or start == end:
-            return True
         if self.mapped is None:
             return False
-        if not velod.wait(self.entry.id or "", start, min(end, self._size), 0):
+        if self.is_complete or start == end:
+            return True
+        assert self._velod is not None
+        if not self._velod.wait(self.entry.id or "", start, min(end, self._size), 0):
             return False
-        if not self._is_current(velod):
+        if not self._is_current(self._velod):
             self.close()
             self.mapped = None
             return False

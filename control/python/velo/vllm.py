@@ -10,12 +10,13 @@ import functools
 import logging
 import os
 from pathlib import Path
-from typing import Any, Optional
+from typing import Any, Iterator, Mapping, Optional, Tuple
 
 from . import engines, vllm_compiled
 from .engines import Checkpoint
 from .engines import prepare as prepare
 from .errors import InvalidError
+from .shards import MISTRAL_PATTERN
 
 _log = logging.getLogger("vllm.velo")
 
@@ -28,22 +29,19 @@ def register() -> None:
     from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
     class VeloModelLoader(BaseModelLoader):  # type: ignore[misc]
-        """Gives the weights to the model in the order in which they arrive."""
+        """Gives the weights to the model while they arrive."""
 
         def download_model(self, model_config: Any) -> None:
             """Do nothing: weights are loaded while they arrive."""
 
+        def get_all_weights(self, model_config: Any, model: Any) -> Iterator[Tuple[str, Any]]:
+            """Stream all weights. vLLM also calls this to reload them."""
+            return _stream(self.load_config.model_loader_extra_config, model_config, model)
+
         def load_weights(self, model: Any, model_config: Any) -> None:
             """Load all weights."""
-            if getattr(model, "secondary_weights", ()) or getattr(model, "allow_patterns_overrides", None):
-                raise engines.unsupported(model_config.model)
-            options = dict(self.load_config.model_loader_extra_config)
-            named = options.pop("weights", None)
-            checkpoint = Checkpoint(named) if named else weights_of(model_config.model, model_config.revision)
-            checkpoint = checkpoint._replace(wait=float(options.pop("wait", checkpoint.wait)))
-            if options:
-                raise InvalidError(f"--model-loader-extra-config has the unknown keys {sorted(options)}", "invalid")
-            loaded = model.load_weights(checkpoint.stream(_log))
+            model.velo_initial_path = model_config.model
+            loaded = model.load_weights(self.get_all_weights(model_config, model))
             # As vLLM does by default: parameters without a value would give wrong answers.
             if loaded is not None and model_config.quantization is None:
                 DefaultModelLoader.track_weights_loading(self, model, loaded)
@@ -54,9 +52,41 @@ def register() -> None:
         vllm_compiled.install(names)
 
 
+def _stream(options: Mapping[str, Any], model_config: Any, model: Any) -> Iterator[Tuple[str, Any]]:
+    path = model_config.model
+    unknown = sorted(options.keys() - {"weights", "wait"})
+    if unknown:
+        raise InvalidError(f"--model-loader-extra-config has the unknown keys {unknown}", "invalid")
+    if getattr(model, "secondary_weights", ()) or getattr(model, "allow_patterns_overrides", None):
+        raise engines.unsupported(path)
+    if model_config.quantization == "torchao" and getattr(model_config.hf_config, "quantization_config", None):
+        raise engines.unsupported(path, "has flattened tensors of torchao")
+    # `reload_weights(weights_path=…)` changes the path, and the option describes only the initial one.
+    named = options.get("weights") if getattr(model, "velo_initial_path", path) == path else None
+    checkpoint = Checkpoint(named) if named else weights_of(path, model_config.revision)
+    checkpoint = checkpoint._replace(wait=float(options.get("wait", checkpoint.wait)))
+    return checkpoint.stream(_log, prefer_mistral=_prefers_mistral(model_config), token=_token(model_config))
+
+
+def _prefers_mistral(model_config: Any) -> bool:
+    """Whether vLLM has chosen the configuration of Mistral, if the model has its weights twice."""
+    config_format, folder = getattr(model_config, "config_format", "auto"), Path(model_config.model)
+    if config_format != "auto":
+        return bool(config_format == "mistral")
+    return not folder.is_dir() or any(folder.glob(MISTRAL_PATTERN))
+
+
+def _token(model_config: Any) -> Optional[str]:
+    """Converts ``--hf-token``, for which True means the user's token and False means none."""
+    token = getattr(model_config, "hf_token", None)
+    return None if token in (None, True) else token or ""
+
+
 def weights_of(model: str, revision: Optional[str] = None) -> Checkpoint:
     """Where the weights are for what vLLM calls a model: a folder that this module wrote, or a model of Hugging Face."""
     if not Path(model).is_dir():
+        # vLLM pins the commit of the configuration in a `ResolvedRevision`, whose text is still the branch.
+        revision = getattr(revision, "resolved", revision)
         return Checkpoint(f"hf://{model}@{revision}" if revision else f"hf://{model}")
     checkpoint = Checkpoint.of_folder(model)
     if checkpoint is None:

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, Optional
 
-from . import compiled
+from . import compiled, hooks
 from .errors import UnreachableError, VeloError
 
 VARIABLE = "VELO_COMPILED"
@@ -22,6 +22,7 @@ _FOLDER = "torch_compile_cache"
 _NOT_NEW = "/aotautograd/"
 # Compiling takes a minute or more.
 _PATIENCE_S = 10.0
+_TESTED_VERSION = "0.32"
 
 _log = logging.getLogger("vllm.velo")
 
@@ -30,27 +31,32 @@ def install(names: str) -> None:
     """Lets the engines that this process starts use what other nodes have compiled, and share what is new.
 
     :param names: the beginning of the names under which it is shared.
+    :raises InvalidError: if the hooked methods of vLLM are missing or have changed.
     """
-    # vLLM has no interface for this.
-    from vllm.v1.executor.abstract import Executor
+    import vllm
 
-    create = Executor.__init__
-    warm_up = getattr(Executor, "compile_or_warm_up_model", None)
-    if warm_up is None:
-        _log.warning("%s has no effect: this version of vLLM does not say when it has compiled a model", VARIABLE)
-        return
+    remedy = f"unset {VARIABLE}"
+    try:
+        # vLLM has no public interface for this.
+        from vllm.v1.executor.abstract import Executor
+    except ImportError as error:
+        raise hooks.incompatible(str(error), remedy) from error
+    create = hooks.checked_method(Executor, "__init__", ["vllm_config"], remedy)
+    warm_up = hooks.checked_method(Executor, "compile_or_warm_up_model", [], remedy)
+    hooks.warn_if_untested(vllm, _TESTED_VERSION, _log)
 
     @functools.wraps(create)
-    def fetch_and_create(executor: Any, vllm_config: Any) -> None:
-        executor.velo_compiled = _Compiled.fetched(names, vllm_config)
-        create(executor, vllm_config)
+    def fetch_and_create(executor: Any, *arguments: Any, **options: Any) -> None:
+        executor.velo_compiled = _Compiled.fetched(names, arguments[0] if arguments else options.get("vllm_config"))
+        create(executor, *arguments, **options)
 
     @functools.wraps(warm_up)
-    def warm_up_and_share(executor: Any) -> None:
-        warm_up(executor)
-        if executor.velo_compiled:
+    def warm_up_and_share(executor: Any, *arguments: Any, **options: Any) -> Any:
+        result = warm_up(executor, *arguments, **options)
+        if getattr(executor, "velo_compiled", None):
             # Requests need not wait for this.
             threading.Thread(target=executor.velo_compiled.share, name="velo-compiled").start()
+        return result
 
     Executor.__init__, Executor.compile_or_warm_up_model = fetch_and_create, warm_up_and_share
 
