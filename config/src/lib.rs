@@ -353,11 +353,24 @@ pub struct Hub {
     pub upstream: String,
     /// For how many seconds the commit of a branch counts as current.
     pub revalidate_s: u64,
+    /// The organisation under which the names of the cluster are repositories; empty for none.
+    pub names_prefix: String,
+    /// The token that clients need for these repositories.
+    pub names_key: String,
+    /// Whether everybody who reaches the address may read them while there is no key.
+    pub names_without_key: bool,
 }
 
 impl Default for Hub {
     fn default() -> Self {
-        Self { listen: None, upstream: String::new(), revalidate_s: 5 }
+        Self {
+            listen: None,
+            upstream: String::new(),
+            revalidate_s: 5,
+            names_prefix: String::new(),
+            names_key: String::new(),
+            names_without_key: false,
+        }
     }
 }
 

@@ -207,6 +207,33 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         return fail("hub.upstream", "empty or the URL of a hub".into(), "something else".into());
     }
     within("hub.revalidate_s", hub.revalidate_s, 0..=86_400)?;
+    if !hub.names_prefix.is_empty() {
+        let is_word = |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        // These words begin other routes of the hub.
+        let routes = [
+            "api",
+            "models",
+            "datasets",
+            "spaces",
+            "kernels",
+            "xet",
+            "v1",
+            "v2",
+            "reconstruction",
+            "reconstructions",
+        ];
+        if !hub.names_prefix.split(['-', '_']).all(is_word) || routes.contains(&hub.names_prefix.as_str()) {
+            let must = format!("letters and digits, joined by `-` or `_`, and none of {}", routes.join(", "));
+            return fail("hub.names_prefix", must, format!("{:?}", hub.names_prefix));
+        }
+        if let Some(listen) = hub.listen
+            && hub.names_key.is_empty()
+            && !(hub.names_without_key && listen.ip().is_loopback())
+        {
+            let must = "set, or hub.names_without_key = true with a loopback address".into();
+            return fail("hub.names_key", must, format!("empty, with hub.listen = \"{listen}\""));
+        }
+    }
     within("s3.revalidate_s", s3.revalidate_s, 0..=86_400)?;
     if s3.access_key.is_empty() != s3.secret_key.is_empty() {
         let must = "set together with s3.secret_key".into();

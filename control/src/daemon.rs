@@ -132,7 +132,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         data_dir: data_dir.clone(),
         profile,
         hub: http::hub_url(&config.hub, config.hub.listen)?,
-        hub_revalidate: Duration::from_secs(config.hub.revalidate_s),
+        hub_config: config.hub.clone(),
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
     };

@@ -43,8 +43,8 @@ pub struct Setup {
     pub profile: Profile,
     /// The hub of Hugging Face.
     pub hub: String,
-    /// For how long the commit of a branch there counts as current.
-    pub hub_revalidate: Duration,
+    /// The other settings for it.
+    pub hub_config: velo_config::Hub,
     /// How long a member that is down is waited for before its copies are made elsewhere.
     pub repair_after: Duration,
     /// Git repositories.
@@ -106,7 +106,7 @@ impl Services {
             Arc::clone(&transfers),
             places,
             setup.hub,
-            setup.hub_revalidate,
+            &setup.hub_config,
         ));
         let replication = Arc::new(Replication::new(
             Arc::clone(&cluster),

@@ -164,7 +164,8 @@ impl Imports {
     }
 
     /// Begins to bring what a URL names into the store of this node.
-    pub(crate) fn import(self: &Arc<Self>, source: Source) -> Arc<Import> {
+    pub(crate) fn import(self: &Arc<Self>, mut source: Source) -> Arc<Import> {
+        source.hub.token.take_if(|token| self.hub_client.namespace.is_key(Some(token)));
         let mut imports = lock(&self.imports);
         let number = imports.last_key_value().map_or(1, |(last, _)| last + 1);
         let import = Arc::new(Import::new(number, &source));

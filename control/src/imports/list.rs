@@ -11,7 +11,7 @@ use velo_proto::questions::{SourceFile, Version};
 
 use super::{Imports, version};
 use crate::client::{LeftOut, SnapshotFile, SnapshotView};
-use crate::imports::hub::{Found, HubFile, Repo, Upstream, within};
+use crate::imports::hub::{Found, HubFile, Repo, Upstream, View, within};
 use crate::remote::{Edition, Looked, Object, Remote, RemoteError, explained, patiently, shown};
 
 /// The most files that one URL may name.
@@ -64,9 +64,7 @@ impl Imports {
             }
         };
         match &listing {
-            Listing::Many(found) if found.files.len() > MOST_FILES => {
-                Err(RemoteError::Url(format!("{url} has more than {MOST_FILES} files: name a part of it")))
-            }
+            Listing::Many(found) if found.files.len() > MOST_FILES => Err(too_many_files(url)),
             Listing::Many(found) if found.files.is_empty() => Err(match found.left_out.first() {
                 Some(first) => RemoteError::Failed { url: first.name.clone(), why: first.why.clone() },
                 None => RemoteError::Absent(url.to_owned()),
@@ -194,6 +192,10 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     found
 }
 
+fn too_many_files(url: &str) -> RemoteError {
+    RemoteError::Url(format!("{url} has more than {MOST_FILES} files: name a part of it"))
+}
+
 /// Why no file of a directory can have this path, if that is so.
 fn unusable(path: &str) -> Option<String> {
     check_path(path.as_bytes()).err().map(|why| format!("the file name is not valid: {why}"))
@@ -211,9 +213,17 @@ impl Imports {
             RemoteError::Url(format!("`{url}` names no repository: write hf://ORG/MODEL[@REVISION][/PATH]"))
         };
         let (repo, place) = Repo::parse(rest).ok_or_else(bad)?;
-        let found = patiently(async || Ok(self.trees.find(upstream, &repo, &place).await?)).await?;
+        let client = &self.hub_client;
+        // The real hub may have a stranger's repository with the same id.
+        if let Some(name) = client.namespace.name(&repo) {
+            let reason = format!(
+                "`{url}` is under hub.names_prefix: use the name `{name}` with its tag instead of a URL"
+            );
+            return Err(RemoteError::Url(reason));
+        }
+        let found = patiently(async || Ok(client.find(upstream, &repo, &place).await?)).await?;
         let Found { revision, commit, path } = found;
-        let tree = patiently(async || Ok(self.trees.get(upstream, &repo, &commit).await?)).await?;
+        let view = View { hub: upstream, repo: &repo, commit: &commit };
         let mut snapshot = SnapshotView {
             kind: repo.kind.to_owned(),
             name: repo.name.clone(),
@@ -226,15 +236,26 @@ impl Imports {
             repository_path: file.path.clone(),
             tag: file.tag.clone(),
         };
-        if let Some(file) = tree.file(&path).filter(|_| !path.is_empty()) {
-            snapshot.files.push(named("", file));
-            return Ok((Listing::One(upstream.source(&repo, &commit, file)), snapshot));
+        if !path.is_empty()
+            && let Some(file) = patiently(async || Ok(client.file(view, &path).await?)).await?
+        {
+            client.prepare_offline(view, false).await;
+            snapshot.files.push(named("", &file));
+            return Ok((Listing::One(upstream.source(&repo, &commit, &file)), snapshot));
         }
+        let tree = patiently(async || Ok(client.tree(view, &path).await?)).await?;
+        let selected = tree.files.iter().filter(|file| within(&path, &file.path).is_some());
+        let paths: Vec<String> = selected.map(|file| file.path.clone()).collect();
+        if paths.len() > MOST_FILES {
+            return Err(too_many_files(url));
+        }
+        let mut unreadable = client.check_all(view, paths, path.is_empty()).await?;
+        client.prepare_offline(view, path.is_empty()).await;
         let mut found = Directory::default();
         for file in &tree.files {
             let Some(path) = within(&path, &file.path) else { continue };
             let source = upstream.source(&repo, &commit, file);
-            match unusable(path) {
+            match unusable(path).or_else(|| unreadable.remove(&file.path)) {
                 None => {
                     snapshot.files.push(named(path, file));
                     found.files.push((path.to_owned(), source));

@@ -31,7 +31,6 @@ mod version;
 use std::collections::{BTreeMap, HashMap};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::sync::Semaphore;
@@ -48,7 +47,7 @@ pub(crate) use mapping::Mapping;
 pub(crate) use tree::{MakeError, TreeMaker};
 pub(crate) use urls::Urls;
 
-use self::hub::{HubTurns, Known, Trees};
+use self::hub::{HubClient, HubTurns, Known};
 use crate::cluster::Cluster;
 use crate::directory::Holders;
 use crate::metrics::Metrics;
@@ -170,7 +169,7 @@ pub(crate) struct Imports {
     pub(crate) places: Places,
     /// The hub of Hugging Face, and what it has said lately.
     pub(crate) hub: String,
-    pub(crate) trees: Trees,
+    pub(crate) hub_client: HubClient,
     /// The budget of requests to it.
     hub_turns: Arc<HubTurns>,
     counting: Counting,
@@ -196,7 +195,7 @@ impl Imports {
         transfers: impl Jobs + 'static,
         places: Places,
         hub: String,
-        revalidate: Duration,
+        hub_config: &velo_config::Hub,
     ) -> Self {
         let peers = cluster.peers();
         let turns = Arc::new(HubTurns::new(Arc::clone(&cluster)));
@@ -211,7 +210,7 @@ impl Imports {
             transfers: Box::new(transfers),
             places,
             hub,
-            trees: Trees::new(known, revalidate),
+            hub_client: HubClient::new(known, hub_config),
             counting: Counting::new(Arc::clone(&turns) as Arc<dyn Turns>),
             hub_turns: turns,
             readings: Mutex::default(),
@@ -229,7 +228,7 @@ impl Imports {
     /// Answers a member about the hub.
     pub(crate) async fn answer_hub(&self, question: HubQuestion) -> HubAnswer {
         match question {
-            HubQuestion::Known(_) | HubQuestion::Keep(..) => self.trees.known.answer(question).await,
+            HubQuestion::Known(_) | HubQuestion::Keep(..) => self.hub_client.known.answer(question).await,
             HubQuestion::Turn { .. } | HubQuestion::Heard { .. } => self.hub_turns.answer(question),
         }
     }

@@ -124,7 +124,7 @@ async fn what_cannot_be_read_of_a_directory_is_left_out_by_name() {
         }
         if text.contains("/tree/") {
             let files = ["a", "b", "c", &"x".repeat(300)]
-                .map(|path| format!("{{\"type\":\"file\",\"path\":\"{path}\",\"size\":1,\"oid\":\"-\"}}"));
+                .map(|path| format!("{{\"type\":\"file\",\"path\":\"{path}\",\"size\":1,\"oid\":\"00\"}}"));
             return format!("[{}]", files.join(",")).into_response();
         }
         count.fetch_add(1, Ordering::Relaxed);
@@ -136,7 +136,7 @@ async fn what_cannot_be_read_of_a_directory_is_left_out_by_name() {
     let hub = hub.await;
     let (first, ended) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
     let left_out = first.left_out();
-    let [long, gated] = left_out.as_slice() else { panic!("{left_out:?}") };
+    let [gated, long] = left_out.as_slice() else { panic!("{left_out:?}") };
     assert!(long.name.ends_with("xxx") && long.why.contains("the file name is not valid"), "{long:?}");
     assert!(gated.name.ends_with("/b") && gated.why.contains("b is gated"), "{gated:?}");
     let tree =

@@ -260,7 +260,7 @@ async fn reason(mut answer: Response) -> Option<Reason> {
 }
 
 /// What went wrong with a request, without the URL: it may have secrets.
-pub(super) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
+pub(crate) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
     let mut innermost: &dyn std::error::Error = error;
     while let Some(source) = innermost.source() {
         innermost = source;

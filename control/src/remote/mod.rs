@@ -28,7 +28,7 @@ use velo_socket::ErrorCode;
 pub(crate) use bucket::{Bucket, Object};
 pub(crate) use counted::{Counting, Turns};
 pub(crate) use edition::{Edition, Expected};
-pub(crate) use http::{HttpFile, NO_CONNECTION, client, still_client};
+pub(crate) use http::{HttpFile, NO_CONNECTION, client, failed as request_failed, still_client};
 pub(crate) use limit::Limit;
 pub(crate) use look::Looked;
 pub(crate) use objects::{Places, explained};

@@ -82,7 +82,7 @@ fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
         data_dir: dir.path().to_owned(),
         profile: profile(name, port),
         hub: "http://127.0.0.1:9".to_owned(),
-        hub_revalidate: Duration::ZERO,
+        hub_config: velo_config::Hub { revalidate_s: 0, ..Default::default() },
         repair_after: Duration::from_secs(1),
         repositories: velo_config::Repositories::default(),
     }

@@ -31,7 +31,7 @@ use crate::vm;
 ///       Gets one file.
 ///   velo get hf://ORG/MODEL@REVISION DEST
 ///       Gets a Hugging Face model or dataset (hf://datasets/…), or a file or
-///       folder in it. Velo uses HF_TOKEN and HF_ENDPOINT from the environment.
+///       folder in it. Velo uses HF_ENDPOINT, and HF_TOKEN or the token of `hf auth login`.
 ///
 /// Destinations:
 ///

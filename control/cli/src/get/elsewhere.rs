@@ -37,9 +37,10 @@ pub struct Imported {
 /// The hub and the token that the environment names for a URL of the hub.
 pub fn hub_of_environment(control: &Control, url: &str) -> (Option<String>, Option<String>) {
     let of_the_hub = url.starts_with("hf://");
-    let variable = |name| std::env::var(name).ok().filter(|value: &String| of_the_hub && !value.is_empty());
+    let variable =
+        |name: &str| std::env::var(name).ok().filter(|value: &String| of_the_hub && !value.is_empty());
     // This node may answer like the hub itself: then it knows which one is behind it.
-    (variable("HF_ENDPOINT").filter(|hub| !control.is_hub(hub)), variable("HF_TOKEN"))
+    (variable("HF_ENDPOINT").filter(|hub| !control.is_hub(hub)), super::hub_cache::token(variable))
 }
 
 /// Brings what a URL names into the store of this node.

@@ -83,24 +83,38 @@ impl Summary {
 
 /// Where the clients keep their files, by their environment.
 pub fn folder(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<PathBuf> {
-    let home = variable("HOME").filter(|home| !home.is_empty());
-    let path = |name: &str| {
-        let text = variable(name).filter(|text| !text.is_empty())?;
-        Some(PathBuf::from(expanded(&text, home.as_deref(), &variable)))
-    };
-    if let Some(cache) = path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE")) {
-        return Ok(cache);
-    }
-    if let Some(hugging_face) = path("HF_HOME") {
-        return Ok(hugging_face.join("hub"));
-    }
-    let caches = path("XDG_CACHE_HOME").or_else(|| Some(Path::new(home.as_deref()?).join(".cache")));
-    let caches = caches.ok_or_else(|| {
+    let cache = path_in("HF_HUB_CACHE", &variable).or_else(|| path_in("HUGGINGFACE_HUB_CACHE", &variable));
+    cache.or_else(|| Some(client_home(&variable)?.join("hub"))).ok_or_else(|| {
         Failure::usage(
             "--hf-cache: the cache of Hugging Face has no place: set HF_HUB_CACHE, HF_HOME or HOME",
         )
-    })?;
-    Ok(caches.join("huggingface/hub"))
+    })
+}
+
+/// The user's token: from the environment, or else the one that `hf auth login` stored. Only commands may read
+/// that file, because the daemon lends its token to every caller without one.
+pub fn token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let cleaned = |text: String| Some(text.trim().to_owned()).filter(|token| !token.is_empty());
+    let given = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| cleaned(variable(name)?));
+    let disabled = variable("HF_HUB_DISABLE_IMPLICIT_TOKEN").unwrap_or_default().to_ascii_lowercase();
+    if given.is_some() || ["1", "on", "yes", "true"].contains(&disabled.as_str()) {
+        return given;
+    }
+    let path = path_in("HF_TOKEN_PATH", &variable).or_else(|| Some(client_home(&variable)?.join("token")))?;
+    cleaned(std::fs::read_to_string(path).ok()?)
+}
+
+fn client_home(variable: &impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    let caches =
+        || path_in("XDG_CACHE_HOME", variable).or_else(|| Some(path_in("HOME", variable)?.join(".cache")));
+    path_in("HF_HOME", variable).or_else(|| Some(caches()?.join("huggingface")))
+}
+
+/// The path in an environment variable.
+fn path_in(name: &str, variable: &impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    let text = variable(name).filter(|text| !text.is_empty())?;
+    let home = variable("HOME").filter(|home| !home.is_empty());
+    Some(PathBuf::from(expanded(&text, home.as_deref(), variable)))
 }
 
 /// A path with `~` and `$NAME` or `${NAME}` replaced, as the clients do it. What is unknown stays.

@@ -13,8 +13,24 @@ pub(super) enum Asked {
     Token(Repo, String),
     /// What is at some paths of a revision.
     Paths(Repo, String),
+    /// Another route of a repository, such as `refs`.
+    Detail(Repo, String),
     /// Anything else that the hub answers.
     Other,
+}
+
+impl Asked {
+    pub(super) fn repo(&self) -> Option<&Repo> {
+        match self {
+            Self::Revision(repo, _)
+            | Self::Tree(repo, _)
+            | Self::File(repo, _)
+            | Self::Token(repo, _)
+            | Self::Paths(repo, _)
+            | Self::Detail(repo, _) => Some(repo),
+            Self::Other => None,
+        }
+    }
 }
 
 /// Reads a path.
@@ -36,6 +52,10 @@ pub(super) fn asked(path: &str) -> Option<Asked> {
     let Some(at) = [2, 1].into_iter().find(|at| parts.get(*at).is_some_and(asks)) else {
         api?;
         // More parts than a name has: the refs of a repository, its commits, and so on.
+        if parts.len() > 2 {
+            let repo = Repo::new(kind, &parts[..2].join("/"));
+            return Some(repo.map_or(Asked::Other, |repo| Asked::Detail(repo, parts[2..].join("/"))));
+        }
         let repo = Repo::new(kind, rest);
         return Some(repo.map_or(Asked::Other, |repo| Asked::Revision(repo, "main".to_owned())));
     };
@@ -67,6 +87,7 @@ mod tests {
             Asked::File(repo, place) => Some(format!("{} {} has {place}", repo.kind, repo.name)),
             Asked::Token(repo, revision) => Some(format!("{} {} opens {revision}", repo.kind, repo.name)),
             Asked::Paths(repo, revision) => Some(format!("{} {} knows {revision}", repo.kind, repo.name)),
+            Asked::Detail(repo, route) => Some(format!("{} {} {route}", repo.kind, repo.name)),
             Asked::Other => Some("other".to_owned()),
         };
         for (path, expected) in [
@@ -76,7 +97,7 @@ mod tests {
             ("/api/datasets/o/s/paths-info/refs%2Fpr%2F1", "datasets o/s knows refs/pr/1"),
             ("/api/whoami-v2", "other"),
             ("/api/models", "other"),
-            ("/api/datasets/o/s/refs", "other"),
+            ("/api/datasets/o/s/refs", "datasets o/s refs"),
             ("/api/models/org/model/revision/v1", "models org/model is v1"),
             ("/api/models/org/model/revision/feature/x", "models org/model is feature/x"),
             ("/api/models/org/model/revision/refs%2Fpr%2F1", "models org/model is refs/pr/1"),

@@ -1,128 +1,122 @@
-//! Listings as the hub gives them: the files and folders of a revision, and what is at some paths.
-
-use std::sync::Arc;
+//! Listings as the hub gives them: the files and folders of a revision, and the entries at given paths.
 
 use axum::Json;
+use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
 use reqwest::Url;
 use serde_json::Value;
 
-use super::{NO_ENTRY, Question, listed, refused};
+use super::{Question, missing_entry, refused, with};
 use crate::http::{ApiError, App, xet};
-use crate::imports::hub::{Found, HubError, HubTree, Repo, RevisionPath, Upstream};
+use crate::imports::hub::{
+    Found, HubError, HubFile, ListRequest, Page, Repo, RevisionPath, Selection, Upstream, View,
+};
 
 /// Files of a listing that are looked up at once.
 const AT_ONCE: usize = 32;
 
-/// Whether a query says that something is wanted.
-fn wants(query: &str, what: &str) -> bool {
-    let is_true = |pair: &str| {
-        pair.split_once('=').is_some_and(|(name, value)| name == what && value.eq_ignore_ascii_case("true"))
-    };
-    query.split('&').any(is_true)
+/// The values of a field in a query or form.
+pub(super) fn values(form: &str, field: &str) -> Vec<String> {
+    let Ok(url) = Url::parse(&format!("http://form/?{form}")) else { return Vec::new() };
+    url.query_pairs().filter(|(name, _)| name == field).map(|(_, value)| value.into_owned()).collect()
+}
+
+/// Whether a flag is set in a query or form.
+pub(super) fn wants(form: &str, flag: &str) -> bool {
+    values(form, flag).iter().any(|value| value.eq_ignore_ascii_case("true") || value == "1")
 }
 
 /// The files and folders in a folder; with `recursive=true` also those below.
 pub(super) async fn tree(
     app: &App,
-    upstream: &Upstream,
+    hub: &Upstream,
     repo: &Repo,
     place: &RevisionPath,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let (trees, query) = (&app.services.imports.trees, question.query());
-    let Found { commit, path: folder, .. } = trees.find(upstream, repo, place).await?;
-    let tree = listed(app, upstream, repo, &commit, question).await?;
-    if !folder.is_empty() && !tree.folders.contains_key(&folder) {
-        let why = format!("{} has no folder {folder} at {commit}", repo.name);
-        return Ok(refused(ApiError::not_found(why), NO_ENTRY));
-    }
-    // Only the hub knows who has changed a file last.
-    if wants(query, "expand")
-        && let Ok(entries) = upstream.expanded(repo, &commit, &folder, wants(query, "recursive")).await
-    {
-        return Ok(Json(offered(app, upstream, repo, &commit, &tree, entries).await).into_response());
-    }
-    let entries = tree.entries(&folder, wants(query, "recursive"));
-    Ok(Json(offered(app, upstream, repo, &commit, &tree, entries).await).into_response())
+    let (found, query) = (app.services.imports.hub_client.find(hub, repo, place).await?, question.query());
+    let selection = Selection::Folder { path: &found.path, recursive: wants(query, "recursive"), query };
+    list(app, hub, repo, &found, ListRequest { selection, expand: wants(query, "expand") }, question).await
 }
 
-/// What is at the paths that the body of a request names.
+/// The entries at the paths that the body of a request names.
 pub(super) async fn paths(
     app: &App,
-    upstream: &Upstream,
+    hub: &Upstream,
     repo: &Repo,
     revision: &str,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let trees = &app.services.imports.trees;
-    let place = RevisionPath::whole(revision);
-    let Found { commit, .. } = trees.find(upstream, repo, &place).await?;
-    let tree = listed(app, upstream, repo, &commit, question).await?;
-    let is_json = question
-        .headers
-        .get("content-type")
-        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
-    let Some(paths) = named(is_json, &question.body) else {
-        let why = "the body names no paths: send `paths=PATH`, or {\"paths\": [PATH]}";
-        return Ok(refused(ApiError::invalid(why), ""));
+    let found = app.services.imports.hub_client.find(hub, repo, &RevisionPath::whole(revision)).await?;
+    let (paths, expand) = match paths_of(question) {
+        Ok(body) => body,
+        Err(error) => return Ok(refused(error, "")),
     };
-    let entry = |path: &String| {
-        let path = path.trim_matches('/');
-        tree.file(path).map(|file| &file.about).or_else(|| tree.folders.get(path)).cloned()
-    };
-    let entries = paths.iter().filter_map(entry).collect();
-    Ok(Json(offered(app, upstream, repo, &commit, &tree, entries).await).into_response())
+    list(app, hub, repo, &found, ListRequest { selection: Selection::Paths(&paths), expand }, question).await
 }
 
-/// The paths in a body, which is a form or JSON.
-fn named(is_json: bool, body: &[u8]) -> Option<Vec<String>> {
+async fn list(
+    app: &App,
+    hub: &Upstream,
+    repo: &Repo,
+    found: &Found,
+    request: ListRequest<'_>,
+    question: &Question,
+) -> Result<Response, HubError> {
+    let (client, view) = (&app.services.imports.hub_client, View { hub, repo, commit: &found.commit });
+    let Some(Page { entries, next }) = client.page(view, request).await? else {
+        return Ok(missing_entry(repo, found));
+    };
+    let open = client.is_open(view).await?;
+    let entries = stream::iter(entries).map(|entry: Value| with_xet_hash(app, view, open, entry));
+    let entries = entries.buffered(AT_ONCE).collect().await;
+    Ok(respond(question, repo, found, Page { entries, next }))
+}
+
+/// Sends a page. The link to the next one names the commit, because a branch may move in between.
+pub(super) fn respond(question: &Question, repo: &Repo, folder: &Found, page: Page) -> Response {
+    let link = page.next.map(|query| {
+        let path = repo.tree_path(&folder.commit, &folder.path);
+        (header::LINK, format!("<{}{path}?{query}>; rel=\"next\"", xet::base(&question.headers)))
+    });
+    with(Json(page.entries).into_response(), link.into_iter().collect())
+}
+
+/// The paths in the body of a request, and its flag `expand`.
+pub(super) fn paths_of(question: &Question) -> Result<(Vec<String>, bool), ApiError> {
+    let kind = question.headers.get(header::CONTENT_TYPE);
+    let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
+    named(is_json, &question.body).ok_or_else(|| {
+        ApiError::invalid("the body names no paths: send `paths=PATH`, or {\"paths\": [PATH]}")
+    })
+}
+
+fn named(is_json: bool, body: &[u8]) -> Option<(Vec<String>, bool)> {
     if is_json {
         let body: Value = serde_json::from_slice(body).ok()?;
-        return match &body["paths"] {
-            Value::String(path) => Some(vec![path.clone()]),
-            paths => serde_json::from_value(paths.clone()).ok(),
+        let paths = match &body["paths"] {
+            Value::String(path) => vec![path.clone()],
+            paths => serde_json::from_value(paths.clone()).ok()?,
         };
+        return Some((paths, body["expand"] == true));
     }
-    let form = Url::parse(&format!("http://form/?{}", std::str::from_utf8(body).ok()?)).ok()?;
-    let paths = form.query_pairs().filter(|(name, _)| name == "paths");
-    Some(paths.map(|(_, path)| path.into_owned()).collect())
+    let form = std::str::from_utf8(body).ok()?;
+    Some((values(form, "paths"), wants(form, "expand")))
 }
 
-/// These entries, of which only those have a hash of Xet that can be sent that way.
-async fn offered(
-    app: &App,
-    upstream: &Upstream,
-    repo: &Repo,
-    commit: &str,
-    tree: &HubTree,
-    entries: Vec<Value>,
-) -> Vec<Value> {
-    let known = entries.into_iter().map(|about| {
-        let file = about["path"].as_str().and_then(|path| tree.file(path));
-        (file.map(|file| (upstream.source(repo, commit, file), file.xet_hash().map(str::to_owned))), about)
-    });
-    let known: Vec<_> = known.collect();
-    let checked = known.into_iter().map(|(file, mut about)| {
-        let services = Arc::clone(&app.services);
-        async move {
-            let mut hash = None;
-            if let Some((source, found)) = &file
-                && xet::is_offered(&services, source, found.as_deref()).await
-            {
-                hash.clone_from(found);
-            }
-            if let Some(about) = about.as_object_mut() {
-                match hash {
-                    Some(hash) => _ = about.insert("xetHash".to_owned(), hash.into()),
-                    None => _ = about.remove("xetHash"),
-                }
-            }
-            about
+/// Gives an entry a Xet hash only if the client can use it at once. Without one the client sends HEAD first, and
+/// so gets a gate's refusal as the proper error. Masked entries stay as they are: clients do not cache them.
+async fn with_xet_hash(app: &App, view: View<'_>, open: bool, mut entry: Value) -> Value {
+    if let (Ok(Some(file)), Some(fields)) = (HubFile::read(&entry), entry.as_object_mut()) {
+        let source = view.hub.source(view.repo, view.commit, &file);
+        if open && xet::is_offered(&app.services, &source, file.xet_hash()).await {
+            fields.insert("xetHash".to_owned(), file.xet_hash().into());
+        } else {
+            fields.remove("xetHash");
         }
-    });
-    stream::iter(checked).buffered(AT_ONCE).collect().await
+    }
+    entry
 }
 
 #[cfg(test)]
@@ -131,10 +125,10 @@ mod tests {
 
     #[test]
     fn paths_come_as_a_form_or_as_json() {
-        let both = Some(vec!["a b/c".to_owned(), "d".to_owned()]);
-        assert_eq!(named(false, b"paths=a+b%2Fc&paths=d&expand=False"), both);
-        assert_eq!(named(true, br#"{"paths": ["a b/c", "d"], "expand": false}"#), both);
-        assert_eq!(named(true, br#"{"paths": "d"}"#), Some(vec!["d".to_owned()]));
+        let both = |expand| Some((vec!["a b/c".to_owned(), "d".to_owned()], expand));
+        assert_eq!(named(false, b"paths=a+b%2Fc&paths=d&expand=False"), both(false));
+        assert_eq!(named(true, br#"{"paths": ["a b/c", "d"], "expand": true}"#), both(true));
+        assert_eq!(named(true, br#"{"paths": "d"}"#), Some((vec!["d".to_owned()], false)));
         assert_eq!(named(true, b"{}"), None);
         assert!(wants("recursive=True&expand=false", "recursive") && !wants("expand=false", "expand"));
     }

@@ -9,6 +9,8 @@
 //! | `[/KIND]/REPO/resolve/REVISION/PATH` | the file, with `Range` |
 //! | any other `GET /api/…` | what the hub answers to the caller |
 //!
+//! Repositories under `hub.names_prefix` are names of the cluster (`names.rs`).
+//!
 //! Clients with `hf_xet` fetch large files by Xet (`xet/`), the others by plain HTTP.
 //!
 //! A revision may contain slashes, encoded or not. Where the hub refuses, its status and `X-Error-Code` are passed on. Where it does not answer, its
@@ -19,6 +21,7 @@
 mod asked;
 mod forward;
 mod listing;
+mod names;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,7 +42,7 @@ use super::range::{Wanted, wanted};
 use super::reading::open_at;
 use super::{Addresses, ApiError, App, app, xet};
 use crate::imports::hub::{
-    Found, HUB, HubError, HubTree, NO_REVISION, Repo, RevisionPath, SAID, Upstream, leads_to,
+    Found, HUB, HubError, NO_ENTRY, NO_REVISION, Repo, RevisionPath, SAID, Upstream, View, leads_to,
 };
 use crate::remote::{RemoteError, shown};
 use crate::services::Services;
@@ -54,8 +57,6 @@ const PAUSE: Duration = Duration::from_millis(500);
 const ROUNDS: u32 = 16;
 /// After how many seconds a client is to come again that was sent round so often.
 const AGAIN_S: &str = "2";
-/// What clients read in `X-Error-Code` if a revision has no such file.
-const NO_ENTRY: &str = "EntryNotFound";
 
 /// The hub behind this one, which must not be this one.
 pub(crate) fn url(config: &velo_config::Hub, own: Option<SocketAddr>) -> anyhow::Result<String> {
@@ -108,24 +109,30 @@ async fn answer(
     if let Some(answered) = xet::answer(&app, &method, uri.path(), &headers).await {
         return answered.unwrap_or_else(refused_there);
     }
-    let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    let own = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")).map(str::to_owned);
-    let token = own.or_else(|| std::env::var("HF_TOKEN").ok().filter(|token| !token.is_empty()));
-    let upstream = Upstream { endpoint: app.services.imports.hub.clone(), token };
     let is_read = method == Method::GET || method == Method::HEAD;
     let asked = asked(uri.path())
         .filter(|asked| is_read != matches!(asked, Asked::Paths(..)) && (is_read || method == Method::POST));
     let Some(asked) = asked else {
-        let why = "Velo answers downloads of models, datasets and spaces only";
+        let why = "Velo answers downloads of models, datasets, spaces and kernels only";
         return refused(ApiError::not_found(why), "");
     };
-    if asked == Asked::Other {
-        return forward::forward(&upstream.endpoint, &method, &uri, &headers).await;
-    }
     let Ok(body) = to_bytes(body, MOST_BODY_BYTES).await else {
         return refused(ApiError::invalid("the body is too long, or was not received"), "");
     };
-    let question = Question { method, uri, headers, body, begun: Instant::now() };
+    let mut question = Question { method, uri, headers, body, begun: Instant::now() };
+    let namespace = &app.services.imports.hub_client.namespace;
+    if let Some(repo) = asked.repo()
+        && let Some(name) = namespace.name(repo)
+    {
+        return names::answer(&app, repo, &name, &asked, &question).await;
+    }
+    if namespace.is_key(bearer(&question.headers)) {
+        question.headers.remove(header::AUTHORIZATION);
+    }
+    let lent =
+        || std::env::var("HF_TOKEN").ok().filter(|token| !token.is_empty() && !namespace.is_key(Some(token)));
+    let token = bearer(&question.headers).map(str::to_owned).or_else(lent);
+    let upstream = Upstream { endpoint: app.services.imports.hub.clone(), token };
     loop {
         let answered = ask(&app, &upstream, &asked, &question).await;
         // Clients end where the hub puts off a question; a short pause is better.
@@ -148,43 +155,56 @@ async fn ask(
     asked: &Asked,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let trees = &app.services.imports.trees;
+    let client = &app.services.imports.hub_client;
     match asked {
         Asked::Revision(repo, revision) => {
-            let revision = trees.revision(upstream, repo, revision, question.query()).await?;
+            let revision = client.revision(upstream, repo, revision, question.query()).await?;
             Ok(([(header::CONTENT_TYPE, "application/json")], revision.about).into_response())
         }
         Asked::Tree(repo, place) => listing::tree(app, upstream, repo, place, question).await,
         Asked::Paths(repo, revision) => listing::paths(app, upstream, repo, revision, question).await,
         Asked::Token(repo, revision) => {
-            let revision = trees.revision(upstream, repo, revision, "").await?;
-            let token = xet::token(app, upstream, repo, revision.commit, &question.headers);
+            let Found { commit, .. } = client.find(upstream, repo, &RevisionPath::whole(revision)).await?;
+            // This refuses a hidden repository. Each file is checked when the token is used.
+            client.is_open(View { hub: upstream, repo, commit: &commit }).await?;
+            let token = xet::token(app, upstream.token.clone(), repo, commit, &question.headers);
             Ok(token.unwrap_or_else(IntoResponse::into_response))
         }
         Asked::File(repo, place) => file(app, upstream, repo, place, question).await,
-        Asked::Other => Ok(StatusCode::NOT_FOUND.into_response()),
+        Asked::Detail(..) | Asked::Other => {
+            Ok(forward::forward(&upstream.endpoint, &question.method, &question.uri, &question.headers).await)
+        }
     }
 }
 
-/// The files of a commit. A long list goes on to be read if the client waits no longer.
-async fn listed(
-    app: &App,
-    upstream: &Upstream,
-    repo: &Repo,
-    commit: &str,
-    question: &Question,
-) -> Result<Arc<HubTree>, HubError> {
-    let (services, hub, repo, at) =
-        (Arc::clone(&app.services), upstream.clone(), repo.clone(), commit.to_owned());
-    let listing = tokio::spawn(async move { services.imports.trees.get(&hub, &repo, &at).await });
-    match tokio::time::timeout(question.left(), listing).await {
-        Ok(Ok(listed)) => listed,
-        _ => {
-            let why = "the list of files is still being read: ask again".to_owned();
-            let (url, after) = (upstream.endpoint.clone(), Some(PAUSE));
-            Err(RemoteError::Busy { url, status: 503, why, after }.into())
-        }
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+}
+
+/// The response for a missing file or folder. Clients remember the absence only if it names the commit.
+fn missing_entry(repo: &Repo, Found { commit, path, .. }: &Found) -> Response {
+    let error = ApiError::not_found(format!("{} has no {path} at {commit}", repo.name));
+    with(refused(error, NO_ENTRY), vec![(HeaderName::from_static("x-repo-commit"), commit.clone())])
+}
+
+fn file_headers(commit: &str, tag: &str, size_bytes: u64) -> Vec<(HeaderName, String)> {
+    vec![
+        (header::ETAG, format!("\"{tag}\"")),
+        (HeaderName::from_static("x-repo-commit"), commit.to_owned()),
+        (HeaderName::from_static("x-linked-etag"), format!("\"{tag}\"")),
+        (HeaderName::from_static("x-linked-size"), size_bytes.to_string()),
+        (header::ACCEPT_RANGES, "bytes".to_owned()),
+    ]
+}
+
+/// The response to HEAD. A branch redirects to its commit, so that all ranges come from one version.
+fn head_response(repo: &Repo, found: &Found, size_bytes: u64) -> Response {
+    let length = (header::CONTENT_LENGTH, size_bytes.to_string());
+    if found.revision == found.commit {
+        return with(StatusCode::OK.into_response(), vec![length]);
     }
+    let location = (header::LOCATION, repo.file_path(&found.commit, &found.path));
+    with(StatusCode::TEMPORARY_REDIRECT.into_response(), vec![length, location])
 }
 
 /// An error in the hub's manner: `absent` is its word for what is not there.
@@ -224,43 +244,35 @@ async fn file(
     question: &Question,
 ) -> Result<Response, HubError> {
     let services = &app.services;
-    let Found { revision, commit, path } = services.imports.trees.find(upstream, repo, place).await?;
-    let is_branch = revision != commit;
-    let tree = listed(app, upstream, repo, &commit, question).await?;
-    let Some(found) = tree.file(&path) else {
-        let why = format!("{} has no file {path} at {commit}", repo.name);
-        return Ok(refused(ApiError::not_found(why), NO_ENTRY));
+    let found = services.imports.hub_client.find(upstream, repo, place).await?;
+    // A mirror without digests in its headers must be listed. That goes on if the client gives up.
+    let lookup = tokio::spawn({
+        let (imports, hub, repo, found) =
+            (Arc::clone(&services.imports), upstream.clone(), repo.clone(), found.clone());
+        async move {
+            imports.hub_client.file(View { hub: &hub, repo: &repo, commit: &found.commit }, &found.path).await
+        }
+    });
+    let ended = |error: tokio::task::JoinError| RemoteError::Failed {
+        url: upstream.endpoint.clone(),
+        why: error.to_string(),
     };
-    services.imports.trees.check_access(upstream, repo, &commit, found).await?;
-    let tag = format!("\"{}\"", found.tag);
-    let mut about = vec![
-        (header::ETAG, tag.clone()),
-        (HeaderName::from_static("x-repo-commit"), commit.clone()),
-        (HeaderName::from_static("x-linked-etag"), tag),
-        (HeaderName::from_static("x-linked-size"), found.size_bytes.to_string()),
-        (header::ACCEPT_RANGES, "bytes".to_owned()),
-    ];
-    let source = upstream.source(repo, &commit, found);
-    if let Some(hash) = found.xet_hash()
+    let Some(file) = lookup.await.map_err(ended)?? else { return Ok(missing_entry(repo, &found)) };
+    let commit = &found.commit;
+    let mut about = file_headers(commit, &file.tag, file.size_bytes);
+    let source = upstream.source(repo, commit, &file);
+    if let Some(hash) = file.xet_hash()
         && xet::is_offered(services, &source, Some(hash)).await
     {
-        about.extend(xet::announced(&question.headers, repo, &commit, hash));
+        about.extend(xet::announced(&question.headers, repo, commit, hash));
     }
-    // The same file whatever the branch means later.
-    let place = source.url.strip_prefix(&upstream.endpoint).unwrap_or_default();
     if question.method == Method::HEAD {
-        about.push((header::CONTENT_LENGTH, found.size_bytes.to_string()));
-        if is_branch {
-            // Clients read all ranges there.
-            about.push((header::LOCATION, place.to_owned()));
-            return Ok(with(StatusCode::TEMPORARY_REDIRECT.into_response(), about));
-        }
-        return Ok(with(StatusCode::OK.into_response(), about));
+        return Ok(with(head_response(repo, &found, file.size_bytes), about));
     }
     let read = AtomicU64::new(0);
     let bringing = services.imports.obtain(&source, upstream.token.as_deref(), &read);
     let mapping = match tokio::time::timeout(question.left(), bringing).await {
-        Err(_) => return Ok(round(place, question.query())),
+        Err(_) => return Ok(round(&repo.file_path(commit, &file.path), question.query())),
         Ok(Err(error)) => return Ok(refused(error.into(), NO_ENTRY)),
         Ok(Ok(mapping)) => mapping,
     };

@@ -26,7 +26,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use velo_object::BlobId;
+use velo_object::{BlobId, Named, ObjectId};
 use velo_proto::questions::SourceFile;
 
 use self::body::body;
@@ -35,8 +35,9 @@ use self::sealed::Seal;
 use super::content::as_blob;
 use super::range::{Wanted, wanted};
 use super::reading::open_at;
+use super::tables::table;
 use super::{ApiError, App};
-use crate::imports::hub::{HubError, Repo, Upstream};
+use crate::imports::hub::{HubError, Repo, Upstream, View};
 use crate::imports::{ImportError, Imports, Mapping};
 use crate::now_ms;
 use crate::services::Services;
@@ -58,6 +59,7 @@ const LINGER: Duration = Duration::from_secs(300);
 struct Pass {
     /// `KIND/NAME`.
     repo: String,
+    /// The commit, or the id of the tree for a name of the cluster.
     commit: String,
     /// The client's token for the hub.
     token: Option<String>,
@@ -121,18 +123,13 @@ pub(super) fn announced(
 /// A token for the files of a commit. The client library reads the headers; when it renews the token, it reads the body.
 pub(super) fn token(
     app: &App,
-    upstream: &Upstream,
+    hub_token: Option<String>,
     repo: &Repo,
     commit: String,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let until_ms = now_ms() + VALID_MS;
-    let pass = Pass {
-        repo: format!("{}/{}", repo.kind, repo.name),
-        commit,
-        token: upstream.token.clone(),
-        until_ms,
-    };
+    let pass = Pass { repo: format!("{}/{}", repo.kind, repo.name), commit, token: hub_token, until_ms };
     let (token, url, until_s) = (closed(&passes(&app.services), &pass)?, base(headers), until_ms / 1000);
     let told = [
         (HeaderName::from_static("x-xet-cas-url"), url.clone()),
@@ -190,24 +187,38 @@ async fn reconstruction(
     let Some(repo) = Repo::parse(&pass.repo).map(|(repo, _)| repo) else {
         return refused(StatusCode::BAD_REQUEST, "invalid", "this token names no repository");
     };
-    let upstream = Upstream { endpoint: services.imports.hub.clone(), token: pass.token };
-    let files = services.imports.trees.get(&upstream, &repo, &pass.commit).await?;
-    let Some(found) = files.xet_file(hash) else {
+    let missing = || {
         let why = format!("{} has no file with the hash {hash} at {}", repo.name, pass.commit);
-        return Ok(ApiError::not_found(why).into_response());
+        Ok(ApiError::not_found(why).into_response())
     };
-    services.imports.trees.check_access(&upstream, &repo, &pass.commit, found).await?;
-    let range = match wanted(text(header::RANGE), found.size_bytes) {
-        Wanted::Whole => 0..found.size_bytes,
-        Wanted::Part(range) => range,
-        // So a client learns that the file ends before.
-        Wanted::Unsatisfiable => return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response()),
+    let range = |size_bytes| match wanted(text(header::RANGE), size_bytes) {
+        Wanted::Whole => Some(0..size_bytes),
+        Wanted::Part(range) => Some(range),
+        Wanted::Unsatisfiable => None,
     };
-    let source = upstream.source(&repo, &pass.commit, found);
+    // So a client learns that the file ends before.
+    let past_end = || Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
+    let client = &services.imports.hub_client;
+    if client.namespace.name(&repo).is_some() {
+        let file = match file_of_tree(app, &pass.commit, hash).await {
+            Ok(Some(file)) => file,
+            Ok(None) => return missing(),
+            Err(error) => return Ok(retryable(error).into_response()),
+        };
+        let Some(range) = range(file.size_bytes) else { return past_end() };
+        return Ok(reconstructed(services, &base(headers), file, range, newest).map(Json).into_response());
+    }
+    let upstream = Upstream { endpoint: services.imports.hub.clone(), token: pass.token };
+    let view = View { hub: &upstream, repo: &repo, commit: &pass.commit };
+    let Some(found) = client.xet_file(view, hash).await? else { return missing() };
+    let Some(range) = range(found.size_bytes) else { return past_end() };
+    let source = upstream.source(&repo, &pass.commit, &found);
     let mut reading = Box::pin(obtain(Arc::clone(&services.imports), source, upstream.token));
     let answer = {
         let (services, base) = (Arc::clone(services), base(headers));
-        move |file: Mapping| reconstructed(&services, &base, &file, range.clone(), newest)
+        move |Mapping { blob, size_bytes, .. }| {
+            reconstructed(&services, &base, Named { blob, size_bytes }, range.clone(), newest)
+        }
     };
     Ok(match tokio::time::timeout(ROUND, &mut reading).await {
         Ok(Ok(file)) => {
@@ -236,6 +247,24 @@ async fn reconstruction(
             ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body)).into_response()
         }
     })
+}
+
+/// The large file of a tree whose id is this hash.
+async fn file_of_tree(app: &App, tree: &str, hash: &str) -> Result<Option<Named>, ApiError> {
+    let (Ok(tree), Ok(id)) = (tree.parse(), format!("blob:{hash}").parse::<ObjectId>()) else {
+        return Ok(None);
+    };
+    let table = table(app, tree).await?;
+    let file = table
+        .files_from(&|_| false)
+        .find(|file| file.blob == id.blob && file.size_bytes > 0 && !file.is_packed());
+    Ok(file.map(|file| Named { blob: file.blob, size_bytes: file.size_bytes }))
+}
+
+/// Reports content that no node delivers as 503. Clients take 404 as final, also if the content is only late.
+pub(super) fn retryable(error: ApiError) -> ApiError {
+    let late = error.status == StatusCode::NOT_FOUND;
+    ApiError { status: if late { StatusCode::SERVICE_UNAVAILABLE } else { error.status }, ..error }
 }
 
 /// Has a file read from the hub, for as long as somebody waits and a while longer.
@@ -267,7 +296,7 @@ async fn obtain(
 fn reconstructed(
     services: &Services,
     base: &str,
-    file: &Mapping,
+    file: Named,
     range: std::ops::Range<u64>,
     newest: bool,
 ) -> Result<Value, ApiError> {
@@ -329,11 +358,7 @@ async fn xorb(app: &App, address: &str, headers: &HeaderMap) -> Result<Response,
         Wanted::Unsatisfiable => return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response()),
     };
     let at = layout.position(xorb, range.start);
-    let opened = open_at(app, as_blob(blob), Some(size_bytes), at).await.map_err(|error| {
-        // A client gives up at once on what is not found, also if it is only late.
-        let late = error.status == StatusCode::NOT_FOUND;
-        ApiError { status: if late { StatusCode::SERVICE_UNAVAILABLE } else { error.status }, ..error }
-    })?;
+    let opened = open_at(app, as_blob(blob), Some(size_bytes), at).await.map_err(retryable)?;
     let about = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, (range.end - range.start).to_string()),

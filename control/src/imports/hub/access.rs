@@ -1,108 +1,114 @@
-//! Checks whether a caller may read a repository. Once read, its files are available in the whole cluster, but only the hub knows who has accepted
-//! the terms of a gated repository. While it does not answer, those may read whom it has let read before.
+//! Records of the access that the hub gave to each caller. They decide while the hub cannot be reached.
+//!
+//! A *right* covers a repository. A *grant* covers one item, such as a file, and can hold the hub's response.
+//! The records of the anonymous caller count for everybody.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use reqwest::header::{AUTHORIZATION, LOCATION};
-use reqwest::{Response, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use velo_proto::readers::Key;
 
-use super::known::{Known, Right};
-use super::{HubError, HubFile, Repo, SAID, Upstream, endpoint};
-use crate::lock;
-use crate::remote::{HttpFile, RemoteError, still_client};
+use super::known::{FILE_MARK, Known, key};
+use super::{Repo, Upstream, View};
+use crate::now_ms;
 
-/// How long an answer counts for the other files of the repository.
-const VALID: Duration = Duration::from_secs(60);
-/// How long the hub may take; clients wait for 10 s.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often a repository may have been renamed.
-const MOST_MOVES: usize = 5;
-/// Answers that are kept.
-const MOST: usize = 1024;
-
-/// What the hub says of a file. It names the new place of a repository that was renamed, and that place may be for others. Where it names another host, it
-/// gives the file: that address is signed for GET, and refuses HEAD.
-async fn head(hub: &Upstream, url: &str) -> Option<Response> {
-    let mut url = url.to_owned();
-    for _ in 0..MOST_MOVES {
-        let mut request = still_client().head(&url);
-        if let Some(token) = &hub.token {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-        }
-        let answer = request.send().await.ok()?;
-        let moved = answer.headers().get(LOCATION).filter(|_| answer.status().is_redirection());
-        let moved = moved.and_then(|to| answer.url().join(to.to_str().ok()?).ok());
-        match moved.filter(|to| endpoint::is_at(&hub.endpoint, to.as_str())) {
-            Some(to) => url = to.into(),
-            None => return Some(answer),
-        }
-    }
-    None
+/// A permission for a repository. The names are part of stored keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Right {
+    /// The caller may see its description.
+    Sees,
+    /// The caller may read the commits that are described as not gated. The right alone proves nothing:
+    /// releases up to 0.14 record it after any file, even the public README of a gated repository.
+    Reads,
 }
 
-fn is_denial(answer: &Response) -> bool {
-    match answer.status() {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => true,
-        StatusCode::TOO_MANY_REQUESTS => false,
-        status => status.is_client_error() && answer.headers().contains_key(SAID[0]),
-    }
+/// The subject of a grant, within one commit.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Item<'a> {
+    File(&'a str),
+    /// Every file, after each was checked.
+    AllFiles,
+    /// The complete listing of a folder, with its digests.
+    Tree(&'a str),
+    /// The response to one request for a listing.
+    Page(&'a str),
 }
 
-/// Who was let in lately: the caller with the repository, and when.
-#[derive(Debug, Default)]
-pub(super) struct Access(Mutex<HashMap<[u8; 32], Instant>>);
+fn caller_key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
+    key(hub, repo, &format!("{subject}\n{}", hub.caller()))
+}
 
-impl Access {
-    /// Asks the hub, unless it has answered lately, or is known to be `down`.
-    pub(super) async fn check(
-        &self,
-        known: &Arc<Known>,
-        hub: &Upstream,
-        repo: &Repo,
-        commit: &str,
-        file: &HubFile,
-        down: bool,
-    ) -> Result<(), HubError> {
-        let key =
-            *blake3::hash(format!("{}/{}\n{}", repo.kind, repo.name, hub.caller()).as_bytes()).as_bytes();
-        if lock(&self.0).get(&key).is_some_and(|asked| asked.elapsed() < VALID) {
-            return Ok(());
+fn right_key(hub: &Upstream, repo: &Repo, right: Right) -> Key {
+    caller_key(hub, repo, &format!("{right:?}"))
+}
+
+fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
+    let subject = match item {
+        Item::File(path) => format!("file {path}"),
+        Item::AllFiles => "all files".to_owned(),
+        Item::Tree(folder) => format!("tree {folder}"),
+        Item::Page(request) => format!("page {request}"),
+    };
+    let mut key = caller_key(hub, repo, &format!("grant {commit} {subject}"));
+    if matches!(item, Item::File(_)) {
+        key[..FILE_MARK.len()].copy_from_slice(&FILE_MARK);
+    }
+    key
+}
+
+/// The callers whose records count for this one.
+fn callers(hub: &Upstream) -> Vec<Upstream> {
+    std::iter::once(hub.clone()).chain(hub.token.is_some().then(|| hub.anonymous())).collect()
+}
+
+impl Known {
+    pub(super) async fn set_right(self: &Arc<Self>, hub: &Upstream, repo: &Repo, right: Right, has: bool) {
+        let key = right_key(hub, repo, right);
+        // Unknown callers must not fill the directory with refusals.
+        if has || self.own(&key).await.is_some() {
+            self.put(key, vec![u8::from(has)]).await;
         }
-        if down && known.may(hub, repo, Right::Reads).await {
-            return Ok(());
-        }
-        let url = hub.source(repo, commit, file).url;
-        let answer = tokio::time::timeout(PATIENCE, head(hub, &url)).await.ok().flatten();
-        match answer {
-            Some(answer) if is_denial(&answer) => {
-                known.note(hub, repo, Right::Reads, false).await;
-                return Err(HubError::read(&HttpFile::new(url, None), answer).await);
+    }
+
+    pub(super) async fn has_right(&self, hub: &Upstream, repo: &Repo, right: Right) -> bool {
+        for caller in callers(hub) {
+            if self.get(&right_key(&caller, repo, right)).await == Some(vec![1]) {
+                return true;
             }
-            // A mirror may not know HEAD.
-            Some(answer)
-                if !answer.status().is_server_error() && answer.status() != StatusCode::TOO_MANY_REQUESTS =>
+        }
+        false
+    }
+
+    /// Ends all grants of a caller after a refusal. A gate leaves the repository visible.
+    pub(super) async fn revoke(self: &Arc<Self>, hub: &Upstream, repo: &Repo, stays_visible: bool) {
+        if self.own(&right_key(hub, repo, Right::Sees)).await == Some(vec![1]) {
+            self.put(caller_key(hub, repo, "revoked"), now_ms().to_le_bytes().to_vec()).await;
+        }
+        self.set_right(hub, repo, Right::Reads, false).await;
+        if !stays_visible {
+            self.set_right(hub, repo, Right::Sees, false).await;
+        }
+    }
+
+    pub(super) async fn grant(self: &Arc<Self>, view: View<'_>, item: Item<'_>, response: impl Serialize) {
+        let record = serde_json::to_vec(&(now_ms(), response)).unwrap_or_default();
+        self.set_right(view.hub, view.repo, Right::Sees, true).await;
+        self.put(grant_key(view, item), record).await;
+    }
+
+    /// The response in a grant that is newer than the caller's last refusal.
+    pub(super) async fn granted<T: DeserializeOwned>(&self, view: View<'_>, item: Item<'_>) -> Option<T> {
+        for hub in &callers(view.hub) {
+            let Some(record) = self.get(&grant_key(View { hub, ..view }, item)).await else { continue };
+            let revoked = self.get(&caller_key(hub, view.repo, "revoked")).await;
+            let revoked_ms = revoked.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
+            if let Ok((granted_ms, response)) = serde_json::from_slice::<(u64, T)>(&record)
+                && granted_ms > revoked_ms
             {
-                known.note(hub, repo, Right::Reads, true).await;
-            }
-            _ if known.may(hub, repo, Right::Reads).await => return Ok(()),
-            // With the time after which the hub wants to be asked again.
-            Some(answer) if answer.status() == StatusCode::TOO_MANY_REQUESTS => {
-                return Err(HubError::read(&HttpFile::new(url, None), answer).await);
-            }
-            _ => {
-                let why = "the hub does not answer, so your access cannot be checked";
-                return Err(RemoteError::Broken { url, why: why.to_owned() }.into());
+                return Some(response);
             }
         }
-        let mut granted = lock(&self.0);
-        if granted.len() >= MOST {
-            granted.retain(|_, asked| asked.elapsed() < VALID);
-        }
-        if granted.len() < MOST {
-            granted.insert(key, Instant::now());
-        }
-        Ok(())
+        None
     }
 }

@@ -24,14 +24,9 @@ const MOST: usize = 20_000;
 /// After so many new ones it is looked how many there are.
 const LOOK_EVERY: usize = 500;
 
-/// What a caller has been allowed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Right {
-    /// To see which files there are.
-    Sees,
-    /// To read them.
-    Reads,
-}
+/// The first bytes of keys that concern a single file. Such records have a limit of their own, so that one
+/// large dataset does not displace the listings of all other repositories.
+pub(super) const FILE_MARK: [u8; 4] = *b"file";
 
 /// The answers of the hub.
 pub(crate) struct Known {
@@ -103,7 +98,7 @@ impl Known {
         });
     }
 
-    async fn own(&self, key: &Key) -> Option<Vec<u8>> {
+    pub(super) async fn own(&self, key: &Key) -> Option<Vec<u8>> {
         let path = self.dir.join(hex::encode(key));
         tokio::task::spawn_blocking(move || std::fs::read(path).ok()).await.ok()?
     }
@@ -137,44 +132,25 @@ impl Known {
             _ => HubAnswer::Noted,
         }
     }
-
-    fn right(hub: &Upstream, repo: &Repo, right: Right, caller: &str) -> Key {
-        key(hub, repo, &format!("{right:?}\n{caller}"))
-    }
-
-    /// The hub has allowed this to a caller, or refused it.
-    pub(super) async fn note(self: &Arc<Self>, hub: &Upstream, repo: &Repo, right: Right, may: bool) {
-        let key = Self::right(hub, repo, right, &hub.caller());
-        // A refusal is kept only where something else is known.
-        if may || self.own(&key).await.is_some() {
-            self.put(key, vec![u8::from(may)]).await;
-        }
-    }
-
-    /// Whether the hub has allowed this to the caller before, or to everybody.
-    pub(super) async fn may(&self, hub: &Upstream, repo: &Repo, right: Right) -> bool {
-        let everybody = Upstream { endpoint: hub.endpoint.clone(), token: None }.caller();
-        for caller in [hub.caller(), everybody] {
-            if self.get(&Self::right(hub, repo, right, &caller)).await == Some(vec![1]) {
-                return true;
-            }
-        }
-        false
-    }
 }
 
-/// Removes the oldest files of a directory where there are more than so many.
+/// Removes the oldest records of each class that has more than `most`.
 fn forget_oldest(dir: &Path, most: usize) -> std::io::Result<()> {
-    let mut files = Vec::new();
+    let (mut classes, mark) = ([Vec::new(), Vec::new()], hex::encode(FILE_MARK));
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let changed = entry.metadata().and_then(|metadata| metadata.modified());
-        files.push((changed.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
+        let class = usize::from(entry.file_name().to_string_lossy().starts_with(&mark));
+        classes[class].push((changed.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
     }
-    if files.len() > most {
+    for mut files in classes.into_iter().filter(|files| files.len() > most) {
         files.sort();
         for (_, path) in &files[..files.len() - most * 3 / 4] {
-            std::fs::remove_file(path)?;
+            match std::fs::remove_file(path) {
+                // Another write may clean up at the same time.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                removed => removed?,
+            }
         }
     }
     Ok(())
@@ -192,7 +168,10 @@ mod tests {
             let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1000 - number);
             file.set_modified(time).expect("dated");
         }
+        let of_file = dir.path().join(hex::encode(FILE_MARK));
+        std::fs::write(&of_file, b"").expect("written");
         forget_oldest(dir.path(), 8).expect("looked");
+        std::fs::remove_file(of_file).expect("it has its own limit");
         assert_eq!(std::fs::read_dir(dir.path()).expect("read").count(), 8);
         forget_oldest(dir.path(), 4).expect("forgotten");
         let left = std::fs::read_dir(dir.path()).expect("read");

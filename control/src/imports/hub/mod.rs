@@ -1,10 +1,21 @@
 //! The client for the Hugging Face hub. `http/hub/` answers requests like the hub.
+//!
+//! [`HubClient`] looks up revisions (`revisions.rs`), listings (`listings.rs`) and files (`files.rs`). It
+//! stores the responses (`known.rs`) and the callers that received them (`access.rs`) for offline use.
+//!
+//! **Architecture invariant:** a caller gets a file only if the hub gave that caller this very file, or
+//! showed it the repository and described it as not gated. Access to one file says nothing about another.
 
 mod access;
 mod endpoint;
+mod files;
+mod head;
 mod known;
+mod listings;
+mod namespace;
 mod refusal;
 mod repo;
+mod revisions;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -15,53 +26,109 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
+
 pub(crate) use endpoint::leads_to;
 pub(crate) use known::Known;
-pub(crate) use refusal::{HubError, NO_REVISION, SAID};
-pub(crate) use repo::{Repo, RevisionPath, decoded, is_revision, kind, within};
+pub(crate) use listings::{ListRequest, PAGE_ENTRIES, Selection};
+pub(crate) use refusal::{HubError, NO_ENTRY, NO_REVISION, SAID};
+pub(crate) use repo::{Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, within};
 pub(crate) use tree::HubTree;
 pub(crate) use turns::HubTurns;
-pub(crate) use upstream::{Found, HUB, HubFile, Revision, Upstream};
+pub(crate) use upstream::{Found, HUB, HubFile, Page, Revision, Upstream};
 
-use self::known::{Right, key};
-use self::repo::is_commit;
+use self::namespace::Namespace;
 use crate::bounded::Bounded;
 use crate::lock;
 use crate::one_by_one::OneByOne;
-use crate::remote::RemoteError;
 
-/// Listings that are kept in memory: those of a commit never change.
-const MOST_TREES: usize = 64;
-/// How the names of listings begin.
-const TREE: &str = "tree ";
-/// A hub that did not answer is not asked again for so long, where something is known.
+/// Time for which stored responses are preferred after the hub has failed.
 const DOWN: Duration = Duration::from_secs(15);
+/// Time after which a stored response replaces a pending one. Clients wait for 10 s.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a permission counts without a new request.
+const ACCESS_VALID: Duration = Duration::from_secs(60);
 
-/// What the hub has said: what revisions are, the files of repositories at commits, and who may read them. Where the hub does not answer, what it has
-/// said before counts, for those whom it has let see it.
-pub(crate) struct Trees {
-    files: Mutex<Bounded<String, Arc<HubTree>, MOST_TREES>>,
-    access: access::Access,
-    pub(crate) known: Arc<Known>,
-    /// Hubs that did not answer, and when.
-    down: Mutex<HashMap<String, Instant>>,
-    /// What revisions were lately, by caller. For so long that is not asked again.
-    revisions: Mutex<HashMap<String, (Instant, Revision)>>,
-    revalidate: Duration,
-    /// Listings that are being read. Whoever wants the same one waits.
-    listing: OneByOne,
+/// A commit of a repository, as one caller sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(crate) hub: &'a Upstream,
+    pub(crate) repo: &'a Repo,
+    pub(crate) commit: &'a str,
 }
 
-impl Trees {
-    pub(crate) fn new(known: Known, revalidate: Duration) -> Self {
+impl View<'_> {
+    /// The key of an item in a memory cache. Callers share no entries.
+    fn cache_key(&self, item: &str) -> blake3::Hash {
+        cache_key(self.hub, self.repo, &format!("{} {item}", self.commit))
+    }
+}
+
+fn cache_key(hub: &Upstream, repo: &Repo, item: &str) -> blake3::Hash {
+    known::key(hub, repo, &format!("{} {item}", hub.caller())).into()
+}
+
+/// A memory cache that knows the age of its entries.
+struct Cache<V, const MAX: usize>(Mutex<Bounded<blake3::Hash, (Instant, V), MAX>>);
+
+impl<V: Clone, const MAX: usize> Cache<V, MAX> {
+    fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    fn get(&self, key: blake3::Hash, max_age: Duration) -> Option<V> {
+        lock(&self.0).get(&key).filter(|(since, _)| since.elapsed() < max_age).map(|(_, value)| value.clone())
+    }
+
+    fn insert(&self, key: blake3::Hash, value: V) {
+        lock(&self.0).insert(key, (Instant::now(), value));
+    }
+}
+
+/// A caching client of the hub, shared by all callers.
+pub(crate) struct HubClient {
+    pub(crate) known: Arc<Known>,
+    pub(crate) namespace: Namespace,
+    /// Time for which the commit of a branch counts as current.
+    revalidate: Duration,
+    /// Hubs that did not answer, and when.
+    down: Mutex<HashMap<String, Instant>>,
+    /// Descriptions of revisions, by name and query.
+    descriptions: Cache<Revision, 16>,
+    /// The commits of branches and tags.
+    commits: Cache<String, 4096>,
+    /// For each commit, whether the caller may read all its files.
+    open: Cache<bool, 4096>,
+    /// Repositories that are too large to list for the sake of one file or folder.
+    large: Cache<(), 4096>,
+    /// Complete listings, by folder.
+    trees: Cache<Arc<HubTree>, 64>,
+    /// Commits whose listing was masked, refused or late.
+    unlisted: Cache<(), 4096>,
+    /// Files that the caller has seen, by path and by Xet hash. They imply no permission.
+    seen: Cache<Arc<HubFile>, 200_000>,
+    /// Results of access checks, by path. `None` is a missing file.
+    checked: Cache<Option<HubFile>, 4096>,
+    /// Combines equal requests.
+    requests: OneByOne,
+}
+
+impl HubClient {
+    pub(crate) fn new(known: Known, config: &velo_config::Hub) -> Self {
         Self {
-            files: Mutex::default(),
-            access: Default::default(),
             known: Arc::new(known),
+            namespace: Namespace::new(config),
+            revalidate: Duration::from_secs(config.revalidate_s),
             down: Mutex::default(),
-            revisions: Mutex::default(),
-            revalidate,
-            listing: OneByOne::default(),
+            descriptions: Cache::new(),
+            commits: Cache::new(),
+            open: Cache::new(),
+            large: Cache::new(),
+            trees: Cache::new(),
+            unlisted: Cache::new(),
+            seen: Cache::new(),
+            checked: Cache::new(),
+            requests: OneByOne::default(),
         }
     }
 
@@ -69,139 +136,53 @@ impl Trees {
         lock(&self.down).get(&hub.endpoint).is_some_and(|since| since.elapsed() < DOWN)
     }
 
-    /// Asks the hub, or takes what it has said before. Where the hub only puts requests off, that counts for what never changes.
-    async fn ask<T>(
-        &self,
-        hub: &Upstream,
-        repo: &Repo,
-        what: &str,
-        asked: impl Future<Output = Result<(T, Vec<u8>), HubError>>,
-        read: impl Fn(Vec<u8>) -> Option<T>,
-    ) -> Result<T, HubError> {
-        let key = key(hub, repo, what);
-        let before = async || match self.known.may(hub, repo, Right::Sees).await {
-            true => self.known.get(&key).await.and_then(&read),
-            false => None,
-        };
-        if self.is_down(hub)
-            && let Some(said) = before().await
-        {
-            return Ok(said);
-        }
-        match asked.await {
-            Ok((said, text)) => {
-                lock(&self.down).remove(&hub.endpoint);
-                self.known.put(key, text).await;
-                self.known.note(hub, repo, Right::Sees, true).await;
-                Ok(said)
-            }
-            Err(error) if error.is_put_off() && !what.starts_with(TREE) => Err(error),
-            Err(error) if error.is_silence() => {
-                let said = before().await;
-                if !error.is_put_off() {
-                    lock(&self.down).insert(hub.endpoint.clone(), Instant::now());
-                }
-                said.ok_or(error)
-            }
-            Err(error) => {
-                if error.is_denial() {
-                    self.known.note(hub, repo, Right::Sees, false).await;
-                    self.known.note(hub, repo, Right::Reads, false).await;
-                }
-                Err(error)
-            }
-        }
+    fn set_down(&self, hub: &Upstream) {
+        lock(&self.down).insert(hub.endpoint.clone(), Instant::now());
     }
 
-    /// What a branch, a tag or a commit is now. The query says what the caller wants to know about it.
-    pub(crate) async fn revision(
+    fn is_large(&self, hub: &Upstream, repo: &Repo) -> bool {
+        self.large.get(cache_key(hub, repo, ""), Duration::MAX).is_some()
+    }
+
+    fn set_large(&self, hub: &Upstream, repo: &Repo) {
+        self.large.insert(cache_key(hub, repo, ""), ());
+    }
+
+    /// Runs a request, and falls back to the stored response if the hub fails or is late. A rate limit has the
+    /// same effect, unless the request is about a branch, which may have moved.
+    async fn or_stored<T>(
         &self,
-        hub: &Upstream,
-        repo: &Repo,
+        (hub, repo): (&Upstream, &Repo),
         revision: &str,
-        query: &str,
-    ) -> Result<Revision, HubError> {
-        let name = format!("{}/{}@{revision}?{query} {}", repo.kind, repo.name, hub.caller());
-        if let Some((_, said)) =
-            lock(&self.revisions).get(&name).filter(|(since, _)| since.elapsed() < self.revalidate)
-        {
-            return Ok(said.clone());
-        }
-        let asked = async {
-            let said = hub.revision(repo, revision, query).await?;
-            let text = said.about.to_vec();
-            Ok((said, text))
-        };
-        let read = |text: Vec<u8>| Revision::read(text.into());
-        // An answer with chosen fields lacks what others want to know later.
-        let what = match query.contains("expand") {
-            true => format!("revision {revision}?{query}"),
-            false => format!("revision {revision}"),
-        };
-        let said = self.ask(hub, repo, &what, asked, read).await?;
-        let mut revisions = lock(&self.revisions);
-        revisions.retain(|_, (since, _)| since.elapsed() < self.revalidate);
-        revisions.insert(name, (Instant::now(), said.clone()));
-        Ok(said)
-    }
-
-    /// The commit and the path that a place is: of the ways to read it, the first whose revision exists.
-    pub(crate) async fn find(
-        &self,
-        hub: &Upstream,
-        repo: &Repo,
-        place: &RevisionPath,
-    ) -> Result<Found, HubError> {
-        let mut missing = None;
-        for (revision, path) in &place.0 {
-            let found = |commit: String| Found { revision: revision.clone(), commit, path: path.clone() };
-            if is_commit(revision) {
-                return Ok(found(revision.clone()));
+        mut request: BoxFuture<'_, Result<T, HubError>>,
+        stored: BoxFuture<'_, Option<T>>,
+    ) -> Result<T, HubError> {
+        let was_down = self.is_down(hub);
+        let early = if was_down { None } else { tokio::time::timeout(TIMEOUT, &mut request).await.ok() };
+        let result = match early {
+            Some(Err(error)) if error.is_put_off() && !is_commit(revision) => Err(error),
+            Some(Err(error)) if error.is_silence() => {
+                if !error.is_put_off() {
+                    self.set_down(hub);
+                }
+                return stored.await.ok_or(error);
             }
-            match self.revision(hub, repo, revision, "").await {
-                Ok(now) => return Ok(found(now.commit)),
-                Err(error) if error.is_of_revision() => _ = missing.get_or_insert(error),
-                Err(error) => return Err(error),
-            }
-        }
-        Err(missing.unwrap_or_else(|| RemoteError::Absent(hub.endpoint.clone()).into()))
-    }
-
-    /// The files of a repository at a commit. Each caller asks for himself: the repository may be private.
-    pub(crate) async fn get(
-        &self,
-        hub: &Upstream,
-        repo: &Repo,
-        commit: &str,
-    ) -> Result<Arc<HubTree>, HubError> {
-        let name = format!("{}/{}@{commit} {}", repo.kind, repo.name, hub.caller());
-        let listed = || lock(&self.files).get(&name).map(Arc::clone);
-        if let Some(files) = listed() {
-            return Ok(files);
-        }
-        let _turn = self.listing.turn(&name).await;
-        if let Some(files) = listed() {
-            return Ok(files);
-        }
-        let asked = async {
-            let entries = hub.tree(repo, commit).await?;
-            let text = serde_json::to_vec(&entries).unwrap_or_default();
-            Ok((HubTree::read(entries).map_err(|why| hub.strange(repo, why))?, text))
+            Some(result) => result,
+            None => match stored.await {
+                Some(response) => {
+                    if !was_down {
+                        self.set_down(hub);
+                    }
+                    return Ok(response);
+                }
+                None => request.await,
+            },
         };
-        let read = |text: Vec<u8>| HubTree::read(serde_json::from_slice(&text).ok()?).ok();
-        let files = Arc::new(self.ask(hub, repo, &format!("{TREE}{commit}"), asked, read).await?);
-        lock(&self.files).insert(name, Arc::clone(&files));
-        Ok(files)
-    }
-
-    /// Refuses a caller whom the hub does not let read this file.
-    pub(crate) async fn check_access(
-        &self,
-        hub: &Upstream,
-        repo: &Repo,
-        commit: &str,
-        file: &HubFile,
-    ) -> Result<(), HubError> {
-        self.access.check(&self.known, hub, repo, commit, file, self.is_down(hub)).await
+        match &result {
+            Ok(_) => _ = lock(&self.down).remove(&hub.endpoint),
+            Err(error) if error.is_denial() => self.known.revoke(hub, repo, error.is_gate()).await,
+            Err(_) => {}
+        }
+        result
     }
 }

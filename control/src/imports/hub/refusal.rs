@@ -9,6 +9,8 @@ use crate::remote::{HttpFile, RemoteError};
 pub(crate) const SAID: [&str; 3] = ["x-error-code", "x-error-message", "retry-after"];
 /// What clients read there if a revision does not exist.
 pub(crate) const NO_REVISION: &str = "RevisionNotFound";
+/// The code for a file or folder that does not exist.
+pub(crate) const NO_ENTRY: &str = "EntryNotFound";
 
 /// An answer of the hub that is no success.
 #[derive(Debug, Clone)]
@@ -70,6 +72,17 @@ impl HubError {
         let of_repository =
             |code: &HeaderValue| ["RepoNotFound", "GatedRepo"].iter().any(|named| code == named);
         matches!(refusal.status.as_u16(), 401 | 403) || refusal.code().is_some_and(of_repository)
+    }
+
+    /// Whether the caller has not accepted the terms of the repository.
+    pub(super) fn is_gate(&self) -> bool {
+        self.refusal.as_ref().and_then(|refusal| refusal.code()).is_some_and(|code| code == "GatedRepo")
+    }
+
+    /// Whether only the file or folder is missing.
+    pub(super) fn is_of_entry(&self) -> bool {
+        let Some(refusal) = &self.refusal else { return false };
+        refusal.status == StatusCode::NOT_FOUND && refusal.code().is_none_or(|code| code == NO_ENTRY)
     }
 
     /// Whether the repository may be there without this revision.

@@ -22,14 +22,14 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC
     .remove(b')');
 
 /// The kinds of repository.
-pub(crate) const KINDS: [&str; 3] = ["models", "datasets", "spaces"];
+pub(crate) const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 /// The most parts that a revision may have: each costs a question where a revision does not exist.
 const MOST_PARTS: usize = 8;
 
-/// A repository: `models/ORG/NAME`, `datasets/ORG/NAME`, `spaces/ORG/NAME`.
+/// A repository, such as `models/ORG/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Repo {
-    /// `models`, `datasets` or `spaces`.
+    /// One of [`KINDS`].
     pub(crate) kind: &'static str,
     /// `ORG/NAME`, or a name alone.
     pub(crate) name: String,
@@ -58,6 +58,16 @@ impl Repo {
             |part: &str| !["", ".", ".."].contains(&part) && !part.contains(['?', '#', '%', '\\', '@']);
         let good = name.split('/').count() <= 2 && name.split('/').all(plain);
         good.then(|| Self { kind, name: name.to_owned() })
+    }
+
+    /// The path in the URL of a file.
+    pub(crate) fn file_path(&self, commit: &str, path: &str) -> String {
+        format!("/{}/resolve/{commit}{}", self.folder(), encoded_path(path))
+    }
+
+    /// The path in the URL of a folder's listing.
+    pub(crate) fn tree_path(&self, commit: &str, folder: &str) -> String {
+        format!("/api/{}/{}/tree/{commit}{}", self.kind, self.name, encoded_path(folder))
     }
 
     /// Where its files are.
@@ -102,6 +112,11 @@ impl RevisionPath {
         Self(vec![(revision.to_owned(), String::new())])
     }
 
+    /// The reading with the shortest revision.
+    pub(crate) fn shortest(&self) -> (&str, &str) {
+        self.0.first().map_or(("", ""), |(revision, path)| (revision, path))
+    }
+
     /// The same place, where a path is needed: it names a file. None if there is none.
     pub(crate) fn with_path(mut self) -> Option<Self> {
         self.0.retain(|(_, path)| !path.is_empty());
@@ -123,7 +138,7 @@ pub(crate) fn within<'a>(folder: &str, path: &'a str) -> Option<&'a str> {
 }
 
 /// Whether a revision is a commit, which never changes.
-pub(super) fn is_commit(revision: &str) -> bool {
+pub(crate) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -149,6 +164,21 @@ pub(super) fn encoded(part: &str) -> String {
     utf8_percent_encode(part, &ESCAPED).to_string()
 }
 
+/// A path with a slash before each percent-encoded part.
+fn encoded_path(path: &str) -> String {
+    path.split_terminator('/').flat_map(|part| ["/".to_owned(), encoded(part)]).collect()
+}
+
+/// The value of a field in a query or form, percent-encoded.
+pub(crate) fn form_encoded(value: &str) -> String {
+    utf8_percent_encode(value, NON_ALPHANUMERIC).to_string()
+}
+
+/// Whether a path has `.` or `..` as a part. In a URL it could lead to another repository.
+pub(super) fn has_dot_part(path: &str) -> bool {
+    path.split('/').any(|part| part == "." || part == "..")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,6 +196,7 @@ mod tests {
             ("org/model/a/b@c.txt", "models org/model main:a/b@c.txt"),
             ("org/model@v1", "models org/model v1:"),
             ("datasets/org/set@abc/", "datasets org/set abc:"),
+            ("kernels/org/k", "kernels org/k main:"),
             ("gpt2", "models gpt2 main:"),
             ("gpt2@main", "models gpt2 main:"),
             ("gpt2@main/a", "models gpt2 main:a main/a:"),

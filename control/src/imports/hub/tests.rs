@@ -89,10 +89,10 @@ async fn revisions_have_slashes_and_refusals_are_passed_on() {
 async fn a_place_is_where_the_hub_finds_its_revision() {
     let upstream = Upstream { endpoint: serve(Router::new().fallback(hub)).await, token: None };
     let (nodes, _net) = crate::tests::cluster(1, None).await;
-    let trees = &nodes[0].services.imports.trees;
+    let client = &nodes[0].services.imports.hub_client;
     let find = async |text: &str| {
         let (repo, place) = Repo::parse(text).expect("a place");
-        trees.find(&upstream, &repo, &place).await.map(|found| found.path).map_err(|error| error.to_string())
+        client.find(&upstream, &repo, &place).await.map(|found| found.path).map_err(|error| error.to_string())
     };
     assert_eq!(find("org/model@feature/x").await.as_deref(), Ok(""));
     assert_eq!(find("org/model@feature/x/a/config.json").await.as_deref(), Ok("a/config.json"));

@@ -11,8 +11,10 @@ use super::HubFile;
 pub(crate) struct HubTree {
     /// The files, in the hub's order.
     pub(crate) files: Vec<HubFile>,
+    /// The entry of each file, in the same order.
+    entries: Vec<Value>,
     /// Path → what the hub says of the folder.
-    pub(crate) folders: BTreeMap<String, Value>,
+    folders: BTreeMap<String, Value>,
     /// Indexes into `files`.
     by_path: BTreeMap<String, usize>,
     by_xet_hash: HashMap<String, usize>,
@@ -29,7 +31,10 @@ impl HubTree {
                 tree.folders.insert(path.to_owned(), entry);
                 continue;
             }
-            tree.files.extend(HubFile::read(entry)?);
+            if let Some(file) = HubFile::read(&entry)? {
+                tree.files.push(file);
+                tree.entries.push(entry);
+            }
         }
         for (index, file) in tree.files.iter().enumerate() {
             tree.by_path.entry(file.path.clone()).or_insert(index);
@@ -54,6 +59,15 @@ impl HubTree {
         self.by_path.get(path).map(|&index| &self.files[index])
     }
 
+    /// The entry of a file or folder.
+    pub(super) fn entry(&self, path: &str) -> Option<&Value> {
+        self.by_path.get(path).map(|&index| &self.entries[index]).or_else(|| self.folders.get(path))
+    }
+
+    pub(super) fn has_folder(&self, path: &str) -> bool {
+        path.is_empty() || self.folders.contains_key(path)
+    }
+
     /// The first file with this hash of Xet.
     pub(crate) fn xet_file(&self, hash: &str) -> Option<&HubFile> {
         self.by_xet_hash.get(hash).map(|&index| &self.files[index])
@@ -64,7 +78,7 @@ impl HubTree {
         let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
         let mut files: Vec<usize> = below(&self.by_path, &prefix, recursive).copied().collect();
         files.sort_unstable();
-        let files = files.into_iter().map(|index| &self.files[index].about);
+        let files = files.into_iter().map(|index| &self.entries[index]);
         below(&self.folders, &prefix, recursive).chain(files).cloned().collect()
     }
 }

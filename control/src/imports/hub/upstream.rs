@@ -3,15 +3,15 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use reqwest::Method;
-use reqwest::header::{HeaderMap, LINK};
+use reqwest::header::{CONTENT_TYPE, HeaderMap, LINK};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_proto::questions::{SourceFile, Version};
 
-use super::repo::encoded;
+use super::repo::{encoded, has_dot_part};
 use super::{HubError, Repo, endpoint};
 use crate::lock;
-use crate::remote::{HttpFile, RemoteError, patiently, shown};
+use crate::remote::{HttpFile, RemoteError, client, patiently, request_failed, shown};
 
 /// The hub, unless somebody says otherwise.
 pub(crate) const HUB: &str = "https://huggingface.co";
@@ -27,6 +27,9 @@ pub(crate) struct Revision {
     pub(crate) commit: String,
     /// All that the hub says about it, in JSON.
     pub(crate) about: Bytes,
+    /// Whether a caller who sees the repository may still be refused its files. None if the hub does not say.
+    pub(super) gated: Option<bool>,
+    pub(super) private: Option<bool>,
 }
 
 impl Revision {
@@ -34,7 +37,9 @@ impl Revision {
     pub(super) fn read(about: Bytes) -> Option<Self> {
         let said: Value = serde_json::from_slice(&about).ok()?;
         let commit = said["sha"].as_str().filter(|commit| !commit.contains(['/', '?']))?.to_owned();
-        Some(Self { commit, about })
+        // The field is `false`, "auto" or "manual".
+        let gated = said.get("gated").map(|gated| *gated != false || said["disabled"] == true);
+        Some(Self { commit, about, gated, private: said["private"].as_bool() })
     }
 }
 
@@ -49,8 +54,20 @@ pub(crate) struct Found {
     pub(crate) path: String,
 }
 
+/// A page of a listing.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Page {
+    pub(crate) entries: Vec<Value>,
+    /// The query that requests the next page.
+    pub(crate) next: Option<String>,
+}
+
+pub(super) fn is_hex(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// A file of a repository.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct HubFile {
     /// Where in it.
     pub(crate) path: String,
@@ -58,34 +75,33 @@ pub(crate) struct HubFile {
     pub(crate) size_bytes: u64,
     /// What the hub's own servers give as its entity tag: the SHA-256 of a large file, git's SHA-1 of a small one.
     pub(crate) tag: String,
-    /// What the hub says of it. Of a large file that is also the hash by which Xet names it.
-    pub(crate) about: Value,
+    xet_hash: Option<String>,
 }
 
 impl HubFile {
-    /// An entry of a listing. `Ok(None)` is no file, `Err` a file of which something is missing.
-    pub(super) fn read(mut about: Value) -> Result<Option<Self>, String> {
-        if about["type"] != "file" {
+    pub(super) fn new(path: &str, size_bytes: u64, tag: &str, xet_hash: Option<&str>) -> Self {
+        let is_hash = |hash: &&str| hash.len() == 64 && is_hex(hash);
+        // Clients keep files by this hash, so it must belong to the content; the SHA-256 does too.
+        let xet_hash = (size_bytes > 0 && is_hash(&tag)).then(|| xet_hash.filter(is_hash).unwrap_or(tag));
+        Self { path: path.to_owned(), size_bytes, tag: tag.to_owned(), xet_hash: xet_hash.map(str::to_owned) }
+    }
+
+    /// Whether an entry has asterisks for a digest, as the hub shows it to callers outside a gate.
+    pub(super) fn is_masked(entry: &Value) -> bool {
+        let digests = [&entry["oid"], &entry["lfs"]["oid"], &entry["xetHash"]];
+        digests.iter().any(|digest| digest.as_str().is_some_and(|digest| digest.contains('*')))
+    }
+
+    /// An entry of a listing. `Ok(None)` is no file, `Err` a file of which something is missing or masked.
+    pub(crate) fn read(entry: &Value) -> Result<Option<Self>, String> {
+        if entry["type"] != "file" {
             return Ok(None);
         }
-        let hash = [&about["xetHash"], &about["lfs"]["oid"]].into_iter().find_map(|hash| {
-            let hash = hash.as_str().filter(|hash| hash.len() == 64)?;
-            hash.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| Value::from(hash))
-        });
-        // Clients keep files by this hash, so it must belong to the content; the SHA-256 does too.
-        if let Some(about) = about.as_object_mut() {
-            let large = about.contains_key("lfs");
-            match hash.filter(|_| large) {
-                Some(hash) => about.insert("xetHash".to_owned(), hash),
-                None => about.remove("xetHash"),
-            };
-        }
-        let large = &about["lfs"];
-        let path = about["path"].as_str().unwrap_or_default().to_owned();
-        let tag = large["oid"].as_str().or(about["oid"].as_str());
-        match (tag, large["size"].as_u64().or(about["size"].as_u64())) {
-            (Some(tag), Some(size_bytes)) if !path.is_empty() => {
-                Ok(Some(Self { path, size_bytes, tag: tag.to_owned(), about }))
+        let (large, path) = (&entry["lfs"], entry["path"].as_str().unwrap_or_default());
+        let tag = large["oid"].as_str().or(entry["oid"].as_str());
+        match (tag, large["size"].as_u64().or(entry["size"].as_u64())) {
+            (Some(tag), Some(size_bytes)) if !path.is_empty() && is_hex(tag) && !Self::is_masked(entry) => {
+                Ok(Some(Self::new(path, size_bytes, tag, entry["xetHash"].as_str())))
             }
             _ => Err(format!("the file `{path}` comes without its path, size or digest")),
         }
@@ -93,7 +109,7 @@ impl HubFile {
 
     /// The hash by which Xet names it; none of a small file.
     pub(crate) fn xet_hash(&self) -> Option<&str> {
-        self.about["xetHash"].as_str().filter(|_| self.size_bytes > 0)
+        self.xet_hash.as_deref()
     }
 
     fn version(&self) -> Version {
@@ -142,97 +158,136 @@ impl Upstream {
         blake3::hash(format!("{}\n{token}", self.endpoint).as_bytes()).to_hex().to_string()
     }
 
-    async fn ask(&self, url: &str) -> Result<(Bytes, HeaderMap), HubError> {
-        let file = HttpFile::new(url.to_owned(), self.token.clone());
-        let mut answer = file.send(Method::GET, HeaderMap::new()).await?;
-        if !answer.status().is_success() {
-            return Err(HubError::read(&file, answer).await);
+    /// The same hub for a caller without a token.
+    pub(super) fn anonymous(&self) -> Self {
+        Self { endpoint: self.endpoint.clone(), token: None }
+    }
+
+    pub(super) fn api_url(&self, repo: &Repo, rest: &str) -> String {
+        format!("{}/api/{}/{}/{rest}", self.endpoint, repo.kind, repo.name)
+    }
+
+    pub(super) fn file_url(&self, repo: &Repo, commit: &str, path: &str) -> String {
+        format!("{}{}", self.endpoint, repo.file_path(commit, path))
+    }
+
+    pub(super) fn tree_url(
+        &self,
+        repo: &Repo,
+        commit: &str,
+        folder: &str,
+        query: &str,
+    ) -> Result<String, RemoteError> {
+        let url = format!("{}{}?{query}", self.endpoint, repo.tree_path(commit, folder));
+        if has_dot_part(folder) { Err(RemoteError::Absent(url)) } else { Ok(url) }
+    }
+
+    /// Sends GET, or POST with a form. None if the response is longer than `max_bytes`.
+    async fn request(
+        &self,
+        url: &str,
+        form: Option<String>,
+        max_bytes: usize,
+    ) -> Result<Option<(Bytes, HeaderMap)>, HubError> {
+        let mut request = match form {
+            Some(form) => {
+                client().post(url).header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
+            }
+            None => client().get(url),
+        };
+        if let Some(token) = &self.token {
+            request = request.bearer_auth(token);
         }
-        let (headers, mut body) = (answer.headers().clone(), Vec::new());
-        while let Some(chunk) = answer.chunk().await.map_err(|error| failed(url, error.to_string()))? {
+        let mut response = request.send().await.map_err(|error| request_failed(url, &error))?;
+        if !response.status().is_success() {
+            return Err(HubError::read(&HttpFile::new(url.to_owned(), None), response).await);
+        }
+        let (headers, mut body) = (response.headers().clone(), Vec::new());
+        while let Some(chunk) = response.chunk().await.map_err(|error| request_failed(url, &error))? {
             body.extend_from_slice(&chunk);
-            if body.len() > MOST_BYTES {
-                return Err(failed(url, "the answer is too long".to_owned()).into());
+            if body.len() > max_bytes {
+                return Ok(None);
             }
         }
-        Ok((body.into(), headers))
+        Ok(Some((body.into(), headers)))
     }
 
-    /// The same, as long as what is in its way may pass.
-    async fn ask_patiently(&self, url: &str) -> Result<(Bytes, HeaderMap), HubError> {
-        let refused = Mutex::new(None);
-        let answer = patiently(async || {
-            self.ask(url).await.map_err(|HubError { refusal, error }| {
-                *lock(&refused) = refusal;
-                error
-            })
-        });
-        answer.await.map_err(|error| HubError { refusal: lock(&refused).take(), error })
-    }
-
-    /// What a branch, a tag or a commit is now. The query says what the caller wants to know about it.
+    /// The description of a branch, tag or commit. The query selects its fields.
     pub(super) async fn revision(
         &self,
         repo: &Repo,
         revision: &str,
         query: &str,
     ) -> Result<Revision, HubError> {
-        let revision = encoded(revision);
-        let mut url = format!("{}/api/{}/{}/revision/{revision}", self.endpoint, repo.kind, repo.name);
+        let found = self.revision_within(repo, revision, query, MOST_BYTES).await?;
+        Ok(found.ok_or_else(|| too_long(&self.api_url(repo, "revision")))?)
+    }
+
+    /// The same, or None if it is longer than `max_bytes`.
+    pub(super) async fn revision_within(
+        &self,
+        repo: &Repo,
+        revision: &str,
+        query: &str,
+        max_bytes: usize,
+    ) -> Result<Option<Revision>, HubError> {
+        let mut url = self.api_url(repo, &format!("revision/{}", encoded(revision)));
         if !query.is_empty() {
             url = format!("{url}?{query}");
         }
-        // Whoever chooses fields gets no others.
+        // The hub sends only the selected fields.
         if query.contains("expand") {
             url.push_str("&expand=sha");
         }
-        let (about, _) = self.ask(&url).await?;
+        let Some((about, _)) = self.request(&url, None, max_bytes).await? else { return Ok(None) };
         let strange = || {
             failed(&url, "the answer names no commit: check that the server is a Hugging Face hub".to_owned())
         };
-        Ok(Revision::read(about).ok_or_else(strange)?)
+        Ok(Some(Revision::read(about).ok_or_else(strange)?))
     }
 
-    /// All that the hub lists at a commit.
-    pub(super) async fn tree(&self, repo: &Repo, commit: &str) -> Result<Vec<Value>, HubError> {
-        let (kind, name) = (repo.kind, &repo.name);
-        self.list(format!("{}/api/{kind}/{name}/tree/{commit}?recursive=true", self.endpoint)).await
+    /// One page of a listing.
+    pub(super) async fn page(&self, url: &str, form: Option<String>) -> Result<Page, HubError> {
+        let (text, headers) = self.request(url, form, MOST_BYTES).await?.ok_or_else(|| too_long(url))?;
+        let entries = serde_json::from_slice(&text)
+            .map_err(|error| failed(url, format!("the answer is not a list of files: {error}")))?;
+        let link = headers.get(LINK).and_then(|link| link.to_str().ok()).unwrap_or_default();
+        let away = |next: String| failed(url, format!("its next page is at another place: {next}"));
+        let next = endpoint::next_page(&self.endpoint, url, link).map_err(away)?;
+        let query = |next: String| next.split_once('?').map(|(_, query)| query.to_owned()).ok_or(next);
+        Ok(Page { entries, next: next.map(query).transpose().map_err(away)? })
     }
 
-    /// The entries of a folder at a commit, with who has changed them last.
-    pub(crate) async fn expanded(
+    /// The same, with retries after temporary failures.
+    async fn page_with_retries(&self, url: &str) -> Result<Page, HubError> {
+        let refused = Mutex::new(None);
+        let page = patiently(async || {
+            self.page(url, None).await.map_err(|HubError { refusal, error }| {
+                *lock(&refused) = refusal;
+                error
+            })
+        });
+        page.await.map_err(|error| HubError { refusal: lock(&refused).take(), error })
+    }
+
+    /// Joins the pages of a folder's recursive listing until it ends or has `enough` entries. The first page is
+    /// not retried, because nothing is lost yet if it fails.
+    pub(super) async fn tree(
         &self,
         repo: &Repo,
         commit: &str,
         folder: &str,
-        recursive: bool,
-    ) -> Result<Vec<Value>, HubError> {
-        let folder: String = folder
-            .split('/')
-            .filter(|part| !part.is_empty())
-            .map(|part| format!("/{}", encoded(part)))
-            .collect();
-        let (kind, name) = (repo.kind, &repo.name);
-        let query = format!("recursive={recursive}&expand=true");
-        self.list(format!("{}/api/{kind}/{name}/tree/{commit}{folder}?{query}", self.endpoint)).await
-    }
-
-    /// All pages of a listing. Only the first is given up if the hub puts it off: whoever asks may have an older answer.
-    pub(crate) async fn list(&self, mut url: String) -> Result<Vec<Value>, HubError> {
-        let mut entries: Vec<Value> = Vec::new();
-        for page in 0..MOST_PAGES {
-            let answer = if page == 0 { self.ask(&url).await } else { self.ask_patiently(&url).await };
-            let (text, headers) = answer?;
-            let wrong = |why: String| failed(&url, format!("the answer is not a list of files: {why}"));
-            entries.extend(
-                serde_json::from_slice::<Vec<Value>>(&text).map_err(|error| wrong(error.to_string()))?,
-            );
-            let link = headers.get(LINK).and_then(|link| link.to_str().ok()).unwrap_or_default();
-            let away = |next: String| failed(&url, format!("its next page is at another place: {next}"));
-            match endpoint::next_page(&self.endpoint, &url, link).map_err(away)? {
-                Some(next) => url = next,
-                None => return Ok(entries),
-            }
+        enough: usize,
+    ) -> Result<Page, HubError> {
+        let url = self.tree_url(repo, commit, folder, "recursive=true")?;
+        let mut all = self.page(&url, None).await?;
+        for _ in 0..MOST_PAGES {
+            let Some(query) = all.next.as_ref().filter(|_| all.entries.len() < enough) else {
+                return Ok(all);
+            };
+            let page = self.page_with_retries(&self.tree_url(repo, commit, folder, query)?).await?;
+            all.entries.extend(page.entries);
+            all.next = page.next;
         }
         Err(failed(&url, format!("the list of files has more than {MOST_PAGES} pages")).into())
     }
@@ -245,15 +300,18 @@ impl Upstream {
 
     /// Where a file is read, and which version it is.
     pub(crate) fn source(&self, repo: &Repo, commit: &str, file: &HubFile) -> SourceFile {
-        let path: Vec<String> = file.path.split('/').map(encoded).collect();
         SourceFile {
-            url: format!("{}/{}/resolve/{commit}/{}", self.endpoint, repo.folder(), path.join("/")),
+            url: self.file_url(repo, commit, &file.path),
             version: file.version(),
             size_bytes: Some(file.size_bytes),
             ranges: true,
             part: None,
         }
     }
+}
+
+fn too_long(url: &str) -> RemoteError {
+    failed(url, "the answer is too long".to_owned())
 }
 
 fn failed(url: &str, why: String) -> RemoteError {
@@ -270,18 +328,18 @@ mod tests {
     fn a_file_is_known_by_the_digest_that_the_hub_gives() {
         let large = json!({"type": "file", "path": "a b/w", "size": 9, "oid": "00", "xetHash": "x",
             "lfs": {"oid": "11".repeat(32), "size": 9, "pointerSize": 1}});
-        let file = HubFile::read(large).expect("read").expect("a file");
+        let file = HubFile::read(&large).expect("read").expect("a file");
         assert_eq!((file.version(), file.xet_hash()), (Version::Sha256([0x11; 32]), Some(&*"11".repeat(32))));
         let small = json!({"type": "file", "path": "c", "size": 3, "oid": "22".repeat(20)});
-        let small = HubFile::read(small).expect("read").expect("a file");
+        let small = HubFile::read(&small).expect("read").expect("a file");
         assert_eq!((small.version(), small.xet_hash()), (Version::Git([0x22; 20]), None));
         let named = json!({"type": "file", "path": "d", "size": 9, "xetHash": "AB".repeat(32),
             "lfs": {"oid": "11".repeat(32), "size": 9, "pointerSize": 1}});
-        let named = HubFile::read(named).expect("read").expect("a file");
+        let named = HubFile::read(&named).expect("read").expect("a file");
         assert_eq!(named.xet_hash(), Some(&*"AB".repeat(32)), "the hub knows best");
-        assert_eq!(HubFile::read(json!({"type": "directory", "path": "d"})), Ok(None));
+        assert_eq!(HubFile::read(&json!({"type": "directory", "path": "d"})), Ok(None));
         let unknown = json!({"type": "file", "path": "c", "size": 3});
-        assert!(HubFile::read(unknown).expect_err("it has no digest").contains("`c`"));
+        assert!(HubFile::read(&unknown).expect_err("it has no digest").contains("`c`"));
         let hub = Upstream { endpoint: "http://h".to_owned(), token: None };
         let repo = Repo::new("datasets", "o/n").expect("a name");
         assert_eq!(hub.source(&repo, "c0", &file).url, "http://h/datasets/o/n/resolve/c0/a%20b/w");

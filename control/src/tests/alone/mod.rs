@@ -246,7 +246,7 @@ async fn an_import_brings_a_file_by_its_url() {
     let hub = Upstream { endpoint: String::new(), token: None };
     let (places, jobs) = (Places::default(), ground.deliveries(&[]));
     let imports =
-        Imports::new(ground.cluster(), ground.holder(), jobs, places, String::new(), Duration::ZERO);
+        Imports::new(ground.cluster(), ground.holder(), jobs, places, String::new(), &Default::default());
     let import = Arc::new(imports).import(Source { url: format!("{url}/file"), hub });
     until("it has ended", || import.ended().is_some()).await;
     assert_eq!(import.ended().expect("it has").expect("it came"), blob(b"weights"));

@@ -1,0 +1,130 @@
+//! Looks up files and checks that the caller may read them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+
+use super::access::Item;
+use super::head::{Head, head};
+use super::{ACCESS_VALID, HubClient, HubError, HubFile, View};
+use crate::remote::{RemoteError, patiently, shown_in};
+
+/// Access checks that an import runs at once.
+const PARALLEL_CHECKS: usize = 8;
+/// Refusals after which an import fails instead of leaving out single files.
+const MAX_REFUSALS: usize = 32;
+
+impl HubClient {
+    /// The file at a path. None if it is missing.
+    ///
+    /// # Errors
+    /// The caller may not read it, or that cannot be checked.
+    pub(crate) async fn file(&self, view: View<'_>, path: &str) -> Result<Option<HubFile>, HubError> {
+        let open = self.is_open(view).await?;
+        let tree = self.small_tree(view).await;
+        let listed = tree.as_ref().map(|tree| tree.file(path).cloned());
+        if tree.is_some_and(|tree| tree.has_folder(path)) {
+            return Ok(None);
+        }
+        if open && let Some(file) = listed {
+            return Ok(file);
+        }
+        let name = view.cache_key(&format!("path {path}"));
+        if let Some(file) = self.checked.get(name, if open { Duration::MAX } else { ACCESS_VALID }) {
+            return Ok(file);
+        }
+        let request = Box::pin(async {
+            let file = match (head(view, path).await?, listed) {
+                (Head::Missing, _) => None,
+                (_, Some(listed)) => listed,
+                (Head::Described(file), None) => Some(file),
+                (Head::Readable, None) => self.tree(view, "").await?.file(path).cloned(),
+            };
+            self.known.grant(view, Item::File(path), &file).await;
+            Ok(file)
+        });
+        let file = match self.seen.get(name, Duration::MAX).filter(|_| open) {
+            Some(file) => {
+                self.known.grant(view, Item::File(path), &*file).await;
+                Some(HubFile::clone(&file))
+            }
+            None => {
+                let stored = Box::pin(self.stored_file(view, open, path));
+                self.or_stored((view.hub, view.repo), view.commit, request, stored).await?
+            }
+        };
+        if let Some(file) = &file {
+            self.remember(view, file.clone());
+        }
+        self.checked.insert(name, file.clone());
+        Ok(file)
+    }
+
+    /// The stored result of [`Self::file`].
+    async fn stored_file(&self, view: View<'_>, open: bool, path: &str) -> Option<Option<HubFile>> {
+        if let Some(tree) = self.stored_tree(view, open, path).await {
+            let file = tree.file(path).cloned();
+            if open || file.is_none() || self.known.granted::<()>(view, Item::AllFiles).await.is_some() {
+                return Some(file);
+            }
+        }
+        self.known.granted(view, Item::File(path)).await
+    }
+
+    pub(super) fn remember(&self, view: View<'_>, file: HubFile) {
+        let file = Arc::new(file);
+        if let Some(hash) = file.xet_hash() {
+            self.seen.insert(view.cache_key(&format!("xet {hash}")), Arc::clone(&file));
+        }
+        self.seen.insert(view.cache_key(&format!("path {}", file.path)), file);
+    }
+
+    /// Like [`Self::file`], for a Xet hash.
+    pub(crate) async fn xet_file(&self, view: View<'_>, hash: &str) -> Result<Option<HubFile>, HubError> {
+        let path = match self.seen.get(view.cache_key(&format!("xet {hash}")), Duration::MAX) {
+            Some(file) => Some(file.path.clone()),
+            None => self.tree(view, "").await?.xet_file(hash).map(|file| file.path.clone()),
+        };
+        let Some(path) = path else { return Ok(None) };
+        self.file(view, &path).await
+    }
+
+    /// Checks the files of an import, and returns those that cannot be read, with the reasons. `is_whole` says
+    /// that these are all files of the commit.
+    pub(crate) async fn check_all(
+        &self,
+        view: View<'_>,
+        paths: Vec<String>,
+        is_whole: bool,
+    ) -> Result<HashMap<String, String>, RemoteError> {
+        let (mut unreadable, mut refusals_left) = (HashMap::new(), paths.len().min(MAX_REFUSALS));
+        if self.is_open(view).await? {
+            return Ok(unreadable);
+        }
+        let checks = stream::iter(paths).map(|path: String| async move {
+            let file = patiently(|| async { Ok(self.file(view, &path).await?) }).await;
+            (path, file)
+        });
+        let mut checks = checks.buffer_unordered(PARALLEL_CHECKS);
+        while let Some((path, file)) = checks.next().await {
+            let reason = match file {
+                Ok(Some(_)) => continue,
+                Ok(None) => "the hub lists it, but it does not exist".to_owned(),
+                Err(RemoteError::Denied { why, .. } | RemoteError::Failed { why, .. })
+                    if refusals_left > 1 =>
+                {
+                    refusals_left -= 1;
+                    shown_in(&why)
+                }
+                Err(error) => return Err(error),
+            };
+            unreadable.insert(path, reason);
+        }
+        if is_whole && unreadable.is_empty() {
+            self.known.grant(view, Item::AllFiles, ()).await;
+        }
+        Ok(unreadable)
+    }
+}

@@ -1,0 +1,204 @@
+//! Resolves branches and tags to commits, and finds out whether a repository is gated.
+
+use super::access::Right;
+use super::known::key;
+use super::{
+    ACCESS_VALID, Found, HubClient, HubError, Repo, Revision, RevisionPath, Upstream, View, cache_key,
+    is_commit,
+};
+use crate::remote::RemoteError;
+
+/// A description names every file. A repository with a longer one counts as large.
+const MAX_SMALL_BYTES: usize = 256 << 10;
+
+/// The query for a description without the names of files. The hub refuses fields that a kind lacks.
+fn brief_query(repo: &Repo) -> &'static str {
+    match repo.kind {
+        "models" | "datasets" => "expand=gated&expand=private",
+        "spaces" => "expand=private",
+        _ => "",
+    }
+}
+
+/// The name of a stored description. One with selected fields must not replace the complete one.
+fn record(revision: &str, query: &str) -> String {
+    match query.contains("expand") {
+        true => format!("revision {revision}?{query}"),
+        false => format!("revision {revision}"),
+    }
+}
+
+impl HubClient {
+    /// The description of a branch, tag or commit. The query selects its fields.
+    pub(crate) async fn revision(
+        &self,
+        hub: &Upstream,
+        repo: &Repo,
+        revision: &str,
+        query: &str,
+    ) -> Result<Revision, HubError> {
+        let name = cache_key(hub, repo, &format!("{revision}?{query}"));
+        if let Some(found) = self.descriptions.get(name, self.revalidate) {
+            return Ok(found);
+        }
+        let request = Box::pin(self.fetch_revision(hub, repo, revision, query));
+        let stored = Box::pin(self.stored_revision(hub, repo, revision, query));
+        let found = self.or_stored((hub, repo), revision, request, stored).await?;
+        self.descriptions.insert(name, found.clone());
+        Ok(found)
+    }
+
+    /// A description at a cost that does not depend on the number of files.
+    async fn brief(&self, hub: &Upstream, repo: &Repo, revision: &str) -> Result<Revision, HubError> {
+        let request = Box::pin(async {
+            if !self.is_large(hub, repo) {
+                // Offline clients will need the complete description.
+                if let Some(found) = hub.revision_within(repo, revision, "", MAX_SMALL_BYTES).await? {
+                    self.store_revision(hub, repo, revision, "", &found).await;
+                    return Ok(found);
+                }
+                self.set_large(hub, repo);
+            }
+            self.fetch_revision(hub, repo, revision, brief_query(repo)).await
+        });
+        let stored = Box::pin(self.stored_revision(hub, repo, revision, brief_query(repo)));
+        self.or_stored((hub, repo), revision, request, stored).await
+    }
+
+    async fn fetch_revision(
+        &self,
+        hub: &Upstream,
+        repo: &Repo,
+        revision: &str,
+        query: &str,
+    ) -> Result<Revision, HubError> {
+        let found = hub.revision(repo, revision, query).await?;
+        self.store_revision(hub, repo, revision, query, &found).await;
+        Ok(found)
+    }
+
+    async fn store_revision(
+        &self,
+        hub: &Upstream,
+        repo: &Repo,
+        revision: &str,
+        query: &str,
+        found: &Revision,
+    ) {
+        let (known, commit) = (&self.known, found.commit.as_str());
+        known.put(key(hub, repo, &record(commit, query)), found.about.to_vec()).await;
+        if revision != commit {
+            known.put(key(hub, repo, &format!("commit {revision}")), commit.into()).await;
+            // Releases up to 0.14 read this record.
+            known.put(key(hub, repo, &record(revision, query)), found.about.to_vec()).await;
+            self.commits.insert(cache_key(hub, repo, revision), commit.to_owned());
+        }
+        if found.private == Some(true) && hub.token.is_some() {
+            known.revoke(&hub.anonymous(), repo, false).await;
+        }
+        known.set_right(hub, repo, Right::Sees, true).await;
+        if let Some(gated) = found.gated {
+            known.set_right(hub, repo, Right::Reads, !gated).await;
+        }
+        if found.gated.is_some() || query.is_empty() {
+            self.open.insert(View { hub, repo, commit }.cache_key(""), found.gated == Some(false));
+        }
+    }
+
+    async fn stored_revision(
+        &self,
+        hub: &Upstream,
+        repo: &Repo,
+        revision: &str,
+        query: &str,
+    ) -> Option<Revision> {
+        let known = &self.known;
+        if !known.has_right(hub, repo, Right::Sees).await {
+            return None;
+        }
+        let commit = match is_commit(revision) {
+            true => Some(revision.into()),
+            false => known.get(&key(hub, repo, &format!("commit {revision}"))).await,
+        };
+        let commit = commit.and_then(|commit| String::from_utf8(commit).ok());
+        // Releases up to 0.14 store a description only under the requested name, which is usually `main`.
+        let names = match &commit {
+            Some(commit) => vec![commit.as_str(), "main"],
+            None => vec![revision],
+        };
+        for name in names {
+            for query in [query, ""] {
+                let text = known.get(&key(hub, repo, &record(name, query))).await;
+                let Some(found) = text.and_then(|text| Revision::read(text.into())) else { continue };
+                if commit.is_none() {
+                    known.put(key(hub, repo, &record(&found.commit, query)), found.about.to_vec()).await;
+                }
+                if commit.as_ref().is_none_or(|commit| *commit == found.commit) {
+                    return Some(found);
+                }
+            }
+        }
+        None
+    }
+
+    /// Resolves the first reading of a revision and path whose revision exists.
+    pub(crate) async fn find(
+        &self,
+        hub: &Upstream,
+        repo: &Repo,
+        place: &RevisionPath,
+    ) -> Result<Found, HubError> {
+        let mut missing = None;
+        for (revision, path) in &place.0 {
+            let found = |commit: String| Found { revision: revision.clone(), commit, path: path.clone() };
+            if is_commit(revision) {
+                return Ok(found(revision.clone()));
+            }
+            if let Some(commit) = self.commits.get(cache_key(hub, repo, revision), self.revalidate) {
+                return Ok(found(commit));
+            }
+            match self.brief(hub, repo, revision).await {
+                Ok(now) => return Ok(found(now.commit)),
+                Err(error) if error.is_of_revision() => _ = missing.get_or_insert(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(missing.unwrap_or_else(|| RemoteError::Absent(hub.endpoint.clone()).into()))
+    }
+
+    /// Whether the caller may read every file, because it sees the repository and there is no gate.
+    ///
+    /// # Errors
+    /// The hub hides the repository from the caller.
+    pub(crate) async fn is_open(&self, view: View<'_>) -> Result<bool, HubError> {
+        let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
+        let _turn = self.requests.turn(&format!("open {name}")).await;
+        if let Some(open) = self.open.get(name, ACCESS_VALID) {
+            return Ok(open);
+        }
+        let open = match self.brief(hub, repo, commit).await {
+            Ok(found) => found.gated == Some(false) && self.known.has_right(hub, repo, Right::Reads).await,
+            Err(error) if error.is_denial() && !error.is_gate() => return Err(error),
+            // The hub decides for each file.
+            Err(_) => false,
+        };
+        self.open.insert(name, open);
+        Ok(open)
+    }
+
+    /// Stores the records that offline clients need besides the files of an import. A failure only limits
+    /// offline use.
+    pub(crate) async fn prepare_offline(&self, view: View<'_>, is_whole: bool) {
+        let View { hub, repo, commit } = view;
+        if self.is_down(hub) {
+            return;
+        }
+        if is_whole && self.is_large(hub, repo) {
+            let _ = self.revision(hub, repo, commit, "").await;
+        }
+        // A public repository is for every caller, whichever token imported it.
+        if hub.token.is_some() {
+            let _ = self.is_open(View { hub: &hub.anonymous(), ..view }).await;
+        }
+    }
+}
