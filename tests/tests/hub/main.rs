@@ -4,7 +4,11 @@ mod cache;
 mod clients;
 mod compressed;
 mod cut;
+mod differential;
+mod large;
 mod limits;
+mod names;
+mod offline;
 mod pretrained;
 mod private;
 mod upstream;
@@ -14,6 +18,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use velo_tests::content::random_file;
 use velo_tests::{Cluster, Node, Settings, full};
@@ -34,9 +39,45 @@ fn text(path: &Path) -> &str {
 
 /// Nodes that answer like a hub, in front of this one.
 fn cluster(upstream: &Arc<Hub>, nodes: usize) -> Cluster {
+    cluster_with(upstream, nodes, "")
+}
+
+/// The same, with more lines in the section `[hub]`.
+fn cluster_with(upstream: &Arc<Hub>, nodes: usize, more: &str) -> Cluster {
     let hub = upstream.serve();
-    let extra = format!("[hub]\nlisten = \"127.0.0.1:0\"\nupstream = \"http://{hub}\"\nrevalidate_s = 0\n");
+    let extra =
+        format!("[hub]\nlisten = \"127.0.0.1:0\"\nupstream = \"http://{hub}\"\nrevalidate_s = 0\n{more}");
     Cluster::start_with(nodes, &Settings { extra, ..Settings::default() })
+}
+
+/// A repository with a card, a configuration, two large files of equal size, and `many` tiny files.
+fn sample(config: &str, many: usize) -> Files {
+    let large =
+        |number: u8| (format!("{number}.bin"), format!("{config}{}", number.to_string().repeat(150_000)));
+    let small = [("README.md", "card"), ("sub/config.json", config)]
+        .map(|(path, text)| (path.to_owned(), text.to_owned()));
+    let tiny = (0..many).map(|number| (format!("many/{number}"), number.to_string()));
+    tiny.chain(small).chain([1, 2].map(large)).map(|(path, text)| (path, text.into_bytes().into())).collect()
+}
+
+/// Requests a path from the first node. Returns the body, or the status and the error code.
+fn get(cluster: &Cluster, path: &str, token: &str) -> String {
+    private::ask(&format!("http://{}/{path}", hub(&cluster.nodes[0])), token)
+}
+
+/// Stops the hub, and restarts the first node so that only its stored records remain.
+fn go_offline(upstream: &Hub, cluster: &mut Cluster) {
+    upstream.down.store(true, Ordering::Relaxed);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].up(&[]);
+    cluster.wait_for_members();
+}
+
+/// The output of a program that must have succeeded.
+#[track_caller]
+fn succeeded(output: &Output) -> String {
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 /// A hub with a model, and a cluster that knows it.

@@ -8,7 +8,7 @@ use super::upstream::{Files, Hub};
 use super::{cluster, hub, text};
 
 /// The status and `X-Error-Code` of an answer, or its body where there is no error.
-fn ask(url: &str, token: &str) -> String {
+pub fn ask(url: &str, token: &str) -> String {
     let bearer = format!("Bearer {token}");
     let headers = [("Authorization", bearer.as_str())];
     let headers = if token.is_empty() { &[][..] } else { &headers };

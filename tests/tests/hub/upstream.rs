@@ -1,6 +1,9 @@
 //! A hub of Hugging Face that serves repositories from memory, as far as downloads need it, and counts what it is asked and what it sends.
+//!
+//! Statuses and headers follow the source of huggingface_hub: `hf_raise_for_status`, `get_hf_file_metadata` and
+//! `_tree_cache.py`. By default it is a simple mirror, with short pages and no digests in its headers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
@@ -78,9 +81,15 @@ pub type Files = BTreeMap<String, Content>;
 #[derive(Default)]
 pub struct Hub {
     /// `models/ORG/NAME` → its files.
-    repositories: Mutex<BTreeMap<String, Files>>,
+    repositories: Mutex<BTreeMap<String, Arc<Files>>>,
     /// Repositories that one token alone may read.
     pub private: Mutex<BTreeMap<String, String>>,
+    /// Gated repositories, and the token that has accepted their terms.
+    gated: Mutex<BTreeMap<String, String>>,
+    /// Whether it has the headers and pages of the public hub.
+    is_public: bool,
+    /// Entries sent in listings.
+    pub listed_entries: AtomicU64,
     /// The file whose bytes are sent with a mistake.
     pub corrupt: Mutex<Option<String>>,
     /// Rises with every commit.
@@ -115,6 +124,7 @@ struct Request {
     query: String,
     range: Option<(u64, Option<u64>)>,
     token: String,
+    host: String,
     body: String,
 }
 
@@ -134,6 +144,10 @@ impl Answer {
         Self { status, headers: headers.to_owned(), range: 0..body.size, body, file: false }
     }
 
+    fn error(status: &'static str, code: &str) -> Self {
+        Self::of(status, &format!("X-Error-Code: {code}\r\n"), code)
+    }
+
     fn json(value: &Value) -> Self {
         Self::of("200 OK", "Content-Type: application/json\r\n", value.to_string())
     }
@@ -147,23 +161,33 @@ impl Hub {
         Arc::new(hub)
     }
 
+    /// An empty hub with the headers, pages and separate storage of the public one.
+    pub fn like_the_public_one() -> Arc<Self> {
+        let hub = Arc::new(Self { is_public: true, ..Self::default() });
+        hub.serve_storage();
+        hub
+    }
+
+    /// Gives other callers only the README of a repository, and a listing with masked digests.
+    pub fn gate(&self, repository: &str, token: &str) {
+        lock(&self.gated).insert(repository.to_owned(), token.to_owned());
+    }
+
     /// Replaces the files of a repository.
     pub fn set(&self, repository: &str, files: Files) {
-        lock(&self.repositories).insert(repository.to_owned(), files);
+        lock(&self.repositories).insert(repository.to_owned(), Arc::new(files));
     }
 
     /// Changes one file of the model.
     pub fn put(&self, path: &str, content: impl Into<Content>) {
         let mut repositories = lock(&self.repositories);
-        repositories
-            .entry("models/org/model".to_owned())
-            .or_default()
+        Arc::make_mut(repositories.entry("models/org/model".to_owned()).or_default())
             .insert(path.to_owned(), content.into());
     }
 
     /// The files of a repository.
     pub fn files(&self, repository: &str) -> Files {
-        lock(&self.repositories).get(repository).cloned().unwrap_or_default()
+        lock(&self.repositories).get(repository).map(|files| Files::clone(files)).unwrap_or_default()
     }
 
     /// Serves it for as long as the test runs.
@@ -191,6 +215,7 @@ impl Hub {
     }
 
     fn converse(&self, stream: &TcpStream, storage: bool) {
+        let _ = stream.set_nodelay(true);
         let mut reader = BufReader::new(stream);
         while let Some(request) = read(&mut reader) {
             if self.down.load(Ordering::Relaxed) {
@@ -281,7 +306,7 @@ impl Hub {
         }
         let path = request.path.trim_start_matches('/');
         let (api, path) = path.strip_prefix("api/").map_or((false, path), |path| (true, path));
-        let kinds = ["models/", "datasets/", "spaces/"];
+        let kinds = ["models/", "datasets/", "spaces/", "kernels/"];
         let full = if kinds.iter().any(|kind| path.starts_with(kind)) {
             path.to_owned()
         } else {
@@ -293,7 +318,8 @@ impl Hub {
         let may = lock(&self.private).get(&name).is_none_or(|token| *token == request.token);
         let Some(files) = repositories.get(&name).filter(|_| may) else {
             let headers = "X-Error-Code: RepoNotFound\r\nX-Error-Message: Repository not found\r\n";
-            let status = if may { "404 Not Found" } else { "401 Unauthorized" };
+            let is_told = if self.is_public { !request.token.is_empty() } else { may };
+            let status = if is_told { "404 Not Found" } else { "401 Unauthorized" };
             return Answer::of(status, headers, "Invalid username or password.");
         };
         let (action, rest) =
@@ -301,55 +327,96 @@ impl Hub {
         let commit = format!("{:040x}", self.commit.load(Ordering::Relaxed));
         let is_revision = |text: &str| ["main", "refs%2Fpr%2F1", commit.as_str()].contains(&text);
         self.questions.fetch_add(u64::from(api), Ordering::Relaxed);
+        let gate = lock(&self.gated).get(&name).cloned();
+        let masked = gate.as_ref().is_some_and(|token| *token != request.token);
+        let (revision, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let path = path.replace("%20", " ");
         match (api, action) {
             (true, "revision") if is_revision(rest) => {
-                let siblings: Vec<_> = files.keys().map(|path| json!({"rfilename": path})).collect();
                 let id = name.split_once('/').expect("a kind").1;
-                if request.query.contains("expand") && !request.query.contains("expand=sha") {
-                    return Answer::json(&json!({"id": id, "downloads": 0}));
+                let mut about = json!({"id": id, "modelId": id, "sha": commit, "tags": [], "downloads": 0,
+                    "likes": 0, "author": "org", "private": lock(&self.private).contains_key(&name),
+                    "gated": gate.map_or(json!(false), |_| json!("auto"))});
+                if request.query.contains("expand") {
+                    let fields = about.as_object_mut().expect("an object");
+                    fields.retain(|field, _| {
+                        field == "id" || request.query.contains(&format!("expand={field}"))
+                    });
+                } else {
+                    about["siblings"] = files.keys().map(|path| json!({"rfilename": path})).collect();
                 }
-                Answer::json(
-                    &json!({"id": id, "modelId": id, "sha": commit, "siblings": siblings, "tags": [],
-                    "private": false, "downloads": 0, "likes": 0, "author": "org", "gated": false}),
-                )
+                Answer::json(&about)
             }
-            (true, "tree") if is_revision(rest) => self.list(files, request, &name),
+            (true, "tree") if is_revision(revision) => self.list(files, request, &path, masked),
+            (true, "paths-info") if is_revision(rest) => {
+                let (all, form) = (paths(files), request.body.replace("%2F", "/").replace("%2E", "."));
+                let wanted = form.split('&').filter_map(|field| all.get(field.strip_prefix("paths=")?));
+                Answer::json(&wanted.map(|path| entry_at(files, path, masked)).collect())
+            }
             (true, "refs") => Answer::json(&json!({"branches": [{"name": "main", "ref": "refs/heads/main",
                 "targetCommit": commit}], "converts": [], "tags": []})),
-            (false, "resolve") => {
-                let found = rest.split_once('/').filter(|(revision, _)| is_revision(revision));
-                let Some((path, content)) =
-                    found.and_then(|(_, path)| files.get_key_value(&path.replace("%20", " ")))
-                else {
-                    return Answer::of("404 Not Found", "X-Error-Code: EntryNotFound\r\n", "Entry not found");
+            (false, "resolve") if masked && path != "README.md" => Answer::error(
+                if request.token.is_empty() { "401 Unauthorized" } else { "403 Forbidden" },
+                "GatedRepo",
+            ),
+            (false, "resolve") if is_revision(revision) => {
+                let mut answer = match files.get(&path) {
+                    Some(content) => self.file(&format!("{name}/{}", path.replace(' ', "%20")), content),
+                    None => Answer::error("404 Not Found", "EntryNotFound"),
                 };
-                if let Some(storage) = self.storage.get().filter(|_| content.size > LARGE) {
-                    let place = format!("http://{storage}/{name}/{}", path.replace(' ', "%20"));
-                    return Answer::of("302 Found", &format!("Location: {place}?signature=good\r\n"), "");
-                }
-                let body = content.clone();
-                Answer { status: "200 OK", headers: String::new(), range: 0..body.size, body, file: true }
+                answer.headers += &format!("X-Repo-Commit: {commit}\r\n");
+                answer
             }
-            _ => Answer::of("404 Not Found", "X-Error-Code: RevisionNotFound\r\n", "Invalid rev id"),
+            _ => Answer::error("404 Not Found", "RevisionNotFound"),
         }
     }
 
-    /// Two entries on each page. The link to the next names the public hub, as behind a mirror.
-    fn list(&self, files: &Files, request: &Request, name: &str) -> Answer {
-        const PAGE: usize = 2;
+    fn file(&self, path: &str, content: &Content) -> Answer {
+        let (tag, size) = (content.digest(), content.size);
+        let if_public = |headers: String| if self.is_public { headers } else { String::new() };
+        if let Some(storage) = self.storage.get().filter(|_| size > LARGE) {
+            let linked = if_public(format!("X-Linked-Etag: \"{tag}\"\r\nX-Linked-Size: {size}\r\n"));
+            // Clients tell the storage from the hub by the name of its host.
+            let place = format!("http://localhost:{}/{path}?signature=good", storage.port());
+            return Answer::of("302 Found", &format!("Location: {place}\r\n{linked}"), "");
+        }
+        let headers = if_public(format!("ETag: \"{tag}\"\r\n"));
+        Answer { status: "200 OK", headers, range: 0..size, body: content.clone(), file: true }
+    }
+
+    /// A page of a folder. A mirror's link to the next page names the hub behind it.
+    fn list(&self, files: &Files, request: &Request, folder: &str, masked: bool) -> Answer {
+        let (page, host) = if self.is_public { (1000, request.host.as_str()) } else { (2, "hub.example") };
         let after = request.query.split('&').find_map(|pair| pair.strip_prefix("cursor=")?.parse().ok());
         let begin: usize = after.unwrap_or(0);
+        let recursive = request.query.to_ascii_lowercase().contains("recursive=true");
+        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+        let mut all = paths(files);
+        all.retain(|path| path.strip_prefix(&prefix).is_some_and(|rest| recursive || !rest.contains('/')));
+        if all.is_empty() && !folder.is_empty() {
+            return Answer::error("404 Not Found", "EntryNotFound");
+        }
         let entries: Vec<_> =
-            files.iter().skip(begin).take(PAGE).map(|(path, content)| entry(path, content)).collect();
+            all.iter().skip(begin).take(page).map(|path| entry_at(files, path, masked)).collect();
+        self.listed_entries.fetch_add(entries.len() as u64, Ordering::Relaxed);
         let mut answer = Answer::json(&json!(entries));
-        if begin + PAGE < files.len() {
-            let path = &request.path;
-            let next = format!("https://hub.example{path}?recursive=true&cursor={}", begin + PAGE);
+        if begin + page < all.len() {
+            let next = format!("http://{host}{}?recursive={recursive}&cursor={}", request.path, begin + page);
             answer.headers += &format!("Link: <{next}>; rel=\"next\"\r\n");
         }
-        assert!(!name.is_empty() && request.body.is_empty());
         answer
     }
+}
+
+/// The paths of all files and folders.
+fn paths(files: &Files) -> BTreeSet<&str> {
+    let folders = files.keys().flat_map(|path| path.match_indices('/').map(|(end, _)| &path[..end]));
+    folders.chain(files.keys().map(String::as_str)).collect()
+}
+
+fn entry_at(files: &Files, path: &str, masked: bool) -> Value {
+    let folder = || json!({"type": "directory", "path": path, "size": 0, "oid": "d".repeat(40)});
+    files.get(path).map_or_else(folder, |content| entry(path, content, masked))
 }
 
 fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
@@ -357,7 +424,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
     if reader.read_line(&mut line).unwrap_or(0) == 0 {
         return None;
     }
-    let (mut range, mut token, mut length) = (None, String::new(), 0);
+    let (mut range, mut token, mut host, mut length) = (None, String::new(), String::new(), 0);
     loop {
         let mut header = String::new();
         if reader.read_line(&mut header).unwrap_or(0) == 0 {
@@ -372,6 +439,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
                 range = asked.map(|(from, to)| (from.parse().unwrap_or(0), to.parse().ok()));
             }
             "authorization" => token = value.trim_start_matches("Bearer ").to_owned(),
+            "host" => host = value.to_owned(),
             "content-length" => length = value.parse().unwrap_or(0),
             _ => {}
         }
@@ -387,17 +455,23 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
         query: query.to_owned(),
         range,
         token,
+        host,
         body: String::from_utf8_lossy(&body).into_owned(),
     })
 }
 
-fn entry(path: &str, content: &Content) -> Value {
+/// The entry of a file in a listing.
+pub fn entry(path: &str, content: &Content, masked: bool) -> Value {
     let digest = content.digest();
     let mut entry = json!({"type": "file", "path": path, "size": content.size, "oid": digest});
     if content.size > LARGE {
         entry["oid"] = json!(&digest[..40]);
         entry["lfs"] = json!({"oid": digest, "size": content.size, "pointerSize": 134});
         entry["xetHash"] = json!("never to be passed on");
+        if masked {
+            entry["lfs"]["oid"] = json!("*".repeat(64));
+            entry["xetHash"] = json!("*".repeat(64));
+        }
     }
     entry
 }

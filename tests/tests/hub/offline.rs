@@ -1,0 +1,113 @@
+//! Downloads and gates while the hub cannot be reached.
+
+use std::path::Path;
+
+use serde_json::json;
+use velo_tests::services::python;
+use velo_tests::{Cluster, Settings};
+
+use super::upstream::{Hub, entry};
+use super::{By, assert_has, cluster, get, go_offline, hub, sample, succeeded, text, with_client};
+
+/// Downloads a repository with a token or none. Its large files can only come by Xet.
+const DOWNLOAD: &str = "
+import sys, huggingface_hub as hub
+from huggingface_hub import constants
+constants.MAX_HTTP_DOWNLOAD_SIZE = 100_000
+print(hub.snapshot_download(sys.argv[1], token=sys.argv[2] or False))
+";
+
+#[test]
+fn warmed_repositories_arrive_by_xet_and_keep_their_gates() {
+    let Some(python) = python(&["huggingface_hub", "hf_xet"]) else { return };
+    let upstream = Hub::like_the_public_one();
+    let mut cluster = cluster(&upstream, 2);
+    upstream.gate("models/org/gated", "good");
+    let login = cluster.path("login");
+    std::fs::create_dir(&login).expect("a folder");
+    std::fs::write(login.join("token"), "good\n").expect("written");
+    for repo in ["org/public", "org/gated"] {
+        upstream.set(&format!("models/{repo}"), sample(repo, 0));
+        let mut warm = cluster.nodes[1].command(&["warm", &format!("hf://{repo}"), "--nodes", "all"]);
+        succeeded(&warm.env("HF_HOME", &login).env_remove("HF_TOKEN").output().expect("velo starts"));
+    }
+    // The store has the files, but a command without the token does not get them.
+    for url in ["hf://org/gated", "hf://org/gated/sub", "hf://org/gated/sub/config.json"] {
+        let mut command = cluster.nodes[0].command(&["get", url, text(&cluster.path("to"))]);
+        command.env("HF_HOME", &login).env("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1");
+        let output = command.output().expect("velo starts");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("may not be read"), "{output:?}");
+    }
+    assert_eq!(get(&cluster, "org/gated/resolve/main/README.md", ""), "card");
+
+    go_offline(&upstream, &mut cluster);
+    for (repo, token) in [("org/public", ""), ("org/gated", "good")] {
+        let (node, home) = (hub(&cluster.nodes[0]), cluster.path("home"));
+        let output = with_client(&python, &["-c", DOWNLOAD, repo, token], node, &home, By::Xet);
+        assert_has(&sample(repo, 0), Path::new(&succeeded(&output)));
+        assert_eq!(get(&cluster, &format!("{repo}/resolve/main/none"), token), "404 entrynotfound");
+    }
+    for token in ["", "other"] {
+        assert_eq!(get(&cluster, "org/gated/resolve/main/README.md", token), "card");
+        assert_eq!(get(&cluster, "org/gated/resolve/main/sub/config.json", token), "502 ");
+        assert_eq!(get(&cluster, "api/models/org/gated/tree/main", token), "502 ");
+    }
+}
+
+#[test]
+fn a_gate_opens_at_once_and_a_refusal_ends_offline_access() {
+    let upstream = Hub::like_the_public_one();
+    upstream.set("models/org/gated", sample("secret", 0));
+    upstream.gate("models/org/gated", "first");
+    let mut cluster = cluster(&upstream, 1);
+    let (config, tree) = ("org/gated/resolve/main/sub/config.json", "api/models/org/gated/tree/main");
+    assert_eq!(get(&cluster, config, "first"), "secret");
+    assert_eq!(get(&cluster, config, "second"), "403 gatedrepo");
+    assert!(get(&cluster, tree, "second").contains("****"));
+    upstream.gate("models/org/gated", "second");
+    assert_eq!(get(&cluster, config, "second"), "secret");
+    assert!(!get(&cluster, tree, "second").contains('*'));
+    assert_eq!(get(&cluster, "org/gated/resolve/main/1.bin", "first"), "403 gatedrepo");
+    go_offline(&upstream, &mut cluster);
+    assert_eq!(get(&cluster, config, "second"), "secret");
+    assert_eq!(get(&cluster, config, "first"), "502 ");
+}
+
+#[test]
+fn records_of_release_0_14_open_no_gate_and_the_daemon_ignores_a_stored_token() {
+    let upstream = Hub::like_the_public_one();
+    let (endpoint, login) = (format!("http://{}", upstream.serve()), tempfile::tempdir().expect("a folder"));
+    std::fs::write(login.path().join("token"), "good").expect("written");
+    let extra = format!("[hub]\nlisten = \"127.0.0.1:0\"\nupstream = \"{endpoint}\"\n");
+    let environment = vec![("HF_HOME", text(login.path()).to_owned())];
+    let mut cluster = Cluster::start_with(1, &Settings { extra, environment, ..Settings::default() });
+    let files = sample("config", 0);
+    upstream.set("models/org/source", files.clone());
+    upstream.gate("models/org/source", "good");
+    cluster.nodes[0].ok(&["get", "hf://org/source", text(&cluster.path("to"))]);
+    assert_eq!(get(&cluster, "org/source/resolve/main/1.bin", ""), "401 gatedrepo");
+
+    let hash = |text: String| velo_object::BlobId::of(text.as_bytes()).to_hex();
+    let (commit, anonymous) = ("0".repeat(40), hash(format!("{endpoint}\n")));
+    for (repo, gated) in [("public", json!(false)), ("gated", json!("auto")), ("masked", json!(false))] {
+        let entries: Vec<_> = files.iter().map(|(path, file)| entry(path, file, repo == "masked")).collect();
+        for (subject, value) in [
+            ("revision main".to_owned(), json!({"sha": commit, "gated": gated}).to_string()),
+            (format!("tree {commit}"), json!(entries).to_string()),
+            (format!("Sees\n{anonymous}"), "\u{1}".to_owned()),
+            (format!("Reads\n{anonymous}"), "\u{1}".to_owned()),
+        ] {
+            let name = hash(format!("{endpoint}\nmodels/org/{repo}\n{subject}"));
+            std::fs::write(cluster.nodes[0].dir.join("data/hub").join(name), value).expect("written");
+        }
+    }
+    go_offline(&upstream, &mut cluster);
+    for (repo, expected) in [("public", "config"), ("gated", "502 "), ("masked", "502 ")] {
+        for revision in [&commit, "main"] {
+            assert_eq!(
+                get(&cluster, &format!("org/{repo}/resolve/{revision}/sub/config.json"), ""),
+                expected
+            );
+        }
+    }
+}
