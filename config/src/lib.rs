@@ -246,7 +246,7 @@ impl Default for Http {
 }
 
 /// The L1 store.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Store {
     /// Directories for content, one on each disk; none for the data directory (see [`Config::content_dirs`]).
@@ -261,6 +261,25 @@ pub struct Store {
     pub direct_io: DirectIo,
     /// Memory for pieces that peers ask for again and again, besides [`Dataplane::memory`]; 0 for none.
     pub hot_memory: Bytes,
+    /// Bytes per second that the background scrub reads; 0 turns it off.
+    pub scrub_rate: Bytes,
+    /// Days from the start of one pass of the scrub to the next.
+    pub scrub_days: u32,
+}
+
+impl Default for Store {
+    fn default() -> Self {
+        Self {
+            dirs: Vec::new(),
+            capacity: Bytes(0),
+            keep_copy: false,
+            durability: Durability::default(),
+            direct_io: DirectIo::default(),
+            hot_memory: Bytes(0),
+            scrub_rate: Bytes(16 << 20),
+            scrub_days: 7,
+        }
+    }
 }
 
 /// Threads and memory of velod.

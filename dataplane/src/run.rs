@@ -1,14 +1,16 @@
 //! velod from its configuration to its end: [`run`].
 
 use std::fs;
+use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use velo_config::{Config, DirectIo, Durability};
-use velo_store::{Store, StoreOptions};
+use velo_store::{ScrubOptions, Store, StoreOptions};
 
 use crate::engine::{DataPlane, DataPlaneOptions};
 use crate::identity::{Identity, RevokedNodes};
@@ -47,7 +49,9 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     if config.net.trusted {
         handle.note("`net.trusted` is on: content may be sent unencrypted to peers that also set it");
     }
-    let engine = handle.clone();
+    let (engine, notified) = (handle.clone(), handle.clone());
+    let maintenance =
+        store.maintain(scrub_options(&config), move |blob, bytes| notified.stored(blob, bytes))?;
     let local = LocalSocket::start(&paths.socket(), store.clone(), sessions.clone(), handle)?;
     let listen = sessions.listen_addresses();
     let ready = ReadyFile::write(&paths.velod_ready(), &node, &listen)?;
@@ -66,6 +70,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     service::say(NotifyState::Stopping);
     drop(ready);
     drop(local);
+    drop(maintenance);
     drop(plane);
     sessions.stop();
     store.close().context("closing the store")?;
@@ -88,6 +93,11 @@ fn direct_io(setting: DirectIo, processors: Option<usize>) -> velo_files::Direct
         (DirectIo::Auto, Some(..=4)) => velo_files::DirectIo::WhileFaster,
         (DirectIo::Auto | DirectIo::Off, _) => velo_files::DirectIo::Never,
     }
+}
+
+fn scrub_options(config: &Config) -> Option<ScrubOptions> {
+    let interval = Duration::from_secs(u64::from(config.store.scrub_days) * 24 * 3600);
+    Some(ScrubOptions { rate_bytes_per_s: NonZeroU64::new(config.store.scrub_rate.0)?, interval })
 }
 
 fn open_store(config: &Config) -> anyhow::Result<Store> {

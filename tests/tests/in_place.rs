@@ -1,7 +1,7 @@
 //! Content that is on the disk once: `velo get` and `velo put --in-place` leave large files to their owner, and nodes pass them on from there.
 
 use std::fs;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
@@ -269,4 +269,66 @@ fn a_setting_makes_every_get_keep_a_copy() {
     fs::remove_file(&dest).expect("it was written");
     cluster.nodes[1].ok(&["get", &id, text(&dest)]);
     assert!(same_file(&source, &dest));
+}
+
+#[test]
+fn a_lost_pinned_file_is_reported_until_it_returns() {
+    let cluster = Cluster::start(2);
+    if !is_possible(&cluster) {
+        return;
+    }
+    let (source, away, node) = (cluster.path("source"), cluster.path("away"), &cluster.nodes[0]);
+    many_files(&source, 1, 2, 4096);
+    let large = source.join("large");
+    random_file(&large, 2, 2 << 20);
+    let id = node.json(&["put", "--in-place", text(&source)])["id"].as_str().expect("an id").to_owned();
+    assert_eq!(node.json(&["ls"])["items"][0]["in_place"], text(&large));
+    assert!(node.ok(&["stat", &id]).contains(text(&large)));
+    let tier =
+        |node: usize, tier: usize| cluster.nodes[node].json(&["where", &id])["tiers"][tier]["state"].clone();
+
+    fs::rename(&large, &away).expect("renamed");
+    wait_until("the loss is noticed", || node.counter("store_incomplete_pins") == 1);
+    let verified = node.run(&["verify"]);
+    assert_eq!(verified.status.code(), Some(5));
+    assert!(String::from_utf8_lossy(&verified.stdout).contains(text(&large)), "{verified:?}");
+    assert_eq!([tier(0, 0), tier(1, 2)], ["part", "part"]);
+
+    // A transfer that waits for the file gets it.
+    let dest = cluster.path("dest");
+    let mut get = cluster.nodes[1].command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
+    wait_until("the table and the pack have arrived", || cluster.nodes[1].counter("store_packs") > 0);
+    fs::copy(&away, &large).expect("room");
+    assert!(get.wait().expect("it is ours").success());
+    assert_same(&source, &dest);
+    node.ok(&["verify"]);
+    assert_eq!([tier(0, 0), tier(1, 2)], ["has", "has"]);
+}
+
+#[test]
+fn a_request_gets_the_original_after_an_edit_through_a_link() {
+    let cluster = Cluster::start(2);
+    // The larger file is verified as it is sent, and replaced in the middle of the response.
+    for size in [2 << 20, 40 << 20] {
+        let (source, link) = (cluster.path("source"), cluster.path(&format!("link-{size}")));
+        random_file(&source, size, size);
+        let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+        node.ok(&["get", "--link", &id, text(&link)]);
+        fs::set_permissions(&link, fs::Permissions::from_mode(0o644)).expect("a mode");
+        let writer = fs::File::options().write(true).open(&link).expect("the file");
+        writer.write_all_at(b"mine", size - 4).expect("written");
+        assert!(read(node, &id, 0, size as usize - 1) == fs::read(&source).expect("the file"));
+    }
+    assert_eq!(cluster.nodes[1].counter("store_quarantined_total"), 2);
+}
+
+#[test]
+fn keep_copy_stores_a_file_that_only_the_destination_has() {
+    let cluster = Cluster::start(1);
+    let (source, node) = (cluster.path("source"), &cluster.nodes[0]);
+    random_file(&source, 1, 2 << 20);
+    let id = put(node, &source);
+    node.ok(&["rm", &id]);
+    node.ok(&["get", "--keep-copy", &id, text(&source)]);
+    assert!(used(node) >= 2 << 20);
 }

@@ -231,10 +231,7 @@ fn a_node_starts_without_a_disk_and_names_what_only_that_one_had() {
     assert!(disks[2].unmount());
     cluster.nodes[1].up(&[]);
     let said = problems(&cluster.nodes[1]);
-    assert!(
-        said.contains("nothing is mounted at") && said.contains("lost content with a disk (1)"),
-        "{said}"
-    );
+    assert!(said.contains("nothing is mounted at") && said.contains("lost content (1)"), "{said}");
     assert_eq!(
         fs::read_dir(&disks[2].dir).expect("the mount point").count(),
         0,

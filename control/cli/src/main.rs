@@ -17,6 +17,7 @@ mod imported;
 mod instance;
 mod interrupt;
 mod job;
+mod locations;
 mod mount;
 mod node;
 mod output;

@@ -1,10 +1,10 @@
 //! [`Blobs`]: the files of blobs that velod hands over, and which pieces of them are here.
 
 use std::collections::{HashMap, VecDeque};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use velo_object::{BlobId, Named, PieceSet, Pieces};
 use velo_socket::{Client, ClientError, ErrorCode};
@@ -27,6 +27,28 @@ struct Opened {
     offset_bytes: u64,
     /// The pieces that velod said are here; none: all.
     ready: Option<PieceSet>,
+    /// The state of the file when velod handed it over.
+    metadata: Option<Metadata>,
+    /// A transfer was writing the file then, so its times prove nothing.
+    arriving: bool,
+}
+
+/// velod makes a file read-only when it commits it.
+fn is_staged(metadata: &Metadata) -> bool {
+    metadata.mode() & 0o777 == 0o600 && metadata.nlink() <= 1
+}
+
+impl Opened {
+    /// Whether velod's answers about the file still hold. An evicted file stays good, a quarantined one not.
+    fn is_current(&self) -> bool {
+        let (Some(before), Ok(now)) = (&self.metadata, self.file.metadata()) else { return false };
+        if self.arriving {
+            return is_staged(&now);
+        }
+        let changed = |metadata: &Metadata| (metadata.ctime(), metadata.ctime_nsec());
+        let is_evicted = (before.nlink(), now.nlink()) == (1, 0);
+        before.modified().ok() == now.modified().ok() && (changed(before) == changed(&now) || is_evicted)
+    }
 }
 
 /// A range that can be read.
@@ -41,9 +63,16 @@ impl Blob {
         Self { named, opened: Mutex::default() }
     }
 
+    /// The open file. One that has changed is closed, so that velod verifies it again.
+    fn current(&self) -> MutexGuard<'_, Option<Opened>> {
+        let mut opened = lock(&self.opened);
+        opened.take_if(|opened| !opened.is_current());
+        opened
+    }
+
     /// The file that velod has handed over for it.
     pub(crate) fn file(&self) -> Option<Arc<File>> {
-        lock(&self.opened).as_ref().map(|opened| Arc::clone(&opened.file))
+        self.current().as_ref().map(|opened| Arc::clone(&opened.file))
     }
 
     /// The pieces that a range touches.
@@ -53,7 +82,7 @@ impl Blob {
 
     /// Where a range can be read, if it is known to be here.
     pub(crate) fn find(&self, range: &Range<u64>) -> Option<FilePosition> {
-        let opened = lock(&self.opened);
+        let opened = self.current();
         let opened = opened.as_ref()?;
         let here =
             opened.ready.as_ref().is_none_or(|ready| self.pieces(range).all(|index| ready.contains(index)));
@@ -63,7 +92,7 @@ impl Blob {
 
     /// The stored file, if the blob is complete and all of it.
     pub(crate) fn whole_file(&self) -> Option<Arc<File>> {
-        let opened = lock(&self.opened);
+        let opened = self.current();
         let opened = opened.as_ref().filter(|opened| opened.ready.is_none() && opened.offset_bytes == 0)?;
         let len = opened.file.metadata().ok()?.len();
         (len == self.named.size_bytes).then(|| Arc::clone(&opened.file))
@@ -71,7 +100,7 @@ impl Blob {
 
     /// Whether all of it is known to be here.
     pub(crate) fn is_complete(&self) -> bool {
-        lock(&self.opened).as_ref().is_some_and(|opened| opened.ready.is_none())
+        self.current().as_ref().is_some_and(|opened| opened.ready.is_none())
     }
 
     /// Has velod open it. False where nothing of it is here yet.
@@ -92,7 +121,7 @@ impl Blob {
     /// velod uses this file now.
     fn take(&self, file: Arc<File>, offset_bytes: u64, complete: bool) {
         let inode = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
-        let mut opened = lock(&self.opened);
+        let mut opened = self.current();
         // What is known of the same file stays true.
         let known = opened.take().filter(|before| inode(&before.file) == inode(&file));
         let (file, known) = known.map_or((file, None), |before| (before.file, Some(before.ready)));
@@ -101,7 +130,9 @@ impl Blob {
         } else {
             known.unwrap_or_else(|| Some(PieceSet::new(Pieces::new(self.named.size_bytes).count())))
         };
-        *opened = Some(Opened { file, offset_bytes, ready });
+        let metadata = file.metadata().ok();
+        let arriving = !complete && metadata.as_ref().is_some_and(is_staged);
+        *opened = Some(Opened { file, offset_bytes, ready, metadata, arriving });
     }
 
     /// velod says that these pieces are here. `asked` is the file that was open when velod was asked: the answer holds for no other one. False if
@@ -120,7 +151,7 @@ impl Blob {
     }
 
     fn confirm(&self, asked: &Arc<File>, pieces: Range<u64>) -> bool {
-        let mut opened = lock(&self.opened);
+        let mut opened = self.current();
         let Some(Opened { file, ready, .. }) = opened.as_mut() else { return false };
         let Some(here) = ready else { return true };
         if !Arc::ptr_eq(file, asked) {

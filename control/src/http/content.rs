@@ -125,7 +125,7 @@ pub(super) fn chunks(
             }
             let next = end.min((at / step + 1) * step);
             opened.wait_before(at..next, end).await.map_err(io::Error::other)?;
-            let (file, offset) = (Arc::clone(&opened.file), opened.offset);
+            let (file, offset) = opened.position();
             if let Some(range) = ranges.and_then(|ranges| ranges.stand_in(&file, offset + at, next - at)) {
                 return Ok(Some((range, next)));
             }
@@ -223,7 +223,8 @@ async fn small(
     let bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
     let read = tokio::task::spawn_blocking(move || {
         let mut content = vec![0; bytes];
-        opened.file.read_exact_at(&mut content, opened.offset + at).map(|()| content)
+        let (file, offset) = opened.position();
+        file.read_exact_at(&mut content, offset + at).map(|()| content)
     });
     let content = read.await.map_err(io::Error::other).and_then(|read| read);
     let content = content.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))?;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::StatusCode;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -18,7 +18,7 @@ use super::{ApiError, App};
 use crate::lock;
 use crate::services::Services;
 use crate::transfers::pull::goes_on;
-use crate::velod::VelodError;
+use crate::velod::{Velod, VelodError};
 
 /// How long a read waits while nothing comes, from somebody who said that he has it.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -38,8 +38,10 @@ const LOOKS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(25
 /// A blob that can be read, whole or in part.
 pub(super) struct Opened {
     pub(super) blob: BlobId,
-    pub(super) file: Arc<File>,
-    pub(super) offset: u64,
+    /// See [`Opened::position`].
+    position: std::sync::Mutex<(Arc<File>, u64)>,
+    /// The modification time of the file when it was opened.
+    modified: Option<SystemTime>,
     pub(super) size: u64,
     pub(super) complete: bool,
     /// What brings the rest; let go with the read.
@@ -116,7 +118,7 @@ pub(super) async fn open_here(app: &App, blob: BlobId) -> Option<Opened> {
     let velod = &app.services.velod;
     let opened = Opened::new(blob, velod.open(blob, true).await.ok()?, None);
     if !opened.complete {
-        // The node may have it outside its store, and be copying it.
+        // The node may have it outside its store, and be copying it. Or it is verifying it again.
         velod.stat(vec![blob]).await.ok()?.pop()?.filter(|stat| stat.complete)?;
         return open(app, ObjectId { kind: ObjectKind::Blob, blob }, Some(opened.size)).await.ok();
     }
@@ -225,13 +227,13 @@ impl Reads {
     /// A complete content that is being sent to somebody else, too.
     fn known(&self, blob: BlobId) -> Option<Opened> {
         let (file, offset, size) = self.recent.get(&blob)?;
-        let demanded = AtomicU64::new(0);
-        Some(Opened { blob, file, offset, size, complete: true, arriving: None, demanded })
+        Some(Opened::of_file(blob, (file, offset, size, true), None))
     }
 
     fn note(&self, opened: &Opened) {
         if opened.complete {
-            self.recent.put(opened.blob, &opened.file, opened.offset, opened.size);
+            let (file, offset) = opened.position();
+            self.recent.put(opened.blob, &file, offset, opened.size);
         }
     }
 
@@ -285,13 +287,22 @@ impl Arriving {
         let jobs = self.services.velod.jobs().await?;
         let is_got =
             |job: &JobStatus| goes_on(job) && job.roots.iter().any(|other| other.blob == self.root.blob);
-        if !jobs.iter().any(is_got) {
+        if jobs.iter().any(is_got) {
+            return Ok(());
+        }
+        // A blob that is only being copied or verified needs no job, which a drained node would refuse.
+        let stats = self.services.velod.stat(vec![self.root.blob]).await?;
+        if !stats.iter().flatten().any(|stat| stat.complete) {
             let mut wanted = Wanted::begin(&self.services, self.root, None).await?;
             wanted.opened = true;
             *job = Some(wanted);
         }
         Ok(())
     }
+}
+
+fn modified(file: &File) -> Option<SystemTime> {
+    file.metadata().ok()?.modified().ok()
 }
 
 impl Opened {
@@ -301,8 +312,21 @@ impl Opened {
         (file, offset, size, complete): (OwnedFd, u64, u64, bool),
         arriving: Option<Arc<Arriving>>,
     ) -> Self {
-        let (file, demanded) = (Arc::new(file.into()), AtomicU64::new(0));
-        Self { blob, file, offset, size, complete, arriving, demanded }
+        Self::of_file(blob, (Arc::new(file.into()), offset, size, complete), arriving)
+    }
+
+    fn of_file(
+        blob: BlobId,
+        (file, offset, size, complete): (Arc<File>, u64, u64, bool),
+        arriving: Option<Arc<Arriving>>,
+    ) -> Self {
+        let (modified, position) = (modified(&file), (file, offset).into());
+        Self { blob, position, modified, size, complete, arriving, demanded: AtomicU64::new(0) }
+    }
+
+    /// The file, and the offset of the blob in it. A wait may replace a damaged file by another one.
+    pub(super) fn position(&self) -> (Arc<File>, u64) {
+        lock(&self.position).clone()
     }
 
     /// Waits until a range can be read, for [`NEXT_PIECE`] at most.
@@ -313,6 +337,10 @@ impl Opened {
 
     /// The same for somebody who reads on until `end`.
     pub(super) async fn wait_before(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
+        if self.complete && modified(&self.position().0) != self.modified {
+            let message = format!("the stored file of {} was modified: repeat the request", self.blob);
+            return Err(VelodError::Refused(velo_socket::Error { code: ErrorCode::Conflict, message }));
+        }
         let Some(arriving) = self.arriving.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
         let velod = &arriving.services.velod;
         let ahead = end.min(range.end + AHEAD_BYTES);
@@ -329,15 +357,26 @@ impl Opened {
                 Err(VelodError::Refused(error))
                     if error.code == ErrorCode::TimedOut && began.elapsed() < NEXT_PIECE => {}
                 Err(error) => return Err(error),
-                Ok(()) => break,
+                Ok(()) => match self.follow(velod).await {
+                    Err(VelodError::Refused(error))
+                        if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound)
+                            && began.elapsed() < NEXT_PIECE =>
+                    {
+                        tokio::time::sleep(LOOKS[0]).await
+                    }
+                    result => return result,
+                },
             }
             // The job may have been another reader's, who has gone.
             arriving.go_on().await?;
         }
-        let now = match velod.open(self.blob, true).await {
-            Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => None,
-            opened => Some(opened?.0),
-        };
-        check_current(&self.file, now, &self.blob).map_err(VelodError::Refused)
+    }
+
+    /// Switches to the file that velod uses now. Fails if the last wait was about another one.
+    async fn follow(&self, velod: &Velod) -> Result<(), VelodError> {
+        let (now, offset, ..) = velod.open(self.blob, true).await?;
+        let (now, mut position) = (File::from(now), lock(&self.position));
+        let current = check_current(&position.0, now.try_clone().ok().map(Into::into), &self.blob);
+        current.inspect_err(|_| *position = (Arc::new(now), offset)).map_err(VelodError::Refused)
     }
 }

@@ -117,8 +117,9 @@ pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Opti
                 say(
                     Severity::Warning,
                     format!(
-                        "pinned items have lost content with a disk ({incomplete}), and the node fetches it again: its log names those that no other \
-                         node has; put them again, or remove them with `velo rm`"
+                        "pinned items have lost content ({incomplete}), and the node tries to fetch it again: \
+                         `velo verify` names them; if no other node has them, restore their files, put them \
+                         again, or remove them with `velo rm`"
                     ),
                 );
             }

@@ -1,4 +1,4 @@
-//! Fetches pinned content again that was lost with a disk. Cache is fetched when somebody asks for it.
+//! Fetches lost pinned content again. Cache is fetched when somebody asks for it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -108,9 +108,9 @@ impl Replication {
             return;
         }
         match self.fetch(id, || !self.is_drained()).await {
-            Ok(()) => tracing::info!(%id, "fetched pinned content again that was lost with a disk"),
+            Ok(()) => tracing::info!(%id, "fetched lost pinned content again"),
             Err(error) => {
-                tracing::warn!(%id, error, "cannot fetch pinned content that was lost with a disk; retrying")
+                tracing::warn!(%id, error, "cannot fetch lost pinned content; retrying")
             }
         }
     }

@@ -55,7 +55,7 @@ impl Transfers {
     }
 
     /// None where its table is not here, is too large to be counted, or is no table.
-    async fn tree_holding(&self, tree: BlobId) -> Option<TreeHolding> {
+    pub(super) async fn tree_holding(&self, tree: BlobId) -> Option<TreeHolding> {
         let table = origin::read(&self.velod, tree, COUNTED_TABLE_BYTES).await.ok()?;
         let parts = origin::parts(tree, table).ok()?;
         let mut complete = 0;

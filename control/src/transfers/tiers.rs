@@ -3,11 +3,13 @@
 //!
 //! A job asks L2 for small content before it asks the members. `feed.rs` asks the members and the origin.
 
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::{StreamExt as _, stream};
-use velo_object::{BlobId, Named, ObjectId, ObjectKind, Outboard, Tree};
+use velo_object::{BlobId, Named, NodeId, ObjectId, ObjectKind, Outboard, Tree};
+use velo_proto::messages::TreeHolding;
 
 use super::Transfers;
 use crate::client::TierView;
@@ -36,6 +38,11 @@ pub(crate) enum Parts {
 /// Whether it is the outboard of such a content that belongs there, and not the content.
 fn has_outboard(cache: &Cache, size_bytes: u64) -> bool {
     !cache.takes(size_bytes) && cache.takes(Outboard::encoded_bytes(size_bytes).max(1))
+}
+
+/// Describes a tree of which a node lacks parts.
+fn partial(tree: &TreeHolding) -> Option<String> {
+    (tree.complete < tree.total).then(|| format!("{} of {} parts", tree.complete, tree.total))
 }
 
 impl Transfers {
@@ -166,8 +173,13 @@ impl Transfers {
         let mut tiers = Vec::with_capacity(4);
         let begun = Instant::now();
         let here = self.velod.stat(vec![id.blob]).await;
+        let is_tree = id.kind == ObjectKind::Tree;
+        let tree = if is_tree { self.tree_holding(id.blob).await } else { None };
         tiers.push(match here.as_ref().map(|stats| stats[0].as_ref()) {
-            Ok(Some(stat)) if stat.complete => view("L1", begun, "has", "this host".to_owned()),
+            Ok(Some(stat)) if stat.complete => match tree.as_ref().and_then(partial) {
+                Some(detail) => view("L1", begun, "part", detail),
+                None => view("L1", begun, "has", "this host".to_owned()),
+            },
             Ok(Some(stat)) => {
                 view("L1", begun, "part", format!("{} of {} pieces", stat.have.count(), stat.have.len()))
             }
@@ -185,18 +197,31 @@ impl Transfers {
         });
         let begun = Instant::now();
         let (mut answers, mut holders, mut silent) =
-            (self.directory.search(&[id.blob], Purpose::Show), Vec::new(), 0);
+            (self.directory.search(&[id.blob], Purpose::Show), BTreeSet::new(), 0);
         let mut first = None;
         while let Some((node, holdings)) = answers.recv().await {
             silent += usize::from(holdings.is_none());
             if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
                 first.get_or_insert_with(Instant::now);
-                let name = self.cluster.name_of(&node);
-                holders.push(if name.is_empty() { node.short() } else { name });
+                holders.insert(node);
             }
         }
+        // The holders have the table of a tree, but maybe not its files.
+        let trees = if is_tree { self.ask_trees(&[id.blob], &holders).await } else { HashMap::new() };
+        let lacks = |node: &NodeId| match trees.get(&(*node, id.blob)) {
+            Some(tree) => partial(tree),
+            None => is_tree.then(|| "files not counted".to_owned()),
+        };
+        let describe = |node: &NodeId| {
+            let name = self.cluster.name_of(node);
+            let name = if name.is_empty() { node.short() } else { name };
+            lacks(node).map(|detail| format!("{name} ({detail})")).unwrap_or(name)
+        };
+        let state = if holders.iter().any(|node| lacks(node).is_none()) { "has" } else { "part" };
         let mut peers = match (holders.is_empty(), silent) {
-            (false, _) => view("L3", begun, "has", holders.join(", ")),
+            (false, _) => {
+                view("L3", begun, state, holders.iter().map(describe).collect::<Vec<_>>().join(", "))
+            }
             (true, 0) => view("L3", begun, "lacks", "no other member".to_owned()),
             (true, silent) => {
                 view("L3", begun, "lacks", format!("no reachable member has it; {silent} did not answer"))

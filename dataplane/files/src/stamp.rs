@@ -70,7 +70,7 @@ pub(crate) fn system(file: impl AsFd) -> Option<u32> {
 }
 
 /// Whether a file lies in a tmpfs.
-pub(crate) fn is_in_memory(file: impl AsFd) -> bool {
+pub fn is_in_memory(file: impl AsFd) -> bool {
     system(file) == Some(TMPFS)
 }
 

@@ -11,7 +11,9 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId, ObjectId, PieceSet};
 
-use crate::Status;
+#[cfg(doc)]
+use crate::ErrorCode;
+use crate::{Error, Location, Status};
 
 /// Version of the messages; both sides refuse another.
 pub const PROTOCOL_VERSION: u32 = 4;
@@ -277,7 +279,8 @@ pub enum Request {
     Refer {
         /// What the files hold.
         files: Vec<Referred>,
-        /// Whether only those are asked for that are kept in these files already. Then nothing is read.
+        /// Whether only those are asked for that are kept in these files already. Then a file is read only
+        /// if its timestamps do not prove that it is unchanged.
         known_only: bool,
     },
     /// As [`Request::PutFiles`], but files of more than one piece are read once and stay where they are. Others are copied, and so are those whose changes would go unnoticed.
@@ -299,6 +302,10 @@ pub enum Request {
         /// Give up with [`ErrorCode::TimedOut`] after this long.
         timeout_ms: u64,
     },
+    /// The files outside the store that hold these blobs. [`Response::Locations`]. Since 0.15.0.
+    Locations(Vec<BlobId>),
+    /// The pinned roots that have lost content. [`Response::Pins`]. Since 0.15.0.
+    IncompletePins,
 }
 
 /// A file in which a blob stays.
@@ -344,7 +351,7 @@ pub enum Response {
         offset_bytes: u64,
         /// Its size.
         size_bytes: u64,
-        /// Whether all of it is there.
+        /// Whether all of it is there and verified.
         complete: bool,
     },
     /// To [`Request::Pull`].
@@ -395,6 +402,8 @@ pub enum Response {
     BookValue(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
     /// To [`Request::BookScan`].
     BookEntries(#[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
+    /// To [`Request::Locations`].
+    Locations(Vec<Location>),
 }
 
 /// Who sends a call.
@@ -557,46 +566,4 @@ pub struct Member {
     pub addresses: Vec<SocketAddr>,
     /// Its zone.
     pub zone: String,
-}
-
-/// The kinds of error, for programs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum ErrorCode {
-    /// No such id, job, put or entry.
-    NotFound,
-    /// More than one id begins so.
-    Ambiguous,
-    /// The request makes no sense.
-    Invalid,
-    /// The content is not what its id says.
-    Mismatch,
-    /// No space on the disk, or the capacity is reached by pinned content.
-    Full,
-    /// Something else stands there than the caller expected.
-    Conflict,
-    /// It is in use or pinned.
-    InUse,
-    /// It took too long.
-    TimedOut,
-    /// The node cannot be reached.
-    Unreachable,
-    /// The caller may not do this.
-    Denied,
-    /// A limit of the configuration is reached.
-    Limit,
-    /// The disk, or something else below, failed.
-    Io,
-    /// It was cancelled, or velod is stopping.
-    Cancelled,
-}
-
-/// Why something could not be done.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{message}")]
-pub struct Error {
-    /// For programs.
-    pub code: ErrorCode,
-    /// For people: names the culprit and says what to do.
-    pub message: String,
 }

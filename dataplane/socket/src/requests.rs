@@ -9,8 +9,8 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, Outboard};
 
 use crate::client::unexpected;
 use crate::{
-    BlobStat, Client, ClientError, Ingested, JobId, JobStatus, MAX_DESCRIPTORS, Member, Priority, PutId,
-    Referred, Request, Response, Responses, Status,
+    BlobStat, Client, ClientError, Ingested, JobId, JobStatus, Location, MAX_DESCRIPTORS, Member, Priority,
+    PutId, Referred, Request, Response, Responses, Status,
 };
 
 macro_rules! expect {
@@ -116,6 +116,16 @@ impl Client {
         let (files, descriptors): (Vec<_>, Vec<_>) = files.iter().copied().unzip();
         let answer = self.call(&Request::Refer { files, known_only }, &descriptors);
         expect!(answer, Response::Ids(ids) => ids)
+    }
+
+    /// The files outside the store that hold these blobs.
+    pub fn locations(&mut self, blobs: Vec<BlobId>) -> Result<Vec<Location>, ClientError> {
+        expect!(self.call(&Request::Locations(blobs), &[]), Response::Locations(found) => found)
+    }
+
+    /// The pinned roots that have lost content.
+    pub fn incomplete_pins(&mut self) -> Result<Vec<ObjectId>, ClientError> {
+        expect!(self.call(&Request::IncompletePins, &[]), Response::Pins(roots) => roots)
     }
 
     /// Ingests small contents in tree order. All of them together must fit a frame.

@@ -58,3 +58,12 @@ pub struct SessionStatus {
     /// Pieces from it that did not verify.
     pub bad_pieces: u64,
 }
+
+/// A file outside the store that holds a blob.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Location {
+    /// The path as velod sees it, for display.
+    pub path: String,
+    /// Whether the file can be read now.
+    pub available: bool,
+}

@@ -83,6 +83,8 @@ fn requests() -> Vec<Request> {
         Request::PutInPlace { put: 7, count: 2 },
         Request::Hold(vec![blob()]),
         Request::Demand { blob: blob(), range: 1..1 << 40, timeout_ms: 1000 },
+        Request::Locations(vec![blob()]),
+        Request::IncompletePins,
     ]
 }
 
@@ -156,6 +158,7 @@ fn responses() -> Vec<Response> {
         Response::Incoming { call: 3, from: Caller::Member(node()), payload: b"p".to_vec() },
         Response::BookValue(Some(b"v".to_vec())),
         Response::BookEntries(vec![(b"k".to_vec(), b"v".to_vec())]),
+        Response::Locations(vec![velo_socket::Location { path: "/a".to_owned(), available: true }]),
     ]
 }
 

@@ -266,6 +266,7 @@ fn open(
     sink: Option<Sink>,
 ) -> Result<Opened, Error> {
     let of_store = |error| store_error(&error);
+    store.confirm(&blob).map_err(of_store)?;
     let here = match &sink {
         // What is here already goes into a sink by a copy.
         Some(Sink { file, copied }) if store.can_copy(&blob).map_err(of_store)? => {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
 use velo_socket::{
-    BlobStat, Connection, Error, ErrorCode, FrameError, JobId, PROTOCOL_VERSION, Referred, Request, Response,
-    SessionStatus, Status,
+    BlobStat, Connection, Error, ErrorCode, FrameError, JobId, Location, PROTOCOL_VERSION, Referred, Request,
+    Response, SessionStatus, Status,
 };
 use velo_store::{Hold, Offered, StageKind};
 
@@ -237,8 +237,10 @@ fn answer(
             stream::wait(context, connection, blob, range, timeout_ms)?
         }
         Request::Demand { blob, range, timeout_ms } => {
-            let here = store.wait(&blob, range.clone(), Instant::now()).is_ok();
-            if !here && !range.is_empty() {
+            if store.wait(&blob, range.clone(), Instant::now()).is_ok() {
+                return Ok((Response::Done, None));
+            }
+            if !range.is_empty() {
                 let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
                 context.engine.urge(blob, pieces);
             }
@@ -277,6 +279,15 @@ fn answer(
             let done = if kept { context.store.keep(root) } else { context.store.release(root).map(drop) };
             done.map_err(|e| store_error(&e))?;
             Response::Done
+        }
+        Request::IncompletePins => Response::Pins(store.incomplete_pins()),
+        Request::Locations(blobs) => {
+            let found = blobs.iter().flat_map(|blob| store.locations(blob));
+            Response::Locations(
+                found
+                    .map(|one| Location { path: one.path.display().to_string(), available: one.available })
+                    .collect(),
+            )
         }
         Request::Kept => Response::Pins(store.kept()),
         Request::Pins => Response::Pins(store.pins().map_err(|e| store_error(&e))?),
@@ -445,6 +456,10 @@ fn status(context: &Context) -> Status {
         ("store_quarantined_total", store.quarantined),
         ("store_lost_total", store.lost),
         ("store_full_total", store.full),
+        ("store_rechecked_bytes_total", store.rechecked_bytes),
+        ("store_scrub_bytes_total", store.scrub_bytes),
+        ("store_scrub_damaged_total", store.scrub_damaged),
+        ("store_scrub_passes_total", store.scrub_passes),
         ("session_accepted_total", sessions.accepted.load(Ordering::Relaxed)),
         ("session_crowded_total", sessions.crowded.load(Ordering::Relaxed)),
         ("session_refused_total", sessions.refused.load(Ordering::Relaxed)),
@@ -468,6 +483,8 @@ fn status(context: &Context) -> Status {
                 ("store_packs", usage.packs),
                 ("store_packed", usage.packed),
                 ("store_partial", usage.partial),
+                ("store_unavailable", usage.unavailable),
+                ("store_scrub_completed_timestamp_seconds", usage.scrub_completed_s),
                 ("store_incomplete_pins", usage.incomplete_pins),
             ]
             .map(|(name, value)| (name.to_owned(), value)),

@@ -13,13 +13,13 @@ use velo_object::{BlobId, Expected, PieceSet, Pieces, Verified};
 
 use crate::error::At;
 use crate::query::holes;
-use crate::references::Reference;
+use crate::reference::Reference;
 use crate::stage::Staging;
 use crate::store::{Inner, Store, lock};
 use crate::{StageKind, StoreError};
 
-/// A file up to this size is copied before its reader gets it.
-const AT_ONCE_BYTES: u64 = 16 << 20;
+/// A file up to this size is copied or verified before its reader gets it.
+pub(crate) const AT_ONCE_BYTES: u64 = 16 << 20;
 /// Pieces that are copied between two looks at the time and at the reference.
 const STEP: usize = 32;
 
@@ -82,15 +82,15 @@ impl Inner {
             return Ok(());
         };
         let pieces = Pieces::new(staging.size_bytes());
-        let missing: Vec<u64> = pieces.covering(range).filter(|index| !staging.has(*index)).collect();
+        let missing: Vec<u64> = pieces.covering(range.clone()).filter(|index| !staging.has(*index)).collect();
         let sparse = if missing.is_empty() { None } else { reference.open_sparse() };
         let holes = sparse.and_then(|file| holes(&file, reference.size_bytes()).ok());
         for step in missing.chunks(STEP) {
             self.writable()?;
             match self.copy_step(&reference, &staging, step, holes.as_ref()) {
                 Err(StoreError::Damaged(_)) => {
-                    self.references.forget(id);
-                    return Ok(());
+                    self.references.remove(&reference);
+                    return self.copy_range(id, range, deadline);
                 }
                 Err(StoreError::NotFound(_) | StoreError::Ended(_)) => return Ok(()),
                 copied => copied?,

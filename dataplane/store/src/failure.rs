@@ -6,8 +6,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use velo_object::ObjectId;
-
 use crate::StoreError;
 use crate::error::At;
 use crate::known::note_failed;
@@ -67,26 +65,5 @@ impl Inner {
         self.shared.counts.lost.fetch_add(gone.len() as u64, Relaxed);
         self.shared.arrivals.announce();
         Ok(())
-    }
-
-    /// Notes all pinned roots as possibly incomplete. [`Inner::incomplete_pins`] drops those that are not.
-    pub fn note_incomplete_pins(&self) {
-        let roots = lock(&self.pins).roots();
-        *lock(&self.incomplete) = roots;
-    }
-
-    /// How many pinned roots lack something since a disk failed.
-    pub fn incomplete_pins(&self) -> u64 {
-        let mut roots = lock(&self.incomplete);
-        roots.retain(|root| self.lacks_something(root));
-        roots.len() as u64
-    }
-
-    fn lacks_something(&self, root: &ObjectId) -> bool {
-        let (files, is_unread) = lock(&self.pins).files(root);
-        is_unread
-            || files
-                .iter()
-                .any(|id| !matches!(self.locate(id), Ok(Some(_))) && self.references.find(id).is_none())
     }
 }

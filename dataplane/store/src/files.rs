@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use velo_object::BlobId;
 
 use crate::StoreError;
+use crate::integrity::Progress;
 
 /// Files kept open though nobody uses them.
 const MOST_IDLE: usize = 512;
@@ -20,6 +21,8 @@ const MOST_IDLE: usize = 512;
 pub(crate) struct OpenFile {
     pub file: Arc<File>,
     pub size_bytes: u64,
+    /// Set while the file is partly verified.
+    pub progress: Mutex<Option<Arc<Progress>>>,
 }
 
 #[derive(Debug, Default)]
@@ -195,7 +198,11 @@ mod tests {
                 // The scrub: it moves the file away and closes it; then the repair brings another.
                 files.close(&id);
             }
-            Ok(OpenFile { file: Arc::new(tempfile::tempfile().expect("a file")), size_bytes })
+            Ok(OpenFile {
+                file: Arc::new(tempfile::tempfile().expect("a file")),
+                size_bytes,
+                progress: Mutex::default(),
+            })
         };
         assert_eq!(files.get_or_open(&id, open).expect("opened").size_bytes, 1);
         assert_eq!(files.get(&id).expect("open").size_bytes, 1);

@@ -2,12 +2,15 @@
 //!
 //! Database `files`: 32 bytes id → [`FileRecord`] (25 bytes, little-endian; the first has the kind in bit 0 and the volume above it). Database `packed`: 32 bytes id →
 //! [`PackLocation`]s (40 bytes), one for each pack that has the content.
+//! Database `verified`: 32 bytes id → the [`Stamp`] of the file when it was verified (six numbers of 8 bytes,
+//! little-endian). Releases up to 0.14.0 ignore it; an entry that they leave behind matches no file.
 
 use std::collections::HashMap;
 use std::path::Path;
 
 use heed::types::Bytes;
 use heed::{Database, DatabaseFlags, RoTxn, RwTxn};
+use velo_files::stamp::Stamp;
 use velo_object::{BlobId, PackEntry};
 
 use crate::StoreError;
@@ -102,6 +105,7 @@ pub(crate) struct Indexed {
 struct Tables {
     files: Table,
     packed: Table,
+    verified: Table,
 }
 
 #[derive(Debug)]
@@ -109,6 +113,18 @@ pub(crate) struct Index(Environment<Tables>);
 
 fn failed(error: heed::Error) -> StoreError {
     StoreError::Database { name: "index", error }
+}
+
+fn encode_stamp(Stamp { inode, size_bytes, modified, changed }: Stamp) -> Vec<u8> {
+    [inode.cast_signed(), size_bytes.cast_signed(), modified.0, modified.1, changed.0, changed.1]
+        .map(i64::to_le_bytes)
+        .concat()
+}
+
+fn decode_stamp(bytes: &[u8]) -> Option<Stamp> {
+    let numbers = <[[u8; 8]; 6]>::try_from(bytes.as_chunks::<8>().0).ok()?.map(i64::from_le_bytes);
+    let (inode, size_bytes) = (numbers[0].cast_unsigned(), numbers[1].cast_unsigned());
+    Some(Stamp { inode, size_bytes, modified: (numbers[2], numbers[3]), changed: (numbers[4], numbers[5]) })
 }
 
 fn id_of(key: &[u8]) -> Option<BlobId> {
@@ -146,8 +162,9 @@ impl Tables {
             .flags(DatabaseFlags::DUP_SORT | DatabaseFlags::DUP_FIXED)
             .name("packed")
             .create(&mut txn)?;
+        let verified = env.create_database(&mut txn, Some("verified"))?;
         txn.commit()?;
-        Ok(Self { files, packed })
+        Ok(Self { files, packed, verified })
     }
 
     fn put(&self, txn: &mut RwTxn<'_>, added: &[Indexed]) -> heed::Result<()> {
@@ -303,9 +320,24 @@ impl Index {
         self.read(|tables, txn| tables.packed.len(txn))
     }
 
-    /// Adds files, all at once.
-    pub fn add(&self, added: &[Indexed]) -> Result<(), StoreError> {
-        self.change(added, |tables, txn| tables.put(txn, added))
+    /// Adds files, all at once, and the stamps of those that are verified.
+    pub fn add(&self, added: &[Indexed], stamps: &[(BlobId, Stamp)]) -> Result<(), StoreError> {
+        self.change(added, |tables, txn| {
+            for (id, stamp) in stamps {
+                tables.verified.put(txn, id.as_bytes(), &encode_stamp(*stamp))?;
+            }
+            tables.put(txn, added)
+        })
+    }
+
+    /// The stamp that a file had when it was verified.
+    pub fn verified(&self, id: &BlobId) -> Result<Option<Stamp>, StoreError> {
+        self.read(|tables, txn| Ok(tables.verified.get(txn, id.as_bytes())?.and_then(decode_stamp)))
+    }
+
+    /// Records that stamp, unless the file was removed.
+    pub fn set_verified(&self, id: &BlobId, stamp: Stamp) -> Result<(), StoreError> {
+        self.file(id)?.map_or(Ok(()), |_| self.add(&[], &[(*id, stamp)]))
     }
 
     /// Forgets files, all at once. `contents`: of those that are packs.
@@ -313,6 +345,7 @@ impl Index {
         self.change(removed, |tables, txn| {
             for Indexed { id, .. } in removed {
                 tables.files.delete(txn, id.as_bytes())?;
+                tables.verified.delete(txn, id.as_bytes())?;
             }
             in_order(removed, |key, location| {
                 tables.packed.delete_one_duplicate(txn, key, location).map(drop)
@@ -351,6 +384,7 @@ impl Index {
         self.change(all, |tables, txn| {
             tables.files.clear(txn)?;
             tables.packed.clear(txn)?;
+            tables.verified.clear(txn)?;
             tables.put(txn, all)
         })
     }

@@ -10,6 +10,7 @@
 //! - The files are the truth: the index is rebuilt from them. Only the book cannot be, so it is always flushed.
 //! - What a flush reports as lost is given up and never flushed again: Linux reports a lost write once.
 //! - Files of other owners, to which the store refers, are only read. Their bytes leave the store verified or go to peers, who verify them.
+//! - Local readers get only bytes that were verified since the stamp of their file last changed.
 //! - Eviction never takes what is pinned, leased, part of a put, or arriving. No room is an error of one operation.
 //! - A file lies on one volume. The failure of a volume costs only its files, unless it is the one with the databases.
 #![deny(unsafe_code)]
@@ -27,22 +28,30 @@ mod have_map;
 mod hold;
 mod index;
 mod ingest;
+mod integrity;
 mod known;
 mod leftovers;
 mod lmdb;
+mod losses;
+mod maintenance;
+mod open_watch;
 mod outboards;
 mod pins;
 mod publish;
 mod put;
 mod query;
+mod recheck;
 mod recover;
 mod refer;
+mod reference;
 mod references;
 mod resume;
 mod room;
+mod scrub;
 mod serve;
 mod slots;
 mod space;
+mod spare;
 mod spool;
 mod stage;
 mod store;
@@ -50,17 +59,19 @@ mod types;
 mod verify;
 mod volume;
 mod volumes;
+mod watcher;
 
 pub use book::{Book, Entries};
 pub use error::StoreError;
 pub use flush::reports_lost_writes;
 pub use hold::Hold;
+pub use maintenance::Maintenance;
 pub use put::Put;
 pub use refer::Offered;
 pub use stage::Staging;
 pub use store::Store;
 pub use types::{
-    BlobFile, BlobStat, Counters, Damage, DiskUsage, Durability, Have, Ingested, Lease, Recovery, Removed,
-    Served, ServedContent, StageKind, StoreOptions, Usage, Verification, What,
+    BlobFile, BlobStat, Counters, Damage, DiskUsage, Durability, Have, Ingested, Lease, Location, Recovery,
+    Removed, ScrubOptions, Served, ServedContent, StageKind, StoreOptions, Usage, Verification, What,
 };
 pub use volumes::MAX_DIRS;

@@ -211,7 +211,7 @@ impl Store {
         let mut gone = Vec::new();
         let forgotten = ids.iter().try_for_each(|id| {
             let Some(record) = inner.index.file(id)? else { return Ok(()) };
-            if lock(&inner.pins).protects(id) {
+            if inner.must_keep(id) {
                 removed.kept += 1;
                 return Ok(());
             }

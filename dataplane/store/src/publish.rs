@@ -29,6 +29,7 @@ use crate::leftovers::Leftover;
 use crate::store::{Inner, Store, lock};
 use crate::volume::Volume;
 use velo_files::cores::on_all_cores;
+use velo_files::stamp::Stamp;
 
 /// How many files are deleted with one flush. Each needs a descriptor until then.
 pub(crate) const DELETED_AT_ONCE: usize = 128;
@@ -47,6 +48,8 @@ pub(crate) struct Arrival {
     pub outboard: Option<Vec<u8>>,
     /// Of a pack, each verified.
     pub contents: Vec<PackEntry>,
+    /// An earlier process wrote a part of it, which may have changed since.
+    pub resumed: bool,
 }
 
 /// A root that is pinned with what arrives.
@@ -99,7 +102,7 @@ impl Inner {
             self.still_here(*root, known)?;
         }
         let mut added = Vec::with_capacity(arrivals.len());
-        let named = self.name(arrivals, &mut added).and_then(|()| self.index.add(&added));
+        let named = self.name(arrivals, &mut added).and_then(|stamps| self.index.add(&added, &stamps));
         let new: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
         if let Err(error) = named {
             // As it was, so that it can be tried again.
@@ -168,8 +171,14 @@ impl Inner {
         }
     }
 
-    /// Gives arrivals their final names, durably; `added` says for which that was done.
-    fn name(&self, arrivals: &[Arrival], added: &mut Vec<Indexed>) -> Result<(), StoreError> {
+    /// Gives arrivals their final names, durably; `added` says for which that was done. Returns the stamps of
+    /// the files that only this process could write.
+    fn name(
+        &self,
+        arrivals: &[Arrival],
+        added: &mut Vec<Indexed>,
+    ) -> Result<Vec<(BlobId, Stamp)>, StoreError> {
+        let mut stamps = Vec::new();
         let mut folders: BTreeMap<u8, Vec<PathBuf>> = BTreeMap::new();
         for arrival in arrivals {
             if let Some(record) = self.index.file(&arrival.id)? {
@@ -181,6 +190,8 @@ impl Inner {
             let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
             let stored_bytes = fs::metadata(&arrival.path).at(&arrival.path)?.blocks() * 512;
             fs::rename(&arrival.path, &path).at(&path)?;
+            let private = fs::metadata(&path).ok().filter(|found| found.nlink() == 1 && !arrival.resumed);
+            stamps.extend(private.map(|found| (arrival.id, Stamp::of(&found))));
             folders.entry(arrival.volume.number).or_default().extend(path.parent().map(Path::to_owned));
             let record = FileRecord {
                 kind: arrival.kind,
@@ -193,7 +204,8 @@ impl Inner {
         }
         folders
             .into_iter()
-            .try_for_each(|(volume, folders)| self.flush_folders(self.shared.volumes.get(volume), folders))
+            .try_for_each(|(volume, folders)| self.flush_folders(self.shared.volumes.get(volume), folders))?;
+        Ok(stamps)
     }
 
     /// What came as any blob is a pack: from now on its contents are found. The caller holds `changing`. The file has
@@ -218,7 +230,7 @@ impl Inner {
         }
         let folders = file[1].parent().map(Path::to_owned).into_iter().collect();
         let added = [Indexed { id, record: FileRecord { kind: FileKind::Pack, ..record }, contents }];
-        if let Err(error) = self.flush_folders(volume, folders).and_then(|()| self.index.add(&added)) {
+        if let Err(error) = self.flush_folders(volume, folders).and_then(|()| self.index.add(&added, &[])) {
             for [_, to] in [&outboard, &file] {
                 let _ = remove_file(to);
             }

@@ -79,7 +79,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Mismatch`], [`StoreError::Full`], [`StoreError::Io`].
     pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
-        if let Some(record) = self.0.index.file(&id)? {
+        if let Some(record) = self.0.sound_file(&id)? {
             return Ok(Ingested { blob: id, size_bytes: record.size_bytes, known: true });
         }
         self.ingest(reader, UNKNOWN_BYTES, |spooled| match spooled.hashed.id {
@@ -139,7 +139,7 @@ impl Inner {
     /// Has a copied content be a blob of its own, as cache.
     pub fn keep_spooled(&self, spooled: Spooled) -> Result<Ingested, StoreError> {
         let (id, size_bytes) = (spooled.hashed.id, spooled.size_bytes);
-        if self.index.file(&id)?.is_some() {
+        if self.sound_file(&id)?.is_some() {
             return Ok(Ingested { blob: id, size_bytes, known: true });
         }
         let Spooled { scratch, file, hashed, .. } = &spooled;
@@ -152,6 +152,7 @@ impl Inner {
             size_bytes,
             outboard: hashed.outboard.as_ref().map(Outboard::encode),
             contents: Vec::new(),
+            resumed: false,
         };
         self.publish(&[arrival], None)?;
         Ok(Ingested { blob: id, size_bytes, known: false })
@@ -229,12 +230,12 @@ impl Put {
         let Some(new) = self.inner.referring_unknown(file)? else { return self.file(file) };
         let (blob, size_bytes) = (new.id(), new.size_bytes());
         self.hold(blob);
-        let stored = self.inner.index.file(&blob)?.is_some();
+        let stored = self.inner.sound_file(&blob)?.is_some();
         if stored {
             self.known.insert(blob);
         }
         let known = !self.large.insert(blob) || stored;
-        if !known {
+        if !stored || !self.inner.references.locations(&blob).is_empty() {
             self.in_place.push(new);
         }
         Ok(Ingested { blob, size_bytes, known })
@@ -322,10 +323,9 @@ impl Put {
             return Err(StoreError::Missing { root, first: root.blob, count: 1 });
         }
         let known: Vec<BlobId> = self.known.iter().copied().collect();
-        let in_place: Vec<BlobId> = self.in_place.iter().map(New::id).collect();
-        self.inner.write_down(std::mem::take(&mut self.in_place))?;
+        let in_place = self.inner.write_down(std::mem::take(&mut self.in_place))?;
         self.inner.publish(&self.arrivals, Some(Pinned { root, known: &known })).inspect_err(|_| {
-            in_place.iter().for_each(|id| _ = self.inner.references.forget(id));
+            in_place.iter().for_each(|reference| self.inner.references.remove(reference));
         })?;
         self.arrivals.clear();
         Ok(())
@@ -365,7 +365,7 @@ impl Put {
         }
         let Some(bytes) = table else { return Ok(()) };
         self.hold(root.blob);
-        if inner.index.file(&root.blob)?.is_some() {
+        if inner.sound_file(&root.blob)?.is_some() {
             self.known.insert(root.blob);
         } else if !self.large.contains(&root.blob) {
             let mut spool = Spool::new(&inner, bytes.len() as u64)?;
@@ -389,6 +389,7 @@ impl Put {
     /// Whether the store has it, as a file or in one that is a pack. The file is held before it is believed to be
     /// here: only from then on it is not evicted. Of what the store only refers to it gets a copy.
     fn has_stored(&mut self, id: &BlobId) -> Result<bool, StoreError> {
+        self.inner.set_spare(id, false)?;
         loop {
             match self.inner.locate(id)? {
                 Some(located) if !self.hold(located.file) => {
@@ -430,7 +431,8 @@ impl Put {
         // Held first: from then on it is not evicted.
         self.hold(blob);
         // As any blob it is not enough for a pack: its contents would not be found.
-        let found = self.inner.index.file(&blob)?;
+        let found = self.inner.sound_file(&blob)?;
+        self.inner.set_spare(&blob, false)?;
         let stored = found.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
         if kind == FileKind::Pack
             && let Some(pending) = self.arrivals.iter_mut().find(|arrival| arrival.id == blob)
@@ -452,6 +454,7 @@ impl Put {
                 size_bytes,
                 outboard: hashed.outboard.as_ref().map(Outboard::encode),
                 contents,
+                resumed: false,
             });
             match self.reservations.iter().find(|own| own.volume.number == reservation.volume.number) {
                 Some(own) => own.join(reservation),

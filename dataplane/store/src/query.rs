@@ -14,7 +14,7 @@ use crate::dir::FileKind;
 use crate::error::At;
 use crate::files::OpenFile;
 use crate::index::FileRecord;
-use crate::references::{Reference, State};
+use crate::reference::Reference;
 use crate::stage::Staging;
 use crate::store::{Inner, Store, lock};
 use crate::verify::Watch;
@@ -67,9 +67,8 @@ impl Store {
                 (id, self.0.stat_complete(&id, located))
             })
             .collect();
-        let referred = self.0.references.list(after, limit);
-        let there = referred.iter().filter(|one| self.0.references.look(one) == State::Same);
-        found.extend(there.map(|reference| (reference.id, self.0.stat_referred(reference))));
+        let referred = self.0.references.ids(after.copied()).filter_map(|id| self.0.references.find(&id));
+        found.extend(referred.take(limit).map(|reference| (reference.id, self.0.stat_referred(&reference))));
         let mut partial: Vec<BlobId> = lock(&self.0.stagings)
             .keys()
             .filter(|id| after.is_none_or(|after| *id > after))
@@ -170,17 +169,16 @@ impl Store {
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn usage(&self) -> Result<Usage, StoreError> {
         let inner = &self.0;
-        inner.look_after();
         inner.tidy();
         let (files, packs) = inner.index.count()?;
-        let (in_place, volumes) = (inner.references.len(), &inner.shared.volumes);
+        let ((in_place, unavailable), volumes) = (inner.references.count(), &inner.shared.volumes);
         // It is an error that the disk with the databases does not answer.
         volumes.home().space.disk_bytes()?;
-        let incomplete_pins = inner.incomplete_pins();
+        let incomplete_pins = self.incomplete_pins().len() as u64;
         Ok(Usage {
             capacity_bytes: volumes.capacity_bytes,
             used_bytes: volumes.sum(|space| &space.used_bytes),
-            pinned_bytes: volumes.sum(|space| &space.pinned_bytes),
+            pinned_bytes: inner.pinned_bytes(),
             staged_bytes: volumes.sum(|space| &space.reserved_bytes),
             disk_free_bytes: volumes.free_bytes(),
             blobs: files - packs + in_place,
@@ -188,6 +186,8 @@ impl Store {
             packs,
             packed: inner.index.packed_len()?,
             partial: lock(&inner.stagings).len() as u64,
+            unavailable,
+            scrub_completed_s: inner.shared.counts.scrub_completed_s.load(Relaxed),
             incomplete_pins,
         })
     }
@@ -271,7 +271,11 @@ impl Inner {
                 }
                 result => result.at(self.path(&located.file, &located.record))?,
             };
-            Ok(OpenFile { file: Arc::new(file), size_bytes: located.record.size_bytes })
+            Ok(OpenFile {
+                file: Arc::new(file),
+                size_bytes: located.record.size_bytes,
+                progress: Default::default(),
+            })
         })
     }
 
@@ -281,7 +285,7 @@ impl Inner {
             size_bytes: located.size_bytes,
             complete: true,
             have: PieceSet::full(Pieces::new(located.size_bytes).count()),
-            pinned: lock(&self.pins).protects(&located.file),
+            pinned: self.must_keep(&located.file),
             stored_bytes: if own { located.record.stored_bytes } else { located.size_bytes },
         }
     }

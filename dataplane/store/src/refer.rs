@@ -1,6 +1,5 @@
 //! Content that stays where it is: how files of other owners become references, and how a reference becomes a copy in the store.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::fd::AsRawFd as _;
@@ -16,25 +15,19 @@ use velo_files::stamp::{Stamp, can_tell, is_written_to, settle};
 use velo_object::{BlobId, Expected, ObjectId, Outboard, PIECE_BYTES, Pieces, Verified};
 
 use crate::copy::hash;
-use crate::dir::FileKind;
 use crate::error::At;
-use crate::index::FileRecord;
 use crate::ingest::{read_whole_file, size_of, source_error};
 use crate::query::holes;
-use crate::references::{Reference, State, open_same};
+use crate::reference::{Reference, State, open_same};
 use crate::store::{Inner, Store, lock};
 use crate::verify::Watch;
-use crate::volume::{HOME, Volume};
-use crate::{BlobFile, Damage, Durability, Hold, StoreError};
+use crate::volume::Volume;
+use crate::{BlobFile, Durability, Hold, StoreError};
 
-/// References whose files are looked at each time that somebody asks for the figures.
-const LOOKED_AT: usize = 64;
 /// How often free memory goes back to the system.
 const TIDY_EVERY: Duration = Duration::from_secs(20);
 
 type Step<'a> = dyn Fn(u64) -> bool + Sync + 'a;
-/// Whether these are the bytes of the piece with this index.
-type Check<'a> = dyn Fn(&[u8], u64) -> bool + Sync + 'a;
 
 /// A file of a caller's that may become the only copy of a blob here.
 #[derive(Debug)]
@@ -50,8 +43,10 @@ pub struct Offered {
 /// A reference that can be written down.
 #[derive(Debug)]
 pub(crate) struct New {
-    reference: Reference,
-    outboard: Option<Arc<[u8]>>,
+    pub reference: Arc<Reference>,
+    pub outboard: Option<Arc<[u8]>>,
+    /// The same location with its old stamp.
+    pub replaces: Option<Arc<Reference>>,
 }
 
 impl New {
@@ -77,20 +72,22 @@ impl Store {
         inner.writable()?;
         let (mut new, mut in_place) = (Vec::new(), Vec::new());
         for Offered { file, blob, mtime_ns } in files {
-            if inner.references.is_at(&blob, &file) {
+            if inner.is_location(&blob, &file) {
                 in_place.push(blob);
                 continue;
             }
-            let stored = inner.index.file(&blob)?.is_some();
-            if (stored && inner.references.held(&blob).is_none()) || inner.references.find(&blob).is_some() {
+            let stored = inner.sound_file(&blob)?.is_some();
+            let is_referred = inner.references.find(&blob).is_some();
+            if stored && inner.references.held(&blob).is_none() {
                 continue;
             }
-            // What is small costs more to look after than to copy.
-            let copied = lock(&inner.pins).protects(&blob) || size_of(&file)? <= PIECE_BYTES;
+            // A small file costs more to track than to copy.
+            let copied =
+                (!is_referred && lock(&inner.pins).protects(&blob)) || size_of(&file)? <= PIECE_BYTES;
             let refers = if copied { None } else { inner.referring(&file, &blob, mtime_ns)? };
             match refers {
                 Some(one) => new.push(one),
-                None if stored => {}
+                None if stored || is_referred => {}
                 None => inner.copy_in(&file, blob)?,
             }
         }
@@ -99,10 +96,10 @@ impl Store {
         Ok(in_place)
     }
 
-    /// Of these, the blobs that this node keeps in these very files. Nothing is read.
+    /// Of these, the blobs that this node keeps in these very files. A file is read only if its timestamps
+    /// do not prove that it is unchanged.
     pub fn referred(&self, files: &[Offered]) -> Vec<BlobId> {
-        let references = &self.0.references;
-        files.iter().filter(|one| references.is_at(&one.blob, &one.file)).map(|one| one.blob).collect()
+        files.iter().filter(|one| self.0.is_location(&one.blob, &one.file)).map(|one| one.blob).collect()
     }
 
     /// Whether a blob was just received into a caller's file, and is nowhere else yet.
@@ -131,56 +128,64 @@ impl Store {
         Ok(self.has(id)? || self.0.references.held(id).is_some())
     }
 
-    /// Writes a complete blob into a file of a caller's, which loses what it had. What the store has by reference is verified on the way.
+    /// Writes a complete blob into a file of a caller's, which loses what it had. Each piece is verified on the way.
     /// `step` is told the bytes of each piece, and says whether to go on.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also where the file of a reference turns out to have changed; [`StoreError::Ended`] where `step` ends it;
+    /// [`StoreError::NotFound`], also if all copies turn out to be damaged; [`StoreError::Ended`] where `step` ends it;
     /// [`StoreError::Io`].
     pub fn copy_to(&self, id: &BlobId, sink: &File, step: &Step<'_>) -> Result<u64, StoreError> {
         let inner = &self.0;
-        let referred = || inner.references.find(id).or_else(|| inner.references.held(id));
-        let reference = if inner.locate(id)?.is_none() { referred() } else { None };
-        let Some(reference) = reference else {
-            let BlobFile { file, offset_bytes, size_bytes, lease, .. } = self.open_blob(id, false)?;
-            inner.copy_pieces(&file, offset_bytes, size_bytes, sink, (&|_, _| true, step), id)?;
-            drop(lease);
-            if size_bytes > PIECE_BYTES {
-                inner.hold_copy(*id, sink, inner.outboard(id)?.as_ref());
+        if let Some(located) = inner.locate(id)? {
+            let copied = self.open_blob(id, false).and_then(|opened| {
+                let BlobFile { file, offset_bytes, size_bytes, .. } = &opened;
+                let (outboard, range) = (inner.outboard(id)?, *offset_bytes..offset_bytes + size_bytes);
+                inner.copy_pieces(id, Source { file, range, outboard, trusts_holes: true }, sink, step)
+            });
+            match copied {
+                Err(StoreError::Damaged(_)) => {
+                    _ = inner.scrub(located.file, located.record, &Watch::default())?
+                }
+                copied => return copied,
             }
-            return Ok(size_bytes);
-        };
-        let (file, size_bytes) = (reference.open()?, reference.size_bytes());
-        let outboard = inner.references.outboard(&reference);
-        let check = |bytes: &[u8], index: u64| {
-            let expected =
-                outboard.as_ref().map_or(Expected::Whole(*id), |outboard| Expected::Piece(outboard, index));
-            Verified::check(bytes, bytes.len(), expected).is_ok()
-        };
-        match inner.copy_pieces(&file, 0, size_bytes, sink, (&check, step), id) {
-            Err(StoreError::Damaged(_)) => {
-                inner.references.forget(id);
-                return Err(StoreError::NotFound(*id));
-            }
-            copied => copied?,
         }
-        inner.hold_copy(*id, sink, outboard.as_ref());
-        Ok(size_bytes)
+        while let Some(reference) = inner.references.find(id).or_else(|| inner.references.held(id)) {
+            let file = reference.open()?;
+            let source = Source {
+                file: &file,
+                range: 0..reference.size_bytes(),
+                outboard: inner.references.outboard(&reference),
+                trusts_holes: reference.state() == State::Same,
+            };
+            match inner.copy_pieces(id, source, sink, step) {
+                Err(StoreError::Damaged(_)) => inner.references.remove(&reference),
+                copied => return copied,
+            }
+        }
+        Err(StoreError::NotFound(*id))
     }
 }
 
+/// A blob in a file, to be copied.
+struct Source<'a> {
+    file: &'a File,
+    range: std::ops::Range<u64>,
+    outboard: Option<Outboard>,
+    /// The stamp of the file is unchanged, so nobody has punched a hole.
+    trusts_holes: bool,
+}
+
 impl Inner {
-    /// Copies what lies in a file at `offset_bytes`, piece by piece on all cores. Holes stay holes. What `check` refuses is
-    /// [`StoreError::Damaged`].
+    /// Copies and verifies a blob on all cores, and returns its size. Holes stay holes.
     fn copy_pieces(
         &self,
-        from: &File,
-        offset_bytes: u64,
-        size_bytes: u64,
-        sink: &File,
-        (check, step): (&Check<'_>, &Step<'_>),
         id: &BlobId,
-    ) -> Result<(), StoreError> {
+        source: Source<'_>,
+        sink: &File,
+        step: &Step<'_>,
+    ) -> Result<u64, StoreError> {
+        let Source { file: from, range, outboard, trusts_holes } = source;
+        let (offset_bytes, size_bytes) = (range.start, range.end - range.start);
         let (source, destination) = (id.to_string(), "the destination");
         let pieces = Pieces::new(size_bytes);
         let whole = offset_bytes == 0 && from.metadata().at(&source)?.len() == size_bytes;
@@ -193,7 +198,13 @@ impl Inner {
             if !step(range.end - range.start) {
                 return Err(StoreError::Ended(*id));
             }
+            let expected = outboard.as_ref().map_or(Expected::Whole(*id), |all| Expected::Piece(all, index));
             if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
+                if !trusts_holes
+                    && Verified::<&[u8]>::check_hole(pieces.len(index) as usize, expected).is_err()
+                {
+                    return Err(StoreError::Damaged(*id));
+                }
                 return writer.hole(sink, range.start).at(destination);
             }
             let bytes = &mut buffer[..(range.end - range.start) as usize];
@@ -203,19 +214,19 @@ impl Inner {
                 }
                 read => read.at(&source)?,
             }
-            if !check(bytes, index) {
+            if Verified::check(&*bytes, bytes.len(), expected).is_err() {
                 return Err(StoreError::Damaged(*id));
             }
             writer.write(sink, bytes, range.start).at(destination)
         };
-        on_all_cores(pieces.count(), self.threads, &self.buffers, &copy).map(drop)
-    }
-
-    /// Its owner may say that this node keeps the blob there.
-    fn hold_copy(&self, id: BlobId, sink: &File, outboard: Option<&Outboard>) {
-        if let Ok(sink) = sink.try_clone() {
-            self.references.hold(id, Arc::new(sink), outboard);
+        on_all_cores(pieces.count(), self.threads, &self.buffers, &copy)?;
+        // Its owner may say that this node keeps the blob there.
+        if size_bytes > PIECE_BYTES
+            && let Ok(sink) = sink.try_clone()
+        {
+            self.references.hold(*id, Arc::new(sink), outboard.as_ref());
         }
+        Ok(size_bytes)
     }
 
     /// What a reference to this file needs. None where it cannot be one. What no transfer has verified is hashed.
@@ -235,7 +246,7 @@ impl Inner {
                 outboard
             }
         };
-        Ok(Some(New { reference: Reference::named(*id, stamp, path), outboard }))
+        Ok(Some(New { reference: Arc::new(Reference::named(*id, stamp, path)), outboard, replaces: None }))
     }
 
     /// The same for a file of which nobody knows what it holds.
@@ -246,7 +257,7 @@ impl Inner {
             return Ok(None);
         }
         let Some((id, outboard)) = self.hash_in_place(&file, &stamp)? else { return Ok(None) };
-        Ok(Some(New { reference: Reference::named(id, stamp, path), outboard }))
+        Ok(Some(New { reference: Arc::new(Reference::named(id, stamp, path)), outboard, replaces: None }))
     }
 
     /// The id and the outboard of a file that has this stamp and keeps it. None where somebody may be writing to it.
@@ -264,7 +275,8 @@ impl Inner {
         let after = Stamp::of(&file.metadata().at(source)?);
         let (before_bytes, after_bytes) = (stamp.size_bytes, after.size_bytes);
         let changed = || StoreError::SourceChanged { before_bytes, after_bytes };
-        if after != *stamp {
+        // After a new hard link the file differs from its stamp, and is checked again later.
+        if !after.has_content_of(stamp) {
             return Err(changed());
         }
         let hashed = hashed.map_err(|error| source_error(error).unwrap_or_else(changed))?;
@@ -288,43 +300,37 @@ impl Inner {
         (opened.metadata().ok()?.dev() == found.dev()).then_some((path, opened))
     }
 
-    /// Makes references durable, then has them found.
-    pub fn write_down(&self, new: Vec<New>) -> Result<(), StoreError> {
+    /// Makes references durable, then visible. Returns those with a new path.
+    pub fn write_down(&self, new: Vec<New>) -> Result<Vec<Arc<Reference>>, StoreError> {
+        let mut added = Vec::new();
         if new.is_empty() {
-            return Ok(());
+            return Ok(added);
         }
         self.writable()?;
         let flush = self.durability == Durability::Fsync;
-        let prepare = |_: &mut [u8], index: u64| -> Result<_, Infallible> {
-            let New { reference, outboard } = &new[index as usize];
-            let path = || reference.path().to_owned();
-            let flushed = reference.open().and_then(|file| match flush {
-                true => file.sync_all().map_err(|error| StoreError::Lost { path: path(), error }),
-                false => Ok(()),
-            });
-            Ok(flushed.and_then(|()| self.references.prepare(reference, outboard.as_deref(), flush)).err())
+        let prepare = |_: &mut [u8], index: u64| {
+            let New { reference, outboard, .. } = &new[index as usize];
+            let file = reference.open()?;
+            if flush {
+                file.sync_all()
+                    .map_err(|error| StoreError::Lost { path: reference.path().to_owned(), error })?;
+            }
+            self.references.prepare(reference, outboard.as_deref(), flush)
         };
-        let Ok(prepared) = on_all_cores(new.len() as u64, 8, &self.buffers, &prepare);
-        let ids: Vec<BlobId> = new.iter().map(New::id).collect();
-        let failed = prepared.into_iter().find_map(|(_, error)| error);
-        let mut added = Vec::new();
-        let written = failed.map_or(Ok(()), Err).and_then(|()| {
-            let _changing = self.change()?;
-            for New { reference, outboard } in new {
-                let id = reference.id;
-                self.references.add(reference, outboard.is_some())?;
-                added.push(id);
+        let prepared = on_all_cores(new.len() as u64, 8, &self.buffers, &prepare)?;
+        let written = self.change().and_then(|_changing| {
+            for (index, mut prepared) in prepared {
+                let New { reference, replaces, .. } = &new[index as usize];
+                if self.references.add(reference, replaces.as_deref(), &mut prepared)? {
+                    added.push(reference.clone());
+                }
             }
             self.flush_folders(self.shared.volumes.home(), vec![self.references.folder().to_owned()])
         });
-        if written.is_err() {
-            ids.iter().for_each(|id| self.references.discard(id));
-            added.iter().for_each(|id| _ = self.references.forget(id));
-        }
-        written?;
-        self.shared.counts.committed.fetch_add(ids.len() as u64, Relaxed);
+        written.inspect_err(|_| added.iter().for_each(|reference| self.references.remove(reference)))?;
+        self.shared.counts.committed.fetch_add(new.len() as u64, Relaxed);
         self.shared.arrivals.announce();
-        Ok(())
+        Ok(added)
     }
 
     /// Copies a file of a caller's into the store, as cache, if it holds this blob.
@@ -344,10 +350,10 @@ impl Inner {
         self.references.find(id).map_or(Ok(false), |reference| self.copy_referred(&reference))
     }
 
-    /// Has the store hold the blob of this reference. False where its file turns out to have changed.
+    /// Has the store hold the blob of this reference. False if no location turns out to have it.
     pub fn copy_referred(&self, reference: &Reference) -> Result<bool, StoreError> {
         // One at a time: several may want the same.
-        let (id, _alone) = (&reference.id, lock(&self.bringing));
+        let (id, alone) = (&reference.id, lock(&self.bringing));
         // A copy that readers use is completed and not replaced.
         self.copy_range(id, 0..u64::MAX, None)?;
         if self.index.file(id)?.is_some() {
@@ -362,8 +368,9 @@ impl Inner {
             }
             Err(StoreError::NotFound(_)) => Ok(false),
             Err(StoreError::Mismatch { .. } | StoreError::SourceChanged { .. }) => {
-                self.references.forget(id);
-                Ok(false)
+                self.references.remove(reference);
+                drop(alone);
+                self.bring_in(id)
             }
             Err(error) => Err(error),
         }
@@ -373,6 +380,7 @@ impl Inner {
     pub fn bring_in_all(&self, root: ObjectId, hold: &mut Hold) -> Result<(), StoreError> {
         for id in self.files_of(root)? {
             hold.add(id);
+            self.set_spare(&id, false)?;
             if self.index.file(&id)?.is_none() {
                 self.bring_in(&id)?;
             }
@@ -387,70 +395,5 @@ impl Inner {
             *tidied = Instant::now();
             velo_files::memory::give_back();
         }
-    }
-
-    /// Looks at the files of some references, in turn, and checks what was touched.
-    pub fn look_after(self: &Arc<Self>) {
-        let mut last = lock(&self.looked_at);
-        let some = self.references.list(last.as_ref(), LOOKED_AT);
-        *last = if some.len() < LOOKED_AT { None } else { some.last().map(|reference| reference.id) };
-        drop(last);
-        let touched = some.into_iter().find(|one| self.references.look(one) == State::Touched);
-        let Some(reference) = touched else { return };
-        if self.mending.swap(true, Relaxed) {
-            return;
-        }
-        let inner = self.clone();
-        let check = move || {
-            inner.check_touched(&reference);
-            inner.mending.store(false, Relaxed);
-        };
-        if std::thread::Builder::new().name("velo-reference".into()).spawn(check).is_err() {
-            self.mending.store(false, Relaxed);
-        }
-    }
-
-    /// A file has other names or permissions than before. Where it still holds the blob it is used again.
-    fn check_touched(&self, reference: &Reference) {
-        let (id, path) = (reference.id, reference.path());
-        let checked = File::open(path).at(path).and_then(|file| self.referring(&file, &id, 0));
-        let result = match checked {
-            Ok(Some(new)) => self.write_down(vec![new]),
-            // Somebody writes to it: it is looked at again.
-            Ok(None) => Ok(()),
-            Err(StoreError::Mismatch { .. }) => {
-                self.references.forget(&id);
-                Ok(())
-            }
-            Err(error) => Err(error),
-        };
-        if let Err(error) = result {
-            tracing::warn!(blob = %id, path = %path.display(), %error, "this file was touched and cannot be checked yet");
-        }
-    }
-
-    /// Hashes the file of a reference again. What is damaged is forgotten; the file is its owner's and stays.
-    pub fn scrub_reference(
-        &self,
-        reference: &Reference,
-        watch: &Watch,
-    ) -> Result<Option<Damage>, StoreError> {
-        let id = reference.id;
-        let file = match reference.open() {
-            Ok(file) => file,
-            Err(StoreError::NotFound(_)) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let size_bytes = reference.size_bytes();
-        let record = FileRecord { kind: FileKind::Loose, volume: HOME, size_bytes, stored_bytes: 0, used: 0 };
-        let outboard = self.references.outboard(reference);
-        let pieces = self.damaged_pieces(&id, &file, record, outboard, watch)?;
-        // One that was changed meanwhile is not damaged.
-        if pieces.is_empty() || reference.state() != State::Same {
-            return Ok(None);
-        }
-        self.references.forget(&id);
-        let pinned = lock(&self.pins).protects(&id);
-        Ok(Some(Damage { blob: id, pieces: pieces.into_iter().flatten().collect(), contents: 0, pinned }))
     }
 }

@@ -23,15 +23,23 @@ impl Store {
     pub fn may_fit(&self, bytes: u64) -> bool {
         let volumes = &self.0.shared.volumes;
         let fits = |volume: &Arc<Volume>| {
-            bytes <= volume.space.disk_bytes().map_or(0, |(free, _)| free) + volume.space.unpinned_bytes()
+            bytes <= volume.space.disk_bytes().map_or(0, |(free, _)| free) + self.0.evictable_bytes(volume)
         };
-        let below_capacity =
-            |capacity: u64| bytes <= capacity.saturating_sub(volumes.sum(|space| &space.pinned_bytes));
+        let below_capacity = |capacity: u64| bytes <= capacity.saturating_sub(self.0.pinned_bytes());
         volumes.taking().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
     }
 }
 
 impl Inner {
+    /// The bytes that pins keep from eviction.
+    pub fn pinned_bytes(&self) -> u64 {
+        self.shared.volumes.sum(|space| &space.pinned_bytes).saturating_sub(self.spare_bytes(None))
+    }
+
+    fn evictable_bytes(&self, volume: &Volume) -> u64 {
+        volume.space.unpinned_bytes() + self.spare_bytes(Some(volume.number))
+    }
+
     /// Chooses a volume for a file of about `expected_bytes`, promises `bytes` of room there, and has `make` create the file. If that volume has
     /// failed or refuses the file, it takes the next one.
     pub fn place<T>(
@@ -79,8 +87,11 @@ impl Inner {
         }
         let mut free: Vec<(u64, &Arc<Volume>)> =
             volumes.into_iter().map(|volume| (volume.space.available_bytes(), volume)).collect();
-        let possible = |(free, volume): &&(u64, &Arc<Volume>)| free + volume.space.unpinned_bytes();
-        if free.iter().any(|one| one.1.refusal().is_none() && possible(&one) >= least_bytes) {
+        let possible = |(free, volume): &&(u64, &Arc<Volume>)| free + self.evictable_bytes(volume);
+        if free
+            .iter()
+            .any(|one| one.1.refusal().is_none() && (one.0 >= least_bytes || possible(&one) >= least_bytes))
+        {
             free.retain(|(_, volume)| volume.refusal().is_none());
         }
         let (most_bytes, emptiest) = *free.iter().max_by_key(|(free, _)| *free).ok_or(StoreError::NoDisk)?;
@@ -103,7 +114,8 @@ impl Inner {
                 return Ok(());
             }
             // Nothing is given up for what would not fit anyway.
-            let possible = over <= volumes.unpinned_bytes() && short <= volume.space.unpinned_bytes();
+            let possible = over <= volumes.unpinned_bytes() + self.spare_bytes(None)
+                && short <= self.evictable_bytes(volume);
             if evictions == EVICTIONS || !possible || self.evict(over, (volume.number, short))? == 0 {
                 break;
             }
@@ -111,7 +123,7 @@ impl Inner {
         Err(volumes.full(bytes))
     }
 
-    /// The files that no pin protects, those first that were used longest ago.
+    /// The files that no pin needs, those first that were used longest ago.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
         let used = self.files.used();
         let mut files = {
@@ -120,6 +132,7 @@ impl Inner {
             files.retain(|(id, _)| !pins.protects(id));
             files
         };
+        files.extend(self.spare_copies().into_iter().filter(|(id, _)| !self.must_keep(id)));
         files.sort_by_cached_key(|(id, record)| (used.get(id).copied().unwrap_or(record.used), *id));
         Ok(files)
     }

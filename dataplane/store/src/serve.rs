@@ -8,11 +8,13 @@ use std::sync::Arc;
 
 use velo_object::{BlobId, Outboard, Pieces};
 
+use crate::copying::AT_ONCE_BYTES;
 use crate::error::At;
+use crate::integrity::ALL;
 use crate::query::{Found, Located};
-use crate::references::Reference;
+use crate::reference::Reference;
 use crate::stage::Staging;
-use crate::store::{Inner, Store};
+use crate::store::{Inner, Store, lock};
 use crate::{BlobFile, Lease, Served, ServedContent, StoreError, What};
 
 impl Store {
@@ -91,19 +93,31 @@ impl Store {
     /// A blob as a read-only file of its own, to be handed to a local reader. With `partial`, also one that is still
     /// arriving, once its size is certain: [`Store::wait`] says when a range of it may be read. Holes that have arrived
     /// read as zeros. Of a file outside the store, which its owner may change, the store gets a copy. Without `partial` this waits until
-    /// the copy is complete.
+    /// the copy is complete. A stored file that has changed since it was verified is hashed first; with `partial`,
+    /// a large one is returned as incomplete instead.
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Io`].
     pub fn open_blob(&self, id: &BlobId, partial: bool) -> Result<BlobFile, StoreError> {
         let inner = &self.0;
+        // After one copy turns out to be damaged, another pack or a file outside the store may have the blob.
+        if let Some(located) = inner.locate(id)? {
+            match inner.open_complete(&located, partial) {
+                Err(StoreError::NotFound(_)) => {}
+                opened => return opened,
+            }
+        }
         let staging = match inner.find_to_serve(id, || partial.then(|| self.staging(id)).flatten())? {
-            Some(Found::Complete(located)) => return inner.open_complete(&located),
+            Some(Found::Complete(located)) => return inner.open_complete(&located, partial),
             Some(Found::Referred(reference)) => {
+                if partial && lock(&inner.pins).protects(id) {
+                    inner.set_spare(id, true)?;
+                }
                 let copy = if partial { self.begin_copy(&reference)? } else { None };
                 let Some(staging) = copy else {
                     inner.copy_referred(&reference)?;
-                    return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?);
+                    return inner
+                        .open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
                 };
                 staging
             }
@@ -117,7 +131,7 @@ impl Store {
         let file = open_again(&reader)?;
         if file.metadata().at(staging.path())?.nlink() == 0 {
             // This transfer was given up just now, maybe because the blob has come in another way.
-            return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?);
+            return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
         }
         Ok(BlobFile {
             file,
@@ -130,18 +144,15 @@ impl Store {
 }
 
 impl Inner {
-    fn open_complete(&self, located: &Located) -> Result<BlobFile, StoreError> {
-        let open = self.open_located(located)?;
-        // A reader would take the missing end of a truncated file for a hole.
-        let length = open.file.metadata().at(self.path(&located.file, &located.record))?.len();
-        if length < located.offset_bytes + located.size_bytes {
-            return Err(StoreError::Damaged(located.file));
-        }
+    fn open_complete(&self, located: &Located, partial: bool) -> Result<BlobFile, StoreError> {
+        let range = if partial && located.size_bytes > AT_ONCE_BYTES { 0..0 } else { ALL };
+        let (open, complete) =
+            self.verify_range(located, range)?.ok_or(StoreError::NotFound(located.file))?;
         Ok(BlobFile {
             file: open_again(&open.file)?,
             offset_bytes: located.offset_bytes,
             size_bytes: located.size_bytes,
-            complete: true,
+            complete,
             lease: Lease(Some(open)),
         })
     }

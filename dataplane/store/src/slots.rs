@@ -81,6 +81,12 @@ impl Store {
             Some(Slot::Busy | Slot::Parked(_)) => return Ok(false),
             _ => {}
         }
+        if let Some(located) = self.0.locate(id)? {
+            let in_file = |at: u64| located.offset_bytes + at.min(located.size_bytes);
+            if self.0.verify_range(&located, in_file(range.start)..in_file(range.end))?.is_some() {
+                return Ok(true);
+            }
+        }
         self.has(id)
     }
 }

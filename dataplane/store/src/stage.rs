@@ -16,6 +16,7 @@ use crate::error::At;
 use crate::flush::same;
 use crate::have_map::HaveMap;
 use crate::leftovers::Leftover;
+use crate::open_watch::OpenWatch;
 use crate::publish::{Arrival, check_pack};
 use crate::slots::remove_staged;
 use crate::space::Reservation;
@@ -60,6 +61,8 @@ pub struct Staging {
     flushed: bool,
     /// None: the blob was here before.
     writer: Option<PieceWriter>,
+    /// Only for a sink.
+    open_watch: Option<OpenWatch>,
     state: Mutex<Progress>,
     phase: Mutex<Phase>,
     reservation: Mutex<Option<Reservation>>,
@@ -104,6 +107,12 @@ impl Staging {
                 .file
                 .as_ref()
                 .map(|file| PieceWriter::with_direct_io(file, made.size_bytes, direct_io)),
+            // After the writer, which may open the file again.
+            open_watch: made
+                .file
+                .as_ref()
+                .filter(|_| made.map.is_none())
+                .and_then(|sink| OpenWatch::new(&inner.open_watches, sink)),
             file: made.file,
             reader: made.reader,
             map: made.map,
@@ -288,9 +297,22 @@ impl Staging {
                     self.lose(&inner, &mut phase);
                 }
             })?;
+        } else if *phase == Phase::Open && !self.sink_is_intact(&inner)? {
+            self.lose(&inner, &mut phase);
+            let reason = "another program changed the file while it arrived: repeat the command";
+            return Err(std::io::Error::other(reason)).at(self.path());
         }
         self.committed(&inner, &mut phase);
         Ok(())
+    }
+
+    /// Hashes a complete sink again if another program may have written to it.
+    fn sink_is_intact(&self, inner: &Inner) -> Result<bool, StoreError> {
+        let is_quiet = self.open_watch.as_ref().is_some_and(OpenWatch::is_quiet);
+        let Some(file) = self.reader.as_ref().filter(|_| !is_quiet) else { return Ok(true) };
+        let all: Vec<u64> = (0..self.pieces.count()).collect();
+        Ok(file.metadata().at(self.path())?.len() == self.size_bytes()
+            && inner.pieces_match(&self.id, file, self.pieces, self.outboard.as_ref(), &all)?)
     }
 
     /// What is to be published; none for a sink, and for what was committed before.
@@ -322,6 +344,7 @@ impl Staging {
             size_bytes: self.size_bytes(),
             outboard: self.outboard.as_ref().map(Outboard::encode),
             contents,
+            resumed: self.dirty,
         }))
     }
 

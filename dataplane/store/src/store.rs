@@ -1,6 +1,6 @@
 //! [`Store`]: opening, closing, and what its parts share.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -15,6 +15,8 @@ use crate::copying::Copies;
 use crate::files::Files;
 use crate::index::{FileRecord, Index};
 use crate::known::{has_had_others, note_failed};
+use crate::maintenance::CheckQueue;
+use crate::open_watch::OpenWatches;
 use crate::outboards::Outboards;
 use crate::pins::PinSet;
 use crate::references::References;
@@ -40,6 +42,11 @@ pub(crate) struct Counts {
     pub evicted_bytes: AtomicU64,
     pub quarantined: AtomicU64,
     pub lost: AtomicU64,
+    pub rechecked_bytes: AtomicU64,
+    pub scrub_bytes: AtomicU64,
+    pub scrub_damaged: AtomicU64,
+    pub scrub_passes: AtomicU64,
+    pub scrub_completed_s: AtomicU64,
 }
 
 /// What transfers need of the store while they run.
@@ -68,8 +75,10 @@ pub(crate) struct Inner {
     pub files: Files,
     pub outboards: Outboards,
     pub references: References,
-    /// The reference whose file was looked at last.
-    pub looked_at: Mutex<Option<BlobId>>,
+    pub checks: Arc<CheckQueue>,
+    pub open_watches: Arc<Mutex<OpenWatches>>,
+    /// See [`crate::spare`].
+    pub spares: Mutex<HashSet<BlobId>>,
     /// Held while a reference becomes a copy in the store.
     pub bringing: Mutex<()>,
     pub copies: Mutex<Copies>,
@@ -85,8 +94,8 @@ pub(crate) struct Inner {
     pub pins: Mutex<PinSet>,
     /// Held from looking for room until it is promised.
     pub reserving: Mutex<()>,
-    /// Pinned roots that may lack something since a disk failed.
-    pub incomplete: Mutex<Vec<ObjectId>>,
+    /// Pinned roots that may have lost content.
+    pub incomplete: Mutex<BTreeSet<ObjectId>>,
     /// See [`Inner::change`]. It holds the volumes whose files are in the index.
     changing: Mutex<Vec<Arc<Volume>>>,
     /// Index and files differ, as something failed half-way: the next start makes the index anew.
@@ -122,7 +131,8 @@ impl Store {
         };
         let changing = Mutex::new(volumes.working().cloned().collect());
         let shared = Arc::new(Shared { volumes, counts: Counts::default(), arrivals: Arrivals::default() });
-        let references = References::load(&dir)?;
+        let checks = Arc::new(CheckQueue::default());
+        let references = References::load(&dir, checks.clone())?;
         let index = Index::open(&dir.folder("index"))?;
         let inner = Arc::new(Inner {
             threads,
@@ -133,7 +143,9 @@ impl Store {
             files: Files::default(),
             outboards: Outboards::default(),
             references,
-            looked_at: Mutex::default(),
+            checks,
+            open_watches: Arc::default(),
+            spares: Mutex::default(),
             bringing: Mutex::new(()),
             copies: Mutex::default(),
             mending: AtomicBool::new(false),
@@ -167,6 +179,8 @@ impl Store {
         recovery.resumable = inner.load_stagings()?;
         recovery.files = inner.load_figures()?;
         inner.load_pins()?;
+        inner.load_spares()?;
+        inner.load_incomplete_pins()?;
         if has_had_others(&inner.book)? {
             inner.note_incomplete_pins();
         }
@@ -188,6 +202,7 @@ impl Store {
             return Ok(());
         }
         inner.retire_failed(&mut in_use)?;
+        inner.note_lost(inner.references.take_lost());
         let used: Vec<(BlobId, u64)> = inner.files.used().into_iter().collect();
         inner.index.touch(&used)?;
         inner.index.flush()?;
@@ -226,6 +241,10 @@ impl Store {
             evicted_bytes: counts.evicted_bytes.load(Relaxed),
             quarantined: counts.quarantined.load(Relaxed),
             lost: counts.lost.load(Relaxed),
+            rechecked_bytes: counts.rechecked_bytes.load(Relaxed),
+            scrub_bytes: counts.scrub_bytes.load(Relaxed),
+            scrub_damaged: counts.scrub_damaged.load(Relaxed),
+            scrub_passes: counts.scrub_passes.load(Relaxed),
             full: self.0.shared.volumes.refused.load(Relaxed),
         }
     }

@@ -1,8 +1,10 @@
 //! What the store takes and gives: options, states, figures. Values only.
 
 use std::fs::File;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use velo_object::{BlobId, PieceSet};
 
@@ -46,6 +48,24 @@ impl StoreOptions {
             threads: 0,
         }
     }
+}
+
+/// The pace of the background scrub.
+#[derive(Debug, Clone, Copy)]
+pub struct ScrubOptions {
+    /// The highest read rate.
+    pub rate_bytes_per_s: NonZeroU64,
+    /// The time from the start of one pass to the start of the next.
+    pub interval: Duration,
+}
+
+/// A file outside the store that holds a blob.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Location {
+    /// Its absolute path.
+    pub path: PathBuf,
+    /// Whether it can be read now.
+    pub available: bool,
 }
 
 /// What opening a store found.
@@ -245,7 +265,11 @@ pub struct Usage {
     pub packed: u64,
     /// Blobs that are partly here.
     pub partial: u64,
-    /// Pinned roots that lack something since a disk failed or was removed.
+    /// Blobs outside the store of which no file can be read now.
+    pub unavailable: u64,
+    /// The end of the last complete pass of the scrub in seconds since 1970, or 0.
+    pub scrub_completed_s: u64,
+    /// Pinned roots that have lost content.
     pub incomplete_pins: u64,
 }
 
@@ -270,4 +294,12 @@ pub struct Counters {
     pub lost: u64,
     /// Operations refused because there was no room.
     pub full: u64,
+    /// Bytes hashed again because timestamps did not prove that a file was unchanged.
+    pub rechecked_bytes: u64,
+    /// Bytes hashed by the background scrub.
+    pub scrub_bytes: u64,
+    /// Damaged files that it found.
+    pub scrub_damaged: u64,
+    /// Passes that it completed.
+    pub scrub_passes: u64,
 }

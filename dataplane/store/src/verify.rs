@@ -1,9 +1,9 @@
-//! The scrub: everything is hashed again, and what is damaged goes to quarantine.
+//! Hashes whole files again, whatever their stamps say, and quarantines the damaged ones.
 
 use std::fs::File;
 use std::io;
 use std::ops::ControlFlow;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -11,13 +11,18 @@ use std::time::Duration;
 use rustix::io::Errno;
 use velo_object::{BlobId, Outboard, Pieces, chaining_value, hole_chaining_value};
 
+use crate::dir::FileKind;
 use crate::error::At;
 use crate::index::{FileRecord, Indexed};
+use crate::integrity::has_reliable_stamp;
 use crate::query::holes;
-use crate::references::Reference;
+use crate::reference::{Reference, State};
+use crate::scrub::Pacer;
 use crate::store::{Inner, Store, lock};
+use crate::volume::HOME;
 use crate::{Damage, StoreError, Verification};
 use velo_files::cores::on_all_cores;
+use velo_files::stamp::Stamp;
 
 /// While a larger file is hashed, it is told how far that is.
 const WATCHED_BYTES: u64 = 64 << 20;
@@ -28,6 +33,14 @@ const TELL_EVERY: Duration = Duration::from_millis(100);
 pub(crate) struct Watch {
     bytes: AtomicU64,
     stopped: AtomicBool,
+    /// Set for the background scrub, which uses one thread.
+    pacer: Option<Pacer>,
+}
+
+impl Watch {
+    pub fn paced(pacer: Pacer) -> Self {
+        Self { pacer: Some(pacer), ..Self::default() }
+    }
 }
 
 impl Store {
@@ -45,7 +58,12 @@ impl Store {
         inner.writable()?;
         let files =
             inner.index.files(None, usize::MAX)?.into_iter().map(|(id, record)| Scrubbed::Stored(id, record));
-        let referred = inner.references.list(None, usize::MAX).into_iter().map(Scrubbed::Referred);
+        let referred = inner
+            .references
+            .all()
+            .into_iter()
+            .filter(|one| !matches!(inner.references.probe(one), State::Absent | State::Changed))
+            .map(Scrubbed::Referred);
         let files: Vec<Scrubbed> = files.chain(referred).collect();
         let total_bytes = files.iter().map(Scrubbed::size_bytes).sum();
         let mut state = Verification { total_bytes, ..Verification::default() };
@@ -68,10 +86,7 @@ impl Store {
             };
             let stopped = watch.stopped.load(Relaxed);
             match scrubbed {
-                Ok(Some(damage)) => {
-                    tracing::error!(blob = %damage.blob, pieces = ?damage.pieces, "damaged; {}", file.end());
-                    state.damaged.push(damage);
-                }
+                Ok(Some(damage)) => state.damaged.push(damage),
                 Err(error) if !stopped => return Err(error),
                 _ => {}
             }
@@ -102,16 +117,6 @@ impl Scrubbed {
             Self::Referred(reference) => reference.size_bytes(),
         }
     }
-
-    /// What becomes of it where it is damaged.
-    fn end(&self) -> String {
-        match self {
-            Self::Stored(..) => "moved it to quarantine".to_owned(),
-            Self::Referred(reference) => {
-                format!("this node does not serve it from {} any more", reference.path().display())
-            }
-        }
-    }
 }
 
 /// Does a job on another thread, and something else on this one before it begins and again and again until it is done.
@@ -135,21 +140,60 @@ fn watched<T: Send>(job: impl FnOnce() -> T + Send, mut meanwhile: impl FnMut())
 impl Inner {
     /// Hashes a file again; what of it is damaged, if anything is. It is in quarantine then.
     pub fn scrub(&self, id: BlobId, record: FileRecord, watch: &Watch) -> Result<Option<Damage>, StoreError> {
-        let found = self.find_damage(&id, record, watch);
-        if matches!(found, Ok(None)) {
+        match self.find_damage(&id, record, watch) {
+            Ok(None) => Ok(None),
+            Ok(Some(pieces)) => self.remove_damaged(id, record, pieces.into_iter().flatten().collect()),
+            Err(_) if self.volume(&record).check().is_err() => self.change().map(|_| None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Hashes a file outside the store again. A damaged one is no longer used, and stays where it is.
+    pub fn scrub_reference(
+        &self,
+        reference: &Arc<Reference>,
+        watch: &Watch,
+    ) -> Result<Option<Damage>, StoreError> {
+        if self.references.probe(reference) != State::Same {
+            self.recheck(reference);
             return Ok(None);
         }
+        let file = match reference.open() {
+            Err(StoreError::NotFound(_)) => return Ok(None),
+            opened => opened?,
+        };
+        let (id, size_bytes) = (reference.id, reference.size_bytes());
+        let record = FileRecord { kind: FileKind::Loose, volume: HOME, size_bytes, stored_bytes: 0, used: 0 };
+        let pieces = self.damaged_pieces(&id, &file, record, self.references.outboard(reference), watch)?;
+        // One that was changed meanwhile is not damaged.
+        if pieces.is_empty() || reference.state() != State::Same {
+            return Ok(None);
+        }
+        tracing::error!(blob = %id, path = %reference.path().display(), "a file outside the store is damaged");
+        self.references.remove(reference);
+        let pinned = lock(&self.pins).protects(&id);
+        Ok(Some(Damage { blob: id, pieces: pieces.into_iter().flatten().collect(), contents: 0, pinned }))
+    }
+
+    /// Quarantines a damaged file, and removes it or a missing one from the index.
+    pub fn remove_damaged(
+        &self,
+        id: BlobId,
+        record: FileRecord,
+        pieces: Vec<u64>,
+    ) -> Result<Option<Damage>, StoreError> {
         // The files of a failed disk leave the store together, and stay where they are.
         if self.volume(&record).check().is_err() {
             return self.change().map(|_| None);
         }
-        let Some(pieces) = found? else { return Ok(None) };
         let _changing = self.change()?;
         // It may have been removed meanwhile.
         if self.index.file(&id)? != Some(record) {
             return Ok(None);
         }
-        let gone = [Indexed { id, record, contents: self.index.contents(&id)? }];
+        tracing::error!(blob = %id, ?pieces, "a stored file is damaged or missing; moving it to quarantine");
+        let contents = if record.kind == FileKind::Pack { self.index.contents(&id)? } else { Vec::new() };
+        let gone = [Indexed { id, record, contents }];
         // Moved first: a damaged file that kept its name would be taken for content when the index is made anew.
         self.quarantine(&id, &record)?;
         self.index.remove(&gone).inspect_err(|_| self.differs())?;
@@ -158,13 +202,14 @@ impl Inner {
         let pinned = lock(&self.pins).protects(&id);
         if pinned {
             space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+            self.note_lost([id].into());
             self.pinned_lost(&[id].into());
         }
         // After a power loss the file must not have its name again.
         let folder = self.path(&id, &record).parent().map(Into::into);
         self.flush_folders(self.volume(&record), folder.into_iter().collect())?;
         let contents = gone[0].contents.len() as u64;
-        Ok(Some(Damage { blob: id, pieces: pieces.into_iter().flatten().collect(), contents, pinned }))
+        Ok(Some(Damage { blob: id, pieces, contents, pinned }))
     }
 
     /// What [`Inner::damaged_pieces`] finds in a stored file; no pieces where it is missing, and none where it is sound.
@@ -177,9 +222,14 @@ impl Inner {
         let path = self.path(id, &record);
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some(Vec::new())),
-            opened => opened.at(path)?,
+            opened => opened.at(&path)?,
         };
+        let metadata = file.metadata().at(&path)?;
+        let is_reliable = has_reliable_stamp(&file, &metadata);
         let pieces = self.damaged_pieces(id, &file, record, self.outboard_beside(id, record), watch)?;
+        if pieces.is_empty() && is_reliable {
+            self.record_verified(id, Stamp::of(&metadata));
+        }
         Ok((!pieces.is_empty()).then_some(pieces))
     }
 
@@ -209,6 +259,14 @@ impl Inner {
             if watch.stopped.load(Relaxed) {
                 return Err(StoreError::Ended(*id));
             }
+            if let Some(pacer) = &watch.pacer {
+                // An evicted file takes disk space for as long as it is open.
+                let is_deleted = file.metadata().is_ok_and(|found| found.nlink() == 0);
+                if is_deleted || !pacer.admit(if holes.contains(index) { 0 } else { pieces.len(index) }) {
+                    return Err(StoreError::Ended(*id));
+                }
+                self.shared.counts.scrub_bytes.fetch_add(pieces.len(index), Relaxed);
+            }
             watch.bytes.fetch_add(pieces.len(index), Relaxed);
             if pieces.count() > 1 && holes.contains(index) {
                 return Ok(Some(hole_chaining_value(index, pieces.len(index))));
@@ -225,7 +283,8 @@ impl Inner {
                 chaining_value(index, bytes)
             }))
         };
-        let mut values = on_all_cores(pieces.count(), self.threads, &self.buffers, &hash)?;
+        let threads = if watch.pacer.is_some() { 1 } else { self.threads };
+        let mut values = on_all_cores(pieces.count(), threads, &self.buffers, &hash)?;
         values.sort_by_key(|(index, _)| *index);
         if pieces.count() == 1 {
             let good = values.first().is_some_and(|(_, value)| value.as_ref() == Some(id.as_bytes()));
@@ -251,7 +310,7 @@ impl Inner {
 }
 
 /// Reads once more where it fails: only what cannot be read again either is damaged.
-fn read_twice(file: &File, bytes: &mut [u8], offset_bytes: u64) -> io::Result<()> {
+pub(crate) fn read_twice(file: &File, bytes: &mut [u8], offset_bytes: u64) -> io::Result<()> {
     file.read_exact_at(bytes, offset_bytes).or_else(|_| file.read_exact_at(bytes, offset_bytes))
 }
 

@@ -4,12 +4,8 @@ use std::time::{Duration, Instant};
 
 use velo_tests::{Cluster, PATIENCE, Settings, wait_until};
 
+use crate::shell;
 use crate::stock::{Repository, Tree, meaning};
-use crate::{assert_refused, shell};
-
-/// Exit statuses of `velo`.
-const NOT_FOUND: i32 = 3;
-const DAMAGED: i32 = 5;
 
 /// Replaces the data directory `$1` by the backup `$2`.
 const REPLACE: &str = r#"rm -rf "$1"; cp -a "$2" "$1""#;
@@ -140,9 +136,9 @@ fn a_backup_is_unpacked_over_the_newer_directory() {
 
 #[test]
 fn files_that_the_backup_lacks_or_truncated_are_fetched_again() {
-    for (status, damage) in [
-        (NOT_FOUND, r#"find "$1/store/blobs" "$1/store/packs" -type f -delete"#),
-        (DAMAGED, r#"find "$1/store/blobs" -size +1M -exec truncate --size 1M {} +"#),
+    for damage in [
+        r#"find "$1/store/blobs" "$1/store/packs" -type f -delete"#,
+        r#"find "$1/store/blobs" -size +1M -exec truncate --size 1M {} +"#,
     ] {
         let mut cluster = Cluster::start(2);
         let tree = Tree::put(&cluster, 1, 1, 2 << 20, &[]);
@@ -152,9 +148,6 @@ fn files_that_the_backup_lacks_or_truncated_are_fetched_again() {
 
         cluster.wait_for_members();
         let node = &cluster.nodes[1];
-        let refused = tree.get(node).output().expect("velo starts");
-        assert_refused(&refused, status, &["velo verify"]);
-        assert_eq!(node.run(&["verify"]).status.code(), Some(DAMAGED));
         tree.assert_readable(node);
         node.ok(&["verify"]);
     }

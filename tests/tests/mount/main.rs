@@ -1,5 +1,6 @@
 //! `velo mount`: programs read a mounted tree as they read a copy of it, also while its content is still arriving and after processes were killed.
 
+mod damage;
 mod endings;
 mod limits;
 

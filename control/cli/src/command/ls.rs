@@ -15,6 +15,7 @@ use crate::get;
 use crate::imported;
 use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
+use crate::locations;
 use crate::node::Node;
 use crate::output::{self, Listed};
 use crate::progress::Progress;
@@ -101,6 +102,9 @@ struct Root {
     /// Where it was imported from.
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
+    /// The common path of its files outside the store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    in_place: Option<String>,
 }
 
 /// An earlier version of a name.
@@ -133,7 +137,9 @@ impl Root {
             _ => "cache",
         };
         let size = self.bytes.map_or("-".into(), output::bytes);
-        vec![name, size, self.entries.to_string(), state.to_owned(), output::id(&self.id)]
+        let state =
+            self.in_place.as_ref().map_or(state.to_owned(), |path| format!("{state}, in place at {path}"));
+        vec![name, size, self.entries.to_string(), state, output::id(&self.id)]
     }
 }
 
@@ -247,17 +253,19 @@ fn roots(node: &Node) -> anyhow::Result<()> {
         let (mut bytes, mut entries, mut complete) =
             (here.as_ref().and_then(|stat| stat.size_bytes), 1, here.is_some());
         // A tree that is pinned and damaged is still listed.
-        if id.kind == ObjectKind::Tree
-            && let Ok(table) = get::table(&mut velod, id)
-        {
+        let table = (id.kind == ObjectKind::Tree).then(|| get::table(&mut velod, id).ok()).flatten();
+        let mut is_in_place = here.as_ref().is_some_and(get::is_elsewhere);
+        if let Some(table) = &table {
             (bytes, entries) = (Some(table.total_bytes()), table.len() as u64);
             let named: Vec<BlobId> = table.packs().chain(table.blobs()).map(|named| named.blob).collect();
-            complete =
-                stats(&mut velod, &named)?.iter().all(|stat| stat.as_ref().is_some_and(|s| s.complete));
+            let parts = stats(&mut velod, &named)?;
+            is_in_place = parts.iter().flatten().any(get::is_elsewhere);
+            complete = parts.iter().all(|stat| stat.as_ref().is_some_and(|s| s.complete));
         }
         if !complete && !current.contains(&id) {
             continue; // the remains of an old version
         }
+        let outside = if is_in_place { locations::of(node, id, table.as_ref())? } else { Vec::new() };
         items.push(Root {
             id: id.to_string(),
             bytes,
@@ -269,6 +277,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
             delta,
             internal: known.internal.contains(&id),
             url: urls.remove(&id),
+            in_place: locations::common_path(&outside),
         });
     }
     node.output.answer(&json!({ "ok": true, "items": items }), || {

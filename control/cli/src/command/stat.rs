@@ -3,12 +3,12 @@
 use serde_json::json;
 use velo_control::client::{Holder, Holders};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
-use velo_socket::BlobStat;
+use velo_socket::{BlobStat, Location};
 
 use crate::exit::Failure;
 use crate::get;
 use crate::node::Node;
-use crate::{output, vm};
+use crate::{locations, output, vm};
 
 /// Show the size of some content, and which nodes have it
 #[derive(Debug, clap::Args)]
@@ -24,6 +24,7 @@ struct Known {
     complete: bool,
     pinned: bool,
     tree: Option<Tree<Vec<u8>>>,
+    locations: Vec<Location>,
     /// None where control does not run.
     elsewhere: Option<Vec<Holders>>,
     /// This node.
@@ -46,7 +47,9 @@ impl Stat {
                     self.what
                 )));
             }
-            return Err(Failure::not_found(format!("no node in the cluster has {}", known.id)));
+            let reason =
+                format!("no node in the cluster has {}\n{}", known.id, locations::lines(&known.locations));
+            return Err(Failure::not_found(reason.trim_end().to_owned()));
         }
         let answer = json!({
             "ok": true,
@@ -67,6 +70,7 @@ impl Stat {
             })),
             "holders": known.holders().collect::<Vec<_>>(),
             "origin": origin,
+            "in_place": known.locations,
         });
         node.output.answer(&answer, || known.text())
     }
@@ -97,7 +101,8 @@ impl Known {
         }
         let elsewhere = elsewhere.ok();
         let own = Some(velod.node().to_hex());
-        Ok(Self { id, here, complete, pinned, tree, elsewhere, own })
+        let locations = locations::of(node, id, tree.as_ref())?;
+        Ok(Self { id, here, complete, pinned, tree, locations, elsewhere, own })
     }
 
     fn holders(&self) -> impl Iterator<Item = &Holder> {
@@ -114,6 +119,9 @@ impl Known {
             && self.id.kind == ObjectKind::Blob
         {
             text.push_str(&format!("file of {}\n", output::bytes(size)));
+        }
+        if !self.locations.is_empty() {
+            text.push_str(&format!("in place on this node:\n{}", locations::lines(&self.locations)));
         }
         let here = match &self.here {
             None => "not here".to_owned(),

@@ -3,22 +3,24 @@
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use serde::Serialize;
 use serde_json::json;
-use velo_object::BlobId;
+use velo_object::{BlobId, ObjectKind};
+use velo_socket::{ErrorCode, Location};
 
 use crate::exit::INTEGRITY;
 use crate::interrupt::Interrupt;
-use crate::job;
 use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
+use crate::{get, job, locations};
 
 /// How soon an interrupt is noticed.
 const TICK: Duration = Duration::from_millis(50);
 
 /// Check all content on this node against its hashes, and quarantine damaged files
 ///
-/// Exit status 5: something is damaged.
+/// Exit status 5: something is damaged, or pinned content is missing.
 #[derive(Debug, clap::Args)]
 pub struct Verify {}
 
@@ -32,9 +34,16 @@ impl Verify {
         drop(progress);
         let damaged: Vec<String> = damaged.iter().map(ToString::to_string).collect();
         let seconds = begun.elapsed().as_secs_f64();
-        let answer = json!({ "blobs": blobs, "bytes": bytes, "seconds": seconds, "damaged": damaged });
-        let why = || (INTEGRITY, format!("{} damaged", output::count(damaged.len() as u64, "file")));
-        node.output.conclude(&answer, (!damaged.is_empty()).then(why), || {
+        let incomplete = incomplete_pins(node)?;
+        let answer = json!({
+            "blobs": blobs, "bytes": bytes, "seconds": seconds, "damaged": damaged, "incomplete": incomplete,
+        });
+        let reason = match (damaged.len() as u64, incomplete.len() as u64) {
+            (0, 0) => None,
+            (0, items) => Some(format!("{} incomplete", output::count(items, "pinned item"))),
+            (files, _) => Some(format!("{} damaged", output::count(files, "file"))),
+        };
+        node.output.conclude(&answer, reason.map(|reason| (INTEGRITY, reason)), || {
             let (blobs, bytes) = (output::count(blobs, "file"), output::bytes(bytes));
             let mut text = format!("Checked {blobs}, {bytes} in {}: ", output::seconds(seconds));
             if damaged.is_empty() {
@@ -44,9 +53,42 @@ impl Verify {
                 damaged.iter().for_each(|id| text.push_str(&format!("  {id}\n")));
                 text.push_str("`velo get` fetches them again from other nodes.");
             }
+            if !incomplete.is_empty() {
+                text.push_str("\nPinned, but INCOMPLETE:\n");
+                for Incomplete { id, unavailable } in &incomplete {
+                    text.push_str(&format!("{id}\n{}", locations::lines(unavailable)));
+                }
+                text.push_str(
+                    "If no other node has them, restore their files, or use `velo put` or `velo rm`.",
+                );
+            }
             text
         })
     }
+}
+
+/// A pinned root that has lost content.
+#[derive(Serialize)]
+struct Incomplete {
+    id: String,
+    unavailable: Vec<Location>,
+}
+
+fn incomplete_pins(node: &Node) -> anyhow::Result<Vec<Incomplete>> {
+    let mut velod = node.velod()?;
+    let roots = match velod.incomplete_pins() {
+        // An earlier release does not know the request.
+        Err(error) if error.code() == Some(ErrorCode::Invalid) => Vec::new(),
+        roots => roots?,
+    };
+    let mut incomplete = Vec::new();
+    for id in roots {
+        let table = (id.kind == ObjectKind::Tree).then(|| get::table(&mut velod, id).ok()).flatten();
+        let mut unavailable = locations::of(node, id, table.as_ref())?;
+        unavailable.retain(|location| !location.available);
+        incomplete.push(Incomplete { id: id.to_string(), unavailable });
+    }
+    Ok(incomplete)
 }
 
 /// Waits for velod's answers on another thread: one comes after each file at most, and an interrupt does not wait for it. velod stops when

@@ -248,8 +248,9 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
         Ok(false) => findings.push(Finding::new(
             Verdict::Hint,
             "reflinks",
-            "the file system does not support them: `velo get` copies files from the store",
-            "use XFS or Btrfs for the data directory, or `velo get --no-keep`, which writes only once",
+            "the file system does not support them: a file that `velo get` writes is the node's only copy, \
+             or takes its space a second time in the store",
+            "use XFS or Btrfs for both the data directory and the destinations, so that they share blocks",
         )),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
         Err(error) => {

@@ -52,6 +52,10 @@ impl Get<'_> {
             let Limits { interrupt, .. } = self.limits;
             if plan::is_there(velod, &file, id.blob, readers, interrupt, self.progress)? {
                 sweep(false)?;
+                if self.options.keep == Keep::InStore && !fetch::all_here(velod, [id.blob])? {
+                    std::io::Seek::rewind(&mut &file)?;
+                    velod.ingest(id.blob, file.as_fd()).context("cannot keep a copy in the store")?;
+                }
                 let written = Written::default();
                 return Ok(summary_of_blob(id, metadata.len(), written, Traffic::default(), begun));
             }

@@ -187,7 +187,7 @@ async fn merge(app: &App, tree: Option<&Tree<Vec<u8>>>, new: &[New]) -> Result<O
         for pack in tree.packs() {
             let opened = open(app, as_blob(pack.blob), Some(pack.size_bytes)).await?;
             opened.wait(0..opened.size).await.map_err(failed)?;
-            packs.push((Arc::clone(&opened.file), opened.offset));
+            packs.push(opened.position());
         }
         for packed in tree.packed() {
             if let Some((file, offset)) = packs.get(packed.pack) {

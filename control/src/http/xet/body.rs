@@ -58,8 +58,8 @@ impl Sending {
             self.ready = end;
         }
         if self.read(&range).is_none() {
-            let (file, at, bytes) =
-                (&self.opened.file, self.opened.offset + range.start, range.end - range.start);
+            let (file, offset) = self.opened.position();
+            let (file, at, bytes) = (&file, offset + range.start, range.end - range.start);
             if let Some(stand_in) = self.ranges.as_ref().and_then(|ranges| ranges.stand_in(file, at, bytes)) {
                 return Ok(stand_in);
             }

@@ -1,6 +1,8 @@
 //! Files outside the store that it refers to: what is read from them is what was verified, or nothing.
 
+#[path = "../bench/mod.rs"]
 mod bench;
+mod integrity;
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -82,7 +84,7 @@ fn what_is_put_in_place_is_served_from_there_also_after_a_restart() {
 type Change<'a> = (&'a str, &'a dyn Fn(&Path));
 
 #[test]
-fn a_file_that_changes_or_goes_is_forgotten_at_once() {
+fn a_file_that_changes_or_goes_is_not_used() {
     let Some((dir, own)) = beside() else { return };
     let store = open(&dir);
     let content = noise(3 << 20, 1);
@@ -112,6 +114,9 @@ fn a_file_that_changes_or_goes_is_forgotten_at_once() {
         assert!(matches!(store.serve(&id, What::Blob, 0..10), Err(StoreError::NotFound(_))), "{what}");
         assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "{what}");
         assert_eq!(store.list(None, 10).expect("index"), [], "{what}");
+        assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged, [], "{what}");
+        assert_eq!(store.incomplete_pins(), [blob_root(id)], "{what}");
+        store.remove(blob_root(id)).expect("pinned");
         assert_eq!(fs::read_dir(dir.path().join("references")).expect("a folder").count(), 0, "{what}");
     }
 }
@@ -134,15 +139,11 @@ fn what_only_has_other_permissions_is_checked_and_used_again() {
     let path = write(&own, "model", &content);
     let id = put_in_place(&store, &path);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o400)).expect("a mode");
-    assert!(!store.has(&id).expect("index"), "nobody knows yet what it holds");
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !store.has(&id).expect("index") {
-        assert!(Instant::now() < deadline);
-        // Whoever asks for the figures has it checked.
-        store.usage().expect("figures");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    fs::hard_link(&path, own.path().join("link")).expect("a link");
     assert_eq!(served(&store, &id), Some(content));
+    let offered = [Offered { file: File::open(&path).expect("a file"), blob: id, mtime_ns: 0 }];
+    assert_eq!(store.referred(&offered), [id]);
+    assert!(store.counters().rechecked_bytes >= 3 << 20);
 }
 
 #[test]

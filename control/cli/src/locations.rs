@@ -1,0 +1,55 @@
+//! The files outside the store in which a node keeps content, for `velo ls`, `stat` and `verify`.
+
+use std::path::Path;
+
+use velo_object::{BlobId, ObjectId, PIECE_BYTES, Tree};
+use velo_socket::{ErrorCode, Location};
+
+use crate::node::Node;
+
+/// Blobs in one request. Their paths must fit one frame.
+const BATCH: usize = 32;
+/// The text lists at most this many paths.
+const LISTED: usize = 10;
+
+/// The locations of a blob, or of the files of a tree, in the order of their paths.
+pub fn of(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::Result<Vec<Location>> {
+    let blobs: Vec<BlobId> = match tree {
+        Some(tree) => {
+            tree.blobs().filter(|named| named.size_bytes > PIECE_BYTES).map(|named| named.blob).collect()
+        }
+        None => vec![id.blob],
+    };
+    let (mut velod, mut locations) = (node.velod()?, Vec::new());
+    for batch in blobs.chunks(BATCH) {
+        match velod.locations(batch.to_vec()) {
+            // An earlier release refuses the request and closes the connection.
+            Err(error) if error.code() == Some(ErrorCode::Invalid) => break,
+            found => locations.extend(found?),
+        }
+    }
+    locations.sort();
+    locations.dedup();
+    Ok(locations)
+}
+
+/// The path of the only available file, or the deepest directory that contains all of them.
+pub fn common_path(locations: &[Location]) -> Option<String> {
+    let paths = locations.iter().filter(|one| one.available).map(|one| Path::new(&one.path));
+    let common = paths
+        .reduce(|common, path| common.ancestors().find(|above| path.starts_with(above)).unwrap_or(common));
+    Some(common?.display().to_string())
+}
+
+/// One line for each of the first locations, the unavailable ones first.
+pub fn lines(locations: &[Location]) -> String {
+    let mut sorted: Vec<&Location> = locations.iter().collect();
+    sorted.sort_by_key(|one| one.available);
+    let line =
+        |one: &&Location| format!("  {}{}\n", one.path, if one.available { "" } else { " (unavailable)" });
+    let mut text: String = sorted.iter().take(LISTED).map(line).collect();
+    if locations.len() > LISTED {
+        text.push_str(&format!("  and {} more, which --json lists\n", locations.len() - LISTED));
+    }
+    text
+}

@@ -1,0 +1,99 @@
+//! Hashes files outside the store again if their timestamps no longer prove their content.
+
+use std::fs::{self, File};
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
+use velo_object::{BlobId, Pieces};
+
+use crate::error::At;
+use crate::refer::New;
+use crate::reference::{Reference, State};
+use crate::store::{Inner, Store, lock};
+use crate::{Location, StoreError};
+
+/// The pause before the next background check of a file that is open for writing.
+const RETRY_BUSY: Duration = Duration::from_secs(2);
+/// The pause after an error, which may have come at the end of a long read.
+const RETRY_FAILED: Duration = Duration::from_secs(300);
+
+impl Store {
+    /// The files outside the store that hold a blob, or held it when they were last available.
+    pub fn locations(&self, id: &BlobId) -> Vec<Location> {
+        let references = &self.0.references;
+        let describe = |reference: Arc<Reference>| match references.probe(&reference) {
+            State::Changed => None,
+            state => Some(Location { path: reference.path().to_owned(), available: state.is_usable() }),
+        };
+        references.locations(id).into_iter().filter_map(describe).collect()
+    }
+}
+
+impl Inner {
+    /// Hashes a file whose stamp has changed. It gets a new stamp if it still holds the blob.
+    pub fn recheck(&self, reference: &Arc<Reference>) {
+        let _checking = lock(&reference.checking);
+        let is_current =
+            self.references.locations(&reference.id).iter().any(|one| Arc::ptr_eq(one, reference));
+        if !is_current || !matches!(self.references.probe(reference), State::Touched | State::Suspect) {
+            return;
+        }
+        match self.restamp(reference) {
+            Ok(()) | Err(StoreError::NotFound(_) | StoreError::Closed) => reference.delay_check(RETRY_BUSY),
+            Err(error) => {
+                let path = reference.path().display();
+                tracing::warn!(blob = %reference.id, %path, %error, "cannot check this file yet");
+                reference.delay_check(RETRY_FAILED);
+            }
+        }
+    }
+
+    fn restamp(&self, old: &Arc<Reference>) -> Result<(), StoreError> {
+        let path = old.path();
+        let stamp = Stamp::of(&fs::symlink_metadata(path).at(path)?);
+        if stamp.size_bytes != old.size_bytes() {
+            return Ok(());
+        }
+        let reference = Arc::new(Reference::named(old.id, stamp, path.to_owned()));
+        let file = reference.open()?;
+        if !can_tell(&*file) || !settle(&stamp) || is_written_to(&file) {
+            return Ok(());
+        }
+        if self.holds_blob(old, &file)? {
+            // After a change during the read, the file differs from this stamp too.
+            self.write_down(vec![New { reference, outboard: None, replaces: Some(old.clone()) }])?;
+        } else if stamp.inode == old.stamp.inode {
+            self.references.remove(old);
+        } else {
+            old.reject(stamp);
+            self.references.probe(old);
+        }
+        Ok(())
+    }
+
+    fn holds_blob(&self, reference: &Reference, file: &File) -> Result<bool, StoreError> {
+        let (pieces, outboard) = (Pieces::new(reference.size_bytes()), self.referred_outboard(reference)?);
+        let all: Vec<u64> = (0..pieces.count()).collect();
+        self.pieces_match(&reference.id, file, pieces, outboard.as_ref(), &all)
+    }
+
+    /// Whether this very file is a location of the blob and still holds it. The file is hashed if its stamp
+    /// has changed, and on tmpfs, where a write through a mapping leaves no trace.
+    pub fn is_location(&self, id: &BlobId, file: &File) -> bool {
+        let Ok(stamp) = file.metadata().map(|found| Stamp::of(&found)) else { return false };
+        let candidates =
+            || self.references.locations(id).into_iter().filter(|one| one.stamp.inode == stamp.inode);
+        candidates().for_each(|reference| self.recheck(&reference));
+        let same = candidates().find(|one| one.stamp == stamp && self.references.probe(one) == State::Same);
+        let Some(reference) = same else { return false };
+        if !is_in_memory(file) {
+            return true;
+        }
+        let holds = reference.open().and_then(|file| self.holds_blob(&reference, &file));
+        if matches!(holds, Ok(false)) {
+            self.references.remove(&reference);
+        }
+        holds.unwrap_or(false)
+    }
+}

@@ -1,0 +1,272 @@
+//! One location of a blob outside the store: a file of another owner, known by its path and its [`Stamp`].
+//!
+//! Its record, version 1, little-endian:
+//!
+//! | bytes | what |
+//! |---|---|
+//! | 0..4 | `VRF1` |
+//! | 4..8 | length of the path |
+//! | 8..16 | inode |
+//! | 16..24 | size |
+//! | 24..40 | time of the last modification: seconds, nanoseconds |
+//! | 40..56 | time of the last change, likewise |
+//! | 56..88 | zeros where the file was flushed; else the BLAKE3 hash of the kernel's boot id |
+//! | 88.. | the path, and the BLAKE3 hash of all before |
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat};
+use velo_files::stamp::Stamp;
+use velo_object::BlobId;
+
+use crate::StoreError;
+use crate::error::At;
+use crate::have_map::boot;
+use crate::store::lock;
+
+const MAGIC: [u8; 4] = *b"VRF1";
+const HEADER_BYTES: usize = 88;
+const HASH_BYTES: usize = 32;
+
+/// A blob that is somebody else's file.
+#[derive(Debug)]
+pub(crate) struct Reference {
+    pub id: BlobId,
+    pub stamp: Stamp,
+    pub file: ReferencedFile,
+    /// Locked while the file is hashed again.
+    pub checking: Mutex<()>,
+    observed: Mutex<Observed>,
+}
+
+/// The results of earlier probes and checks.
+#[derive(Debug, Default)]
+struct Observed {
+    unavailable_since: Option<Instant>,
+    next_check: Option<Instant>,
+    /// Another file at the path, which was hashed and has other content.
+    rejected: Option<Stamp>,
+}
+
+#[derive(Debug)]
+pub(crate) enum ReferencedFile {
+    Path(PathBuf),
+    /// Its owner has yet to name it.
+    Held {
+        file: Arc<File>,
+        outboard: Option<Arc<[u8]>>,
+    },
+}
+
+/// The result of comparing a file with its stamp.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State {
+    Same,
+    /// Only its change time differs, as after `chmod` or `ln`. It must be hashed.
+    Touched,
+    /// It has the same size, but was written or replaced. It must be hashed.
+    Suspect,
+    /// It has other content.
+    Changed,
+    /// It is missing or unreadable, or another file has its path. It may return.
+    Absent,
+}
+
+impl State {
+    /// Whether the file may be read. A touched file may, because every reader verifies the bytes.
+    pub fn is_usable(self) -> bool {
+        matches!(self, Self::Same | Self::Touched)
+    }
+}
+
+/// Opens a file for reading if it has the inode, size and modification time of this stamp. Nothing else is
+/// opened, because opening a device may have effects.
+pub(crate) fn open_same(path: &Path, stamp: &Stamp) -> std::io::Result<Option<File>> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let found = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    if !Stamp::of(&found.metadata()?).has_content_of(stamp) {
+        return Ok(None);
+    }
+    File::open(format!("/proc/self/fd/{}", found.as_raw_fd())).map(Some)
+}
+
+impl Reference {
+    /// A file at a path that this process can open.
+    pub fn named(id: BlobId, stamp: Stamp, path: PathBuf) -> Self {
+        Self::new(id, stamp, ReferencedFile::Path(path))
+    }
+
+    pub fn new(id: BlobId, stamp: Stamp, file: ReferencedFile) -> Self {
+        Self { id, stamp, file, checking: Mutex::default(), observed: Mutex::default() }
+    }
+
+    /// Whether the file was usable at its last probe.
+    pub fn is_available(&self) -> bool {
+        lock(&self.observed).unavailable_since.is_none()
+    }
+
+    pub fn unavailable_for(&self) -> Duration {
+        lock(&self.observed).unavailable_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Records the result of a probe, and returns whether it differs from the last one.
+    pub fn set_available(&self, available: bool) -> bool {
+        let mut observed = lock(&self.observed);
+        let differs = observed.unavailable_since.is_none() != available;
+        if differs {
+            observed.unavailable_since = (!available).then(Instant::now);
+        }
+        differs
+    }
+
+    pub fn is_check_due(&self) -> bool {
+        lock(&self.observed).next_check.is_none_or(|at| Instant::now() >= at)
+    }
+
+    pub fn delay_check(&self, delay: Duration) {
+        lock(&self.observed).next_check = Some(Instant::now() + delay);
+    }
+
+    /// Records that the file with this stamp does not hold the blob.
+    pub fn reject(&self, stamp: Stamp) {
+        lock(&self.observed).rejected = Some(stamp);
+    }
+
+    pub fn size_bytes(&self) -> u64 {
+        self.stamp.size_bytes
+    }
+
+    /// For people.
+    pub fn path(&self) -> &Path {
+        match &self.file {
+            ReferencedFile::Path(path) => path,
+            ReferencedFile::Held { .. } => Path::new("a file that was received just now"),
+        }
+    }
+
+    pub fn state(&self) -> State {
+        let path = match &self.file {
+            ReferencedFile::Path(path) => path,
+            // Its owner gives it permissions, times and a name. Its bytes are verified when they are read.
+            ReferencedFile::Held { file, .. } => {
+                let has_size = file.metadata().is_ok_and(|found| found.len() == self.size_bytes());
+                return if has_size { State::Same } else { State::Changed };
+            }
+        };
+        let Some(found) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) else {
+            return State::Absent;
+        };
+        let (found, rejected) = (Stamp::of(&found), lock(&self.observed).rejected);
+        if found == self.stamp {
+            State::Same
+        } else if found.size_bytes != self.size_bytes() {
+            if found.inode == self.stamp.inode { State::Changed } else { State::Absent }
+        } else if rejected == Some(found) || accessat(CWD, path, Access::READ_OK, AtFlags::EACCESS).is_err() {
+            State::Absent
+        } else if found.has_content_of(&self.stamp) {
+            State::Touched
+        } else {
+            State::Suspect
+        }
+    }
+
+    /// The file, open for reading, if it is as it was. Whoever reads it looks at [`Reference::state`] afterwards, or checks the bytes.
+    pub fn open(&self) -> Result<Arc<File>, StoreError> {
+        let opened = match &self.file {
+            ReferencedFile::Path(path) => open_same(path, &self.stamp).map(|file| file.map(Arc::new)),
+            ReferencedFile::Held { file, .. } => Ok((self.state() == State::Same).then(|| file.clone())),
+        };
+        match opened {
+            Ok(Some(file)) => Ok(file),
+            Ok(None) => Err(StoreError::NotFound(self.id)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(StoreError::NotFound(self.id)),
+            Err(error) => Err(error).at(self.path()),
+        }
+    }
+
+    /// Its file with a position of its own, if some of it may be a hole.
+    pub fn open_sparse(&self) -> Option<File> {
+        let ReferencedFile::Path(path) = &self.file else { return None };
+        let sparse = fs::symlink_metadata(path).ok()?.blocks() * 512 < self.size_bytes();
+        if sparse { open_same(path, &self.stamp).ok()? } else { None }
+    }
+
+    pub fn encode(&self, path: &Path, flushed: bool) -> Vec<u8> {
+        let path = path.as_os_str().as_bytes();
+        let Stamp { inode, size_bytes, modified, changed } = self.stamp;
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + path.len() + HASH_BYTES);
+        bytes.extend(MAGIC);
+        bytes.extend((path.len() as u32).to_le_bytes());
+        bytes.extend(inode.to_le_bytes());
+        bytes.extend(size_bytes.to_le_bytes());
+        for time in [modified.0, modified.1, changed.0, changed.1] {
+            bytes.extend(time.to_le_bytes());
+        }
+        bytes.extend(if flushed { [0; 32] } else { boot() });
+        bytes.extend(path);
+        let hash = blake3::hash(&bytes);
+        bytes.extend(hash.as_bytes());
+        bytes
+    }
+
+    /// None where it is no reference, or of a file that a crash of the machine may have damaged.
+    pub fn decode(id: BlobId, bytes: &[u8]) -> Option<Self> {
+        let (content, hash) = bytes.split_at_checked(bytes.len().checked_sub(HASH_BYTES)?)?;
+        let (header, path) = content.split_at_checked(HEADER_BYTES)?;
+        let len = u32::from_le_bytes(header[4..8].try_into().ok()?);
+        if header[..4] != MAGIC || path.len() != len as usize || blake3::hash(content).as_bytes() != hash {
+            return None;
+        }
+        let number = |at: usize| header[at..at + 8].try_into().map(u64::from_le_bytes).ok();
+        let time = |at: usize| Some((number(at)?.cast_signed(), number(at + 8)?.cast_signed()));
+        let stamp =
+            Stamp { inode: number(8)?, size_bytes: number(16)?, modified: time(24)?, changed: time(40)? };
+        let lasts = header[56..] == [0; 32] || header[56..] == boot();
+        lasts.then(|| Self::named(id, stamp, PathBuf::from(OsStr::from_bytes(path))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reference_reads_back_and_garbage_is_none() {
+        let id = BlobId::of(b"content");
+        let stamp = Stamp { inode: 7, size_bytes: 1 << 40, modified: (-3, 999), changed: (1 << 33, 0) };
+        let path = Path::new(OsStr::from_bytes(b"/data/\xff model"));
+        let reference = Reference::named(id, stamp, path.to_owned());
+        for flushed in [true, false] {
+            let bytes = reference.encode(path, flushed);
+            let again = Reference::decode(id, &bytes).expect("it reads back");
+            assert_eq!((again.stamp, again.path()), (stamp, path));
+            for at in 0..bytes.len() {
+                let mut changed = bytes.clone();
+                changed[at] ^= 1;
+                assert!(Reference::decode(id, &changed).is_none(), "byte {at}");
+                assert!(Reference::decode(id, &bytes[..at]).is_none(), "cut at {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_file_that_was_not_flushed_is_not_believed_after_a_crash_of_the_machine() {
+        let id = BlobId::of(b"content");
+        let stamp = Stamp { inode: 7, size_bytes: 1, modified: (0, 0), changed: (0, 0) };
+        let path = Path::new("/file");
+        let mut bytes = Reference::named(id, stamp, path.to_owned()).encode(path, false);
+        let end = bytes.len() - HASH_BYTES;
+        bytes[56] ^= 1;
+        let hash = *blake3::hash(&bytes[..end]).as_bytes();
+        bytes[end..].copy_from_slice(&hash);
+        assert!(Reference::decode(id, &bytes).is_none(), "it was written under another boot");
+    }
+}

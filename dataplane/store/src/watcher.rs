@@ -1,0 +1,163 @@
+//! Notices changes of files outside the store before a reader does.
+//!
+//! inotify reports most of them. A slow sweep over all files finds the rest: directories beyond the limit,
+//! renamed ancestors, and disks that return. Each use of a file probes it anyway, so a missed event is harmless.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::{OsStr, OsString};
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use velo_object::BlobId;
+
+use crate::references::References;
+use crate::store::{Inner, lock};
+
+/// The user's other programs share the kernel's limit, which is at least 8192.
+const MAX_WATCHES: usize = 2048;
+const TICK: Duration = Duration::from_millis(500);
+/// Blobs that the sweep probes in one tick.
+const SWEPT: usize = 64;
+/// Updating the watches takes at most one part in so many of the time.
+const UPDATE_SHARE: u32 = 50;
+/// An unavailable location of an unpinned blob is removed after this time.
+const EXPIRY: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The watch descriptor of the event that reports lost events.
+pub(crate) const OVERFLOW: i32 = -1;
+
+pub(crate) fn open_inotify() -> rustix::io::Result<OwnedFd> {
+    inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)
+}
+
+/// Passes the watch descriptor and the file name of each queued event to `handle`.
+pub(crate) fn drain_events(fd: &OwnedFd, mut handle: impl FnMut(i32, Option<&OsStr>)) {
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut reader = inotify::Reader::new(fd, &mut buffer);
+    loop {
+        match reader.next() {
+            Ok(event) => handle(event.wd(), event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()))),
+            Err(rustix::io::Errno::AGAIN) => return,
+            Err(_) => return handle(OVERFLOW, None),
+        }
+    }
+}
+
+/// The blobs of one directory by file name.
+type Directory = HashMap<OsString, Vec<BlobId>>;
+
+#[derive(Debug, Default)]
+struct Watches {
+    /// Opened for the first reference: a user has only 128 instances by default.
+    fd: Option<OwnedFd>,
+    directories: HashMap<i32, Directory>,
+}
+
+impl Watches {
+    /// Watches the directories of the references. Adds the blobs that were not watched before to `changed`.
+    fn update(&mut self, references: &References, changed: &mut HashSet<BlobId>) {
+        let all = references.all();
+        if self.fd.is_none() && !all.is_empty() {
+            self.fd = open_inotify().inspect_err(|error| tracing::debug!(%error, "no inotify")).ok();
+        }
+        let Some(fd) = &self.fd else { return };
+        let flags = WatchFlags::ATTRIB
+            | WatchFlags::CLOSE_WRITE
+            | WatchFlags::CREATE
+            | WatchFlags::DELETE
+            | WatchFlags::MOVE
+            | WatchFlags::MOVE_SELF
+            | WatchFlags::ONLYDIR;
+        let before = std::mem::take(&mut self.directories);
+        let mut by_path: HashMap<&Path, Option<i32>> = HashMap::new();
+        for reference in &all {
+            let Some((parent, name)) = reference.path().parent().zip(reference.path().file_name()) else {
+                continue;
+            };
+            let has_room = self.directories.len() < MAX_WATCHES;
+            let add = || if has_room { inotify::add_watch(fd, parent, flags).ok() } else { None };
+            let Some(watch) = *by_path.entry(parent).or_insert_with(add) else { continue };
+            self.directories.entry(watch).or_default().entry(name.to_owned()).or_default().push(reference.id);
+            let known = before.get(&watch).and_then(|directory| directory.get(name));
+            if !known.is_some_and(|ids| ids.contains(&reference.id)) {
+                changed.insert(reference.id);
+            }
+        }
+        for watch in before.keys().filter(|watch| !self.directories.contains_key(watch)) {
+            // The kernel has already removed the watch of a deleted directory.
+            let _ = inotify::remove_watch(fd, *watch);
+        }
+    }
+
+    /// The blobs that events have concerned since the last call.
+    fn changed(&self) -> HashSet<BlobId> {
+        let mut changed = HashSet::new();
+        let Some(fd) = &self.fd else { return changed };
+        drain_events(fd, |watch, name| match (self.directories.get(&watch), name) {
+            (Some(directory), Some(name)) => changed.extend(directory.get(name).into_iter().flatten()),
+            (Some(directory), None) => changed.extend(directory.values().flatten()),
+            _ if watch == OVERFLOW => {
+                changed.extend(self.directories.values().flat_map(Directory::values).flatten())
+            }
+            _ => {}
+        });
+        changed
+    }
+}
+
+/// Runs until the maintenance ends.
+pub(crate) fn run(inner: &Inner) {
+    let (references, mut watches) = (&inner.references, Watches::default());
+    let (mut generation, mut next_update, mut cursor) = (None, Instant::now(), None);
+    while inner.checks.sleep(TICK) {
+        let (mut changed, now) = (watches.changed(), Instant::now());
+        if generation != Some(references.generation()) && now >= next_update {
+            generation = Some(references.generation());
+            watches.update(references, &mut changed);
+            next_update = now + now.elapsed() * UPDATE_SHARE;
+        }
+        let swept: Vec<BlobId> = references.ids(cursor).take(SWEPT).collect();
+        cursor = swept.get(SWEPT - 1).copied();
+        changed.extend(swept);
+        for reference in changed.iter().flat_map(|id| references.locations(id)) {
+            references.probe(&reference);
+            if reference.unavailable_for() > EXPIRY && !lock(&inner.pins).protects(&reference.id) {
+                references.remove(&reference);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+
+    use super::*;
+    use crate::{Offered, Store, StoreOptions};
+
+    #[test]
+    fn events_name_the_blobs_of_a_file_or_of_a_directory() {
+        let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
+        let (store, _) = Store::open(StoreOptions::new(dir.path().join("store"))).expect("opens");
+        let model = dir.path().join("model");
+        fs::create_dir(&model).expect("a directory");
+        let ids = [1, 2].map(|byte: u8| {
+            let (path, content) = (model.join(byte.to_string()), vec![byte; 2 << 20]);
+            fs::write(&path, &content).expect("room");
+            let file = File::open(path).expect("a file");
+            store.refer(vec![Offered { file, blob: BlobId::of(&content), mtime_ns: 0 }]).expect("kept")[0]
+        });
+        let (mut watches, mut added) = (Watches::default(), HashSet::new());
+        watches.update(&store.0.references, &mut added);
+        assert_eq!((added, watches.directories.len()), (ids.into(), 1));
+        fs::write(model.join("unrelated"), b"").expect("room");
+        fs::remove_file(model.join("1")).expect("removed");
+        assert_eq!(watches.changed(), [ids[0]].into());
+        fs::rename(&model, dir.path().join("moved")).expect("renamed");
+        assert_eq!(watches.changed(), ids.into());
+    }
+}

@@ -1,0 +1,32 @@
+//! A stored file changes under a mount that has already read it.
+
+use std::os::unix::fs::FileExt as _;
+
+use super::*;
+
+#[test]
+fn a_mount_gives_the_original_after_an_edit_through_a_link() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = Cluster::start(2);
+    let (source, links, node) = (cluster.path("source"), cluster.path("links"), &cluster.nodes[1]);
+    fs::create_dir(&source).expect("a directory");
+    let files = [("small", 2 << 20), ("large", 20 << 20)];
+    for (name, size) in files {
+        random_file(&source.join(name), size, size);
+    }
+    let put = cluster.nodes[0].json(&["put", source.to_str().expect("UTF-8")]);
+    let id = put["id"].as_str().expect("an id");
+    node.ok(&["get", "--link", id, links.to_str().expect("UTF-8")]);
+    let mount_point = MountPoint::new(&cluster, "mounted");
+    if mount(node, &mount_point, &[id]).is_none() {
+        return;
+    }
+    for (name, size) in files {
+        assert!(same_file(&source.join(name), &mount_point.0.join(name)));
+        let link = File::options().write(true).open(links.join(name));
+        link.and_then(|link| link.write_all_at(b"mine", size - 4)).expect("root may write");
+        assert!(same_file(&source.join(name), &mount_point.0.join(name)), "{name}");
+    }
+}
