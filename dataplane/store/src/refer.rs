@@ -380,10 +380,11 @@ impl Inner {
     pub fn bring_in_all(&self, root: ObjectId, hold: &mut Hold) -> Result<(), StoreError> {
         for id in self.files_of(root)? {
             hold.add(id);
-            self.set_spare(&id, false)?;
             if self.index.file(&id)?.is_none() {
                 self.bring_in(&id)?;
             }
+            // After the copy, during which a reader may have listed it.
+            self.set_spare(&id, false)?;
         }
         Ok(())
     }
