@@ -33,7 +33,7 @@ pub(crate) struct Files {
     reads: Reads,
     owner: (u32, u32),
     /// The time of what the tree has no time for.
-    mounted: SystemTime,
+    default_time: SystemTime,
     through: Arc<Through>,
     /// Whether the kernel was told that directories need not be opened.
     no_opendir: bool,
@@ -66,11 +66,11 @@ impl Files {
         listing: Arc<Listing>,
         reads: Reads,
         owner: (u32, u32),
-        mounted: SystemTime,
+        default_time: SystemTime,
         through: Through,
     ) -> Self {
         let (through, kernel) = (Arc::new(through), Arc::default());
-        Self { listing, reads, owner, mounted, through, no_opendir: false, kernel }
+        Self { listing, reads, owner, default_time, through, no_opendir: false, kernel }
     }
 
     /// How the kernel introduces itself when the session begins.
@@ -103,7 +103,8 @@ impl Files {
 
     fn attributes(&self, inode: u64) -> Option<FileAttr> {
         let Attributes { kind, mode, size_bytes, mtime_ns, links, .. } = self.listing.attributes(inode)?;
-        let time = if mtime_ns == 0 { self.mounted } else { UNIX_EPOCH + Duration::from_nanos(mtime_ns) };
+        let time =
+            if mtime_ns == 0 { self.default_time } else { UNIX_EPOCH + Duration::from_nanos(mtime_ns) };
         // As on a disk, where a link needs no block and a directory has one.
         let (size, blocks) = match kind {
             Kind::Directory => (BLOCK, 1),

@@ -74,8 +74,8 @@ pub struct Legacy {
 }
 
 impl Legacy {
-    pub(crate) fn new(id: String, device: OwnedFd, opens: File, kernel: Kernel, mounted: SystemTime) -> Self {
-        let mounted_ns = mounted.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64);
+    pub(crate) fn new(id: String, device: OwnedFd, opens: File, kernel: Kernel, time: SystemTime) -> Self {
+        let mounted_ns = time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64);
         Self { device, opens, about: About { id, kernel, mounted_as: None, mounted_ns, in_a_row: 0 } }
     }
 
@@ -100,7 +100,7 @@ impl Legacy {
         &self.opens
     }
 
-    pub(crate) fn mounted(&self) -> SystemTime {
+    pub(crate) fn default_time(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.about.mounted_ns)
     }
 

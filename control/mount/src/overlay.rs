@@ -87,7 +87,10 @@ impl Changes {
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         flags.set(MsFlags::MS_NOEXEC, !exec);
         let source = overlay_source(std::process::id());
-        match mount(Some(source.as_str()), path, Some("overlay"), flags, Some(options.as_str())) {
+        let mount_with =
+            |options: &str| mount(Some(source.as_str()), path, Some("overlay"), flags, Some(options));
+        // Renaming a directory of the content needs redirects, which a user namespace may not allow.
+        match mount_with(&format!("{options},redirect_dir=on")).or_else(|_| mount_with(&options)) {
             Ok(()) => {}
             Err(Errno::EINVAL) => {
                 let why = "its file system cannot keep changes: use a directory on ext4, XFS, Btrfs or tmpfs";

@@ -63,8 +63,8 @@ pub fn mount(
     replace_dead(path)?;
     let (id, listing) = list(path, subject, options)?;
     let changes = options.changes.as_ref().map(|changes| Changes::open(changes, id)).transpose()?;
-    let mounted = SystemTime::now();
-    let service = Service::new(id, listing, (socket, store), control, options, (mounted, None))?;
+    let time = default_time(id);
+    let service = Service::new(id, listing, (socket, store), control, options, (time, None))?;
     let (kernel, notifier, kept) = (service.files.kernel(), service.files.notifier(), service.kept);
     let is_root = rustix::process::geteuid().is_root();
     let mut session = Session::new(service.files, path, &config(options, is_root))
@@ -74,7 +74,7 @@ pub fn mount(
         // The layer for changes belongs to this process.
         Some(_) => None,
         None => {
-            let legacy = legacy(id, &session, (mounted, kept), &kernel).map_err(MountError::Serve)?;
+            let legacy = legacy(id, &session, (time, kept), &kernel).map_err(MountError::Serve)?;
             legacy.map(|legacy| legacy.mounted_at(path))
         }
     };
@@ -101,17 +101,27 @@ pub fn succeed(
 ) -> Result<Mounted, MountError> {
     let (id, listing) = list(path, subject, options)?;
     let opens = left.opens().try_clone().map_err(MountError::Serve)?;
-    let mounted = left.mounted();
-    let service = Service::new(id, listing, places, control, options, (mounted, Some(opens)))?;
+    let time = left.default_time();
+    let service = Service::new(id, listing, places, control, options, (time, Some(opens)))?;
     let (kernel, notifier, kept) = (service.files.kernel(), service.files.notifier(), service.kept);
     let session = left.adopt(service.files, config(options, rustix::process::geteuid().is_root()));
     let session = session.map_err(MountError::Serve)?;
     notifier.get_or_init(|| session.notifier());
-    let mut legacy = legacy(id, &session, (mounted, kept), &kernel).map_err(MountError::Serve)?;
+    let mut legacy = legacy(id, &session, (time, kept), &kernel).map_err(MountError::Serve)?;
     if let Some(legacy) = &mut legacy {
         legacy.follow(left);
     }
     Mounted::serve(path, session, None, legacy, service.supply)
+}
+
+/// The time of entries that have none in the tree: a second between 2000 and 2017, derived from the id.
+///
+/// It is equal in all mounts of one content. A constant would hide a new version of equal size from rsync.
+fn default_time(id: ObjectId) -> SystemTime {
+    const YEAR_2000_S: u64 = 946_684_800;
+    let [a, b, c, d, ..] = *id.blob.as_bytes();
+    SystemTime::UNIX_EPOCH
+        + Duration::from_secs(YEAR_2000_S + u64::from(u32::from_le_bytes([a, b, c, d]) >> 3))
 }
 
 /// The entries of what is mounted, and its id.
@@ -142,7 +152,7 @@ impl Service {
         (socket, store): (&Path, &Path),
         control: Arc<dyn Control>,
         options: &Options,
-        (mounted, opens): (SystemTime, Option<File>),
+        (time, opens): (SystemTime, Option<File>),
     ) -> Result<Self, MountError> {
         let listing = Arc::new(listing);
         let supply = Supply::new(id, Arc::clone(&listing), socket.to_owned(), control, options.fetching);
@@ -151,7 +161,7 @@ impl Service {
         let depth = if options.passthrough { stack_depth(store) } else { 0 };
         let through = Through::new(depth, opens).map_err(MountError::Serve)?;
         let kept = through.kept().map_err(MountError::Serve)?;
-        let files = Files::new(listing, supply.reads.clone(), owner, mounted, through);
+        let files = Files::new(listing, supply.reads.clone(), owner, time, through);
         Ok(Self { files, supply, kept })
     }
 }
@@ -160,13 +170,13 @@ impl Service {
 fn legacy(
     id: ObjectId,
     session: &Session<Files>,
-    (mounted, kept): (SystemTime, File),
+    (time, kept): (SystemTime, File),
     kernel: &OnceLock<Kernel>,
 ) -> io::Result<Option<Legacy>> {
     let repeats = |kernel: &&Kernel| kernel.capabilities & InitFlags::FUSE_HAS_RESEND.bits() != 0;
     let Some(&kernel) = kernel.get().filter(repeats) else { return Ok(None) };
     let device = session.as_fd().try_clone_to_owned()?;
-    Ok(Some(Legacy::new(id.to_string(), device, kept, kernel, mounted)))
+    Ok(Some(Legacy::new(id.to_string(), device, kept, kernel, time)))
 }
 
 fn config(options: &Options, is_root: bool) -> fuser::Config {

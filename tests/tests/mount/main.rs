@@ -281,6 +281,32 @@ fn a_lazy_mount_fetches_what_is_read_and_keeps_it() {
 }
 
 #[test]
+fn times_depend_only_on_the_content_and_directories_can_be_renamed() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let (node, source) = (&cluster.nodes[0], cluster.path("source"));
+    fs::create_dir_all(source.join("old")).expect("a directory");
+    let mut times = Vec::new();
+    for (number, content) in ["one", "one", "two"].into_iter().enumerate() {
+        fs::write(source.join("old/file"), content).expect("a file");
+        node.ok(&["put", source.to_str().expect("a path"), "--name", "tree"]);
+        let place = MountPoint::new(&cluster, &format!("mounted-{number}"));
+        let changes = cluster.path(&format!("changes-{number}"));
+        let Some(_) = mount(node, &place, &["--writable", changes.to_str().expect("a path"), "tree"]) else {
+            return;
+        };
+        fs::rename(place.0.join("old"), place.0.join("new")).expect("renamed");
+        assert_same(&source.join("old"), &place.0.join("new"));
+        times.push(fs::metadata(place.0.join("new/file")).and_then(|file| file.modified()).expect("a time"));
+        assert!(limited("umount", &[place.text()]).status.success());
+        wait_until("nothing is mounted", || !place.is_mounted());
+    }
+    assert!(times[0] == times[1] && times[1] != times[2], "{times:?}");
+}
+
+#[test]
 fn changes_are_kept_apart_from_the_content_and_can_be_stored() {
     if !can_mount() {
         return;
