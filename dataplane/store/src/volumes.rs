@@ -188,7 +188,10 @@ impl Volumes {
         needed_bytes: u64,
     ) -> StoreError {
         volume.inspect(|volume| volume.refused(&error));
-        if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        // Without a volume the file is a caller's, and its disk is not the store's concern.
+        if volume.is_some()
+            && matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        {
             return self.full(needed_bytes);
         }
         let failed = volume.and_then(|volume| volume.check().err());
