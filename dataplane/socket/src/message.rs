@@ -306,6 +306,8 @@ pub enum Request {
     Locations(Vec<BlobId>),
     /// The pinned roots that have lost content. [`Response::Pins`]. Since 0.15.0.
     IncompletePins,
+    /// As [`Request::Verify`], but only for the files that hold these blobs. Since 0.15.0.
+    VerifyBlobs(Vec<BlobId>),
 }
 
 /// A file in which a blob stays.

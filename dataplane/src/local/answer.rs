@@ -77,7 +77,8 @@ pub(super) fn connection(context: &Context, mut connection: Connection, who: Cre
         let sent = match request {
             Request::Serve => return serve::serve(context, connection),
             Request::Watch { job, every_ms } => stream::watch(context, &mut connection, job, every_ms),
-            Request::Verify => stream::verify(context, &mut connection),
+            Request::Verify => stream::verify(context, &mut connection, None),
+            Request::VerifyBlobs(blobs) => stream::verify(context, &mut connection, Some(&blobs)),
             request => {
                 let answer = answer(context, &connection, &mut puts, &mut lasting, request, fds);
                 let (response, file) = answer.unwrap_or_else(|failure| (Response::Error(failure), None));
@@ -335,7 +336,7 @@ fn answer(
         Request::Answer { .. } => {
             return Err(error(ErrorCode::Invalid, "answers belong on the connection that serves"));
         }
-        Request::Serve | Request::Watch { .. } | Request::Verify => {
+        Request::Serve | Request::Watch { .. } | Request::Verify | Request::VerifyBlobs(_) => {
             return Err(error(ErrorCode::Invalid, "this request is answered elsewhere"));
         }
     };

@@ -111,7 +111,11 @@ pub(super) fn watch(
 }
 
 /// Hashes everything again and tells how far it is.
-pub(super) fn verify(context: &Context, connection: &mut Connection) -> Result<(), FrameError> {
+pub(super) fn verify(
+    context: &Context,
+    connection: &mut Connection,
+    only: Option<&[BlobId]>,
+) -> Result<(), FrameError> {
     let (mut told, mut next) = (0, Instant::now());
     let mut failed = None;
     let mut report = |connection: &mut Connection, state: &Verification, last| {
@@ -126,7 +130,7 @@ pub(super) fn verify(context: &Context, connection: &mut Connection) -> Result<(
         };
         connection.send_response(&response, &[])
     };
-    let verified = context.store.verify(|state| {
+    let verified = context.store.verify_only(only, |state| {
         if Instant::now() < next {
             return ControlFlow::Continue(());
         }

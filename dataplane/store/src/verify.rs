@@ -1,5 +1,6 @@
 //! Hashes whole files again, whatever their stamps say, and quarantines the damaged ones.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::ops::ControlFlow;
@@ -52,6 +53,18 @@ impl Store {
     /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
     pub fn verify(
         &self,
+        progress: impl FnMut(&Verification) -> ControlFlow<()>,
+    ) -> Result<Verification, StoreError> {
+        self.verify_only(None, progress)
+    }
+
+    /// Like [`Store::verify`], but if `blobs` are given, only the files that hold them are hashed.
+    ///
+    /// # Errors
+    /// Those of [`Store::verify`].
+    pub fn verify_only(
+        &self,
+        blobs: Option<&[BlobId]>,
         mut progress: impl FnMut(&Verification) -> ControlFlow<()>,
     ) -> Result<Verification, StoreError> {
         let inner = &self.0;
@@ -65,6 +78,10 @@ impl Store {
             .filter(|one| !matches!(inner.references.probe(one), State::Absent | State::Changed))
             .map(Scrubbed::Referred);
         let files: Vec<Scrubbed> = files.chain(referred).collect();
+        let holder = |id: &BlobId| inner.locate(id).map(|found| found.map_or(*id, |found| found.file));
+        let wanted: HashSet<BlobId> = blobs.into_iter().flatten().map(holder).collect::<Result<_, _>>()?;
+        let files: Vec<_> =
+            files.into_iter().filter(|file| blobs.is_none() || wanted.contains(&file.id())).collect();
         let total_bytes = files.iter().map(Scrubbed::size_bytes).sum();
         let mut state = Verification { total_bytes, ..Verification::default() };
         for file in files {
@@ -111,6 +128,13 @@ enum Scrubbed {
 }
 
 impl Scrubbed {
+    fn id(&self) -> BlobId {
+        match self {
+            Self::Stored(id, _) => *id,
+            Self::Referred(reference) => reference.id,
+        }
+    }
+
     fn size_bytes(&self) -> u64 {
         match self {
             Self::Stored(_, record) => record.size_bytes,
