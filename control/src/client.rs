@@ -46,6 +46,7 @@
 //! An answer that is not 2xx carries [`ErrorBody`].
 
 mod cluster;
+mod filter;
 mod live;
 mod repositories;
 mod snapshot;
@@ -56,6 +57,7 @@ use serde::{Deserialize, Serialize};
 pub use velo_socket::Priority;
 
 pub use cluster::*;
+pub use filter::*;
 pub use live::*;
 pub use repositories::*;
 pub use snapshot::*;
@@ -467,6 +469,9 @@ pub struct ImportRequest {
     /// A bearer token for the hub or the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The files of a directory to read; absent: all.
+    #[serde(default, skip_serializing_if = "PathFilter::is_empty")]
+    pub filter: PathFilter,
 }
 
 /// Where an import stands. One about which nobody asks for a minute is given up.

@@ -52,6 +52,10 @@ fn a_prefix_of_a_bucket_becomes_a_directory_on_every_node() {
     ) {
         all += put(&entry);
     }
+    let part = cluster.path("part");
+    cluster.nodes[0].ok(&["get", "s3://models/org", text(&part), "--include", "file-*"]);
+    assert_same(&source.join("000"), &part.join("000"));
+    assert!(read_bytes(&cluster) < 1 << 20 && !part.join("middle").exists(), "skipped files were read");
     let gets: Vec<_> = (0..3).map(|at| get(&cluster, at, "s3://models/org")).collect();
     for (mut get, dest) in gets {
         assert!(get.wait().expect("it ends").success(), "{}", cluster.nodes[0].log_tail());

@@ -21,6 +21,7 @@ mod locations;
 mod mount;
 mod node;
 mod output;
+mod patterns;
 mod progress;
 mod put;
 mod readers;

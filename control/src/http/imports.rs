@@ -52,7 +52,7 @@ pub(super) async fn begin(State(app): State<App>, Body(request): Body<ImportRequ
         return Err(ApiError::invalid("the URL is too long"));
     }
     let hub = hub(&request, &app.services.imports.hub, std::env::var("HF_TOKEN").ok());
-    Ok(Json(view(&app.services.imports.import(Source { url: request.url, hub }))))
+    Ok(Json(view(&app.services.imports.import(Source { url: request.url, hub, filter: request.filter }))))
 }
 
 /// The hub that a request means, and the token for it.
@@ -123,7 +123,8 @@ mod tests {
         let configured = "https://hub.example/hf";
         let token = |url: &str, named: Option<&str>, given: Option<&str>| {
             let (hub_url, token) = (named.map(str::to_owned), given.map(str::to_owned));
-            let request = ImportRequest { url: url.to_owned(), hub: hub_url, token };
+            let request =
+                ImportRequest { url: url.to_owned(), hub: hub_url, token, filter: Default::default() };
             hub(&request, configured, Some("own".to_owned())).token
         };
         let own = Some("own".to_owned());

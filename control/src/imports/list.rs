@@ -10,7 +10,7 @@ use velo_object::tree::{check_path, is_under};
 use velo_proto::questions::{SourceFile, Version};
 
 use super::{Imports, version};
-use crate::client::{LeftOut, SnapshotFile, SnapshotView};
+use crate::client::{LeftOut, PathFilter, SnapshotFile, SnapshotView};
 use crate::imports::hub::{Found, HubFile, Repo, Upstream, View, within};
 use crate::remote::{Edition, Looked, Object, Remote, RemoteError, explained, patiently, shown};
 
@@ -24,6 +24,8 @@ pub(crate) struct Source {
     pub(crate) url: String,
     /// The hub behind `hf://`.
     pub(crate) hub: Upstream,
+    /// The files of a directory to read.
+    pub(crate) filter: PathFilter,
 }
 
 /// The files that a URL names.
@@ -50,7 +52,7 @@ impl Imports {
     /// Asks the origin what the URL names now. Of a repository of the hub also what its clients call the files.
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
         let (url, mut snapshot) = (source.url.as_str(), None);
-        let listing = match url.split_once("://") {
+        let mut listing = match url.split_once("://") {
             Some(("s3" | "gs" | "az", _)) => self.bucket(url).await?,
             Some(("hf", rest)) => {
                 let (listing, named) = self.repository(&source.hub, url, rest).await?;
@@ -63,6 +65,17 @@ impl Imports {
                 return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {why}")));
             }
         };
+        if let Listing::Many(Directory { files, .. }) = &mut listing
+            && !files.is_empty()
+        {
+            files.retain(|(path, _)| source.filter.selects(path.as_bytes(), false));
+            if files.is_empty() {
+                return Err(RemoteError::Url(format!(
+                    "no file of {} matches the path and the patterns",
+                    shown(url)
+                )));
+            }
+        }
         match &listing {
             Listing::Many(found) if found.files.len() > MOST_FILES => Err(too_many_files(url)),
             Listing::Many(found) if found.files.is_empty() => Err(match found.left_out.first() {

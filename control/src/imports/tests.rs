@@ -20,7 +20,7 @@ const SIZE: usize = 9 << 20;
 /// Imports this URL with these servers as the hub: how it ended.
 async fn import(node: &Node, url: String, hub: &str) -> (Arc<Import>, Result<ObjectId, ImportError>) {
     let hub = Upstream { endpoint: hub.to_owned(), token: None };
-    let import = node.services.imports.import(Source { url, hub });
+    let import = node.services.imports.import(Source { url, hub, filter: Default::default() });
     loop {
         if let Some(ended) = import.ended() {
             return (import, ended);

@@ -66,7 +66,7 @@ impl Warming {
             WarmContent::Url { url, hub, token } => {
                 let (configured, own) = (self.imports.hub(), std::env::var("HF_TOKEN").ok());
                 let hub = Upstream::meant(&url, hub.as_deref(), token, configured, own);
-                Work::Import(self.imports.import(Source { url, hub }))
+                Work::Import(self.imports.import(Source { url, hub, filter: Default::default() }))
             }
         };
         let here = Here { work, noted: AtomicBool::new(false), waits: Mutex::default() };

@@ -1,5 +1,8 @@
 //! What can be put comes back the same: every kind of name, size and entry; and what is dangerous is refused.
 
+mod damage;
+mod update;
+
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -25,6 +28,13 @@ fn text(path: &Path) -> &str {
 
 fn put(node: &Node, path: &Path) -> String {
     node.json(&["put", text(path)])["id"].as_str().expect("an id").to_owned()
+}
+
+/// The standard error of a command that must end with this status.
+fn error_of(node: &Node, arguments: &[&str], status: i32) -> String {
+    let output = node.run(arguments);
+    assert_eq!(output.status.code(), Some(status), "{arguments:?}: {output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 fn every_kind_of_entry_arrives_the_same(fabric: &'static str) {

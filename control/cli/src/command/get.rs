@@ -16,6 +16,7 @@ use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
 use crate::node::Node;
 use crate::output;
+use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::vm;
 
@@ -37,8 +38,9 @@ use crate::vm;
 ///
 ///   velo get TREE DIR
 ///       Writes the files of the tree into DIR, like `aws s3 cp --recursive`.
-///       Velo creates DIR if necessary. It keeps identical files and files that
-///       are not part of the tree.
+///       Velo creates DIR if necessary. It keeps identical files, and replaces the
+///       others together at the end. Files that are not part of the tree stay,
+///       unless --delete is given.
 ///   velo get FILE DEST
 ///       Writes the file to the path DEST, like `curl -o DEST`.
 ///   velo get FILE DIR/
@@ -62,7 +64,8 @@ pub struct Get {
     /// Content: an id or its first 8 or more digits, a name, or a URL
     #[arg(value_name = "ID|REF|URL")]
     what: String,
-    /// Destination: a path, or a directory (add a trailing slash if it does not exist yet)
+    /// Destination: a path, a directory (add a trailing slash if it does not exist yet), or - for standard
+    /// output
     #[arg(required_unless_present = "hf_cache")]
     dest: Option<PathBuf>,
     /// Write a Hugging Face repository (hf://) into the cache of its Python library (HF_HUB_CACHE or
@@ -81,7 +84,23 @@ pub struct Get {
     /// Keep a copy in the store, so that the node still has the content after DEST is changed or deleted
     #[arg(long, conflicts_with_all = ["no_keep", "in_place", "hf_cache"])]
     keep_copy: bool,
-    /// Skip the check for free space, for example for sparse content
+    /// Get only this file or subdirectory of a directory. DEST takes its place
+    #[arg(long, value_name = "PATH", conflicts_with = "hf_cache")]
+    path: Option<String>,
+    #[command(flatten)]
+    patterns: Patterns,
+    /// Delete the files in DEST that are not part of the directory. Files that the patterns skip are kept
+    #[arg(long, conflicts_with = "hf_cache")]
+    delete: bool,
+    /// List the files that would be written or deleted, and leave DEST as it is. A URL is still read into the
+    /// node's cache
+    #[arg(long, conflicts_with = "hf_cache")]
+    dry_run: bool,
+    /// Hash every file in DEST, even if its timestamps show no change
+    #[arg(long, conflicts_with = "hf_cache")]
+    checksum: bool,
+    /// Skip the check for free space, for example for sparse content. If both versions do not fit, files are
+    /// replaced one at a time
     #[arg(long)]
     force: bool,
     /// Priority among the transfers to this node
@@ -109,6 +128,13 @@ impl Get {
             return self.into_hub_cache(node);
         }
         let mut dest = self.dest.take().unwrap_or_default();
+        if get::special::is_stdout(&dest) && (node.output.json || self.explain) {
+            return Err(Failure::usage("the content goes to standard output: omit --json and --explain"));
+        }
+        if self.dry_run && get::special::is_special(&dest) {
+            return Err(Failure::usage("--dry-run needs a file or a directory as DEST"));
+        }
+        let mut request = self.request();
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let begun = Instant::now();
@@ -119,7 +145,7 @@ impl Get {
         let mut keep = self.keep(node);
         if elsewhere::is_url(&self.what) {
             let before = committed(node)?;
-            let imported = elsewhere::import(node, &self.what, &interrupt, &mut progress)?;
+            let imported = elsewhere::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
             // An import passes through the store. What the store had before stays there.
             if keep == Keep::Received && committed(node)? != before {
                 keep = Keep::Moved;
@@ -129,6 +155,10 @@ impl Get {
             }
             known = Some(imported.id);
             left_out = imported.left_out;
+            if request.delete && !left_out.is_empty() {
+                node.output.warn("nothing is deleted, because some files of the URL could not be read");
+                request.delete = false;
+            }
         }
         let (imported, importing) = (known, begun.elapsed().as_secs_f64());
         if naming::is_folder(&dest) {
@@ -141,7 +171,8 @@ impl Get {
         if let Some(id) = known {
             self.what = id.to_string();
         }
-        if vm::is_only_a_delta(node, &self.what)? {
+        if !self.dry_run && request.filter.is_empty() && vm::is_only_a_delta(node, &self.what)? {
+            request.check_for_file()?;
             let get = vm::Get { node, force: self.force, limits, progress: &mut progress };
             let mut got = get.run(&self.what, &dest, None)?;
             got.seconds = begun.elapsed().as_secs_f64();
@@ -151,7 +182,7 @@ impl Get {
         }
         let options = get::Options { link: self.link, keep, force: self.force };
         let get = get::Get { node, options, limits, progress: &mut progress };
-        let mut done = get.run(&self.what, &dest)?;
+        let mut done = get.run_with(&self.what, &dest, &request)?;
         if let Some(id) = imported.filter(|_| self.no_keep) {
             get::forget_import(&mut node.velod()?, id);
         }
@@ -160,6 +191,12 @@ impl Get {
             done.transfer_seconds += importing;
         }
         answer(node, explain, progress, &done.traffic, (&done, left_out.as_slice()), || {
+            if !done.extra_paths.is_empty() {
+                let (dest, paths) = (dest.display(), get::list_paths(done.extra_paths.iter().cloned()));
+                node.output.note(format!(
+                    "{dest} also has files that are not in this version (--delete removes them): {paths}"
+                ));
+            }
             let said = text(&dest, &done);
             // DEST may be where answers go.
             if get::special::is_special(&dest) {
@@ -168,6 +205,16 @@ impl Get {
             }
             said
         })
+    }
+
+    fn request(&self) -> get::Request {
+        get::Request {
+            filter: self.patterns.below(self.path.as_deref().unwrap_or_default()),
+            checksum: self.checksum,
+            delete: self.delete,
+            dry_run: self.dry_run,
+            url: elsewhere::is_url(&self.what).then(|| self.what.clone()),
+        }
     }
 
     fn keep(&self, node: &Node) -> Keep {
@@ -188,17 +235,22 @@ impl Get {
                 velo_control::shown(&self.what)
             )));
         }
+        let request = self.request();
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let begun = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
-        let imported = elsewhere::import(node, &self.what, &interrupt, &mut progress)?;
+        let imported = elsewhere::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
         imported::remember(&mut node.velod()?, imported.id, &self.what)?;
         let snapshot = format!("/v1/imports/{}/snapshot", imported.import);
         let snapshot: SnapshotView = node.control()?.get(&snapshot, &[])?;
         let patience = self.wait.unwrap_or(job::PATIENCE);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, patience };
-        let mut done = hub_cache::place(node, imported.id, &snapshot, limits, &mut progress)?;
+        let options = get::Options { link: true, keep: Keep::Moved, force: self.force };
+        let mut done = get::Get { node, options, limits, progress: &mut progress }
+            .repairing(&request, |get| {
+                hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
+            })?;
         done.seconds = begun.elapsed().as_secs_f64();
         let answered = (&done, imported.left_out.as_slice());
         answer(node, explain, progress, &Traffic::default(), answered, || done.text())
@@ -212,6 +264,18 @@ fn committed(node: &Node) -> anyhow::Result<Option<u64>> {
 }
 
 fn text(dest: &Path, done: &get::Summary) -> String {
+    if let Some(paths) = &done.would_write {
+        let written = paths.iter().map(|path| format!("write  {path}\n"));
+        let deleted = done.deleted_paths.iter().map(|path| format!("delete {path}\n"));
+        return format!(
+            "{}{}: {} of {} would be written, {} deleted",
+            written.chain(deleted).collect::<String>(),
+            dest.display(),
+            paths.len(),
+            done.entries,
+            done.deleted_paths.len(),
+        );
+    }
     let mut text = format!(
         "{} in {}: {} of {} written, {}",
         dest.display(),
@@ -225,6 +289,9 @@ fn text(dest: &Path, done: &get::Summary) -> String {
     }
     if done.unchanged_entries > 0 {
         text.push_str(&format!(", {} unchanged", done.unchanged_entries));
+    }
+    if !done.deleted_paths.is_empty() {
+        text.push_str(&format!(", {} deleted", done.deleted_paths.len()));
     }
     let traffic = &done.traffic;
     if traffic.received_bytes > 0 {

@@ -179,7 +179,8 @@ impl Mount {
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let mut velod = node.velod()?;
         let id = if elsewhere::is_url(&self.what) {
-            let imported = elsewhere::import(node, &self.what, interrupt, &mut progress)?;
+            let imported =
+                elsewhere::import(node, &self.what, &Default::default(), interrupt, &mut progress)?;
             imported::remember(&mut velod, imported.id, &self.what)?;
             // The rest can be used, and the user was warned.
             let _ = elsewhere::report(node, &imported.left_out);

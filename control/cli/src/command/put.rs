@@ -9,13 +9,17 @@ use velo_control::refs::RefName;
 use velo_socket::Priority;
 
 use crate::control::{Control, path_of};
-use crate::exit::Failure;
+use crate::exit::{self, Failure};
 use crate::interrupt::Interrupt;
-use crate::job::{self, Limits};
+use crate::job::Limits;
 use crate::node::Node;
 use crate::output;
+use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::{put, readers, vm};
+
+/// The wait for a node that has the base. It is short, because deltas are only an optimisation.
+const BASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Put a file or a directory into this node's store
 #[derive(Debug, clap::Args)]
@@ -45,6 +49,8 @@ pub struct Put {
     /// Keep modification times; without this, equal directories have equal ids
     #[arg(long)]
     mtime: bool,
+    #[command(flatten)]
+    patterns: Patterns,
 }
 
 impl Put {
@@ -71,14 +77,26 @@ impl Put {
         }
         let base = self.base.as_deref().map(|base| vm::before(node, base, &self.path)).transpose()?;
         let mut progress = Progress::begin(&node.output, "putting", 0);
-        let options =
-            put::Options { mtimes: self.mtime, follow_links: self.follow_links, in_place: self.in_place };
+        let options = put::Options {
+            mtimes: self.mtime,
+            follow_links: self.follow_links,
+            in_place: self.in_place,
+            filter: self.patterns.below(""),
+        };
         let done = put::put(&mut velod, &self.path, options, &interrupt, &mut progress)?;
         let mut deltas = None;
         if let Some(base) = base {
-            let limits =
-                Limits { priority: Priority::Normal, interrupt: &interrupt, patience: job::PATIENCE };
-            deltas = Some(vm::pair(node, done.id, base, self.manner, limits, &mut progress)?);
+            let limits = Limits { priority: Priority::Normal, interrupt: &interrupt, patience: BASE_TIMEOUT };
+            deltas = Some(match vm::pair(node, done.id, base, self.manner, limits, &mut progress) {
+                Err(error) if matches!(exit::status(&error), exit::UNREACHABLE | exit::NOT_FOUND) => {
+                    let base = output::id(base);
+                    node.output.warn(format!(
+                        "no reachable node has all of the base {base}: continuing without deltas"
+                    ));
+                    Default::default()
+                }
+                paired => paired?,
+            });
         }
         let seconds = begun.elapsed().as_secs_f64();
 
@@ -136,6 +154,9 @@ impl Put {
                 "{} copied despite --in-place: the store already has the content, a program is writing to the file, or the daemon cannot detect changes there",
                 output::count(done.copied, "file"),
             ));
+        }
+        if done.needs_mtimes {
+            node.output.note("the Python bytecode in this directory depends on modification times: add --mtime, or Python compiles the modules again");
         }
         if let Some(first) = &done.first_outside {
             node.output.warn(format!(

@@ -2,16 +2,17 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
 use velo_socket::{Client, ClientError, ErrorCode};
 
-use super::fetch::fetch;
+use super::copy::read_small;
+use super::fetch::{all_here, fetch};
 use super::place::Content;
-use crate::exit::Failure;
+use super::repair::{Damaged, MAX_REPAIRS};
+use crate::exit::{self, Failure};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::output::Output;
@@ -19,9 +20,6 @@ use crate::progress::Progress;
 
 /// The largest table that is read into memory.
 const TABLE_BYTES: u64 = 4 << 30;
-
-/// How often a blob is brought again that keeps going.
-const ATTEMPTS: usize = 5;
 
 /// Opens a blob if it is complete in the store.
 pub fn find(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>> {
@@ -32,6 +30,14 @@ pub fn find(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>>
         Ok(_) => Ok(None),
         Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => Ok(None),
         Err(error) => Err(anyhow::Error::new(error).context(format!("cannot open {blob} in the store"))),
+    }
+}
+
+/// Like [`find`], but a blob that velod rejects as damaged counts as absent.
+fn find_usable(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>> {
+    match find(velod, blob) {
+        Err(error) if exit::status(&error) == exit::INTEGRITY => Ok(None),
+        found => found,
     }
 }
 
@@ -49,12 +55,7 @@ fn read_table(content: &Content, id: ObjectId) -> anyhow::Result<Tree<Vec<u8>>> 
     if content.size_bytes > TABLE_BYTES {
         bail!("the table of {id} has {} bytes, which is more than any tree has", content.size_bytes);
     }
-    let mut bytes = vec![0; content.size_bytes as usize];
-    content.file.read_exact_at(&mut bytes, content.offset_bytes)?;
-    if BlobId::of(&bytes) != id.blob {
-        return Err(Failure::integrity(format!("the stored table of {id} is damaged: run `velo verify`")));
-    }
-    Tree::parse(bytes).with_context(|| format!("{id} cannot be used"))
+    Tree::parse(read_small(content, id.blob)?).with_context(|| format!("{id} cannot be used"))
 }
 
 /// What was brought into the store to be written from there. It is cache: a `velo get --no-keep` that ends meanwhile gives up what both of
@@ -73,11 +74,14 @@ impl<'a> Brought<'a> {
         Self { node, limits, again: Vec::new() }
     }
 
-    /// Opens a blob, and brings it again if it has gone.
+    /// Opens a blob, and fetches it if it is absent. Fails with [`Damaged`] if it is listed but unusable.
     pub fn open(&mut self, velod: &mut Client, blob: BlobId) -> anyhow::Result<Content> {
-        for _ in 0..ATTEMPTS {
-            if let Some(content) = find(velod, blob)? {
-                return Ok(content);
+        for _ in 0..MAX_REPAIRS {
+            let was_listed = all_here(velod, [blob])?;
+            match find_usable(velod, blob)? {
+                Some(content) => return Ok(content),
+                None if was_listed => return Err(Damaged::error(blob)),
+                None => {}
             }
             // The user sees how the whole goes on, not this part.
             let mut unseen = Progress::begin(&Output { quiet: true, ..self.node.output }, "getting", 0);
@@ -85,11 +89,7 @@ impl<'a> Brought<'a> {
             fetch(self.node, &[what], false, self.limits, &mut unseen)?;
             self.again.push(blob);
         }
-        find(velod, blob)?.ok_or_else(|| {
-            Failure::not_found(format!(
-                "{blob} is not complete in the store: if files of the store were lost, run `velo verify` and repeat the command"
-            ))
-        })
+        open(velod, blob)
     }
 
     /// Reads and checks the table of a tree.
@@ -127,11 +127,34 @@ impl<'a, 'b> Contents<'a, 'b> {
         Self { velod, brought, packs: tree.packs().map(|pack| (pack.blob, None)).collect(), small, received }
     }
 
-    /// The content of an entry that is no directory.
+    /// The content of an entry that is no directory. It is fetched if the store lacks it.
     pub fn find(&mut self, entry: &Entry<'_>) -> anyhow::Result<Content> {
+        let content = self.locate(entry, true)?;
+        // The pack is the unit of repair, and velod may not have indexed its contents.
+        if let Some(&(pack, _)) = self.small.get(&entry.blob)
+            && read_small(&content, entry.blob).is_err_and(|error| error.is::<Damaged>())
+        {
+            return Err(Damaged::error(self.packs[pack].0));
+        }
+        Ok(content)
+    }
+
+    /// Like [`Self::find`], but absent content is reported as [`Damaged`], for one repair of many entries.
+    pub fn find_local(&mut self, entry: &Entry<'_>) -> anyhow::Result<Content> {
+        self.locate(entry, false)
+    }
+
+    fn open(&mut self, blob: BlobId, may_fetch: bool) -> anyhow::Result<Content> {
+        if may_fetch {
+            return self.brought.open(self.velod, blob);
+        }
+        find_usable(self.velod, blob)?.ok_or_else(|| Damaged::error(blob))
+    }
+
+    fn locate(&mut self, entry: &Entry<'_>, may_fetch: bool) -> anyhow::Result<Content> {
         let content = match self.small.get(&entry.blob) {
             Some(&(pack, at_bytes)) => {
-                let pack = self.pack(pack)?;
+                let pack = self.pack(pack, may_fetch)?;
                 let end = at_bytes.checked_add(entry.size_bytes);
                 if end.is_none_or(|end| end > pack.size_bytes) {
                     return Err(Failure::integrity(format!(
@@ -144,7 +167,7 @@ impl<'a, 'b> Contents<'a, 'b> {
             }
             None => match self.received.get(&entry.blob) {
                 Some(content) => content.clone(),
-                None => self.brought.open(self.velod, entry.blob)?,
+                None => self.open(entry.blob, may_fetch)?,
             },
         };
         if content.size_bytes != entry.size_bytes {
@@ -154,13 +177,14 @@ impl<'a, 'b> Contents<'a, 'b> {
         Ok(content)
     }
 
-    fn pack(&mut self, index: usize) -> anyhow::Result<&Content> {
-        let Some((blob, pack)) = self.packs.get_mut(index) else {
-            bail!("the tree has no pack {index}");
-        };
-        match pack {
-            Some(content) => Ok(content),
-            none => Ok(none.insert(self.brought.open(self.velod, *blob)?)),
+    fn pack(&mut self, index: usize, may_fetch: bool) -> anyhow::Result<Content> {
+        match self.packs.get(index) {
+            None => bail!("the tree has no pack {index}"),
+            Some((_, Some(content))) => Ok(content.clone()),
+            Some(&(blob, None)) => {
+                let content = self.open(blob, may_fetch)?;
+                Ok(self.packs[index].1.insert(content).clone())
+            }
         }
     }
 }

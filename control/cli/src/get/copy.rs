@@ -1,90 +1,122 @@
-//! Copies a range of one file into another: by shared extents, by the kernel, or through a buffer; holes stay holes.
+//! Verified copies. The bytes that are hashed are the bytes that are written, and holes stay holes.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
+use std::sync::{LazyLock, Mutex, PoisonError};
 
-use rustix::fs::SeekFrom;
 use rustix::io::Errno;
-use velo_object::PageBuffer;
+use velo_files::cores::{Buffers, in_order};
+use velo_files::extents::{data_ranges, has_no_data, write_sparse};
+use velo_object::{BlobId, OutboardBuilder, PieceHasher, Pieces, hole_chaining_value};
 
+use super::place::Content;
+use super::plan::threads;
+use super::repair::Damaged;
 use crate::interrupt::Interrupt;
 
-/// The most bytes between two looks at whether the user interrupted.
-const STEP_BYTES: u64 = 16 << 20;
-const BUFFER_BYTES: usize = 256 << 10;
+/// The unit of reading, hashing and writing. It fits the processor's second-level cache.
+const PART_BYTES: usize = 256 << 10;
+/// Pieces of a file for each thread that works on it.
+const PIECES_PER_THREAD: u64 = 16;
 
-/// Makes `to` (empty, at its beginning) hold the `size` bytes of `from` at `offset`. `step` sees bytes as they come.
+static BUFFERS: LazyLock<Buffers> = LazyLock::new(Buffers::default);
+
+/// Copies a content into the empty file `to`. Fails with [`Damaged`] unless it is `blob`.
 pub fn copy(
-    from: &File,
-    offset: u64,
-    size: u64,
+    from: &Content,
+    blob: BlobId,
     to: &File,
     interrupt: &Interrupt,
-    mut step: impl FnMut(u64),
+    step: &mut dyn FnMut(u64),
 ) -> anyhow::Result<()> {
-    if size <= BUFFER_BYTES as u64 {
-        let mut buffer = vec![0; size as usize];
-        from.read_exact_at(&mut buffer, offset)?;
-        to.write_all_at(&buffer, 0)?;
-        step(size);
+    if from.size_bytes <= PART_BYTES as u64 {
+        to.write_all_at(&read_small(from, blob)?, 0)?;
+        step(from.size_bytes);
         return Ok(());
     }
-    // Sharing extents costs nothing where the file system can.
-    if offset == 0 && from.metadata()?.len() == size && rustix::fs::ioctl_ficlone(to, from).is_ok() {
-        step(size);
-        return Ok(());
+    let is_whole_file = from.offset_bytes == 0 && from.file.metadata()?.len() == from.size_bytes;
+    if is_whole_file && rustix::fs::ioctl_ficlone(to, &from.file).is_ok() {
+        return verify(&Content::of(to.try_clone()?)?, blob, interrupt, step);
     }
-    to.set_len(size)?;
-    let mut done = 0;
-    while done < size {
-        let data = next_data(from, offset + done, offset + size)?;
-        step(data.start - (offset + done));
-        done = data.start - offset;
-        let end = data.end - offset;
-        while done < end {
-            interrupt.check()?;
-            let len = (end - done).min(STEP_BYTES);
-            copy_data(from, offset + done, to, done, len)?;
-            done += len;
-            step(len);
-        }
-    }
-    Ok(())
+    to.set_len(from.size_bytes)?;
+    hash_and_write(from, blob, Some(to), interrupt, step)
 }
 
-/// The next range that is not a hole, between `begin` and `end`; empty and at `end` where there is none.
-fn next_data(file: &File, begin: u64, end: u64) -> Result<std::ops::Range<u64>, Errno> {
-    let start = match rustix::fs::seek(file, SeekFrom::Data(begin)) {
-        Ok(start) => start.min(end),
-        Err(Errno::NXIO) => end,
-        Err(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(begin..end),
-        Err(error) => return Err(error),
+/// Fails with [`Damaged`] unless the content is `blob`.
+pub fn verify(
+    content: &Content,
+    blob: BlobId,
+    interrupt: &Interrupt,
+    step: &mut dyn FnMut(u64),
+) -> anyhow::Result<()> {
+    hash_and_write(content, blob, None, interrupt, step)
+}
+
+/// Reads and verifies a content that fits in memory.
+pub fn read_small(content: &Content, blob: BlobId) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = vec![0; content.size_bytes as usize];
+    read_at(content, blob, &mut bytes, 0)?;
+    if BlobId::of(&bytes) == blob { Ok(bytes) } else { Err(Damaged::error(blob)) }
+}
+
+/// Reads unverified bytes. A truncated file and an unreadable sector count as damage.
+pub fn read_at(content: &Content, blob: BlobId, buffer: &mut [u8], offset: u64) -> anyhow::Result<()> {
+    content.file.read_exact_at(buffer, content.offset_bytes + offset).map_err(|error| {
+        if error.kind() == ErrorKind::UnexpectedEof || Errno::from_io_error(&error) == Some(Errno::IO) {
+            return Damaged::error(blob);
+        }
+        error.into()
+    })
+}
+
+fn hash_and_write(
+    from: &Content,
+    blob: BlobId,
+    to: Option<&File>,
+    interrupt: &Interrupt,
+    step: &mut dyn FnMut(u64),
+) -> anyhow::Result<()> {
+    let pieces = Pieces::new(from.size_bytes);
+    let may_skip_holes = from.offset_bytes == 0 && pieces.count() > 1;
+    let data = may_skip_holes.then(|| data_ranges(&from.file, from.size_bytes)).transpose()?;
+    // The kernel serialises writes to one file, and threads that wait there spin.
+    let to = to.map(Mutex::new);
+    let piece = |buffer: &mut [u8], index: u64| {
+        interrupt.check()?;
+        if data.as_ref().is_some_and(|data| has_no_data(data, pieces, index)) {
+            return anyhow::Ok((index, hole_chaining_value(index, pieces.len(index))));
+        }
+        let (range, mut hasher) = (pieces.range(index), PieceHasher::new(pieces, index));
+        for offset in range.clone().step_by(PART_BYTES) {
+            let part = &mut buffer[..PART_BYTES.min((range.end - offset) as usize)];
+            read_at(from, blob, part, offset)?;
+            hasher.update(part);
+            if let Some(to) = &to {
+                write_sparse(&to.lock().unwrap_or_else(PoisonError::into_inner), part, offset)?;
+            }
+        }
+        Ok((index, hasher.value()))
     };
-    if start == end {
-        return Ok(end..end);
-    }
-    let hole = rustix::fs::seek(file, SeekFrom::Hole(start)).unwrap_or(end);
-    Ok(start..if hole <= start { end } else { hole.min(end) })
-}
-
-fn copy_data(from: &File, mut at: u64, to: &File, mut to_at: u64, mut len: u64) -> anyhow::Result<()> {
-    while len > 0 {
-        match rustix::fs::copy_file_range(from, Some(&mut at), to, Some(&mut to_at), len as usize) {
-            Ok(0) => break,
-            Ok(copied) => len -= copied as u64,
-            Err(Errno::INTR) => {}
-            Err(Errno::XDEV | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM) => break,
-            Err(error) => return Err(error.into()),
+    let threads = match (pieces.count() / PIECES_PER_THREAD) as usize {
+        0 | 1 => 1,
+        useful => useful.min(threads()),
+    };
+    let mut values = Vec::new();
+    in_order(pieces.count(), threads, &BUFFERS, &piece, &mut |(index, value)| {
+        step(pieces.len(index));
+        values.push(value);
+        Ok(())
+    })?;
+    let found = match values[..] {
+        [root] => BlobId::from_bytes(root),
+        _ => {
+            let mut builder = OutboardBuilder::new(from.size_bytes);
+            (0..).zip(values).for_each(|(index, value)| builder.set(index, value));
+            builder.finish().id()
         }
-    }
-    let mut buffer = PageBuffer::new(if len == 0 { 0 } else { BUFFER_BYTES });
-    while len > 0 {
-        let some = buffer.len().min(len as usize);
-        from.read_exact_at(&mut buffer[..some], at)?;
-        to.write_all_at(&buffer[..some], to_at)?;
-        (at, to_at, len) = (at + some as u64, to_at + some as u64, len - some as u64);
-    }
-    Ok(())
+    };
+    if found == blob { Ok(()) } else { Err(Damaged::error(blob)) }
 }
 
 #[cfg(test)]
@@ -92,35 +124,42 @@ mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
 
-    #[test]
-    fn holes_stay_holes_and_ranges_are_exact() {
-        let (from, to) = (tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap());
-        from.set_len(64 << 20).unwrap();
-        from.write_all_at(b"begin", 5 << 20).unwrap();
-        from.write_all_at(&[7; 100_000], 40 << 20).unwrap();
-        let mut seen = 0;
-        let (offset, size) = ((4 << 20) + 1, 50 << 20);
-        copy(&from, offset, size, &to, &Interrupt::never(), |bytes| seen += bytes).unwrap();
-        assert_eq!(seen, size);
-        let mut expected = vec![0; size as usize];
-        let mut copied = expected.clone();
-        from.read_exact_at(&mut expected, offset).unwrap();
-        to.read_exact_at(&mut copied, 0).unwrap();
-        assert!(expected == copied);
-        assert_eq!(to.metadata().unwrap().len(), size);
-        assert!(to.metadata().unwrap().blocks() * 512 < 4 << 20, "the holes were filled");
+    fn copied(from: &Content, blob: BlobId) -> anyhow::Result<Content> {
+        let (to, mut seen) = (tempfile::tempfile()?, 0);
+        copy(from, blob, &to, &Interrupt::never(), &mut |bytes| seen += bytes)?;
+        assert_eq!(seen, from.size_bytes);
+        Ok(Content::of(to)?)
     }
 
     #[test]
-    fn small_and_empty_contents() {
-        let from = tempfile::tempfile().unwrap();
-        from.write_all_at(b"0123456789", 0).unwrap();
-        for (offset, size) in [(0, 0), (3, 4), (0, 10)] {
-            let to = tempfile::tempfile().unwrap();
-            copy(&from, offset, size, &to, &Interrupt::never(), |_| {}).unwrap();
-            assert_eq!(to.metadata().unwrap().len(), size);
+    fn holes_stay_holes_and_ranges_are_exact() {
+        let file = Content::of(tempfile::tempfile().unwrap()).unwrap().file;
+        file.set_len(64 << 20).unwrap();
+        file.write_all_at(b"begin", 5 << 20).unwrap();
+        file.write_all_at(&[7; 100_000], 40 << 20).unwrap();
+        for (offset_bytes, size_bytes) in [((4 << 20) + 1, 50 << 20), (0, 64 << 20), (5 << 20, 4), (0, 0)] {
+            let mut expected = vec![0; size_bytes as usize];
+            file.read_exact_at(&mut expected, offset_bytes).unwrap();
+            let blob = BlobId::of(&expected);
+            let to = copied(&Content { file: file.clone(), offset_bytes, size_bytes }, blob).unwrap();
+            assert!(read_small(&to, blob).unwrap() == expected);
+            verify(&to, blob, &Interrupt::never(), &mut |_| {}).unwrap();
+            assert!(to.file.metadata().unwrap().blocks() * 512 < 4 << 20, "the holes were filled");
         }
-        let to = tempfile::tempfile().unwrap();
-        assert!(copy(&from, 5, 6, &to, &Interrupt::never(), |_| {}).is_err(), "beyond the end");
+    }
+
+    #[test]
+    fn a_flipped_bit_a_truncation_and_a_new_hole_are_damage() {
+        for size in [10, 300_000, 1 << 20, (3 << 20) + 1] {
+            let (file, bytes) = (tempfile::tempfile().unwrap(), vec![7; size as usize]);
+            file.write_all_at(&bytes, 0).unwrap();
+            let (from, blob) = (Content::of(file).unwrap(), BlobId::of(&bytes));
+            copied(&from, blob).unwrap();
+            from.file.write_all_at(&[6], size - 1).unwrap();
+            for length in [size, size - 1, 0, size] {
+                from.file.set_len(length).unwrap();
+                assert!(copied(&from, blob).unwrap_err().is::<Damaged>(), "{length} of {size}");
+            }
+        }
     }
 }

@@ -13,9 +13,10 @@ use std::sync::Arc;
 use anyhow::Context;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
+use velo_object::Readers;
 use velo_object::tree::path_text;
-use velo_object::{Readers, Tree};
 
+use super::selection::Selection;
 use crate::beneath;
 use crate::exit::Failure;
 
@@ -36,7 +37,7 @@ pub struct Closed(HashMap<Vec<u8>, Readers>);
 
 impl Closed {
     /// Those of a tree; the root has the empty path.
-    pub fn of<B: AsRef<[u8]>>(tree: &Tree<B>) -> Self {
+    pub fn of(tree: &Selection<'_>) -> Self {
         if tree.iter().all(|entry| entry.readers == Readers::Everybody) {
             return Self::default();
         }
@@ -96,6 +97,11 @@ impl Destination {
         self.root.as_fd()
     }
 
+    /// The path by which it was opened.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// How `path` in it is shown to the user.
     pub fn show(&self, path: &[u8]) -> String {
         if path.is_empty() {
@@ -137,6 +143,20 @@ impl Destination {
         Ok(Arc::clone(&self.last.1))
     }
 
+    /// Opens the longest prefix of `path` that is a directory, and returns the length of that prefix.
+    pub fn deepest_existing(&mut self, mut path: &[u8]) -> anyhow::Result<(Arc<OwnedFd>, usize)> {
+        while self.last.0 != path {
+            match beneath::open(self.root.as_fd(), path, DIRECTORY, Mode::empty()) {
+                Ok(fd) => self.last = (path.to_owned(), Arc::new(fd)),
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) if !path.is_empty() => {
+                    path = beneath::split(path).0
+                }
+                Err(error) => return Err(error).with_context(|| format!("cannot open {}", self.show(path))),
+            }
+        }
+        Ok((Arc::clone(&self.last.1), path.len()))
+    }
+
     fn make(&self, path: &[u8]) -> Result<OwnedFd, Errno> {
         let mut at = rustix::fs::openat(&self.root, ".", DIRECTORY, Mode::empty())?;
         let mut end = 0;
@@ -172,10 +192,20 @@ impl Destination {
 /// # Errors
 /// An existing directory gives way only if it is empty.
 pub fn rename_over(dir: BorrowedFd<'_>, temporary: &OsStr, name: &OsStr) -> Result<(), Errno> {
-    match rustix::fs::renameat(dir, temporary, dir, name) {
+    move_over(dir, temporary, dir, name)
+}
+
+/// Like [`rename_over`], from the directory `from`.
+pub fn move_over(
+    from: BorrowedFd<'_>,
+    temporary: &OsStr,
+    dir: BorrowedFd<'_>,
+    name: &OsStr,
+) -> Result<(), Errno> {
+    match rustix::fs::renameat(from, temporary, dir, name) {
         Err(Errno::ISDIR | Errno::EXIST | Errno::NOTEMPTY) => {
             rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?;
-            rustix::fs::renameat(dir, temporary, dir, name)
+            rustix::fs::renameat(from, temporary, dir, name)
         }
         other => other,
     }
@@ -230,7 +260,8 @@ mod tests {
         let tree = builder.finish(&[]).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let new = dir.path().join("new");
-        let mut destination = Destination::open_for(&new, Readers::Group, Closed::of(&tree)).unwrap();
+        let mut destination =
+            Destination::open_for(&new, Readers::Group, Closed::of(&Selection::all(&tree))).unwrap();
         let mode = |path: &str| std::fs::metadata(new.join(path)).unwrap().permissions().mode() & 0o777;
         for (path, expected) in [
             ("keys/deep", 0o700),
@@ -246,7 +277,11 @@ mod tests {
             assert_eq!(mode(path) & !expected, 0, "{path}");
             assert_eq!(mode(path) & 0o700, 0o700, "{path}");
         }
-        let open = Destination::open_for(&dir.path().join("open"), Readers::Everybody, Closed::of(&tree));
+        let open = Destination::open_for(
+            &dir.path().join("open"),
+            Readers::Everybody,
+            Closed::of(&Selection::all(&tree)),
+        );
         assert!(open.is_ok());
     }
 

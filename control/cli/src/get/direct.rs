@@ -1,32 +1,28 @@
 //! velod receives large blobs straight into temporary files of the destination. The node keeps them there, or not at all (`--no-keep`).
 
-use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use velo_control::client::{LookupReply, PullRequest, SourcesReply, SourcesRequest};
-use velo_object::{BlobId, Entry, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, Readers, Tree};
-use velo_socket::{Client, Priority, Pull};
+use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Readers};
+use velo_socket::{Client, JobId, Priority, Pull};
 
-use super::destination::{Destination, rename_over};
+use super::copy::verify;
+use super::destination::rename_over;
 use super::fetch::{self, Traffic};
 use super::in_place::Whole;
 use super::permissions::Permissions;
 use super::place::{Content, set_mtime};
+use super::repair::Damaged;
 use super::temporary::{Receiving, receive as receive_into, remove_if_empty};
-use super::{Get, Keep};
-use crate::beneath;
-use crate::exit;
+use crate::exit::{self, Failure};
+use crate::interrupt::Interrupt;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
-
-/// The most descriptors in one job, below the socket's limit.
-const SINKS: usize = 200;
 
 /// A file that a blob is received into, and the entry that it becomes.
 #[derive(Debug)]
@@ -75,6 +71,30 @@ impl Sink {
 
     /// Gives the received file its final name, and its content.
     pub fn finish(&self) -> anyhow::Result<Content> {
+        let content = self.seal()?;
+        rename_over(self.dir.as_fd(), &self.temporary, &self.name)
+            .with_context(|| format!("cannot write {}", self.name.display()))?;
+        Ok(content)
+    }
+
+    /// The directory and the name of the temporary file.
+    pub(super) fn temporary(&self) -> (&OwnedFd, &OsStr) {
+        (&self.dir, &self.temporary)
+    }
+
+    /// Hashes the received file.
+    pub(super) fn verify(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
+        match verify(&Content::of(self.file.try_clone()?)?, self.blob, interrupt, &mut |_| {}) {
+            Err(error) if error.is::<Damaged>() => Err(Failure::integrity(format!(
+                "{} was changed during the transfer: run the same command again to repair it",
+                self.temporary.display()
+            ))),
+            result => result,
+        }
+    }
+
+    /// Gives the received file its permissions and its time.
+    pub(super) fn seal(&self) -> anyhow::Result<Content> {
         let context = || format!("cannot write {}", self.name.display());
         let size_bytes = self.file.metadata().with_context(context)?.len();
         if let Some(stated) = self.size_bytes.filter(|stated| *stated != size_bytes) {
@@ -82,7 +102,6 @@ impl Sink {
         }
         self.permissions.apply_to_found(self.dir.as_fd(), self.file.as_fd()).with_context(context)?;
         set_mtime(self.file.as_fd(), self.mtime_ns).with_context(context)?;
-        rename_over(self.dir.as_fd(), &self.temporary, &self.name).with_context(context)?;
         Ok(Content { file: Arc::clone(&self.file), offset_bytes: 0, size_bytes })
     }
 }
@@ -90,71 +109,6 @@ impl Sink {
 impl Drop for Sink {
     fn drop(&mut self) {
         remove_if_empty(self.dir.as_fd(), &self.temporary, self.file.as_fd());
-    }
-}
-
-/// What [`Get::receive`] has done.
-#[derive(Debug, Default)]
-pub struct Received {
-    /// Files that further entries are copied from.
-    pub contents: HashMap<BlobId, Content>,
-    /// The indexes of the entries that are still to be written.
-    pub left: Vec<usize>,
-    /// What came over the network.
-    pub traffic: Traffic,
-}
-
-impl Get<'_> {
-    /// Has velod write the large files among the entries `indexes`. If the node keeps them in place, it gets the rest of the tree in the same job.
-    pub(super) fn receive(
-        &mut self,
-        velod: &mut Client,
-        (id, tree): (ObjectId, &Tree<Vec<u8>>),
-        indexes: &[usize],
-        destination: &mut Destination,
-        keep: Keep,
-    ) -> anyhow::Result<Received> {
-        let (mut seen, mut direct, mut received) = (HashSet::new(), Vec::new(), Received::default());
-        for &index in indexes {
-            let entry = tree.entry(index);
-            let large = entry.has_content() && !entry.is_packed();
-            let large = large && (keep == Keep::Nothing || entry.size_bytes > PIECE_BYTES);
-            if large && seen.insert(entry.blob) && keep.writes_directly(velod.stat_one(entry.blob)?.as_ref())
-            {
-                direct.push(entry);
-            } else {
-                received.left.push(index);
-            }
-        }
-        let needed: HashSet<BlobId> = received.left.iter().map(|&index| tree.entry(index).blob).collect();
-        let mut jobs = direct.chunks(SINKS).peekable();
-        while let Some(some) = jobs.next() {
-            let mut sinks = Vec::with_capacity(some.len());
-            for &Entry { path, readers, kind, blob, size_bytes, mtime_ns, .. } in some {
-                let (parent, name) = beneath::split(path);
-                let (dir, name) = (destination.directory(parent)?, OsStr::from_bytes(name));
-                sinks.push(Sink::open(readers, dir, name, kind, blob, Some(size_bytes), mtime_ns)?);
-            }
-            let mut job = Job::of(&sinks);
-            // Nodes that get the same tree find each other by its id.
-            if keep.is_in_place() && jobs.peek().is_none() {
-                job.roots = vec![(id, None)];
-                job.is_local = fetch::tree_is_here(velod, tree)?;
-            } else {
-                job.roots.insert(0, (id, None));
-                (job.tables_only, job.is_local) = (true, are_here(velod, &sinks)?);
-            }
-            let found = job.look_up(self.node)?;
-            received.traffic.join(&job.run(self.node, velod, &found, self.limits, self.progress)?);
-            for sink in &sinks {
-                let content = sink.finish()?;
-                received.contents.extend(needed.contains(&sink.blob).then_some((sink.blob, content)));
-            }
-            if keep.is_in_place() {
-                self.keep(velod, &sinks.iter().map(Sink::whole).collect::<Vec<_>>());
-            }
-        }
-        Ok(received)
     }
 }
 
@@ -199,6 +153,17 @@ impl<'a> Job<'a> {
         limits: Limits<'_>,
         progress: &mut Progress,
     ) -> anyhow::Result<Traffic> {
+        fetch::watch(node, self.start(node, velod, found, limits)?, limits, progress)?.complete()
+    }
+
+    /// Begins it.
+    pub fn start(
+        &self,
+        node: &Node,
+        velod: &mut Client,
+        found: &LookupReply,
+        limits: Limits<'_>,
+    ) -> anyhow::Result<JobId> {
         let (roots, sizes) = self.roots.iter().copied().unzip();
         let job = velod.pull(Pull {
             roots,
@@ -213,7 +178,7 @@ impl<'a> Job<'a> {
         if let Err(error) = fed {
             node.output.warn(format!("{error:#}; only the nodes that have it now are asked"));
         }
-        fetch::watch(node, job, limits, progress)
+        Ok(job)
     }
 }
 
@@ -229,6 +194,7 @@ pub fn pull(
     job.run(node, velod, &job.look_up(node)?, limits, progress)
 }
 
-fn are_here(velod: &mut Client, sinks: &[Sink]) -> anyhow::Result<bool> {
+/// Whether this node has the blobs of all these files.
+pub fn are_here(velod: &mut Client, sinks: &[Sink]) -> anyhow::Result<bool> {
     fetch::all_here(velod, sinks.iter().map(|sink| sink.blob))
 }

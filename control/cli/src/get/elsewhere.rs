@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_control::client::{ImportRequest, ImportView, LeftOut};
+use velo_control::client::{ImportRequest, ImportView, LeftOut, PathFilter};
 use velo_object::ObjectId;
 use velo_object::tree::path_text;
 
@@ -47,12 +47,13 @@ pub fn hub_of_environment(control: &Control, url: &str) -> (Option<String>, Opti
 pub fn import(
     node: &Node,
     url: &str,
+    filter: &PathFilter,
     interrupt: &Interrupt,
     progress: &mut Progress,
 ) -> anyhow::Result<Imported> {
     let control = node.control()?;
     let (hub, token) = hub_of_environment(&control, url);
-    let request = ImportRequest { url: url.to_owned(), hub, token };
+    let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
     let mut view: ImportView = control.post("/v1/imports", &request)?;
     let path = format!("/v1/imports/{}", view.import);
     progress.phase("reading");

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use velo_control::client::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_object::{BlobId, ObjectId, Tree};
-use velo_socket::{Client, JobStatus, Moved};
+use velo_socket::{Client, JobState, JobStatus, Moved};
 
+use crate::exit;
 use crate::job::{self, Limits};
 use crate::node::Node;
 use crate::output;
@@ -56,6 +57,32 @@ impl Traffic {
     }
 }
 
+/// The end of a job that fetched everything that reachable nodes have.
+#[derive(Debug)]
+pub struct Outcome {
+    pub traffic: Traffic,
+    /// The error, if the job waited in vain for the rest.
+    pub stall: Option<anyhow::Error>,
+    missing: Vec<BlobId>,
+}
+
+impl Outcome {
+    /// Fails unless everything has arrived.
+    pub fn complete(self) -> anyhow::Result<Traffic> {
+        self.stall.map_or(Ok(self.traffic), Err)
+    }
+
+    /// Whether a blob of the job is complete. None if only its hash can tell: velod truncates its list.
+    pub fn has_arrived(&self, blob: BlobId) -> Option<bool> {
+        const MAX_LISTED: usize = 64;
+        match self.stall {
+            None => Some(true),
+            Some(_) if self.missing.contains(&blob) => Some(false),
+            Some(_) => (1..MAX_LISTED).contains(&self.missing.len()).then_some(true),
+        }
+    }
+}
+
 /// Whether all these blobs are complete here.
 pub fn all_here(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<bool> {
     let blobs: Vec<BlobId> = blobs.into_iter().collect();
@@ -81,6 +108,17 @@ pub fn fetch(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
+    available(node, what, tables_only, limits, progress)?.complete()
+}
+
+/// Like [`fetch`], but content that no node has is not an error.
+pub fn available(
+    node: &Node,
+    what: &[ObjectId],
+    tables_only: bool,
+    limits: Limits<'_>,
+    progress: &mut Progress,
+) -> anyhow::Result<Outcome> {
     let what = what.iter().map(ToString::to_string).collect();
     let request = PullRequest { what, tables_only, priority: limits.priority };
     let reply: PullReply = node.control()?.post("/v1/pull", &request)?;
@@ -88,9 +126,11 @@ pub fn fetch(
 }
 
 /// Waits for a job.
-pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Traffic> {
+pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Outcome> {
+    let mut waiting = None;
     let (mut asked, mut moved) = (Instant::now(), Moved::default());
-    let status = job::follow(&node.paths().socket(), job, limits, |status| {
+    let result = job::follow(&node.paths().socket(), job, limits, |status| {
+        waiting = (status.state == JobState::Waiting).then(|| status.clone());
         moved.update(status);
         show(progress, status, &moved);
         // Control cancels a job that waits and about which nobody asks.
@@ -100,17 +140,22 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
                 .control()
                 .and_then(|control| control.post::<SourcesReply>("/v1/sources", &SourcesRequest { job }));
         }
-    })?;
+    });
+    let (status, stall) = match (result, waiting) {
+        (Ok(status), _) => (status, None),
+        (Err(error), Some(status)) if exit::status(&error) == exit::UNREACHABLE => (status, Some(error)),
+        (Err(error), _) => return Err(error),
+    };
     let mut traffic = Traffic::default();
     traffic.add(&status);
-    Ok(traffic)
+    Ok(Outcome { traffic, stall, missing: status.missing })
 }
 
 fn show(progress: &mut Progress, status: &JobStatus, moved: &Moved) {
     progress.total(moved.total_bytes());
     let sources = status.sources.iter().filter(|(_, bytes)| *bytes > 0).count() as u64;
     let message = match status.state {
-        velo_socket::JobState::Waiting => "waiting for a node that has it".to_owned(),
+        JobState::Waiting => "waiting for a node that has it".to_owned(),
         _ if sources > 0 => format!("from {}", output::count(sources, "node")),
         _ => String::new(),
     };

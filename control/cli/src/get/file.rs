@@ -1,5 +1,6 @@
 //! Gets a single file.
 
+use std::io::Seek as _;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
@@ -7,34 +8,86 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Context;
-use velo_object::{EntryKind, ObjectId, PIECE_BYTES};
-use velo_socket::Client;
+use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, PIECE_BYTES, Verified};
+use velo_socket::{Client, ErrorCode};
 
 use super::content::Brought;
+use super::copy::read_at;
 use super::direct::Job;
-use super::place::Placement;
-use super::write::{self, Written};
-use super::{Destination, Get, Keep, SPARE_BYTES, Sink, Summary, Traffic};
+use super::place::{Content, Placed, Placement};
+use super::repair::Damaged;
+use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
 use super::{fetch, fits, forget, naming, plan, special, temporary};
 use crate::exit::Failure;
-use crate::job::Limits;
 use crate::readers;
 
 impl Get<'_> {
-    pub(super) fn blob(&mut self, velod: &mut Client, id: ObjectId, dest: &Path) -> anyhow::Result<Summary> {
+    pub(super) fn blob(
+        &mut self,
+        velod: &mut Client,
+        id: ObjectId,
+        dest: &Path,
+        request: &Request,
+    ) -> anyhow::Result<Summary> {
         let begun = Instant::now();
+        request.check_for_file()?;
+        if !request.filter.path.is_empty() {
+            return Err(Failure::usage("this is a single file: omit --path"));
+        }
         if naming::is_folder(dest) {
             let dest = dest.display();
             return Err(Failure::usage(format!("{dest} is a directory and {id} is a file: name the file")));
         }
         if special::is_special(dest) {
-            return self.stream(velod, id, dest, begun);
+            return self.stream_blob(velod, id, dest, request, begun);
         }
         let dest = &special::behind_links(dest);
+        if request.dry_run {
+            return self.preview(velod, id, dest, request);
+        }
+        self.repairing(request, |get| get.file(velod, id, dest, request, begun))
+    }
+
+    /// Reports whether the file would be written. Its size counts as 0 if this node does not know it.
+    fn preview(
+        &mut self,
+        velod: &mut Client,
+        id: ObjectId,
+        dest: &Path,
+        request: &Request,
+    ) -> anyhow::Result<Summary> {
+        if dest.is_file() {
+            let file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
+            let mut comparison = plan::Comparison::new(velod, request);
+            if comparison.is_there(
+                &file,
+                id.blob,
+                Default::default(),
+                self.limits.interrupt,
+                self.progress,
+            )? {
+                return Ok(Summary {
+                    would_write: Some(Vec::new()),
+                    ..summary(id, file.metadata()?.len(), None)
+                });
+            }
+        }
+        let size = velod.stat_one(id.blob)?.and_then(|stat| stat.size_bytes).unwrap_or(0);
+        let would_write = Some(vec![naming::split(dest)?.1.display().to_string()]);
+        Ok(Summary { would_write, ..summary(id, size, Some(Placed::Written)) })
+    }
+
+    fn file(
+        &mut self,
+        velod: &mut Client,
+        id: ObjectId,
+        dest: &Path,
+        request: &Request,
+        begun: Instant,
+    ) -> anyhow::Result<Summary> {
         let readers = readers::recall(velod, id)?;
-        let name = dest.file_name().ok_or_else(|| Failure::usage("DEST must name a file"))?;
-        let parent = dest.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let mut destination = Destination::open(parent.unwrap_or(Path::new(".")))?;
+        let (parent, name) = naming::split(dest)?;
+        let mut destination = Destination::open(parent)?;
         let keep = self.keep_at(&destination);
         self.keep_copies(velod, [id.blob].into_iter())?;
         let dir = destination.directory(b"")?;
@@ -47,18 +100,20 @@ impl Get<'_> {
         // A single file has no permissions of its own: it can be run if the one that it replaces could.
         let mut kind = EntryKind::File;
         if let Some(metadata) = dest.symlink_metadata().ok().filter(std::fs::Metadata::is_file) {
-            let file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
+            let mut file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
             self.progress.phase("comparing");
-            let Limits { interrupt, .. } = self.limits;
-            if plan::is_there(velod, &file, id.blob, readers, interrupt, self.progress)? {
+            let mut comparison = plan::Comparison::new(velod, request);
+            if comparison.is_there(&file, id.blob, readers, self.limits.interrupt, self.progress)? {
                 sweep(false)?;
                 if self.options.keep == Keep::InStore && !fetch::all_here(velod, [id.blob])? {
-                    std::io::Seek::rewind(&mut &file)?;
+                    file.rewind()?;
                     velod.ingest(id.blob, file.as_fd()).context("cannot keep a copy in the store")?;
                 }
-                let written = Written::default();
-                return Ok(summary_of_blob(id, metadata.len(), written, Traffic::default(), begun));
+                let transfer_seconds = begun.elapsed().as_secs_f64();
+                return Ok(Summary { transfer_seconds, ..summary(id, metadata.len(), None) });
             }
+            self.discard(&comparison.stale, request)?;
+            self.save_pinned(velod, &destination, [name.as_bytes()])?;
             if metadata.permissions().mode() & 0o100 != 0 {
                 kind = EntryKind::Executable;
             }
@@ -66,7 +121,7 @@ impl Get<'_> {
         let mut traffic = Traffic::default();
         if keep != Keep::Nothing && !fetch::all_here(velod, [id.blob])? {
             self.progress.phase("getting");
-            traffic = self.make(velod, [id.blob], parent.unwrap_or(Path::new(".")))?;
+            traffic = self.make(velod, [id.blob], parent)?;
         }
         let stat = velod.stat_one(id.blob)?;
         if keep.writes_directly(stat.as_ref()) {
@@ -76,7 +131,7 @@ impl Get<'_> {
             let found = job.look_up(self.node)?;
             let stat = velod.stat_one(id.blob)?.filter(|stat| stat.complete);
             let size = stat.as_ref().map_or(found.size_bytes, |stat| stat.size_bytes);
-            let received = temporary::received_bytes(dir.as_fd(), name.as_bytes(), &id.blob);
+            let received = temporary::received_bytes(dir.as_fd(), name, &id.blob);
             let fitting = match size.filter(|_| stat.is_none() && !self.options.force) {
                 Some(size) => {
                     let needed = size.saturating_sub(received).saturating_add(SPARE_BYTES);
@@ -90,6 +145,9 @@ impl Get<'_> {
                 fitting?;
                 let sinks = [Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?];
                 traffic.join(&Job::of(&sinks).run(self.node, velod, &found, self.limits, self.progress)?);
+                if request.checksum {
+                    sinks[0].verify(self.limits.interrupt)?;
+                }
                 let size = sinks[0].finish()?.size_bytes;
                 if keep.is_in_place() {
                     self.keep(velod, &[sinks[0].whole()]);
@@ -97,8 +155,8 @@ impl Get<'_> {
                     // The origin gives it by way of the store.
                     forget(velod, vec![id.blob]);
                 }
-                let written = Written { entries: 1, linked: 0, bytes: size };
-                return Ok(summary_of_blob(id, size, written, traffic, begun));
+                let transfer_seconds = begun.elapsed().as_secs_f64();
+                return Ok(Summary { traffic, transfer_seconds, ..summary(id, size, Some(Placed::Written)) });
             }
             if stat.is_none() {
                 traffic.join(&job.run(self.node, velod, &found, self.limits, self.progress)?);
@@ -131,16 +189,16 @@ impl Get<'_> {
             content,
             link: self.options.link,
         };
-        let written = write::write_one(&placement, self.limits.interrupt, self.progress)?;
-        Ok(Summary { transfer_seconds, ..summary_of_blob(id, size, written, traffic, begun) })
+        let placed = placement.run(self.limits.interrupt, |bytes| self.progress.add(bytes))?;
+        Ok(Summary { traffic, transfer_seconds, ..summary(id, size, Some(placed)) })
     }
 
-    /// Writes a blob into a device or a pipe.
-    fn stream(
+    fn stream_blob(
         &mut self,
         velod: &mut Client,
         id: ObjectId,
         dest: &Path,
+        request: &Request,
         begun: Instant,
     ) -> anyhow::Result<Summary> {
         let was_here = fetch::all_here(velod, [id.blob])?;
@@ -150,17 +208,46 @@ impl Get<'_> {
             traffic = fetch(self.node, &[id], false, self.limits, self.progress)?;
         }
         let transfer_seconds = begun.elapsed().as_secs_f64();
-        let content = Brought::to(self.node, self.limits).open(velod, id.blob)?;
-        let size = content.size_bytes;
-        self.progress.phase("writing");
-        self.progress.total(size);
-        self.progress.set(0, "");
-        special::write_into(dest, &content, self.limits.interrupt, |bytes| self.progress.add(bytes))?;
+        let mut brought = Brought::to(self.node, self.limits);
+        let summary = self.stream(id.blob, dest, request, || brought.open(velod, id.blob))?;
         if self.options.keep == Keep::Nothing && !was_here {
             forget(velod, vec![id.blob]);
         }
-        let written = Written { entries: 1, linked: 0, bytes: size };
-        Ok(Summary { transfer_seconds, ..summary_of_blob(id, size, written, traffic, begun) })
+        Ok(Summary { traffic, transfer_seconds, ..summary })
+    }
+
+    /// Writes a blob into a device or a pipe. Each piece is verified first, because it cannot be taken back.
+    pub(super) fn stream(
+        &mut self,
+        blob: BlobId,
+        dest: &Path,
+        request: &Request,
+        mut open: impl FnMut() -> anyhow::Result<Content>,
+    ) -> anyhow::Result<Summary> {
+        let (content, outboard) = self.repairing(request, |get| {
+            let content = open()?;
+            let velod = (content.size_bytes > PIECE_BYTES).then(|| get.node.velod()).transpose()?;
+            match velod.map_or(Ok(None), |mut velod| velod.outboard(blob)) {
+                Err(error) if error.code() == Some(ErrorCode::Mismatch) => Err(Damaged::error(blob)),
+                outboard => Ok((content, outboard?)),
+            }
+        })?;
+        let (size, mut current) = (content.size_bytes, Some(content));
+        self.progress.phase("writing");
+        self.progress.total(size);
+        special::write_into(dest, size, self.limits.interrupt, |index, piece| {
+            self.progress.set(index * PIECE_BYTES, "");
+            self.repairing(request, |_| {
+                let content = current.take().map_or_else(&mut open, Ok)?;
+                read_at(&content, blob, piece, index * PIECE_BYTES)?;
+                let expected =
+                    outboard.as_ref().map_or(Expected::Whole(blob), |all| Expected::Piece(all, index));
+                Verified::check(&*piece, piece.len(), expected).map_err(|_| Damaged::error(blob))?;
+                current = Some(content);
+                Ok(())
+            })
+        })?;
+        Ok(summary(ObjectId { kind: ObjectKind::Blob, blob }, size, Some(Placed::Written)))
     }
 
     /// A single file up to this size is kept in the store in any case. The cache of the datacentre is filled from there.
@@ -170,18 +257,15 @@ impl Get<'_> {
     }
 }
 
-fn summary_of_blob(id: ObjectId, bytes: u64, written: Written, traffic: Traffic, begun: Instant) -> Summary {
+/// The result for one file. `placed` is None if it was unchanged.
+fn summary(id: ObjectId, bytes: u64, placed: Option<Placed>) -> Summary {
     Summary {
-        ok: true,
-        id: id.to_string(),
         entries: 1,
         bytes,
-        written_entries: written.entries,
-        written_bytes: written.bytes,
-        linked_entries: written.linked,
-        unchanged_entries: u64::from(written.entries + written.linked == 0),
-        traffic,
-        transfer_seconds: begun.elapsed().as_secs_f64(),
-        seconds: 0.0,
+        written_entries: u64::from(placed == Some(Placed::Written)),
+        written_bytes: placed.map_or(0, |_| bytes),
+        linked_entries: u64::from(placed == Some(Placed::Linked)),
+        unchanged_entries: u64::from(placed.is_none()),
+        ..Summary::of(id)
     }
 }

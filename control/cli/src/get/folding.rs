@@ -7,21 +7,23 @@ use std::os::fd::BorrowedFd;
 use anyhow::bail;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
+use velo_object::BlobId;
 use velo_object::tree::path_text;
-use velo_object::{BlobId, Tree};
 
 use super::destination::Destination;
+use super::selection::Selection;
 use super::temporary::{own_name, sweep};
 use crate::beneath;
 
 /// The name and the content from which the name of the test file is made.
 const PROBE: &str = "case";
 
-/// Fails where one entry of the tree would replace another one, before anything is written.
-pub fn check<B: AsRef<[u8]>>(tree: &Tree<B>, destination: &Destination) -> anyhow::Result<()> {
+/// Fails where one entry of the tree would replace another one, before anything is written. Returns whether
+/// the destination ignores case.
+pub fn check(tree: &Selection<'_>, destination: &Destination) -> anyhow::Result<bool> {
     remove_probes(destination.fd());
-    if tree.len() < 2 || !ignores_case(destination.fd()) {
-        return Ok(());
+    if !ignores_case(destination.fd()) {
+        return Ok(false);
     }
     if let Some((one, other)) = same_when_folded(tree) {
         let dest = destination.show(b"");
@@ -29,7 +31,12 @@ pub fn check<B: AsRef<[u8]>>(tree: &Tree<B>, destination: &Destination) -> anyho
             "{dest} ignores case, and `{one}` and `{other}` would be one file there: choose a DEST on another file system"
         );
     }
-    Ok(())
+    Ok(true)
+}
+
+/// The spelling that all variants of a path share.
+pub fn fold(path: &[u8]) -> String {
+    path_text(path).to_lowercase()
 }
 
 /// Removes the test files that killed runs have left.
@@ -62,8 +69,7 @@ fn probe(dir: BorrowedFd<'_>) -> Option<bool> {
 }
 
 /// Two entries whose paths differ in case alone, or of which one would lie under the other.
-fn same_when_folded<B: AsRef<[u8]>>(tree: &Tree<B>) -> Option<(String, String)> {
-    let fold = |path: &[u8]| path_text(path).to_lowercase();
+fn same_when_folded(tree: &Selection<'_>) -> Option<(String, String)> {
     let mut folded: HashMap<String, usize> = HashMap::with_capacity(tree.len());
     for (index, entry) in tree.iter().enumerate() {
         if let Some(other) = folded.insert(fold(entry.path), index) {
@@ -110,7 +116,7 @@ mod tests {
                 let named = Named { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
                 builder.content(path.as_bytes(), EntryKind::File, named, 0).expect("a path");
             }
-            same_when_folded(&builder.finish(&[]).expect("a tree"))
+            same_when_folded(&Selection::all(&builder.finish(&[]).expect("a tree")))
                 .map(|(one, other)| format!("{one} {other}"))
         };
         assert_eq!(same(&["README", "readme"]).as_deref(), Some("README readme"));

@@ -6,10 +6,11 @@ use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
 use anyhow::Context;
-use velo_object::{BlobId, PIECE_BYTES, Tree};
+use velo_object::{BlobId, PIECE_BYTES};
 use velo_socket::{BlobStat, Client, ClientError, ErrorCode, MAX_DESCRIPTORS, Referred};
 
 use super::destination::{Destination, regular};
+use super::selection::Selection;
 use super::{Get, Keep};
 use crate::node::Node;
 
@@ -86,7 +87,7 @@ impl Get<'_> {
     pub(super) fn keep_unchanged(
         &self,
         velod: &mut Client,
-        tree: &Tree<Vec<u8>>,
+        tree: &Selection<'_>,
         indexes: &[usize],
         destination: &Destination,
     ) -> anyhow::Result<()> {

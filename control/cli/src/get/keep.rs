@@ -1,5 +1,6 @@
 //! Where a node keeps the content that `velo get` writes.
 
+use velo_object::{Entry, PIECE_BYTES};
 use velo_socket::BlobStat;
 
 use super::in_place::is_elsewhere;
@@ -26,6 +27,11 @@ impl Keep {
     /// Whether files at the destination become the node's copies.
     pub fn is_in_place(self) -> bool {
         matches!(self, Self::Received | Self::Moved)
+    }
+
+    /// Whether an entry is large enough to bypass the store.
+    pub fn is_large(self, entry: &Entry<'_>) -> bool {
+        entry.has_content() && !entry.is_packed() && (self == Self::Nothing || entry.size_bytes > PIECE_BYTES)
     }
 
     /// Whether velod is to write a large blob into its file, given what the node has of it.

@@ -14,10 +14,17 @@ mod in_place;
 mod keep;
 pub mod naming;
 mod permissions;
+mod pinned;
 mod place;
 mod plan;
+mod repair;
+mod selection;
 pub mod special;
+mod staging;
+mod survey;
 mod temporary;
+mod tree;
+mod update;
 mod write;
 
 use std::path::Path;
@@ -25,17 +32,16 @@ use std::time::Instant;
 
 use anyhow::bail;
 use serde::Serialize;
-use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
-use velo_socket::Client;
+use velo_control::client::PathFilter;
+use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_socket::{Client, ErrorCode};
 
+use crate::exit::Failure;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
-use crate::{readers, vm};
-use content::{Brought, Contents};
-use destination::Closed;
-use direct::Received;
+use crate::vm;
 
 pub use content::{open, table};
 pub use destination::Destination;
@@ -45,6 +51,7 @@ pub use fetch::{Traffic, fetch};
 pub use in_place::is_elsewhere;
 pub use keep::Keep;
 pub use plan::threads;
+pub use temporary::is_temporary;
 
 /// Left free whatever is written.
 const SPARE_BYTES: u64 = 1 << 20;
@@ -60,8 +67,32 @@ pub struct Options {
     pub force: bool,
 }
 
+/// The part of the content to get, and the treatment of existing files.
+#[derive(Debug, Clone, Default)]
+pub struct Request {
+    pub filter: PathFilter,
+    /// Hash existing files even if their timestamps are unchanged, and received files once more.
+    pub checksum: bool,
+    /// Delete the files that the filter selects and the tree lacks.
+    pub delete: bool,
+    /// Only report the changes.
+    pub dry_run: bool,
+    /// The URL that the content was imported from.
+    pub url: Option<String>,
+}
+
+impl Request {
+    /// Rejects the options that need a directory.
+    pub fn check_for_file(&self) -> anyhow::Result<()> {
+        if self.delete || !self.filter.include.is_empty() || !self.filter.exclude.is_empty() {
+            return Err(Failure::usage("this is a single file: omit --delete, --include and --exclude"));
+        }
+        Ok(())
+    }
+}
+
 /// What was got.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct Summary {
     /// Always true: a failure has another answer.
     pub ok: bool,
@@ -86,6 +117,28 @@ pub struct Summary {
     pub transfer_seconds: f64,
     /// In all.
     pub seconds: f64,
+    /// The paths that differ, in a dry run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub would_write: Option<Vec<String>>,
+    /// The paths that `--delete` removed, or would remove.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub deleted_paths: Vec<String>,
+    /// The paths that remain in the destination although the tree lacks them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub extra_paths: Vec<String>,
+}
+
+impl Summary {
+    fn of(id: ObjectId) -> Self {
+        Self { ok: true, id: id.to_string(), ..Self::default() }
+    }
+
+    /// Counts some of the written entries as hard links instead.
+    fn count_links(&mut self, entries: u64, bytes: u64) {
+        self.linked_entries += entries;
+        self.written_entries -= entries;
+        self.written_bytes -= bytes;
+    }
 }
 
 /// One `velo get`.
@@ -102,108 +155,27 @@ pub struct Get<'a> {
 
 impl Get<'_> {
     /// Gets `what` into `dest`.
-    pub fn run(mut self, what: &str, dest: &Path) -> anyhow::Result<Summary> {
+    pub fn run(self, what: &str, dest: &Path) -> anyhow::Result<Summary> {
+        self.run_with(what, dest, &Request::default())
+    }
+
+    /// Gets the requested part of `what` into `dest`.
+    pub fn run_with(mut self, what: &str, dest: &Path, request: &Request) -> anyhow::Result<Summary> {
         let begun = Instant::now();
         let mut velod = self.node.velod()?;
         let id = self.node.resolve(what)?;
-        let mut summary = match id.kind {
-            ObjectKind::Tree => self.tree(&mut velod, id, dest)?,
-            ObjectKind::Blob => self.blob(&mut velod, id, dest)?,
+        let result = match id.kind {
+            ObjectKind::Tree => self.tree(&mut velod, id, dest, request),
+            ObjectKind::Blob => self.blob(&mut velod, id, dest, request),
         };
-        summary.seconds = begun.elapsed().as_secs_f64();
-        Ok(summary)
-    }
-
-    fn tree(&mut self, velod: &mut Client, id: ObjectId, dest: &Path) -> anyhow::Result<Summary> {
-        let begun = Instant::now();
-        let mut traffic = Traffic::default();
-        let had_table = fetch::all_here(velod, [id.blob])?;
-        if !had_table {
-            self.progress.phase("finding");
-            traffic = fetch(self.node, &[id], true, self.limits, self.progress)?;
-        }
-        let mut brought = Brought::to(self.node, self.limits);
-        let tree = brought.table(velod, id)?;
-        let readers = readers::recall(velod, id)?;
-        let mut destination = Destination::open_for(dest, readers, Closed::of(&tree))?;
-        folding::check(&tree, &destination)?;
-        let keep = self.keep_at(&destination);
-        let is_new = plan::is_empty(destination.fd())?;
-        // In a new directory nothing is worth a look.
-        let indexes =
-            if is_new { (0..tree.len()).collect() } else { self.compare(velod, &tree, &destination, keep)? };
-        if keep.is_in_place() {
-            self.keep_unchanged(velod, &tree, &indexes, &destination)?;
-        }
-        self.keep_copies(velod, tree.blobs().map(|named| named.blob))?;
-        let here = fetch::tree_is_here(velod, &tree)?;
-        self.check_space(velod, &tree, &indexes, &destination)?;
-
-        let no_keep = keep == Keep::Nothing;
-        let mut fetched = Vec::new();
-        if no_keep {
-            let packs = absent(velod, tree.packs().map(|pack| pack.blob))?;
-            // The origin gives large files, too, by way of the store.
-            fetched = absent(velod, tree.blobs().map(|blob| blob.blob))?;
-            fetched.extend(&packs);
-            fetched.extend((!had_table).then_some(id.blob));
-            self.progress.phase("getting");
-            let packs: Vec<ObjectId> =
-                packs.into_iter().map(|blob| ObjectId { kind: ObjectKind::Blob, blob }).collect();
-            if !packs.is_empty() {
-                traffic.join(&fetch(self.node, &packs, false, self.limits, self.progress)?);
+        // velod has only descriptors, so its message lacks the path.
+        let summary = result.map_err(|error| match error.downcast_ref() {
+            Some(velo_socket::Error { code: ErrorCode::Full, .. }) => {
+                error.context(format!("cannot complete {}", dest.display()))
             }
-        } else if !here {
-            // What changed in places is made of the version before.
-            traffic.join(&self.make(velod, tree.blobs().map(|blob| blob.blob), dest)?);
-        }
-        self.progress.phase("getting");
-        let Received { contents: received, left, traffic: direct } =
-            self.receive(velod, (id, &tree), &indexes, &mut destination, keep)?;
-        traffic.join(&direct);
-        if keep.is_direct() && !is_new {
-            // Files that were begun by an earlier run may now come from the store.
-            plan::remove_leftovers(&tree, destination.fd(), false, self.limits.interrupt)?;
-        }
-        // Files that the node could not keep at the destination are not fetched a second time.
-        let is_done = no_keep || here || (keep.is_in_place() && left.len() < indexes.len());
-        if !is_done && !fetch::tree_is_here(velod, &tree)? {
-            traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
-        }
-        let direct_bytes = bytes_of(&tree, &indexes) - bytes_of(&tree, &left);
-        let transfer_seconds = begun.elapsed().as_secs_f64();
-
-        self.progress.phase("writing");
-        self.progress.total(bytes_of(&tree, &left));
-        self.progress.set(0, "");
-        let mut contents = Contents::of(velod, &mut brought, &tree, received);
-        let written = write::write(
-            &tree,
-            &left,
-            &mut contents,
-            &mut destination,
-            self.options.link,
-            self.limits.interrupt,
-            self.progress,
-        )?;
-        if no_keep {
-            fetched.extend(brought.again());
-            forget(velod, fetched);
-        }
-        let direct = (indexes.len() - left.len()) as u64;
-        Ok(Summary {
-            ok: true,
-            id: id.to_string(),
-            entries: tree.len() as u64,
-            bytes: tree.total_bytes(),
-            written_entries: written.entries + direct,
-            written_bytes: written.bytes + direct_bytes,
-            linked_entries: written.linked,
-            unchanged_entries: (tree.len() - indexes.len()) as u64,
-            traffic,
-            transfer_seconds,
-            seconds: 0.0,
-        })
+            _ => error,
+        })?;
+        Ok(Summary { seconds: begun.elapsed().as_secs_f64(), ..summary })
     }
 
     /// Where the node will have the large files of this destination.
@@ -214,20 +186,6 @@ impl Get<'_> {
         }
     }
 
-    /// The entries that have to be written. What killed runs left for them goes.
-    fn compare(
-        &mut self,
-        velod: &mut Client,
-        tree: &Tree<Vec<u8>>,
-        destination: &Destination,
-        keep: Keep,
-    ) -> anyhow::Result<Vec<usize>> {
-        self.progress.phase("comparing");
-        let interrupt = self.limits.interrupt;
-        plan::remove_leftovers(tree, destination.fd(), keep.is_direct(), interrupt)?;
-        plan::differing(tree, destination.fd(), velod, interrupt, self.progress)
-    }
-
     /// Makes what it can of versions that are here.
     fn make(
         &mut self,
@@ -236,39 +194,6 @@ impl Get<'_> {
         dest: &Path,
     ) -> anyhow::Result<Traffic> {
         vm::make(self.node, velod, blobs, dest, self.limits, self.progress)
-    }
-
-    /// Whether what is to be written fits the destination.
-    fn check_space(
-        &self,
-        velod: &mut Client,
-        tree: &Tree<Vec<u8>>,
-        indexes: &[usize],
-        destination: &Destination,
-    ) -> anyhow::Result<()> {
-        if self.options.force {
-            return Ok(());
-        }
-        let free = destination.free_bytes()?;
-        let upper = bytes_of(tree, indexes);
-        if upper.saturating_add(SPARE_BYTES) <= free {
-            return Ok(());
-        }
-        // It looks as if it did not fit: now it is worth asking what the large ones really take.
-        let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
-        let mut needed = SPARE_BYTES;
-        for &index in indexes {
-            let entry = tree.entry(index);
-            if entry.is_packed() {
-                needed = needed.saturating_add(entry.size_bytes);
-            } else if entry.has_content() && !shared {
-                let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_elsewhere(stat));
-                let stored = stat.map_or(entry.size_bytes, |stat| stat.stored_bytes.min(entry.size_bytes));
-                let received = temporary::received_bytes(destination.fd(), entry.path, &entry.blob);
-                needed = needed.saturating_add(stored.saturating_sub(received));
-            }
-        }
-        fits(needed, free, &destination.show(b""))
     }
 }
 
@@ -304,8 +229,11 @@ fn forget(velod: &mut Client, blobs: Vec<BlobId>) {
     }
 }
 
-fn bytes_of(tree: &Tree<Vec<u8>>, indexes: &[usize]) -> u64 {
-    indexes.iter().map(|&index| tree.entry(index).size_bytes).sum()
+/// The first paths of a list, for a message. `--long` shows all.
+pub fn list_paths(paths: impl ExactSizeIterator<Item = String>) -> String {
+    let (count, limit) = (paths.len(), if output::is_long() { usize::MAX } else { 10 });
+    let text = paths.take(limit).collect::<Vec<_>>().join(", ");
+    if count > limit { format!("{text} and {} more, which --long lists", count - limit) } else { text }
 }
 
 /// Whether `needed` bytes fit a place that has so many free.

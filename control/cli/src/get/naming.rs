@@ -1,5 +1,6 @@
 //! Where a single file goes: to DEST, or under its own name into DEST if that is a folder, as `cp` and `aws s3 cp` have it.
 
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +15,13 @@ const ID_DIGITS: usize = 8;
 /// Whether DEST means a folder: it is one, or it ends with a slash.
 pub fn is_folder(dest: &Path) -> bool {
     let text = dest.as_os_str().as_bytes();
-    text.ends_with(b"/") || text.ends_with(b"/.") || dest.is_dir()
+    text.ends_with(b"/") || text.ends_with(b"/.") || (dest.is_dir() && !super::special::is_stdout(dest))
+}
+
+/// The directory and the name of a file.
+pub fn split(dest: &Path) -> anyhow::Result<(&Path, &OsStr)> {
+    let name = dest.file_name().ok_or_else(|| Failure::usage("DEST must name a file"))?;
+    Ok((dest.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")), name))
 }
 
 /// The path of the file `id`, which the user named as `what`, in the folder `dest`.

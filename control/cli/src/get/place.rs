@@ -4,16 +4,15 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use rustix::fs::{AtFlags, OFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 use velo_files::link_open_file;
 use velo_object::{BlobId, EntryKind, Readers};
 
-use super::copy::copy;
+use super::copy::{copy, read_small, verify};
 use super::destination::rename_over;
 use super::permissions::Permissions;
 use super::temporary::{anew, lock_file, own_name};
@@ -29,6 +28,13 @@ pub struct Content {
     pub offset_bytes: u64,
     /// Its size.
     pub size_bytes: u64,
+}
+
+impl Content {
+    /// All of a file.
+    pub fn of(file: File) -> std::io::Result<Self> {
+        Ok(Self { offset_bytes: 0, size_bytes: file.metadata()?.len(), file: Arc::new(file) })
+    }
 }
 
 /// One entry to place.
@@ -93,7 +99,8 @@ impl Placement {
                 step(done.max(told) - told);
                 told = told.max(done);
             };
-            match self.under(&temporary, interrupt, &mut count) {
+            let written = self.write(&temporary, interrupt, &mut count);
+            match written.and_then(|placed| Ok(self.rename(&temporary, placed)?.then_some(placed))) {
                 Ok(Some(placed)) => return Ok(placed),
                 // Another run took it for what a killed one had left.
                 Ok(None) if attempts > 0 => {}
@@ -106,43 +113,51 @@ impl Placement {
         }
     }
 
-    /// Places it by way of a temporary name. None: that name has gone meanwhile.
-    fn under(
+    /// Writes it, and leaves it under the temporary name of this run.
+    pub fn stage(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
+        self.write(&own_name(&self.blob, &self.name), interrupt, &mut step)
+            .with_context(|| format!("cannot write {}", self.shown))
+    }
+
+    fn write(
         &self,
         temporary: &OsStr,
         interrupt: &Interrupt,
         step: &mut dyn FnMut(u64),
-    ) -> anyhow::Result<Option<Placed>> {
+    ) -> anyhow::Result<Placed> {
         let dir = self.dir.as_fd();
         if self.kind == EntryKind::Symlink {
             self.symlink(temporary)?;
-            return Ok(self.rename(temporary)?.then_some(Placed::Written));
+            return Ok(Placed::Written);
         }
         let permissions = Permissions::of(dir, &self.name, self.kind, self.readers);
         if self.link && permissions.readers() == Readers::Everybody && self.whole_file()? {
             self.hard_link(temporary)?;
-            let placed = self.rename(temporary)?;
-            // Where both names were links to one file already, the rename did nothing.
-            let _ = rustix::fs::unlinkat(dir, temporary, AtFlags::empty());
-            return Ok(placed.then_some(Placed::Linked));
+            verify(&self.content, self.blob, interrupt, &mut |_| {})?;
+            return Ok(Placed::Linked);
         }
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mode = permissions.at_first();
         let file = File::from(anew(dir, temporary, || rustix::fs::openat(dir, temporary, flags, mode))?);
-        let Content { file: from, offset_bytes, size_bytes } = &self.content;
-        if *size_bytes >= LOCKED_BYTES {
+        if self.content.size_bytes >= LOCKED_BYTES {
             lock_file(file.as_fd());
         }
-        copy(from, *offset_bytes, *size_bytes, &file, interrupt, step)?;
+        copy(&self.content, self.blob, &file, interrupt, step)?;
         permissions.apply(dir, file.as_fd())?;
         set_mtime(file.as_fd(), self.mtime_ns)?;
-        Ok(self.rename(temporary)?.then_some(Placed::Written))
+        Ok(Placed::Written)
     }
 
     /// Gives it its final name. False: the temporary one has gone.
-    fn rename(&self, temporary: &OsStr) -> anyhow::Result<bool> {
+    fn rename(&self, temporary: &OsStr, placed: Placed) -> anyhow::Result<bool> {
         match rename_over(self.dir.as_fd(), temporary, &self.name) {
-            Ok(()) => Ok(true),
+            Ok(()) => {
+                // A rename does nothing if both names are links to one file.
+                if placed == Placed::Linked {
+                    let _ = rustix::fs::unlinkat(&self.dir, temporary, AtFlags::empty());
+                }
+                Ok(true)
+            }
             Err(Errno::NOENT) => Ok(false),
             Err(Errno::NOTEMPTY) => bail!("a directory that is not empty stands there: remove it first"),
             Err(other) => Err(other.into()),
@@ -150,8 +165,7 @@ impl Placement {
     }
 
     fn symlink(&self, temporary: &OsStr) -> anyhow::Result<()> {
-        let mut target = vec![0; self.content.size_bytes as usize];
-        self.content.file.read_exact_at(&mut target, self.content.offset_bytes)?;
+        let target = read_small(&self.content, self.blob)?;
         if target.contains(&0) {
             return Err(Failure::integrity(
                 "the target of this link has a zero byte: the tree cannot be used",

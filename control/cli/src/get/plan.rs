@@ -8,15 +8,17 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context;
 use rustix::fs::{Mode, OFlags};
-use velo_files::{FileError, Version};
-use velo_object::{BlobId, Entry, EntryKind, Named, Readers, Tree};
+use velo_files::Version;
+use velo_object::{BlobId, Entry, EntryKind, Named, PIECE_BYTES, Readers};
 use velo_socket::{Client, Referred};
 
 use super::content::find;
 use super::destination::regular;
+use super::fetch::all_here;
 use super::in_place::is_elsewhere;
 use super::permissions::narrow;
-use super::temporary;
+use super::selection::Selection;
+use super::{Request, temporary};
 use crate::beneath;
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
@@ -33,35 +35,102 @@ pub fn is_empty(dir: BorrowedFd<'_>) -> anyhow::Result<bool> {
     Ok(entries.all(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")))
 }
 
-/// The indexes of the entries that have to be written.
-pub fn differing<B: AsRef<[u8]> + Sync>(
-    tree: &Tree<B>,
-    root: BorrowedFd<'_>,
-    velod: &mut Client,
-    interrupt: &Interrupt,
-    progress: &mut Progress,
-) -> anyhow::Result<Vec<usize>> {
-    progress.total(tree.total_bytes());
-    let mut differing = progress.during(interrupt, |step| {
-        let (mut differing, large) = compare_small(tree, root, step);
-        for (index, file) in large {
-            let Entry { blob, readers, .. } = tree.entry(index);
-            if !holds(velod, &file, blob, step) || !narrowed(&file, readers) {
-                differing.push(index);
+/// Compares files with the content that they should have.
+pub struct Comparison<'a> {
+    velod: &'a mut Client,
+    request: &'a Request,
+    /// Blobs that the node listed as complete, and whose copy has turned out to be damaged.
+    pub stale: Vec<BlobId>,
+}
+
+impl<'a> Comparison<'a> {
+    pub fn new(velod: &'a mut Client, request: &'a Request) -> Self {
+        Self { velod, request, stale: Vec::new() }
+    }
+
+    /// The indexes of the entries that have to be written.
+    pub fn differing(
+        &mut self,
+        selection: &Selection<'_>,
+        root: BorrowedFd<'_>,
+        interrupt: &Interrupt,
+        progress: &mut Progress,
+    ) -> anyhow::Result<Vec<usize>> {
+        progress.total(selection.total_bytes());
+        progress.during(interrupt, |step| {
+            let (mut differing, large) = compare_small(selection, root, self.request.dry_run, step);
+            for index in large.into_iter().take_while(|_| step(0)) {
+                let Entry { path, blob, readers, .. } = selection.entry(index);
+                if !regular(root, path).is_some_and(|(fd, _)| self.can_stay(&fd.into(), blob, readers, step))
+                {
+                    differing.push(index);
+                }
             }
+            differing.sort_unstable();
+            differing
+        })
+    }
+
+    /// Whether a single file holds this content, which these may read.
+    pub fn is_there(
+        &mut self,
+        file: &File,
+        blob: BlobId,
+        readers: Readers,
+        interrupt: &Interrupt,
+        progress: &mut Progress,
+    ) -> anyhow::Result<bool> {
+        progress.total(file.metadata()?.len());
+        progress.during(interrupt, |step| self.can_stay(file, blob, readers, step))
+    }
+
+    fn can_stay(&mut self, file: &File, blob: BlobId, readers: Readers, step: Step<'_>) -> bool {
+        self.holds(file, blob, step) && (self.request.dry_run || narrowed(file, readers))
+    }
+
+    fn holds(&mut self, file: &File, blob: BlobId, step: Step<'_>) -> bool {
+        let stat = self.velod.stat_one(blob).ok().flatten().filter(|stat| stat.complete);
+        let known = match &stat {
+            _ if self.request.checksum => None,
+            // Opening the blob would make the store copy it.
+            Some(stat) if is_elsewhere(stat) => (has_reliable_times(file) && self.is_nodes_copy(file, blob))
+                .then(|| step(stat.size_bytes.unwrap_or(0))),
+            _ => stored(self.velod, blob)
+                .ok()
+                .flatten()
+                .and_then(|version| version.is_in(file, threads(), step).ok()),
+        };
+        let hashed = || Some(Version::hashed(file.try_clone().ok()?, threads(), step).ok()?.named().blob);
+        let same = known.unwrap_or_else(|| hashed() == Some(blob));
+        // velod may have dropped its copy during these requests.
+        if !same
+            && stat.is_some()
+            && (self.is_nodes_copy(file, blob) || !all_here(self.velod, [blob]).unwrap_or(true))
+        {
+            self.stale.push(blob);
         }
-        differing
-    })?;
-    differing.sort();
-    Ok(differing)
+        same
+    }
+
+    fn is_nodes_copy(&mut self, file: &File, blob: BlobId) -> bool {
+        let referred = [(Referred { blob, mtime_ns: 0 }, file.as_fd())];
+        self.velod.refer(&referred, true).is_ok_and(|kept| !kept.is_empty())
+    }
+}
+
+/// On tmpfs, a write through a shared mapping can leave the timestamps unchanged.
+fn has_reliable_times(file: &File) -> bool {
+    const TMPFS: u32 = 0x0102_1994;
+    rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u32 != TMPFS)
 }
 
 /// Those that differ, and large files of which only the content is left to compare.
-fn compare_small<B: AsRef<[u8]> + Sync>(
-    tree: &Tree<B>,
+fn compare_small(
+    tree: &Selection<'_>,
     root: BorrowedFd<'_>,
+    dry_run: bool,
     step: Step<'_>,
-) -> (Vec<usize>, Vec<(usize, File)>) {
+) -> (Vec<usize>, Vec<usize>) {
     let next = AtomicUsize::new(0);
     let found = Mutex::new((Vec::new(), Vec::new()));
     std::thread::scope(|scope| {
@@ -77,13 +146,18 @@ fn compare_small<B: AsRef<[u8]> + Sync>(
                     match look(&entry, root) {
                         Look::Differs => differing.push(index),
                         Look::Same => {}
-                        Look::Content(file) if entry.size_bytes > LARGE_BYTES => {
-                            large.push((index, file));
+                        Look::Content(_) if entry.size_bytes > LARGE_BYTES => {
+                            large.push(index);
                             continue;
                         }
                         Look::Content(file) => {
                             let same = hash(&file).is_ok_and(|id| id == entry.blob);
-                            if !same || !narrowed(&file, entry.readers) {
+                            if !same && entry.size_bytes > PIECE_BYTES {
+                                // It may be the node's copy, which only velod knows.
+                                large.push(index);
+                                continue;
+                            }
+                            if !(same && (dry_run || narrowed(&file, entry.readers))) {
                                 differing.push(index);
                             }
                         }
@@ -153,28 +227,7 @@ pub fn is_there(
     interrupt: &Interrupt,
     progress: &mut Progress,
 ) -> anyhow::Result<bool> {
-    progress.total(file.metadata()?.len());
-    progress.during(interrupt, |step| holds(velod, file, blob, step) && narrowed(file, readers))
-}
-
-/// Whether a file has this content. What the store has of it says where nothing need be read.
-fn holds(velod: &mut Client, file: &File, blob: BlobId, step: Step<'_>) -> bool {
-    let stat = velod.stat_one(blob).ok().flatten();
-    if let Some(stat) = stat.filter(is_elsewhere) {
-        // It may be this very file. Otherwise the file is hashed: to open the other one would have the store copy it.
-        let referred = [(Referred { blob, mtime_ns: 0 }, file.as_fd())];
-        if velod.refer(&referred, true).is_ok_and(|kept| !kept.is_empty()) {
-            return step(stat.size_bytes.unwrap_or(0));
-        }
-    } else if let Ok(Some(version)) = stored(velod, blob) {
-        match version.is_in(file, threads(), step) {
-            Ok(same) => return same,
-            Err(FileError::Ended) => return false,
-            Err(_) => {}
-        }
-    }
-    let Ok(file) = file.try_clone() else { return false };
-    Version::hashed(file, threads(), step).is_ok_and(|version| version.named().blob == blob)
+    Comparison::new(velod, &Request::default()).is_there(file, blob, readers, interrupt, progress)
 }
 
 fn stored(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Version>> {
@@ -192,32 +245,18 @@ fn hash(file: &File) -> std::io::Result<BlobId> {
     Ok(BlobId::from_bytes(*hasher.finalize().as_bytes()))
 }
 
-/// Removes what killed runs left for the files of this tree. `resumes`: this run goes on with what they had received.
-pub fn remove_leftovers<B: AsRef<[u8]>>(
-    tree: &Tree<B>,
-    root: BorrowedFd<'_>,
-    resumes: bool,
-    interrupt: &Interrupt,
-) -> anyhow::Result<()> {
-    let mut seen = HashSet::new();
-    for entry in tree.iter() {
-        let parent = beneath::split(entry.path).0;
-        if !seen.insert(parent) {
-            continue;
-        }
-        interrupt.check()?;
+/// Removes abandoned temporary files from the directories of a selection. `resumes`: received data of the
+/// selected files is kept.
+pub fn remove_leftovers(selection: &Selection<'_>, root: BorrowedFd<'_>, resumes: bool) {
+    let resumed = selection.iter().filter(|entry| resumes && !entry.is_packed());
+    let resumed: HashSet<String> = resumed.map(|entry| temporary::content_digits(&entry.blob)).collect();
+    for path in selection.directories() {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
-        let Ok(dir) = beneath::open(root, parent, flags, Mode::empty()) else { continue };
-        let beside = || {
-            let entries = tree.under(parent).map(|index| tree.entry(index));
-            entries.filter(|entry| beneath::split(entry.path).0 == parent)
-        };
-        temporary::sweep(dir.as_fd(), |leftover| {
-            beside().any(|entry| {
-                leftover.is_for(beneath::split(entry.path).1)
-                    && !(resumes && leftover.shared && leftover.holds(&entry.blob))
-            })
-        })?;
+        let Ok(dir) = beneath::open(root, path, flags, Mode::empty()) else { continue };
+        // A leftover that cannot be removed is no reason to fail.
+        let _ = temporary::sweep(dir.as_fd(), |leftover| {
+            selection.file_name.is_none_or(|name| leftover.is_for(name))
+                && !(leftover.shared && resumed.contains(leftover.content))
+        });
     }
-    Ok(())
 }

@@ -3,26 +3,30 @@
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
+use velo_object::Pieces;
 
-use super::place::Content;
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::output;
 
-const BUFFER_BYTES: u64 = 1 << 20;
 /// Between two looks at whether somebody reads from a pipe.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// Whether DEST exists and is neither a file nor a directory.
+/// Whether DEST means standard output.
+pub fn is_stdout(dest: &Path) -> bool {
+    dest.as_os_str() == "-"
+}
+
+/// Whether DEST is standard output, or exists and is neither a file nor a directory.
 pub fn is_special(dest: &Path) -> bool {
-    dest.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+    is_stdout(dest) || dest.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
 /// The file that a link leads to. A link that leads nowhere is itself replaced.
@@ -31,38 +35,38 @@ pub fn behind_links(dest: &Path) -> PathBuf {
     if is_link && dest.is_file() { dest.canonicalize().ok() } else { None }.unwrap_or_else(|| dest.to_owned())
 }
 
-/// Writes a content into a device or a pipe. `step` sees bytes as they go.
+/// Writes a content into a device or a pipe. `read` fills a buffer with the piece of an index.
 pub fn write_into(
     dest: &Path,
-    content: &Content,
+    size_bytes: u64,
     interrupt: &Interrupt,
-    mut step: impl FnMut(u64),
+    mut read: impl FnMut(u64, &mut [u8]) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let context = || format!("cannot write to {}", dest.display());
     let mut to = open(dest, interrupt).with_context(context)?;
-    let is_disk = to.metadata().with_context(context)?.file_type().is_block_device();
+    let is_disk = !is_stdout(dest) && to.metadata().with_context(context)?.file_type().is_block_device();
     if is_disk {
         let room = to.seek(SeekFrom::End(0)).with_context(context)?;
         to.rewind().with_context(context)?;
-        if room < content.size_bytes {
-            let (size, room) = (output::bytes(content.size_bytes), output::bytes(room));
+        if room < size_bytes {
+            let (size, room) = (output::bytes(size_bytes), output::bytes(room));
             return Err(Failure::usage(format!("{} has {room}, and the content has {size}", dest.display())));
         }
     }
-    let mut buffer = vec![0; BUFFER_BYTES.min(content.size_bytes) as usize];
-    let mut at = 0;
-    while at < content.size_bytes {
-        let some = &mut buffer[..BUFFER_BYTES.min(content.size_bytes - at) as usize];
-        content.file.read_exact_at(some, content.offset_bytes + at)?;
-        write_all(&mut to, some, interrupt).with_context(context)?;
-        at += some.len() as u64;
-        step(some.len() as u64);
+    let (pieces, mut buffer) = (Pieces::new(size_bytes), Vec::new());
+    for index in 0..pieces.count() {
+        buffer.resize(pieces.len(index) as usize, 0);
+        read(index, &mut buffer)?;
+        write_all(&mut to, &buffer, interrupt).with_context(context)?;
     }
     if is_disk { to.sync_all().with_context(context) } else { Ok(()) }
 }
 
 /// Waits until somebody reads from a pipe.
 fn open(dest: &Path, interrupt: &Interrupt) -> anyhow::Result<File> {
+    if is_stdout(dest) {
+        return Ok(std::io::stdout().as_fd().try_clone_to_owned()?.into());
+    }
     let flags = (OFlags::NONBLOCK | OFlags::NOCTTY).bits() as i32;
     loop {
         match OpenOptions::new().write(true).custom_flags(flags).open(dest) {
@@ -97,7 +101,6 @@ fn write_all(to: &mut File, mut bytes: &[u8], interrupt: &Interrupt) -> anyhow::
 mod tests {
     use std::io::Read as _;
     use std::os::unix::fs::symlink;
-    use std::sync::Arc;
 
     use super::*;
 
@@ -107,9 +110,6 @@ mod tests {
         let pipe = dir.path().join("pipe");
         rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, 0o600.into()).expect("a pipe");
         let bytes: Vec<u8> = (0..3_000_000_u32).map(|n| (n % 251) as u8).collect();
-        let file = tempfile::tempfile().expect("a file");
-        file.write_all_at(&bytes, 7).expect("room");
-        let content = Content { file: Arc::new(file), offset_bytes: 7, size_bytes: bytes.len() as u64 };
         let reader = std::thread::spawn({
             let pipe = pipe.clone();
             move || {
@@ -118,10 +118,9 @@ mod tests {
                 read
             }
         });
-        let mut seen = 0;
-        write_into(&pipe, &content, &Interrupt::never(), |bytes| seen += bytes).expect("written");
+        let read = |index: u64, piece: &mut [u8]| Ok((&bytes[(index << 20) as usize..]).read_exact(piece)?);
+        write_into(&pipe, bytes.len() as u64, &Interrupt::never(), read).expect("written");
         assert!(reader.join().expect("no panic") == bytes);
-        assert_eq!(seen, bytes.len() as u64);
         assert!(is_special(&pipe) && !is_special(dir.path()) && !is_special(&dir.path().join("none")));
     }
 

@@ -7,8 +7,10 @@
 //!
 //! CONTENT begins the id of the content, NAME the hash of the final name. [`sweep`] removes what killed runs left. It cannot tell a small
 //! copy that is under way from a leftover, because locking thousands of small files costs more than to write one of them again: so whoever
-//! finds that its copy has gone makes it again.
+//! finds that its copy has gone makes it again. An update, whose copies wait for each other, protects all of them
+//! with one [`RunLock`].
 
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -19,8 +21,6 @@ use rustix::fs::{AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use velo_object::BlobId;
 
-use crate::beneath;
-
 const PREFIX: &str = ".velo-";
 const SUFFIX: &str = ".part";
 const CONTENT_DIGITS: usize = 24;
@@ -28,13 +28,17 @@ const NAME_DIGITS: usize = 8;
 
 /// The name that is the same in every run.
 pub fn shared_name(blob: &BlobId, name: &OsStr) -> OsString {
-    format!("{PREFIX}{}-{}{SUFFIX}", &blob.to_hex()[..CONTENT_DIGITS], digits_of(name)).into()
+    format!("{PREFIX}{}-{}{SUFFIX}", content_digits(blob), digits_of(name)).into()
 }
 
 /// The name that only this run uses.
 pub fn own_name(blob: &BlobId, name: &OsStr) -> OsString {
+    name_of_run(blob, name, own_run())
+}
+
+fn own_run() -> &'static str {
     static RUN: OnceLock<String> = OnceLock::new();
-    let run = RUN.get_or_init(|| {
+    RUN.get_or_init(|| {
         let mut random = [0; 8];
         // Without random numbers the process and the time tell runs apart as well.
         if getrandom::fill(&mut random).is_err() {
@@ -42,8 +46,21 @@ pub fn own_name(blob: &BlobId, name: &OsStr) -> OsString {
             random = (now ^ u64::from(std::process::id()) << 40).to_le_bytes();
         }
         hex::encode(random)
-    });
-    format!("{PREFIX}{}-{}-{run}{SUFFIX}", &blob.to_hex()[..CONTENT_DIGITS], digits_of(name)).into()
+    })
+}
+
+/// The part of a temporary name that identifies the content.
+pub fn content_digits(blob: &BlobId) -> String {
+    blob.to_hex()[..CONTENT_DIGITS].to_owned()
+}
+
+/// Whether this is the name of a temporary file of `velo get`.
+pub fn is_temporary(name: &[u8]) -> bool {
+    str::from_utf8(name).is_ok_and(|name| Leftover::parse(name).is_some())
+}
+
+fn name_of_run(blob: &BlobId, name: &OsStr, run: &str) -> OsString {
+    format!("{PREFIX}{}-{}-{run}{SUFFIX}", content_digits(blob), digits_of(name)).into()
 }
 
 fn digits_of(name: &OsStr) -> String {
@@ -62,6 +79,55 @@ pub fn anew<T>(
             make()
         }
         made => made,
+    }
+}
+
+/// A locked file that keeps [`sweep`] from the temporary files of this run, in its directory and below.
+#[derive(Debug)]
+pub struct RunLock {
+    dir: OwnedFd,
+    _file: OwnedFd,
+}
+
+impl RunLock {
+    fn name(run: &str) -> OsString {
+        name_of_run(&BlobId::of(b""), OsStr::new(""), run)
+    }
+
+    /// Creates the file in `dir`.
+    pub fn acquire(dir: BorrowedFd<'_>) -> std::io::Result<Self> {
+        let (dir, name) = (dir.try_clone_to_owned()?, Self::name(own_run()));
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        loop {
+            let file = rustix::fs::openat(&dir, &name, flags, Mode::from_raw_mode(0o644))?;
+            // Without support for locks, the existence of the file protects the run.
+            let _ = rustix::fs::flock(&file, FlockOperation::LockExclusive);
+            // Another run may have swept the file before it was locked.
+            if rustix::fs::statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+                return Ok(Self { dir, _file: file });
+            }
+        }
+    }
+
+    /// Whether a run holds its lock in `dir` or above.
+    fn is_held(dir: BorrowedFd<'_>, run: &str) -> bool {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let (mut above, mut previous) = (std::path::PathBuf::from("."), None);
+        while let Ok(stat) = rustix::fs::statat(dir, &above, AtFlags::empty())
+            && previous.replace(stat).is_none_or(|below| !same_file(&below, &stat))
+        {
+            if let Ok(file) = rustix::fs::openat(dir, above.join(Self::name(run)), flags, Mode::empty()) {
+                return rustix::fs::flock(file, FlockOperation::NonBlockingLockShared).is_err();
+            }
+            above.push("..");
+        }
+        false
+    }
+}
+
+impl Drop for RunLock {
+    fn drop(&mut self) {
+        let _ = rustix::fs::unlinkat(&self.dir, Self::name(own_run()), AtFlags::empty());
     }
 }
 
@@ -99,11 +165,8 @@ pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> 
 }
 
 /// The space that an earlier run has filled for this content. A run that resumes does not need it again.
-pub fn received_bytes(root: BorrowedFd<'_>, path: &[u8], blob: &BlobId) -> u64 {
-    let (parent, name) = beneath::split(path);
-    let dir = beneath::open(root, parent, OFlags::PATH | OFlags::DIRECTORY, Mode::empty());
-    let name = shared_name(blob, OsStr::from_bytes(name));
-    let stat = dir.and_then(|dir| rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW));
+pub fn received_bytes(dir: BorrowedFd<'_>, name: &OsStr, blob: &BlobId) -> u64 {
+    let stat = rustix::fs::statat(dir, shared_name(blob, name), AtFlags::SYMLINK_NOFOLLOW);
     stat.map_or(0, |stat| stat.st_blocks as u64 * 512)
 }
 
@@ -129,9 +192,14 @@ fn is_free(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) -> Result<bo
     if !plain || stat.st_uid != rustix::process::geteuid().as_raw() {
         return Ok(false);
     }
+    lock_named(dir, name, file)
+}
+
+/// Locks a file, and returns whether it still has this name.
+fn lock_named(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) -> Result<bool, Errno> {
     rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive)?;
     // It may have been finished between the opening and the lock.
-    Ok(same_file(&rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?, &stat))
+    Ok(same_file(&rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?, &rustix::fs::fstat(file)?))
 }
 
 fn same_file(a: &Stat, b: &Stat) -> bool {
@@ -141,7 +209,9 @@ fn same_file(a: &Stat, b: &Stat) -> bool {
 /// A temporary file that was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leftover<'a> {
-    content: &'a str,
+    /// See [`content_digits`].
+    pub content: &'a str,
+    run: Option<&'a str>,
     name: &'a str,
     /// Whether the next run can go on with it.
     pub shared: bool,
@@ -152,7 +222,8 @@ impl<'a> Leftover<'a> {
         let mut parts = file_name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split('-');
         let (content, name, run) = (parts.next()?, parts.next()?, parts.next());
         let fits = content.len() == CONTENT_DIGITS && name.len() == NAME_DIGITS && parts.next().is_none();
-        fits.then_some(Self { content, name, shared: run.is_none() })
+        let is_hex = [content, name, run.unwrap_or("")].concat().bytes().all(|byte| byte.is_ascii_hexdigit());
+        (fits && is_hex).then_some(Self { content, run, name, shared: run.is_none() })
     }
 
     /// Whether it was to become this name.
@@ -171,10 +242,14 @@ impl<'a> Leftover<'a> {
 /// # Errors
 /// Where the directory cannot be read. What cannot be removed stays.
 pub fn sweep(dir: BorrowedFd<'_>, is_waste: impl Fn(&Leftover<'_>) -> bool) -> Result<(), Errno> {
+    let mut live_runs = HashMap::new();
     for entry in Dir::read_from(dir)? {
         let entry = entry?;
         let Ok(name) = entry.file_name().to_str() else { continue };
-        if Leftover::parse(name).is_some_and(|leftover| is_waste(&leftover)) {
+        let Some(leftover) = Leftover::parse(name).filter(&is_waste) else { continue };
+        let is_live =
+            |run: &str| *live_runs.entry(run.to_owned()).or_insert_with(|| RunLock::is_held(dir, run));
+        if !leftover.run.is_some_and(is_live) {
             let _ = remove_unused(dir, OsStr::new(name));
         }
     }
@@ -187,8 +262,11 @@ fn remove_unused(dir: BorrowedFd<'_>, name: &OsStr) -> Result<(), Errno> {
     let is_copy = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_nlink == 1;
     // Links are made and renamed at once: one that is found was left.
     if is_copy {
-        let file = rustix::fs::openat(dir, name, flags, Mode::empty())?;
-        if !is_free(dir, name, file.as_fd())? {
+        // A staged file already has the permissions and the owner of the file that it was to replace.
+        let open = |flags| rustix::fs::openat(dir, name, flags, Mode::empty());
+        let file = open(flags).or_else(|_| open(flags - OFlags::RDWR))?;
+        let user = rustix::process::geteuid();
+        if !(user.is_root() || user.as_raw() == stat.st_uid) || !lock_named(dir, name, file.as_fd())? {
             return Ok(());
         }
         return rustix::fs::unlinkat(dir, name, AtFlags::empty());
@@ -242,6 +320,22 @@ mod tests {
         assert_eq!(names(path.path()).len(), 1, "what belongs to another name stays");
         sweep(dir.as_fd(), |leftover| leftover.is_for(b"file") && leftover.holds(&blob)).expect("swept");
         assert!(names(path.path()).is_empty());
+    }
+
+    #[test]
+    fn a_run_lock_protects_staged_files_in_subdirectories() {
+        let top = tempfile::tempdir().expect("a directory");
+        let below = top.path().join("a/b");
+        std::fs::create_dir_all(&below).expect("directories");
+        std::fs::write(below.join(own_name(&BlobId::of(b"x"), OsStr::new("x"))), b"x").expect("a file");
+        let remaining = |path: &std::path::Path| {
+            sweep(open(path).as_fd(), |_| true).expect("swept");
+            names(path).len()
+        };
+        let lock = RunLock::acquire(open(top.path()).as_fd()).expect("locked");
+        assert_eq!((remaining(top.path()), remaining(&below)), (2, 1));
+        drop(lock);
+        assert_eq!((names(top.path()).len(), remaining(&below)), (1, 0));
     }
 
     #[test]

@@ -1,155 +1,153 @@
 //! Writes the entries that differ: this thread makes directories and opens contents, others copy.
 
-use std::ffi::OsStr;
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStrExt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use velo_object::{EntryKind, Tree};
+use velo_object::EntryKind;
 
 use super::content::Contents;
 use super::destination::Destination;
 use super::place::{Placed, Placement, set_mtime};
 use super::plan::threads;
-use crate::beneath;
+use super::repair::Damaged;
+use super::selection::Selection;
+use super::staging::Slot;
+use super::update::Replacement;
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
 /// Placements that wait for a thread; each may hold two open files.
 const QUEUE: usize = 128;
 
-/// What was written.
-#[derive(Debug, Clone, Copy, Default)]
+/// The result of writing some entries.
+#[derive(Debug, Default)]
 pub struct Written {
-    /// Files and links of their own.
-    pub entries: u64,
     /// Hard links to the store.
     pub linked: u64,
-    /// Bytes of their contents.
-    pub bytes: u64,
+    pub linked_bytes: u64,
+    /// The entries that wait for their final names, each with [`Slot::dir_bytes`].
+    pub staged: Vec<(usize, usize)>,
+    /// The entries whose content is damaged or gone, in order.
+    pub unreadable: Vec<usize>,
 }
 
-struct Shared<'a> {
-    queue: Mutex<Receiver<Placement>>,
-    failed: AtomicBool,
-    error: Mutex<Option<anyhow::Error>>,
-    done: AtomicU64,
-    linked: AtomicU64,
-    entries: AtomicU64,
-    interrupt: &'a Interrupt,
+/// The settings for writing entries.
+pub struct Writer<'a> {
+    pub selection: &'a Selection<'a>,
+    pub link: bool,
+    pub replacement: Replacement,
+    pub interrupt: &'a Interrupt,
 }
 
-/// Writes the entries with these indexes.
-pub fn write(
-    tree: &Tree<Vec<u8>>,
-    indexes: &[usize],
-    contents: &mut Contents<'_, '_>,
-    destination: &mut Destination,
-    link: bool,
-    interrupt: &Interrupt,
-    progress: &mut Progress,
-) -> anyhow::Result<Written> {
-    let (send, receive) = sync_channel(QUEUE);
-    let shared = Shared {
-        queue: Mutex::new(receive),
-        failed: AtomicBool::new(false),
-        error: Mutex::new(None),
-        done: AtomicU64::new(0),
-        linked: AtomicU64::new(0),
-        entries: AtomicU64::new(0),
-        interrupt,
-    };
-    let fed = std::thread::scope(|scope| {
-        let spawn = |_| scope.spawn(|| shared.work());
-        let workers: Vec<_> = (0..threads().min(indexes.len())).map(spawn).collect();
-        // The sender goes when this block ends: then the threads end too.
-        let send = send;
-        for &index in indexes {
-            interrupt.check()?;
-            if shared.failed.load(Ordering::Relaxed) {
-                break;
-            }
-            progress.set(shared.done.load(Ordering::Relaxed), "");
-            let entry = tree.entry(index);
-            if entry.kind == EntryKind::Directory {
-                let dir = destination.directory(entry.path)?;
-                set_mtime(dir.as_fd(), entry.mtime_ns)?;
-                shared.entries.fetch_add(1, Ordering::Relaxed);
-                continue;
-            }
-            let (parent, name) = beneath::split(entry.path);
-            let placement = Placement {
-                content: contents.find(&entry)?,
-                dir: destination.directory(parent)?,
-                name: OsStr::from_bytes(name).to_owned(),
-                shown: destination.show(entry.path),
-                kind: entry.kind,
-                blob: entry.blob,
-                mtime_ns: entry.mtime_ns,
-                readers: entry.readers,
-                link,
-            };
-            if send.send(placement).is_err() {
-                break; // no thread is left: the error below says why
-            }
+struct Shared {
+    queue: Mutex<Receiver<(usize, Placement)>>,
+    error: OnceLock<anyhow::Error>,
+    done_bytes: AtomicU64,
+    written: Mutex<Written>,
+}
+
+impl Shared {
+    fn fail(&self, index: usize, error: anyhow::Error) {
+        if error.is::<Damaged>() {
+            self.written.lock().unwrap_or_else(PoisonError::into_inner).unreadable.push(index);
+        } else {
+            self.error.get_or_init(|| error);
         }
-        drop(send);
-        let mut pause = Duration::from_micros(200);
-        while !workers.iter().all(|worker| worker.is_finished()) {
-            progress.set(shared.done.load(Ordering::Relaxed), "");
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(50));
-        }
-        anyhow::Ok(())
-    });
-    if let Some(error) = shared.error.into_inner().unwrap_or_else(PoisonError::into_inner) {
-        return Err(error);
     }
-    fed?;
-    interrupt.check()?;
-    let bytes = shared.done.into_inner();
-    progress.set(bytes, "");
-    Ok(Written { entries: shared.entries.into_inner(), linked: shared.linked.into_inner(), bytes })
 }
 
-impl Shared<'_> {
-    fn work(&self) {
+impl Writer<'_> {
+    /// Writes the entries with these indexes.
+    pub fn write(
+        &self,
+        indexes: &[usize],
+        contents: &mut Contents<'_, '_>,
+        destination: &mut Destination,
+        progress: &mut Progress,
+    ) -> anyhow::Result<Written> {
+        let (send, receive) = sync_channel(QUEUE);
+        let (error, done_bytes, written) = Default::default();
+        let shared = Shared { queue: Mutex::new(receive), error, done_bytes, written };
+        let (is_staged, mut staged) = (self.replacement == Replacement::Together, Vec::new());
+        let threads = if self.replacement == Replacement::OneAtATime { 1 } else { threads() };
+        let fed = std::thread::scope(|scope| {
+            let spawn = |_| scope.spawn(|| self.work(&shared));
+            let workers: Vec<_> = (0..threads.min(indexes.len())).map(spawn).collect();
+            // The threads end when this block drops the sender.
+            let send = send;
+            for &index in indexes.iter().take_while(|_| shared.error.get().is_none()) {
+                self.interrupt.check()?;
+                progress.set(shared.done_bytes.load(Ordering::Relaxed), "");
+                let entry = self.selection.entry(index);
+                let Slot { dir, name, dir_bytes } = Slot::of(destination, entry.path, is_staged)?;
+                staged.extend(is_staged.then_some((index, dir_bytes)));
+                if entry.kind == EntryKind::Directory {
+                    if !is_staged {
+                        set_mtime(destination.directory(entry.path)?.as_fd(), entry.mtime_ns)?;
+                    }
+                    continue;
+                }
+                let placement = contents.find_local(&entry).map(|content| Placement {
+                    content,
+                    dir,
+                    name,
+                    shown: destination.show(entry.path),
+                    kind: entry.kind,
+                    blob: entry.blob,
+                    mtime_ns: entry.mtime_ns,
+                    readers: entry.readers,
+                    link: self.link,
+                });
+                match placement {
+                    Ok(placement) => send.send((index, placement))?,
+                    Err(error) => shared.fail(index, error),
+                }
+            }
+            drop(send);
+            let mut pause = Duration::from_micros(200);
+            while !workers.iter().all(|worker| worker.is_finished()) {
+                progress.set(shared.done_bytes.load(Ordering::Relaxed), "");
+                std::thread::sleep(pause);
+                pause = (pause * 2).min(Duration::from_millis(50));
+            }
+            anyhow::Ok(())
+        });
+        shared.error.into_inner().map_or(fed, Err)?;
+        self.interrupt.check()?;
+        progress.set(shared.done_bytes.into_inner(), "");
+        let mut written = shared.written.into_inner().unwrap_or_else(PoisonError::into_inner);
+        written.unreadable.sort_unstable();
+        staged.retain(|(index, _)| written.unreadable.binary_search(index).is_err());
+        Ok(Written { staged, ..written })
+    }
+
+    fn work(&self, shared: &Shared) {
         loop {
-            let next = self.queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
-            let Ok(placement) = next else { return };
-            if self.failed.load(Ordering::Relaxed) || self.interrupt.is_set() {
+            let next = shared.queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
+            let Ok((index, placement)) = next else { return };
+            if shared.error.get().is_some() || self.interrupt.is_set() {
                 continue; // empties the queue, so that the feeding thread is not held up
             }
-            match placement.run(self.interrupt, |bytes| {
-                self.done.fetch_add(bytes, Ordering::Relaxed);
-            }) {
-                Ok(Placed::Written) => {
-                    self.entries.fetch_add(1, Ordering::Relaxed);
-                }
+            let step = |bytes| _ = shared.done_bytes.fetch_add(bytes, Ordering::Relaxed);
+            let placed = match self.replacement {
+                Replacement::Together => placement.stage(self.interrupt, step),
+                _ => placement.run(self.interrupt, step),
+            };
+            match placed {
+                Ok(Placed::Written) => {}
                 Ok(Placed::Linked) => {
-                    self.linked.fetch_add(1, Ordering::Relaxed);
+                    step(placement.content.size_bytes);
+                    let mut written = shared.written.lock().unwrap_or_else(PoisonError::into_inner);
+                    written.linked += 1;
+                    written.linked_bytes += placement.content.size_bytes;
                 }
-                Err(error) => {
-                    self.failed.store(true, Ordering::Relaxed);
-                    self.error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
-                }
+                Err(error) => shared.fail(index, error),
             }
         }
     }
-}
-
-/// One placement by itself, on this thread.
-pub fn write_one(
-    placement: &Placement,
-    interrupt: &Interrupt,
-    progress: &mut Progress,
-) -> anyhow::Result<Written> {
-    let placed = placement.run(interrupt, |bytes| progress.add(bytes))?;
-    let linked = u64::from(placed == Placed::Linked);
-    Ok(Written { entries: 1 - linked, linked, bytes: placement.content.size_bytes })
 }
 
 #[cfg(test)]

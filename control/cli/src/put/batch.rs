@@ -1,12 +1,14 @@
 //! Divides what was found into messages for velod, and reads the smallest files beside that.
 
 use std::fs::File;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::Context as _;
-use velo_object::PACKED_FILE_BYTES;
+use velo_object::{BlobId, PACKED_FILE_BYTES};
 
-use super::walk::{Found, Kind, Root, Stamp};
+use super::is_unchanged;
+use super::walk::{Found, Kind, Root};
 
 /// The most files in one message with descriptors.
 const FILES: usize = velo_socket::MAX_DESCRIPTORS;
@@ -66,7 +68,7 @@ fn read_file(root: &Root, found: &Found) -> anyhow::Result<Vec<u8>> {
     let (file, mut content) = (File::from(fd), vec![0; found.size_bytes as usize]);
     let read = file.read_exact_at(&mut content, 0);
     let context = || format!("cannot read {}", root.show(&found.path));
-    if Stamp::of(&rustix::fs::fstat(&file).with_context(context)?) != before {
+    if !is_unchanged(file.as_fd(), before, || BlobId::of(&content)).with_context(context)? {
         return Err(root.changed(found));
     }
     read.with_context(context)?;

@@ -7,18 +7,21 @@ mod walk;
 use std::fs::{File, Metadata};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt as _, PermissionsExt};
 use std::path::Path;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use rustix::fs::FileType;
+use velo_control::client::PathFilter;
+use velo_files::Version;
 use velo_files::cores::{Buffers, in_order};
 use velo_object::tree::path_text;
-use velo_object::{EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES, Readers, TreeBuilder};
+use velo_object::{BlobId, EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES, Readers, TreeBuilder};
 use velo_socket::{Client, ClientError, ErrorCode, Ingested, PutId};
 
+use crate::exit::Failure;
 use crate::get::{is_elsewhere, threads};
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
@@ -56,6 +59,8 @@ pub struct Summary {
     pub copied: u64,
     /// Who may read the file, or enter the directory. The id does not say it.
     pub readers: Readers,
+    /// Whether it has Python bytecode that is invalid without the modification times, which were dropped.
+    pub needs_mtimes: bool,
 }
 
 impl Summary {
@@ -69,6 +74,7 @@ impl Summary {
             first_outside: None,
             in_place_bytes: 0,
             copied: 0,
+            needs_mtimes: false,
             readers: Readers::Everybody,
         }
     }
@@ -92,8 +98,10 @@ impl Summary {
 }
 
 /// What of a directory is put.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Options {
+    /// The files to put.
+    pub filter: PathFilter,
     /// Modification times are part of the tree.
     pub mtimes: bool,
     /// What links point to is put in their place.
@@ -146,7 +154,7 @@ fn whole(
 ) -> anyhow::Result<Summary> {
     if metadata.is_dir() {
         return Directory {
-            root: &Root::open(path, options.follow_links)?,
+            root: &Root::open(path, options.follow_links)?.filtered(options.filter),
             put: velod.put_begin()?,
             velod,
             mtimes: options.mtimes,
@@ -159,6 +167,12 @@ fn whole(
     }
     if !metadata.is_file() {
         bail!("{} is neither a file nor a directory, so it cannot be put", path.display());
+    }
+    if !options.filter.is_empty() {
+        return Err(Failure::usage(format!(
+            "{} is a single file: omit --include and --exclude",
+            path.display()
+        )));
     }
     put_file(velod, path, options.in_place, progress)
 }
@@ -179,8 +193,9 @@ fn put_file(
     let put = velod.put_begin()?;
     let batch = Descriptors { put, files: &[file.as_fd()], bytes: before.st_size as u64, in_place };
     let done = one(batch.ingest(velod, 0, progress)?)?;
-    let after = rustix::fs::fstat(&file).with_context(context)?;
-    if Stamp::of(&before) != Stamp::of(&after) || done.size_bytes != before.st_size as u64 {
+    if !is_unchanged(file.as_fd(), Stamp::of(&before), || done.blob).with_context(context)?
+        || done.size_bytes != before.st_size as u64
+    {
         bail!("{} changed while it was read: put it again when no program is writing to it", path.display());
     }
     progress.add(done.size_bytes);
@@ -190,6 +205,26 @@ fn put_file(
         summary.count_in_place(velod, &[done])?;
     }
     Ok(summary)
+}
+
+/// Whether a file kept its content while it was read. `read` returns the id of the bytes that were read.
+///
+/// A new hard link changes only the ctime. So does a writer that restores the mtime, so the hash decides.
+fn is_unchanged(file: BorrowedFd<'_>, before: Stamp, read: impl FnOnce() -> BlobId) -> anyhow::Result<bool> {
+    let after = Stamp::of(&rustix::fs::fstat(file)?);
+    if after == before || !after.has_size_and_mtime_of(&before) {
+        return Ok(after == before);
+    }
+    Ok(Version::hashed(file.try_clone_to_owned()?.into(), threads(), &|_| true)?.named().blob == read())
+}
+
+/// Whether Python validates this file by the modification time of its source: its flags are 0 (PEP 552).
+fn is_timestamp_bytecode(root: &Root, found: &Found) -> bool {
+    let mut header = [0; 8];
+    found.path.ends_with(b".pyc")
+        && crate::beneath::split(&found.path).0.ends_with(b"__pycache__")
+        && root.open_file(found).is_ok_and(|(fd, _)| File::from(fd).read_exact_at(&mut header, 0).is_ok())
+        && header.ends_with(b"\r\n\0\0\0\0")
 }
 
 /// Files for velod to read.
@@ -293,8 +328,7 @@ impl Directory<'_> {
         self.progress.total(bytes);
 
         let mut builder = TreeBuilder::new();
-        let mut summary =
-            Summary::of(ObjectId { kind: ObjectKind::Tree, blob: velo_object::BlobId::of(b"") });
+        let mut summary = Summary::of(ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"") });
         let (root, batches) = (self.root, batch::divide(&found));
         let read = |_: &mut [u8], at: u64| match batches[at as usize] {
             batch @ Batch::Contents(some) => batch::read(root, some).map(|contents| (batch, contents)),
@@ -308,6 +342,7 @@ impl Directory<'_> {
             };
             self.note(some, &done, &mut builder, &mut summary)
         })?;
+        summary.needs_mtimes = !self.mtimes && found.iter().any(|found| is_timestamp_bytecode(root, found));
         drop(found);
         let packs: Vec<Named> = self.velod.put_packs(self.put)?.into_iter().map(named).collect();
         let tree = builder.finish(&packs)?;
@@ -346,8 +381,9 @@ impl Directory<'_> {
         let batch = Descriptors { put: self.put, files: &descriptors, bytes, in_place: self.in_place };
         let done = batch.ingest(self.velod, before, self.progress)?;
         for ((found, (fd, before)), done) in with_content(found).zip(&opened).zip(&done) {
-            let after = rustix::fs::fstat(fd).with_context(|| self.root.show(&found.path))?;
-            if Stamp::of(&after) != *before || done.size_bytes != found.size_bytes {
+            let unchanged = is_unchanged(fd.as_fd(), *before, || done.blob);
+            if !unchanged.with_context(|| self.root.show(&found.path))? || done.size_bytes != found.size_bytes
+            {
                 return Err(self.root.changed(found));
             }
         }
@@ -412,4 +448,24 @@ fn one(done: Vec<Ingested>) -> anyhow::Result<Ingested> {
 
 fn named(done: Ingested) -> Named {
     Named { blob: done.blob, size_bytes: done.size_bytes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_hard_link_is_no_change_but_a_write_with_a_restored_mtime_is() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        std::fs::write(&path, b"old").unwrap();
+        let file = File::open(&path).unwrap();
+        let (before, metadata) = (Stamp::of(&rustix::fs::fstat(&file).unwrap()), file.metadata().unwrap());
+        assert!(velo_files::stamp::settle(&velo_files::stamp::Stamp::of(&metadata)));
+        std::fs::hard_link(&path, dir.path().join("link")).unwrap();
+        assert!(is_unchanged(file.as_fd(), before, || BlobId::of(b"old")).unwrap());
+        std::fs::write(&path, b"new").unwrap();
+        file.set_modified(metadata.modified().unwrap()).unwrap();
+        assert!(!is_unchanged(file.as_fd(), before, || BlobId::of(b"old")).unwrap());
+    }
 }

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
+use velo_control::client::PathFilter;
 use velo_files::cores::{Buffers, in_order};
 use velo_object::tree::{MAX_ENTRIES, check_path, path_text};
 use velo_object::{Readers, TreeError, path_order};
 
 use crate::beneath;
-use crate::get::threads;
+use crate::exit::Failure;
+use crate::get::{is_temporary, threads};
 use crate::interrupt::Interrupt;
 
 /// What stands at a path.
@@ -51,6 +53,7 @@ pub struct Root {
     fd: OwnedFd,
     /// What links point to stands in their place.
     follow: bool,
+    filter: PathFilter,
 }
 
 /// A directory that is still to be read.
@@ -70,6 +73,11 @@ pub struct Stamp {
 }
 
 impl Stamp {
+    /// Whether the two differ at most in their ctime.
+    pub fn has_size_and_mtime_of(&self, other: &Self) -> bool {
+        (self.size, self.mtime) == (other.size, other.mtime)
+    }
+
     /// Of an open file.
     pub fn of(stat: &Stat) -> Self {
         Self {
@@ -111,7 +119,12 @@ impl Root {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = rustix::fs::open(path, flags, Mode::empty())
             .with_context(|| format!("cannot open {}", path.display()))?;
-        Ok(Self { path: path.to_owned(), fd, follow })
+        Ok(Self { path: path.to_owned(), fd, follow, filter: PathFilter::default() })
+    }
+
+    /// Restricts the walk to the entries that `filter` selects.
+    pub fn filtered(self, filter: PathFilter) -> Self {
+        Self { filter, ..self }
     }
 
     /// How `path` below this root is shown to the user.
@@ -140,6 +153,10 @@ impl Root {
             })?;
             level = next;
         }
+        if found.is_empty() && !self.filter.is_empty() {
+            let path = self.path.display();
+            return Err(Failure::not_found(format!("no file in {path} matches --include and --exclude")));
+        }
         // It merges the sorted runs.
         found.sort_by(|a: &Found, b| path_order(&a.path, &b.path));
         Ok(found)
@@ -161,20 +178,26 @@ impl Root {
         for entry in Dir::read_from(&dir).with_context(unreadable)? {
             let entry = entry.with_context(unreadable)?;
             let name = entry.file_name();
-            if matches!(name.to_bytes(), b"." | b"..") {
+            if matches!(name.to_bytes(), b"." | b"..") || is_temporary(name.to_bytes()) {
                 continue;
             }
             let separator: &[u8] = if path.is_empty() { b"" } else { b"/" };
             let child = [path, separator, name.to_bytes()].concat();
+            if self.filter.excludes(&child, false) {
+                continue;
+            }
             check_path(&child).with_context(|| self.show(&child))?;
             let stat = self.look(dir.as_fd(), name, &child)?;
-            let kind = self.kind(&child, &stat)?;
-            let is_directory = kind == Kind::Directory;
+            let is_directory = FileType::from_raw_mode(stat.st_mode).is_dir();
             // Whoever cannot list or enter a directory does not read what is in it.
             let readers = (*readers).min(Readers::of(stat.st_mode, if is_directory { 5 } else { 4 }));
-            if is_directory {
+            if is_directory && !self.filter.excludes(&child, true) {
                 below.push(Open { path: child.clone(), readers, above: above.clone() });
             }
+            if !self.filter.matches(&child, is_directory) {
+                continue;
+            }
+            let kind = self.kind(&child, &stat)?;
             let size_bytes = if is_directory { 0 } else { stat.st_size.max(0) as u64 };
             found.push(Found { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
         }

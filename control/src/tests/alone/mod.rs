@@ -247,7 +247,7 @@ async fn an_import_brings_a_file_by_its_url() {
     let (places, jobs) = (Places::default(), ground.deliveries(&[]));
     let imports =
         Imports::new(ground.cluster(), ground.holder(), jobs, places, String::new(), &Default::default());
-    let import = Arc::new(imports).import(Source { url: format!("{url}/file"), hub });
+    let import = Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
     until("it has ended", || import.ended().is_some()).await;
     assert_eq!(import.ended().expect("it has").expect("it came"), blob(b"weights"));
     assert!(lock(&ground.velod.state).blobs.contains_key(&BlobId::of(b"weights")));

@@ -1,0 +1,226 @@
+//! Plans the update of a directory: selects the entries, compares them, and checks conflicts and space.
+
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Instant;
+
+use rustix::process::{Resource, getrlimit};
+use velo_object::tree::path_text;
+use velo_object::{EntryKind, ObjectId, Tree};
+use velo_socket::Client;
+
+use super::content::{Brought, Contents};
+use super::destination::Closed;
+use super::selection::Selection;
+use super::staging::Slot;
+use super::survey::{Found, Survey};
+use super::update::{Plan, Replacement, Update};
+use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
+use super::{absent, fetch, fits, folding, forget, is_elsewhere, naming, plan, special, temporary};
+use crate::exit::Failure;
+use crate::{beneath, readers};
+
+/// The limit for received files that wait for their final names. velod holds at most 4,096 of them.
+const MAX_STAGED_SINKS: u64 = 4000;
+
+impl Get<'_> {
+    pub(super) fn tree(
+        &mut self,
+        velod: &mut Client,
+        id: ObjectId,
+        dest: &Path,
+        request: &Request,
+    ) -> anyhow::Result<Summary> {
+        let begun = Instant::now();
+        let mut traffic = Traffic::default();
+        let mut fetched = absent(velod, [id.blob])?;
+        if !fetched.is_empty() {
+            self.progress.phase("finding");
+            traffic = fetch(self.node, &[id], true, self.limits, self.progress)?;
+        }
+        let mut brought = Brought::to(self.node, self.limits);
+        let tree = self.repairing(request, |_| brought.table(velod, id))?;
+        if self.options.keep == Keep::Nothing {
+            fetched.extend(absent(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))?);
+        }
+        let mut summary = match tree.find(request.filter.path.as_bytes()).filter(|entry| entry.has_content())
+        {
+            Some(entry) if special::is_special(dest) && entry.kind != EntryKind::Symlink => {
+                request.check_for_file()?;
+                let open = || Contents::of(velod, &mut brought, &tree, Default::default()).find(&entry);
+                Summary { id: id.to_string(), ..self.stream(entry.blob, dest, request, open)? }
+            }
+            _ if special::is_special(dest) => {
+                let dest = dest.display();
+                return Err(Failure::usage(format!(
+                    "`{dest}` takes one regular file: select it with --path"
+                )));
+            }
+            Some(entry) => {
+                request.check_for_file()?;
+                let own_name = std::ffi::OsStr::from_bytes(beneath::split(entry.path).1);
+                let dest = if naming::is_folder(dest) { dest.join(own_name) } else { dest.to_owned() };
+                let dest = if entry.kind == EntryKind::Symlink { dest } else { special::behind_links(&dest) };
+                let (parent, name) = naming::split(&dest)?;
+                let selection = Selection::new(&tree, &request.filter, Some(name.as_bytes()))?;
+                self.directory(velod, id, &selection, parent, request, begun)?
+            }
+            None => {
+                let selection = Selection::new(&tree, &request.filter, None)?;
+                self.directory(velod, id, &selection, dest, request, begun)?
+            }
+        };
+        if self.options.keep == Keep::Nothing {
+            fetched.extend(brought.again());
+            forget(velod, fetched);
+        } else if !request.dry_run {
+            // The destination is complete, whatever the result.
+            let _ = self.index_packs(velod, id, &tree);
+        }
+        summary.traffic.join(&traffic);
+        Ok(summary)
+    }
+
+    /// Makes the contents of packs that were fetched as plain blobs available by their own ids. Only a job for
+    /// the tree does that.
+    fn index_packs(&mut self, velod: &mut Client, id: ObjectId, tree: &Tree<Vec<u8>>) -> anyhow::Result<()> {
+        let samples = tree.packed().filter(|packed| packed.offset_bytes == 0).map(|packed| packed.entry.blob);
+        if !fetch::all_here(velod, samples)? && fetch::tree_is_here(velod, tree)? {
+            fetch(self.node, &[id], false, self.limits, self.progress)?;
+        }
+        Ok(())
+    }
+
+    fn directory(
+        &mut self,
+        velod: &mut Client,
+        id: ObjectId,
+        selection: &Selection<'_>,
+        dest: &Path,
+        request: &Request,
+        begun: Instant,
+    ) -> anyhow::Result<Summary> {
+        let mut indexes: Vec<usize> = (0..selection.len()).collect();
+        if request.dry_run && !dest.exists() {
+            return Ok(summary(id, selection, &indexes, &Survey::default(), request));
+        }
+        let mut destination =
+            Destination::open_for(dest, readers::recall(velod, id)?, Closed::of(selection))?;
+        let ignores_case = !request.dry_run && folding::check(selection, &destination)?;
+        let keep = self.keep_at(&destination);
+        let was_empty = plan::is_empty(destination.fd())?;
+        let (mut survey, mut stale) = (Survey::default(), Vec::new());
+        if !was_empty {
+            self.progress.phase("comparing");
+            survey = Survey::of(self.node, selection, &destination, request, ignores_case)?;
+            let mut comparison = plan::Comparison::new(velod, request);
+            indexes =
+                comparison.differing(selection, destination.fd(), self.limits.interrupt, self.progress)?;
+            stale = comparison.stale;
+        }
+        let mut summary = summary(id, selection, &indexes, &survey, request);
+        if request.dry_run {
+            return Ok(summary);
+        }
+        self.discard(&stale, request)?;
+        if !was_empty {
+            plan::remove_leftovers(selection, destination.fd(), keep.is_direct());
+        }
+        let has_space = self.check_space(velod, selection, &indexes, &mut destination)?;
+        let replacement = match survey.is_update {
+            true => self.replacement(selection, &indexes, keep, has_space),
+            false => Replacement::NewDestination,
+        };
+        if !was_empty {
+            let deleted = survey.extra.iter().filter(|_| request.delete);
+            let deleted = deleted.chain(&survey.obstacles).chain(&survey.displaced).map(|found| &*found.path);
+            let replaced = indexes.iter().map(|&index| selection.entry(index).path);
+            self.save_pinned(velod, &destination, replaced.chain(deleted))?;
+        }
+        let plan = Plan { id, selection, indexes: &indexes, survey: &survey, request, keep, replacement };
+        let result = Update::new(self, velod, &mut destination, plan).run(&mut summary, begun);
+        if !was_empty {
+            plan::remove_leftovers(selection, destination.fd(), result.is_err());
+        }
+        result.map(|()| summary)
+    }
+
+    fn replacement(
+        &self,
+        selection: &Selection<'_>,
+        indexes: &[usize],
+        keep: Keep,
+        has_space: bool,
+    ) -> Replacement {
+        let sinks = indexes.iter().filter(|&&index| keep.is_large(&selection.entry(index))).count() as u64;
+        // A received file keeps three descriptors open.
+        let max_sinks = getrlimit(Resource::Nofile).current.map_or(u64::MAX, |files| files / 5);
+        let (replacement, reason) = if !has_space {
+            (Replacement::OneAtATime, "the destination has no space for both versions")
+        } else if keep.is_direct() && sinks > max_sinks.min(MAX_STAGED_SINKS) {
+            (Replacement::InBatches, "too many large files differ")
+        } else {
+            return Replacement::Together;
+        };
+        self.node.output.note(format!("{reason}, so files are replaced as they arrive"));
+        replacement
+    }
+
+    /// Whether the new files fit beside the old ones. Without `--force` it is an error if they do not.
+    fn check_space(
+        &self,
+        velod: &mut Client,
+        selection: &Selection<'_>,
+        indexes: &[usize],
+        destination: &mut Destination,
+    ) -> anyhow::Result<bool> {
+        let free = destination.free_bytes()?;
+        if indexes.is_empty() || selection.bytes_of(indexes).saturating_add(SPARE_BYTES) <= free {
+            return Ok(true);
+        }
+        // Holes, shared extents and the data of an earlier run need no space.
+        let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
+        let mut needed = SPARE_BYTES;
+        for entry in indexes.iter().map(|&index| selection.entry(index)) {
+            if entry.is_packed() {
+                needed = needed.saturating_add(entry.size_bytes);
+            } else if entry.has_content() && !shared {
+                let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_elsewhere(stat));
+                let stored = stat.map_or(entry.size_bytes, |stat| stat.stored_bytes.min(entry.size_bytes));
+                let Slot { dir, name, .. } = Slot::of(destination, entry.path, true)?;
+                let received = temporary::received_bytes(dir.as_fd(), &name, &entry.blob);
+                needed = needed.saturating_add(stored.saturating_sub(received));
+            }
+        }
+        if !self.options.force {
+            fits(needed, free, &destination.show(b""))?;
+        }
+        Ok(needed <= free)
+    }
+}
+
+/// The result of writing the entries `indexes`.
+fn summary(
+    id: ObjectId,
+    selection: &Selection<'_>,
+    indexes: &[usize],
+    survey: &Survey,
+    request: &Request,
+) -> Summary {
+    let others = survey.obstacles.iter().chain(&survey.extra).map(Found::text).collect();
+    let (deleted_paths, extra_paths) =
+        if request.delete { (others, Vec::new()) } else { (Vec::new(), others) };
+    let paths = indexes.iter().map(|&index| path_text(selection.entry(index).path));
+    Summary {
+        entries: selection.len() as u64,
+        bytes: selection.total_bytes(),
+        written_entries: indexes.len() as u64,
+        written_bytes: selection.bytes_of(indexes),
+        unchanged_entries: (selection.len() - indexes.len()) as u64,
+        would_write: request.dry_run.then(|| paths.collect()),
+        deleted_paths,
+        extra_paths,
+        ..Summary::of(id)
+    }
+}

@@ -1,0 +1,328 @@
+//! Carries out the planned update of a directory: fetches the content, writes it, and replaces the old files.
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use velo_object::tree::path_text;
+use velo_object::{BlobId, Entry, ObjectId, ObjectKind};
+use velo_socket::Client;
+
+use super::content::{Brought, Contents};
+use super::direct::{Job, are_here};
+use super::fetch::{self, Outcome};
+use super::place::Content;
+use super::repair::{Damaged, MAX_REPAIRS};
+use super::selection::Selection;
+use super::staging::{Slot, Staging};
+use super::survey::{Found, Survey};
+use super::write::Writer;
+use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, absent, forget, list_paths};
+
+/// The limit for descriptors in one job, below that of the socket.
+const MAX_SINKS: usize = 200;
+/// The limit of `POST /v1/pull` for ids.
+const MAX_ROOTS: usize = 1024;
+/// The wait of further jobs after one has waited in vain for the full time.
+const SHORT_WAIT: Duration = Duration::from_secs(3);
+
+/// The moment at which files get their final names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replacement {
+    /// As they arrive. Unavailable files do not stop the others.
+    NewDestination,
+    /// After all are complete.
+    Together,
+    /// As they arrive.
+    InBatches,
+    /// Each before the next one is begun, which needs the least space.
+    OneAtATime,
+}
+
+/// The decisions that precede the first write.
+#[derive(Debug, Clone, Copy)]
+pub struct Plan<'a> {
+    pub id: ObjectId,
+    pub selection: &'a Selection<'a>,
+    /// The entries to write.
+    pub indexes: &'a [usize],
+    pub survey: &'a Survey,
+    pub request: &'a Request,
+    pub keep: Keep,
+    pub replacement: Replacement,
+}
+
+/// An update in progress.
+pub struct Update<'a, 'g> {
+    get: &'a mut Get<'g>,
+    velod: &'a mut Client,
+    destination: &'a mut Destination,
+    plan: Plan<'a>,
+    staging: Option<Staging>,
+    /// Received files from which entries with equal content are copied.
+    received: HashMap<BlobId, Content>,
+    /// The entries that no node could supply.
+    unavailable: Vec<usize>,
+    /// The error of the first job that waited in vain.
+    stall: Option<anyhow::Error>,
+    traffic: Traffic,
+}
+
+impl<'a, 'g> Update<'a, 'g> {
+    pub fn new(
+        get: &'a mut Get<'g>,
+        velod: &'a mut Client,
+        destination: &'a mut Destination,
+        plan: Plan<'a>,
+    ) -> Self {
+        let is_staged = plan.replacement == Replacement::Together && !plan.indexes.is_empty();
+        let staging = is_staged.then(|| Staging::begin(destination));
+        let (received, unavailable, traffic) = Default::default();
+        Self { get, velod, destination, plan, staging, received, unavailable, stall: None, traffic }
+    }
+
+    pub fn run(mut self, summary: &mut Summary, begun: Instant) -> anyhow::Result<()> {
+        let Plan { selection, indexes, survey, request, keep, .. } = self.plan;
+        if keep.is_in_place() {
+            self.get.keep_unchanged(self.velod, selection, indexes, self.destination)?;
+        }
+        let large = selection.iter().filter(|entry| entry.has_content() && !entry.is_packed());
+        let large = distinct(large.map(|entry| entry.blob));
+        self.get.keep_copies(self.velod, large.iter().copied())?;
+        if keep != Keep::Nothing {
+            self.traffic = self.get.make(self.velod, large, self.destination.path())?;
+        }
+        if self.staging.is_none() {
+            self.delete(&survey.obstacles)?;
+        }
+        let copied = self.transfer()?;
+        summary.transfer_seconds = begun.elapsed().as_secs_f64();
+        self.copy(copied, summary)?;
+        self.check_available()?;
+
+        if let Some(staging) = &self.staging {
+            // This comes last, because a file with another owner or mode cannot be resumed.
+            staging.sinks.iter().try_for_each(|(_, sink)| sink.seal().map(drop))?;
+            self.delete(&survey.obstacles)?;
+            staging.commit(selection, self.destination)?;
+        }
+        let deleted = if request.delete { self.delete(&survey.extra) } else { Ok(()) };
+        if keep.is_in_place() && survey.is_update {
+            let sinks = self.staging.iter().flat_map(|staging| &staging.sinks);
+            self.get.keep(self.velod, &sinks.map(|(_, sink)| sink.whole()).collect::<Vec<_>>());
+            // A replaced file may have been the node's copy of an unchanged one.
+            self.get.keep_unchanged(self.velod, selection, indexes, self.destination)?;
+        }
+        summary.traffic = self.traffic;
+        deleted
+    }
+
+    fn delete(&self, entries: &[Found]) -> anyhow::Result<()> {
+        entries.iter().try_for_each(|found| found.delete(self.destination))
+    }
+
+    /// Fetches large files into the destination and the rest into the store. Returns the entries to copy.
+    fn transfer(&mut self) -> anyhow::Result<Vec<usize>> {
+        let Plan { id, selection, indexes, keep, replacement, .. } = self.plan;
+        self.get.progress.phase("getting");
+        let (mut sunk, mut direct, mut copied) = (HashSet::new(), Vec::new(), Vec::new());
+        for &index in indexes {
+            let entry = selection.entry(index);
+            let is_direct = keep.is_large(&entry)
+                && keep.writes_directly(self.velod.stat_one(entry.blob)?.as_ref())
+                && sunk.insert(entry.blob);
+            if is_direct { direct.push(index) } else { copied.push(index) }
+        }
+        // Nodes that get the same tree find each other by its id. A job for the tree would copy the staged
+        // files of earlier jobs into the store.
+        let as_tree = keep != Keep::Nothing
+            && selection.is_whole_tree()
+            && (self.staging.is_none() || direct.len() <= MAX_SINKS);
+        if !as_tree {
+            let kept: Vec<usize> =
+                if keep == Keep::Nothing { copied.clone() } else { (0..selection.len()).collect() };
+            self.fetch_blobs(
+                self.containers(&kept).into_iter().flatten().filter(|blob| !sunk.contains(blob)),
+            )?;
+        } else if direct.is_empty() && !fetch::tree_is_here(self.velod, selection.tree)? {
+            self.fetch(&[id])?;
+        }
+        let duplicates: HashSet<BlobId> = copied
+            .iter()
+            .map(|&index| selection.entry(index).blob)
+            .filter(|blob| sunk.contains(blob))
+            .collect();
+        let batch_size = if replacement == Replacement::OneAtATime { 1 } else { MAX_SINKS };
+        let mut batches = direct.chunks(batch_size).peekable();
+        while let Some(batch) = batches.next() {
+            self.receive(batch, as_tree && batches.peek().is_none(), &duplicates)?;
+            if self.staging.is_none() && replacement != Replacement::NewDestination {
+                self.check_available()?;
+            }
+        }
+        Ok(copied)
+    }
+
+    /// Has velod write these entries. `with_tree`: the same job fetches the rest of the tree.
+    fn receive(
+        &mut self,
+        indexes: &[usize],
+        with_tree: bool,
+        duplicates: &HashSet<BlobId>,
+    ) -> anyhow::Result<()> {
+        let Plan { id, selection, request, keep, .. } = self.plan;
+        let (node, limits) = (self.get.node, self.get.limits);
+        let mut sinks = Vec::with_capacity(indexes.len());
+        for &index in indexes {
+            let Entry { path, readers, kind, blob, size_bytes, mtime_ns } = selection.entry(index);
+            let Slot { dir, name, .. } = Slot::of(self.destination, path, self.staging.is_some())?;
+            sinks.push(Sink::open(readers, dir, &name, kind, blob, Some(size_bytes), mtime_ns)?);
+        }
+        let mut job = Job::of(&sinks);
+        if with_tree {
+            job.roots = vec![(id, None)];
+            job.is_local = fetch::tree_is_here(self.velod, selection.tree)?;
+        } else {
+            job.roots.insert(0, (id, None));
+            (job.tables_only, job.is_local) = (true, are_here(self.velod, &sinks)?);
+        }
+        let job = job.start(node, self.velod, &job.look_up(node)?, limits)?;
+        let outcome = fetch::watch(node, job, limits, self.get.progress)?;
+        let mut finished = Vec::new();
+        for (&index, sink) in indexes.iter().zip(sinks) {
+            let blob = selection.entry(index).blob;
+            if !outcome.has_arrived(blob).unwrap_or_else(|| sink.verify(limits.interrupt).is_ok()) {
+                self.unavailable.push(index);
+                continue;
+            }
+            if request.checksum {
+                sink.verify(limits.interrupt)?;
+            }
+            let content =
+                if self.staging.is_some() { Content::of(sink.file().try_clone()?)? } else { sink.finish()? };
+            self.received.extend(duplicates.contains(&blob).then_some((blob, content)));
+            finished.push((index, sink));
+        }
+        self.record(outcome);
+        if let Some(staging) = &mut self.staging {
+            staging.sinks.extend(finished);
+        } else if keep.is_in_place() {
+            self.get.keep(self.velod, &finished.iter().map(|(_, sink)| sink.whole()).collect::<Vec<_>>());
+        }
+        limits.interrupt.check()
+    }
+
+    /// Copies entries out of the store. Content that is damaged or gone is fetched again.
+    fn copy(&mut self, mut indexes: Vec<usize>, summary: &mut Summary) -> anyhow::Result<()> {
+        let Plan { selection, request, keep, replacement, .. } = self.plan;
+        let mut refetched = Vec::new();
+        for repairs in 0.. {
+            self.set_aside_unavailable(&mut indexes)?;
+            if replacement != Replacement::NewDestination {
+                self.check_available()?;
+            }
+            self.get.progress.phase("writing");
+            self.get.progress.total(selection.bytes_of(&indexes));
+            let mut brought = Brought::to(self.get.node, self.get.limits);
+            let mut contents = Contents::of(self.velod, &mut brought, selection.tree, self.received.clone());
+            let writer = Writer {
+                selection,
+                link: self.get.options.link,
+                replacement,
+                interrupt: self.get.limits.interrupt,
+            };
+            let written = writer.write(&indexes, &mut contents, self.destination, self.get.progress)?;
+            summary.count_links(written.linked, written.linked_bytes);
+            if let Some(staging) = &mut self.staging {
+                staging.copies.extend(written.staged);
+            }
+            indexes = written.unreadable;
+            let Some(first) = indexes.first().map(|&index| selection.entry(index)) else { break };
+            if repairs == MAX_REPAIRS
+                || indexes.iter().any(|&index| self.received.contains_key(&selection.entry(index).blob))
+            {
+                return Err(Damaged::error(first.blob)
+                    .context(format!("cannot write {}", self.destination.show(first.path))));
+            }
+            let blobs = distinct(self.containers(&indexes).into_iter().flatten());
+            self.get.discard(&blobs, request)?;
+            self.get.progress.phase("getting");
+            self.fetch_blobs(blobs.iter().copied())?;
+            refetched.extend(blobs);
+        }
+        if keep == Keep::Nothing {
+            forget(self.velod, refetched);
+        }
+        Ok(())
+    }
+
+    /// The blob that must be fetched for each entry: its pack or its own. A directory has none.
+    fn containers(&self, indexes: &[usize]) -> Vec<Option<BlobId>> {
+        let selection = self.plan.selection;
+        let packs: Vec<BlobId> = selection.tree.packs().map(|pack| pack.blob).collect();
+        let packed: HashMap<BlobId, usize> =
+            selection.tree.packed().map(|packed| (packed.entry.blob, packed.pack)).collect();
+        let container = |entry: Entry<'_>| match packed.get(&entry.blob) {
+            Some(pack) => packs.get(*pack).copied(),
+            None => entry.has_content().then_some(entry.blob),
+        };
+        indexes.iter().map(|&index| container(selection.entry(index))).collect()
+    }
+
+    fn fetch_blobs(&mut self, blobs: impl Iterator<Item = BlobId>) -> anyhow::Result<()> {
+        let absent = absent(self.velod, distinct(blobs))?;
+        let roots: Vec<_> =
+            absent.into_iter().map(|blob| ObjectId { kind: ObjectKind::Blob, blob }).collect();
+        roots.chunks(MAX_ROOTS).try_for_each(|roots| self.fetch(roots))
+    }
+
+    fn fetch(&mut self, roots: &[ObjectId]) -> anyhow::Result<()> {
+        let outcome = fetch::available(self.get.node, roots, false, self.get.limits, self.get.progress)?;
+        self.record(outcome);
+        Ok(())
+    }
+
+    fn record(&mut self, outcome: Outcome) {
+        self.traffic.join(&outcome.traffic);
+        if let Some(error) = outcome.stall {
+            self.stall.get_or_insert(error);
+            self.get.limits.patience = self.get.limits.patience.min(SHORT_WAIT);
+        }
+    }
+
+    /// Removes the entries whose content did not arrive, if a job has waited in vain.
+    fn set_aside_unavailable(&mut self, indexes: &mut Vec<usize>) -> anyhow::Result<()> {
+        if self.stall.is_none() {
+            return Ok(());
+        }
+        let containers = self.containers(indexes);
+        let stored = containers.iter().flatten().copied().filter(|blob| !self.received.contains_key(blob));
+        let absent: HashSet<BlobId> = absent(self.velod, distinct(stored))?.into_iter().collect();
+        for (index, container) in std::mem::take(indexes).into_iter().zip(containers) {
+            match container {
+                Some(blob) if absent.contains(&blob) => self.unavailable.push(index),
+                _ => indexes.push(index),
+            }
+        }
+        Ok(())
+    }
+
+    fn check_available(&mut self) -> anyhow::Result<()> {
+        let Some(error) = self.stall.take_if(|_| !self.unavailable.is_empty()) else { return Ok(()) };
+        self.unavailable.sort_unstable();
+        let paths = self.unavailable.iter().map(|&index| path_text(self.plan.selection.entry(index).path));
+        let state = match self.plan.replacement {
+            Replacement::NewDestination if self.unavailable.len() < self.plan.indexes.len() => {
+                "the other files were written"
+            }
+            Replacement::NewDestination | Replacement::Together => "no file was changed",
+            Replacement::InBatches | Replacement::OneAtATime => "the update is incomplete",
+        };
+        Err(error.context(format!("cannot get {} ({state})", list_paths(paths))))
+    }
+}
+
+/// Removes repetitions and keeps the order.
+fn distinct(blobs: impl Iterator<Item = BlobId>) -> Vec<BlobId> {
+    let mut seen = HashSet::new();
+    blobs.filter(|blob| seen.insert(*blob)).collect()
+}
