@@ -234,7 +234,7 @@ impl Version {
     }
 
     /// Whether it is known without reading that piece `index` is all zeros.
-    pub(crate) fn is_hole(&self, index: u64) -> bool {
+    pub fn is_hole(&self, index: u64) -> bool {
         has_no_data(&self.data, Pieces::new(self.base.size_bytes), index) && !self.is_changed(index)
     }
 

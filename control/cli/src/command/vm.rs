@@ -28,7 +28,7 @@ pub enum Vm {
     ///
     /// With --base, the store keeps a delta, and pins the versions that the delta needs on this node.
     Put {
-        /// Image: the disk or memory of a VM, any other large file, or a disk exported by QEMU (nbd+unix:///… or nbd://…)
+        /// Image: the disk or memory of a VM, any other large file, a block device, or a disk exported by QEMU (nbd+unix:///… or nbd://…)
         image: PathBuf,
         /// Version to compare the image with: an id, at least 8 digits of one, or a name
         #[arg(long, value_name = "ID|NAME")]
@@ -56,6 +56,10 @@ pub enum Vm {
         /// File with an earlier version; it must not change during the command [default: versions in the store, and DEST]
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
+        /// Overwrite the block device DEST, such as an LVM volume. After an interruption, the device is unusable
+        /// until the command is repeated
+        #[arg(long, conflicts_with_all = ["from", "follow"])]
+        device: bool,
         /// Keep running, and get every new version of the name
         #[arg(long)]
         follow: bool,
@@ -114,6 +118,8 @@ pub enum Vm {
         manner: vm::Manner,
     },
     /// Remove a version that is stored as a delta, and its names, on all nodes
+    ///
+    /// If NAME is one of several names of the version, only NAME is removed.
     Rm {
         /// Version: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]
@@ -165,27 +171,33 @@ impl Vm {
                 // The raw image may be a temporary file of its own.
                 let (path, may_read) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
-                if !image.path().is_file() {
+                let mut velod = node.velod()?;
+                let (id, bytes) = if vm::Device::is_at(image.path()) {
+                    let device = vm::Device::source(image.path())?;
+                    (device.put(&mut velod, &mut progress, &interrupt)?, device.size_bytes)
+                } else if image.path().is_file() {
+                    let done = put::put(
+                        &mut velod,
+                        image.path(),
+                        put::Options::default(),
+                        &interrupt,
+                        &mut progress,
+                    )?;
+                    (done.id, done.bytes)
+                } else {
                     let image = image.path().display();
                     return Err(Failure::usage(format!("{image} is not a file: give the path of an image")));
-                }
-                let done = put::put(
-                    &mut node.velod()?,
-                    image.path(),
-                    put::Options::default(),
-                    &interrupt,
-                    &mut progress,
-                )?;
-                readers::remember(&mut node.velod()?, done.id, may_read)?;
+                };
+                readers::remember(&mut velod, id, may_read)?;
                 drop(progress);
-                let id = done.id.to_string();
+                let id = id.to_string();
                 set(control, name.as_deref(), &id)?;
-                node.output.note(format!("{} stored", output::bytes(done.bytes)));
+                node.output.note(format!("{} stored", output::bytes(bytes)));
                 readers::warn(&node.output, &path, may_read);
-                node.output.answer(&json!({ "ok": true, "id": id, "bytes": done.bytes }), || id.clone())
+                node.output.answer(&json!({ "ok": true, "id": id, "bytes": bytes }), || id.clone())
             }
-            Self::Get { what, dest, from, follow, force, wait } => {
-                let dest = if naming::is_folder(&dest) {
+            Self::Get { what, dest, from, device, follow, force, wait } => {
+                let dest = if !device && naming::is_folder(&dest) {
                     naming::in_folder(&dest, &what, node.resolve(&what)?)?
                 } else {
                     dest
@@ -194,7 +206,12 @@ impl Vm {
                     let now = node.resolve(&what)?;
                     let has_moved_on = || node.resolve(&what).is_ok_and(|next| next != now);
                     let get = vm::Get { node, force, limits: limits(wait), progress: &mut progress };
-                    match get.run(&what, &dest, from.as_deref()) {
+                    let got = if device {
+                        get.onto_device(&what, &dest)
+                    } else {
+                        get.run(&what, &dest, from.as_deref())
+                    };
+                    match got {
                         // A version may go while it is fetched, where newer ones follow.
                         Err(error) if follow && is_gone(&error) && has_moved_on() => continue,
                         got => {
@@ -238,6 +255,10 @@ impl Vm {
                 let done = vm::remove(node, &what)?;
                 drop(progress);
                 node.output.answer(&done, || {
+                    if done.kept {
+                        let others = done.names_left.join(", ");
+                        return format!("Removed the name {what}. The version stays as {others}.");
+                    }
                     let bytes = output::bytes(done.bytes);
                     let mut text = format!("Removed {}: {bytes} freed on this node.\n", output::id(&done.id));
                     for name in &done.names {

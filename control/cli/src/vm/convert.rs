@@ -7,6 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use velo_files::Version;
+use velo_object::Pieces;
 
 use super::journals;
 use super::nbd::{Export, Uri};
@@ -49,9 +51,25 @@ pub struct Raw {
 #[derive(Debug)]
 pub struct Over {
     /// Those parts, rising.
-    pub dirty: Vec<Range<u64>>,
+    dirty: Vec<Range<u64>>,
+    /// Ranges that read as zeros, marked or not. They are holes in the file.
+    zeros: Vec<Range<u64>>,
     /// Some of what did not change, which the base must have, too: these parts are also there.
     pub unchanged: Vec<Range<u64>>,
+}
+
+impl Over {
+    /// The ranges that may differ from `base`. QEMU does not mark data that is cut off when a disk shrinks
+    /// and grows again, so zeros count as a change wherever the base has data.
+    pub fn changes(&self, base: &Version) -> Vec<Range<u64>> {
+        let pieces = Pieces::new(base.named().size_bytes);
+        let holes = (0..pieces.count()).filter(|index| base.is_hole(*index));
+        let holes: Vec<_> = holes.map(|index| pieces.range(index)).collect();
+        let mut changes = outside(&self.dirty, outside(&holes, self.zeros.clone()));
+        changes.extend_from_slice(&self.dirty);
+        changes.sort_by_key(|range| range.start);
+        changes
+    }
 }
 
 impl Raw {
@@ -210,15 +228,16 @@ impl Drop for Program {
 /// A sparse file with what a bitmap marks.
 fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progress) -> anyhow::Result<Raw> {
     let mut export = Export::open(uri, bitmap)?;
-    let dirty = export.dirty()?;
+    let (dirty, zeros) = (export.dirty()?, export.zeros()?);
+    let data = outside(&zeros, dirty.clone());
     progress.phase("reading");
-    progress.total(dirty.iter().map(|range| range.end - range.start).sum());
+    progress.total(data.iter().map(|range| range.end - range.start).sum());
     let mut done = 0;
     let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
     let path = scratch.path().join("changed");
     let file = File::create_new(&path).context("cannot create a temporary file")?;
     file.set_len(export.size_bytes()).context("cannot create a sparse file")?;
-    for range in &dirty {
+    for range in &data {
         export.copy(range, &file, |bytes| {
             done += bytes;
             progress.set(done, "");
@@ -236,7 +255,7 @@ fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progre
     if export.dirty()? != dirty {
         bail!("the disk changed while it was read: pause the guest, or export a backup of the disk");
     }
-    Ok(Raw { path, over: Some(Over { dirty, unchanged }), _scratch: Some(scratch) })
+    Ok(Raw { path, over: Some(Over { dirty, zeros, unchanged }), _scratch: Some(scratch) })
 }
 
 /// Places all over the disk.

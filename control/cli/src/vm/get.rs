@@ -12,7 +12,7 @@ use velo_object::{BlobId, EntryKind};
 use velo_socket::Client;
 
 use super::chain::{self, Found};
-use super::{blob, image, shown};
+use super::{Device, blob, image, lock, shown, verified};
 use crate::exit::Failure;
 use crate::get::{self, Destination, Sink, Traffic, fits, threads};
 use crate::job::Limits;
@@ -76,11 +76,16 @@ impl Get<'_> {
         let begun = Instant::now();
         if get::special::is_special(dest) {
             return Err(Failure::usage(format!(
-                "{} is not a file. Get the image into a file first, then write it there: `qemu-img convert -n -O raw FILE DEVICE`",
+                "{} is not a file: give a file, or overwrite a block device with `velo vm get --device`",
                 dest.display()
             )));
         }
         let dest = &get::special::behind_links(dest);
+        // QEMU would continue to write to the replaced file, and those writes would be lost.
+        let replaced = File::open(dest).ok();
+        if let Some(file) = &replaced {
+            lock::deny(file, dest, lock::ANY_USE)?;
+        }
         let target = image(self.node, what)?;
         let mut velod = self.node.velod()?;
         let mut own = from.map(|from| self.own(from)).transpose()?;
@@ -109,18 +114,35 @@ impl Get<'_> {
         if found.way.links.is_empty() && !is_own {
             return self.whole(&mut velod, target, dest, &found, own, begun);
         }
-        let (base, stamped) = own.map_or((None, None), |(version, stamped)| (Some(version), Some(stamped)));
+        let (base, stamped) = own.filter(|(version, _)| version.named().blob == found.way.start).unzip();
         let (version, traffic) =
             chain::version(self.node, &mut velod, &found, base, self.limits, self.progress)?;
         let bytes = version.named().size_bytes;
         let (_, sink) = self.sink(&mut velod, dest, target, bytes)?;
-        self.write(&version, &sink)?;
         if let Some(stamped) = stamped {
+            // Every piece that comes from a file of the caller is verified as it is written.
+            self.write(&version, &sink)?;
             stamped.check()?;
+        } else {
+            verified::write(&version, sink.file(), self.progress, self.limits.interrupt)?;
         }
         sink.finish()?;
         let way = if version.steps() == 0 { "copied" } else { "deltas" };
         Ok(self.got(target, bytes, way, version.steps(), traffic, begun))
+    }
+
+    /// Overwrites the block device `dest` with `what`.
+    pub fn onto_device(mut self, what: &str, dest: &Path) -> anyhow::Result<Got> {
+        let begun = Instant::now();
+        let device = Device::destination(dest)?;
+        let target = image(self.node, what)?;
+        let mut velod = self.node.velod()?;
+        let found = self.find(&mut velod, target, None)?;
+        let (version, traffic) =
+            chain::version(self.node, &mut velod, &found, None, self.limits, self.progress)?;
+        device.write(&version, self.progress, self.limits.interrupt)?;
+        let way = if version.steps() == 0 { "whole" } else { "deltas" };
+        Ok(self.got(target, version.named().size_bytes, way, version.steps(), traffic, begun))
     }
 
     fn find(

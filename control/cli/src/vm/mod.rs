@@ -5,9 +5,11 @@
 
 mod chain;
 mod convert;
+mod device;
 mod get;
 mod journals;
 mod links;
+mod lock;
 mod manner;
 mod nbd;
 mod put;
@@ -17,6 +19,7 @@ mod ring;
 mod serve;
 mod squash;
 mod tree;
+mod verified;
 mod watch;
 
 use anyhow::anyhow;
@@ -30,6 +33,7 @@ use crate::node::Node;
 use crate::progress::Progress;
 
 pub use convert::{Format, Raw};
+pub use device::Device;
 pub use get::Get;
 pub use links::{known, needing};
 pub use manner::Manner;
@@ -74,7 +78,9 @@ fn shown<T: Send>(
 ) -> anyhow::Result<T> {
     let result = progress.during(interrupt, work)?;
     result.map_err(|error| match error {
-        FileError::Mismatch(_) | FileError::Delta(_) => Failure::integrity(error.to_string()),
+        FileError::Mismatch(_) | FileError::Delta(_) => {
+            Failure::integrity(format!("{error}; {}", verified::REMEDY))
+        }
         other => anyhow!(other),
     })
 }

@@ -1,17 +1,17 @@
 //! What an NBD server (QEMU, `qemu-nbd`) says changed since a dirty bitmap began, and those bytes.
 //!
-//! The part of the protocol that this takes: the fixed newstyle handshake, structured replies, the metadata context of one bitmap.
+//! The part of the protocol that this takes: the fixed newstyle handshake, structured replies, two metadata contexts.
 //! <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>
 
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use velo_files::extents::write_sparse;
 
 /// No server takes longer for one answer than this.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,6 +23,9 @@ const READ_BYTES: u64 = 1 << 20;
 const STATUS_BYTES: u64 = 1 << 30;
 /// The longest answer: bytes read, or a list of extents.
 const MOST_BYTES: u32 = 16 << 20;
+
+/// The metadata context that reports ranges of zeros.
+const ALLOCATION: &str = "base:allocation";
 
 const HANDSHAKE: [u8; 16] = *b"NBDMAGICIHAVEOPT";
 const OPTION: [u8; 8] = *b"IHAVEOPT";
@@ -44,6 +47,8 @@ mod number {
     pub const REPLY_OFFSET_DATA: u16 = 1;
     pub const REPLY_OFFSET_HOLE: u16 = 2;
     pub const REPLY_BLOCK_STATUS: u16 = 5;
+    pub const STATE_DIRTY: u32 = 1;
+    pub const STATE_ZERO: u32 = 2;
 }
 
 /// Where an export is, as a URI says it: `nbd+unix:///EXPORT?socket=PATH` or `nbd://HOST[:PORT]/EXPORT`.
@@ -94,6 +99,9 @@ impl<T: Read + Write> Stream for T {}
 pub struct Export {
     stream: Box<dyn Stream>,
     size_bytes: u64,
+    /// The ids that the server has given to the metadata contexts.
+    bitmap: Option<u32>,
+    allocation: Option<u32>,
 }
 
 impl Export {
@@ -113,7 +121,7 @@ impl Export {
                 Box::new(stream)
             }
         };
-        let mut export = Self { stream, size_bytes: 0 };
+        let mut export = Self { stream, size_bytes: 0, bitmap: None, allocation: None };
         export.handshake(&uri.export, bitmap).context("the NBD server")?;
         Ok(export)
     }
@@ -125,20 +133,32 @@ impl Export {
 
     /// What is dirty, rising.
     pub fn dirty(&mut self) -> anyhow::Result<Vec<Range<u64>>> {
-        let mut dirty: Vec<Range<u64>> = Vec::new();
-        let mut at = 0;
-        while at < self.size_bytes {
-            let most = STATUS_BYTES.min(self.size_bytes - at);
+        self.flagged(self.bitmap, number::STATE_DIRTY)
+    }
+
+    /// The ranges that are known to read as zeros, in ascending order.
+    pub fn zeros(&mut self) -> anyhow::Result<Vec<Range<u64>>> {
+        self.flagged(self.allocation, number::STATE_ZERO)
+    }
+
+    /// The ranges that have `flag` in a metadata context.
+    fn flagged(&mut self, context: Option<u32>, flag: u32) -> anyhow::Result<Vec<Range<u64>>> {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        let (mut at, size_bytes) = (0, self.size_bytes);
+        while at < size_bytes {
+            let len = STATUS_BYTES.min(size_bytes - at);
             let begun = at;
-            self.request(number::CMD_BLOCK_STATUS, at, most as u32, |kind, payload| {
+            self.request(number::CMD_BLOCK_STATUS, at, len as u32, |kind, payload| {
                 ensure!(kind == number::REPLY_BLOCK_STATUS && payload.len() >= 4, "no extents in its answer");
+                if Some(word(payload)) != context {
+                    return Ok(());
+                }
                 for extent in payload[4..].chunks_exact(8) {
-                    let end = at + u64::from(word(extent));
-                    // Bit 0: dirty.
-                    if word(&extent[4..]) & 1 == 1 {
-                        match dirty.last_mut().filter(|last| last.end == at) {
+                    let end = size_bytes.min(at + u64::from(word(extent)));
+                    if word(&extent[4..]) & flag != 0 {
+                        match ranges.last_mut().filter(|last| last.end == at) {
                             Some(last) => last.end = end,
-                            None => dirty.push(at..end),
+                            None => ranges.push(at..end),
                         }
                     }
                     at = end;
@@ -147,13 +167,10 @@ impl Export {
             })?;
             ensure!(at > begun, "its answer has no extents after byte {at}");
         }
-        if let Some(last) = dirty.last_mut() {
-            last.end = last.end.min(self.size_bytes);
-        }
-        Ok(dirty)
+        Ok(ranges)
     }
 
-    /// Copies a range to the same place of a file. `step` is told of bytes done, and may end it.
+    /// Copies a range into a hole at the same offset of a file. `step` receives the progress, and may abort.
     pub fn copy(
         &mut self,
         range: &Range<u64>,
@@ -164,7 +181,8 @@ impl Export {
         for at in (range.start..range.end).step_by(READ_BYTES as usize) {
             let part = &mut buffer[..READ_BYTES.min(range.end - at) as usize];
             self.read(at, part)?;
-            to.write_all_at(part, at)?;
+            write_sparse(to, part, at)
+                .context("cannot write a temporary file: set TMPDIR to a larger disk")?;
             step(part.len() as u64)?;
         }
         Ok(())
@@ -201,13 +219,19 @@ impl Export {
         self.stream.write_all(&u32::from(hello[17] & 3).to_be_bytes())?;
         self.option(number::OPT_STRUCTURED_REPLY, &[], |_, _| Ok(()))?;
         let context = format!("qemu:dirty-bitmap:{bitmap}");
-        let query = [text(export), 1u32.to_be_bytes().to_vec(), text(&context)].concat();
-        let mut found = false;
-        self.option(number::OPT_SET_META_CONTEXT, &query, |kind, _| {
-            found |= kind == number::REP_META_CONTEXT;
+        let query = [text(export), 2u32.to_be_bytes().to_vec(), text(&context), text(ALLOCATION)].concat();
+        let mut contexts = Vec::new();
+        self.option(number::OPT_SET_META_CONTEXT, &query, |kind, data| {
+            if kind == number::REP_META_CONTEXT && data.len() >= 4 {
+                contexts.push((word(data), data[4..].to_vec()));
+            }
             Ok(())
         })?;
-        ensure!(found, "exports no dirty bitmap {bitmap}");
+        let id =
+            |wanted: &str| contexts.iter().find(|(_, name)| name == wanted.as_bytes()).map(|(id, _)| *id);
+        (self.bitmap, self.allocation) = (id(&context), id(ALLOCATION));
+        ensure!(self.bitmap.is_some(), "exports no dirty bitmap {bitmap}");
+        ensure!(self.allocation.is_some(), "does not offer {ALLOCATION}: put the image without --bitmap");
         let mut size = None;
         self.option(number::OPT_GO, &[text(export), vec![0; 2]].concat(), |kind, data| {
             // Information of kind 0: the size, and flags.
@@ -339,7 +363,7 @@ mod tests {
             let (ours, mut theirs) = UnixStream::pair().expect("a pair");
             theirs.write_all(answer).expect("room");
             theirs.shutdown(std::net::Shutdown::Write).expect("open");
-            let mut export = Export { stream: Box::new(ours), size_bytes: 0 };
+            let mut export = Export { stream: Box::new(ours), size_bytes: 0, bitmap: None, allocation: None };
             assert!(export.handshake("disk", "bitmap").is_err());
         }
     }

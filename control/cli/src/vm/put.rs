@@ -9,12 +9,12 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use serde::Serialize;
 use velo_files::extents::written_ranges;
-use velo_files::{Encoded, Encoding, MAX_STEPS, New, Version, encode};
+use velo_files::{Encoded, Encoding, MAX_STEPS, New, Version};
 use velo_object::{BlobId, PIECE_BYTES};
 use velo_socket::Client;
 
 use super::links::{Link, Name};
-use super::{Manner, Raw, blob, chain, shown};
+use super::{Device, Manner, Raw, blob, chain, verified};
 use crate::control::Control;
 use crate::exit::Failure;
 use crate::get::threads;
@@ -62,11 +62,19 @@ impl Put<'_> {
         let begun = Instant::now();
         let path = image.path();
         let context = || format!("cannot read {}", path.display());
-        let file = File::open(path).with_context(context)?;
-        let before = rustix::fs::fstat(&file).with_context(context)?;
-        if !file.metadata().with_context(context)?.is_file() {
-            bail!("{} is not a file: give the path of an image", path.display());
+        let is_device = Device::is_at(path);
+        if is_device && self.diff {
+            return Err(Failure::usage("a block device has no holes: put it without --diff"));
         }
+        let (file, capacity_bytes) = if is_device {
+            Device::source(path).map(|device| (device.file, Some(device.size_bytes)))?
+        } else if path.metadata().with_context(context)?.is_file() {
+            (File::open(path).with_context(context)?, None)
+        } else {
+            bail!("{} is not a file: give the path of an image", path.display());
+        };
+        let before = rustix::fs::fstat(&file).with_context(context)?;
+        let size_bytes = capacity_bytes.unwrap_or(before.st_size as u64);
         let control = self.node.control()?;
         let mut velod = self.node.velod()?;
         let base = super::image(self.node, base)?;
@@ -92,21 +100,21 @@ impl Put<'_> {
         check_base(&base, &file, image.over().map_or(&[], |over| &over.unchanged))?;
 
         self.progress.phase("comparing");
-        self.progress.total(before.st_size as u64);
-        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
+        self.progress.total(size_bytes);
+        let dirty = image.over().map(|over| over.changes(&base));
         let encoding = Encoding {
             base: &base,
             new: if over { New::Over(&file) } else { New::File(&file) },
-            size_bytes: before.st_size as u64,
-            dirty: image.over().map(|over| over.dirty.as_slice()),
+            size_bytes,
+            dirty: dirty.as_deref(),
             page_bytes: self.manner.page_bytes,
             compression: self.manner.compression(),
             threads: threads(),
             update: None,
         };
-        let encoded = shown(self.progress, self.limits.interrupt, |step| encode(&encoding, &mut to, step))?;
+        let (encoded, to) = verified::encode(&encoding, self.progress, self.limits.interrupt)?;
         let after = rustix::fs::fstat(&file).with_context(context)?;
-        if Stamp::of(&before) != Stamp::of(&after) {
+        if !is_device && Stamp::of(&before) != Stamp::of(&after) {
             bail!("{} changed while it was read: try again when no program is writing to it", path.display());
         }
         self.progress.phase("committing");
@@ -221,7 +229,7 @@ fn check_base(base: &Version, file: &File, unchanged: &[Range<u64>]) -> anyhow::
             base.read(at / PIECE_BYTES, in_piece as usize, there)?;
             if own != there {
                 return Err(Failure::usage(format!(
-                    "the bitmap did not begin with {}: they differ between byte {at} and {}, where nothing is marked. \
+                    "the bitmap did not begin with {}, or the disk was shrunk since: they differ between byte {at} and {}, where nothing is marked. \
                      Put the image without --bitmap",
                     base.named().blob,
                     at + len as u64

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use anyhow::bail;
 use serde::Serialize;
 use velo_control::client::{Holders, RefView};
+use velo_control::refs::is_internal;
 use velo_object::BlobId;
 use velo_socket::{Client, ClientError, ErrorCode};
 
@@ -25,14 +26,16 @@ pub struct Removed {
     pub deltas: u64,
     /// Bytes freed on this node.
     pub bytes: u64,
-    /// Names that were removed, too, because no node has their content any more.
+    /// Names that were removed.
     pub names: Vec<String>,
-    /// Names that still mean it, because a node has it whole or did not answer.
+    /// Names that still refer to it.
     pub names_left: Vec<String>,
+    /// Whether the version stays for its other names.
+    pub kept: bool,
 }
 
 /// Forgets the deltas that make a version, and removes those that are here, and the names that would mean nothing then. Versions made of it
-/// hold it back.
+/// hold it back. If `what` is one of several names of the version, only that name is removed.
 pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     let target = image(node, what)?;
     let (mut velod, control) = (node.velod()?, node.control()?);
@@ -42,6 +45,19 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
         return Err(Failure::not_found(format!(
             "{target} is not stored as a delta: `velo rm` removes whole content"
         )));
+    }
+    let id = target.to_string();
+    let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
+    let names = refs.into_iter().filter(|view| view.id == id && !is_internal(&view.name));
+    let names_left = names.map(|view| view.name).collect();
+    let mut removed =
+        Removed { ok: true, id, deltas: 0, bytes: 0, names: Vec::new(), names_left, kept: false };
+    if removed.names_left.len() > 1
+        && let Some(index) = removed.names_left.iter().position(|name| name == what)
+    {
+        unpublish(&control, what)?;
+        removed.names.push(removed.names_left.remove(index));
+        return Ok(Removed { kept: true, ..removed });
     }
     for version in needing(&links, target) {
         if !is_made_without(&mut velod, &links, version, target)? {
@@ -53,16 +69,10 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     // Nobody needs what leads on from there.
     let last =
         last.into_iter().chain(links.iter().filter(|link| link.base == target && link.name != Name::Beside));
-    let id = target.to_string();
-    let mut removed =
-        Removed { ok: true, id, deltas: 0, bytes: 0, names: Vec::new(), names_left: Vec::new() };
     for link in last {
         removed.bytes += forget(&mut velod, &control, link)?;
         removed.deltas += 1;
     }
-    let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
-    removed.names_left =
-        refs.into_iter().filter(|view| view.id == removed.id).map(|view| view.name).collect();
     if !removed.names_left.is_empty() && is_nowhere(&control, &removed.id)? {
         removed.names = std::mem::take(&mut removed.names_left);
         removed.names.iter().try_for_each(|name| unpublish(&control, name))?;

@@ -2,12 +2,12 @@
 
 use anyhow::Context;
 use serde::Serialize;
-use velo_files::{Encoding, New, encode};
+use velo_files::{Encoding, New};
 
 use super::links::{Name, known, needing};
 use super::put::keep;
 use super::remove::{forget, is_elsewhere};
-use super::{Manner, chain, image, shown};
+use super::{Manner, chain, image, verified};
 use crate::get::threads;
 use crate::job::Limits;
 use crate::node::Node;
@@ -55,7 +55,6 @@ pub fn squash(
     }
     progress.phase("squashing");
     progress.total(version.named().size_bytes);
-    let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
     let dirty = version.changed_ranges();
     let encoding = Encoding {
         base: &base,
@@ -67,7 +66,10 @@ pub fn squash(
         threads: threads(),
         update: None,
     };
-    let encoded = shown(progress, limits.interrupt, |step| encode(&encoding, &mut to, step))?;
+    let (encoded, to) = verified::encode(&encoding, progress, limits.interrupt)?;
+    let mut result = chain::stored(&mut velod, found.way.start)?;
+    result.add(to.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
+    verified::check(&result, &|_| true, progress, limits.interrupt)?;
     keep(&mut velod, &control, &base, &encoded, &to, &[found.way.start], Name::Own)?;
     squashed.delta_bytes = encoded.delta_bytes;
     let needed = needing(&known(&control)?, target).next().is_some();

@@ -11,16 +11,16 @@ use std::path::Path;
 
 use anyhow::Context;
 use serde::Serialize;
-use velo_files::{Encoding, New, encode};
+use velo_files::{Encoding, New};
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
 use velo_socket::Client;
 
 use super::links::{Link, Name, known};
 use super::put::keep;
 use super::remove::forget;
-use super::{Manner, blob, chain, shown};
+use super::{Manner, blob, chain, shown, verified};
 use crate::control::Control;
-use crate::exit::Failure;
+use crate::exit::{self, Failure};
 use crate::get::{Traffic, absent, fetch, table, threads};
 use crate::job::Limits;
 use crate::node::Node;
@@ -52,6 +52,7 @@ pub fn before(node: &Node, base: &str, path: &Path) -> anyhow::Result<ObjectId> 
 }
 
 /// Makes deltas for `id`, which is in the store, against `base`: a file, or the large files of a directory against those of the same path.
+/// Deltas only save traffic, so a file whose base is gone or damaged gets none.
 pub fn pair(
     node: &Node,
     id: ObjectId,
@@ -61,28 +62,33 @@ pub fn pair(
     progress: &mut Progress,
 ) -> anyhow::Result<Paired> {
     let (mut velod, control) = (node.velod()?, node.control()?);
+    let mut paired = Paired::default();
     let mut pairs = vec![(base.blob, id.blob)];
     if id.kind == ObjectKind::Tree {
         if !absent(&mut velod, [base.blob])?.is_empty() {
             progress.phase("finding");
-            fetch(node, &[base], true, limits, progress)?;
+            if optional(node, fetch(node, &[base], true, limits, progress))?.is_none() {
+                return Ok(paired);
+            }
         }
-        pairs = same_paths(&table(&mut velod, base)?, &table(&mut velod, id)?);
+        let Some(old) = optional(node, table(&mut velod, base))? else { return Ok(paired) };
+        pairs = same_paths(&old, &table(&mut velod, id)?);
     }
     pairs.retain(|(old, new)| old != new);
     let missing = absent(&mut velod, pairs.iter().map(|(old, _)| *old))?;
     if !missing.is_empty() {
         progress.phase("getting");
-        let missing: Vec<ObjectId> = missing.into_iter().map(blob).collect();
-        fetch(node, &missing, false, limits, progress)?;
+        let roots: Vec<ObjectId> = missing.iter().copied().map(blob).collect();
+        optional(node, fetch(node, &roots, false, limits, progress))?;
+        let gone: HashSet<BlobId> = absent(&mut velod, missing)?.into_iter().collect();
+        pairs.retain(|(old, _)| !gone.contains(old));
     }
-    let mut paired = Paired::default();
     for (old, new) in pairs {
-        let (base, new) = (chain::stored(&mut velod, old)?, chain::stored(&mut velod, new)?);
+        let Some(base) = optional(node, chain::stored(&mut velod, old))? else { continue };
+        let new = chain::stored(&mut velod, new)?;
         let size_bytes = new.named().size_bytes;
         progress.phase("comparing");
         progress.total(size_bytes);
-        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let encoding = Encoding {
             base: &base,
             new: New::Version(&new),
@@ -93,7 +99,10 @@ pub fn pair(
             threads: threads(),
             update: None,
         };
-        let encoded = shown(progress, limits.interrupt, |step| encode(&encoding, &mut to, step))?;
+        let Some((encoded, to)) = optional(node, verified::encode(&encoding, progress, limits.interrupt))?
+        else {
+            continue;
+        };
         // One that saves next to nothing is not worth its place.
         if encoded.delta_bytes < size_bytes - size_bytes / 8 {
             keep(&mut velod, &control, &base, &encoded, &to, &[], Name::Beside)?;
@@ -103,6 +112,20 @@ pub fn pair(
         }
     }
     Ok(paired)
+}
+
+/// Turns an error about missing or damaged content into a warning.
+fn optional<T>(node: &Node, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error)
+            if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE | exit::INTEGRITY) =>
+        {
+            node.output
+                .warn(format!("continuing without deltas for files whose base is unavailable: {error:#}"));
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
 }
 
 /// The large files that both have, by their paths.

@@ -24,7 +24,7 @@ use super::put::keep;
 use super::qmp::Qmp;
 use super::remove::forget;
 use super::ring::Ring;
-use super::{Manner, blob, chain, shown};
+use super::{Manner, blob, chain, shown, verified};
 use crate::control::{Control, path_of};
 use crate::exit::Failure;
 use crate::get::threads;
@@ -186,10 +186,7 @@ impl Watch<'_> {
 
     /// The version that the name means, where this node can have it; else all of the memory, as the first version.
     fn first(&mut self, velod: &mut Client, control: &Control, memory: &File) -> anyhow::Result<Last> {
-        let size_bytes = memory.metadata()?.len();
-        if size_bytes == 0 {
-            bail!("the memory is empty: is it a file that QEMU maps?");
-        }
+        let size_bytes = size_of(memory)?;
         let copy = tempfile::tempfile().context("cannot create a temporary file")?;
         let (ring, left) = Ring::open(control, self.name)?;
         let mut steps = Vec::new();
@@ -206,11 +203,7 @@ impl Watch<'_> {
             let (version, _) =
                 chain::version(self.node, velod, &found, None, self.limits, &mut self.progress)?;
             if version.named().size_bytes == size_bytes {
-                self.progress.phase("copying");
-                self.progress.total(size_bytes);
-                shown(&mut self.progress, self.limits.interrupt, |step| {
-                    version.write(&copy, threads(), step)
-                })?;
+                verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
                 let (named, outboard) = (version.named(), version.outboard().cloned());
                 let start = found.way.start;
                 let needed = found.way.links.iter().map(|link| link.delta).chain([start]).collect();
@@ -260,9 +253,11 @@ impl Watch<'_> {
         let base = last.version()?;
         let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let copy = last.copy.try_clone()?;
-        let encoding = self.encoding(&base, New::File(memory), Some(&copy));
+        let size_bytes = size_of(memory)?;
+        let encoding = self.encoding(&base, New::File(memory), size_bytes, Some(&copy));
         let mut encoded =
             shown(&mut self.progress, self.limits.interrupt, |step| encode(&encoding, &mut to, step))?;
+        copy.set_len(size_bytes)?;
         let Some(link) = keep(velod, control, &base, &encoded, &to, &last.needed, last.ring.free())? else {
             // Nothing changed, and nothing has to be sent.
             encoded.delta_bytes = 0;
@@ -282,10 +277,8 @@ impl Watch<'_> {
             return Ok(());
         }
         let (start, now) = (chain::stored(velod, last.start)?, last.version()?);
-        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
-        let encoding = self.encoding(&start, New::Version(&now), None);
-        let encoded =
-            shown(&mut self.progress, self.limits.interrupt, |step| encode(&encoding, &mut to, step))?;
+        let encoding = self.encoding(&start, New::Version(&now), last.named.size_bytes, None);
+        let (encoded, to) = verified::encode(&encoding, &mut self.progress, self.limits.interrupt)?;
         let before = last.short_cut.take();
         if encoded.delta_bytes < last.named.size_bytes / 2 {
             last.short_cut = keep(velod, control, &start, &encoded, &to, &[], last.ring.free())?;
@@ -322,11 +315,17 @@ impl Watch<'_> {
         Ok(())
     }
 
-    fn encoding<'a>(&self, base: &'a Version, new: New<'a>, update: Option<&'a File>) -> Encoding<'a> {
+    fn encoding<'a>(
+        &self,
+        base: &'a Version,
+        new: New<'a>,
+        size_bytes: u64,
+        update: Option<&'a File>,
+    ) -> Encoding<'a> {
         Encoding {
             base,
             new,
-            size_bytes: base.named().size_bytes,
+            size_bytes,
             dirty: None,
             page_bytes: self.manner.page_bytes,
             compression: self.manner.compression(),
@@ -339,6 +338,14 @@ impl Watch<'_> {
         let put = RefPut { id: version.to_string(), expect: None };
         control.put::<RefView>(&format!("/v1/refs/{}", path_of(self.name)), &put)?;
         Ok(())
+    }
+}
+
+/// The present size, which can change between rounds.
+fn size_of(memory: &File) -> anyhow::Result<u64> {
+    match memory.metadata()?.len() {
+        0 => bail!("the memory is empty: is it a file that QEMU maps?"),
+        size_bytes => Ok(size_bytes),
     }
 }
 

@@ -1,10 +1,12 @@
 //! Versions of an image between real nodes: as deltas, by the pieces that differ, over chains; and what is refused.
 
+mod safety;
+
 use std::fs;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Lines};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Child, ChildStdout, Stdio};
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
@@ -58,6 +60,56 @@ fn text(path: &Path) -> &str {
 fn put(node: &Node, image: &Image, base: &str) -> (String, u64) {
     let done = node.json(&["vm", "put", image.path(), "--base", base, "--name", "vm"]);
     (done["id"].as_str().expect("an id").to_owned(), done["delta_bytes"].as_u64().expect("a size"))
+}
+
+/// Runs a command that must fail with this status and message.
+fn refused(node: &Node, arguments: &[&str], status: i32, message: &str) {
+    let output = node.run(arguments);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(status) && stderr.contains(message), "{arguments:?}: {output:?}");
+}
+
+/// Gets a version into a new file and compares it.
+fn assert_gives(node: &Node, version: &str, content: &[u8]) {
+    let dest = node.dir.join("restored");
+    node.ok(&["vm", "get", version, text(&dest)]);
+    assert!(fs::read(&dest).expect("written") == content, "{version} has other bytes");
+    fs::remove_file(dest).expect("written");
+}
+
+fn id_of(content: &[u8]) -> String {
+    velo_object::BlobId::of(content).to_string()
+}
+
+/// A process that is killed when the value is dropped.
+struct Background(Child, Lines<BufReader<ChildStdout>>);
+
+impl Background {
+    fn start(command: &mut std::process::Command) -> Self {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
+        let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+        Self(child, lines)
+    }
+
+    /// Watches an image under the name `live`, and waits for the first version.
+    fn watch(node: &Node, image: &Image) -> Self {
+        let arguments = ["--json", "vm", "watch", image.path(), "--to", "live", "--every", "10ms"];
+        let mut watch = Self::start(&mut node.command(&arguments));
+        watch.wait_for(&id_of(&image.content));
+        watch
+    }
+
+    fn wait_for(&mut self, output: &str) {
+        let mut lines = self.1.by_ref().take(5000);
+        assert!(lines.any(|line| line.expect("UTF-8").contains(output)), "no line contains {output}");
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }
 
 #[test]

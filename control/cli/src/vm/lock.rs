@@ -1,0 +1,38 @@
+//! QEMU's image locking (`block/file-posix.c`). A process takes a shared lock on byte 100 + n of the image for
+//! each permission n that it uses, and on byte 200 + n for each one that it denies to others.
+
+use std::fs::File;
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::bail;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+
+const USED: libc::off_t = 100;
+const DENIED: libc::off_t = 200;
+
+/// The permissions to read, to write, to write unchanged data and to resize.
+pub const ANY_USE: Range<libc::off_t> = 0..4;
+/// The permission to write.
+pub const WRITING: Range<libc::off_t> = 1..2;
+
+/// Denies `permissions` to QEMU until `file` is closed. Fails if a process uses one of them already.
+pub fn deny(file: &File, path: &Path, permissions: Range<libc::off_t>) -> anyhow::Result<()> {
+    let lock = |kind: libc::c_int, first: libc::off_t| libc::flock {
+        l_type: kind as libc::c_short,
+        l_whence: libc::SEEK_SET as libc::c_short,
+        l_start: first + permissions.start,
+        l_len: permissions.end - permissions.start,
+        l_pid: 0,
+    };
+    // Both calls fail on a file system without locks, where QEMU cannot hold any either.
+    let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&lock(libc::F_RDLCK, DENIED)));
+    let mut conflict = lock(libc::F_WRLCK, USED);
+    if fcntl(file, FcntlArg::F_OFD_GETLK(&mut conflict)).is_ok()
+        && libc::c_int::from(conflict.l_type) != libc::F_UNLCK
+    {
+        bail!("{} is locked by another process, such as QEMU: stop that process first", path.display());
+    }
+    Ok(())
+}

@@ -1,0 +1,87 @@
+//! Reads, writes and encodes versions without trusting the stored files that they are built from.
+
+use std::fs::File;
+
+use anyhow::Context;
+use velo_files::cores::{Buffers, on_all_cores};
+use velo_files::{Encoded, Encoding, FileError, New, Version};
+use velo_object::{Mismatch, PieceHasher, Pieces};
+
+use super::shown;
+use crate::exit::Failure;
+use crate::get::threads;
+use crate::interrupt::Interrupt;
+use crate::progress::Progress;
+
+/// The remedy for a damaged base or delta.
+pub const REMEDY: &str = "run `velo verify`, then repeat this command";
+
+/// Reads a piece into the start of `buffer` and verifies it.
+pub fn piece<'a>(version: &Version, index: u64, buffer: &'a mut [u8]) -> Result<&'a [u8], FileError> {
+    let named = version.named();
+    let pieces = Pieces::new(named.size_bytes);
+    let piece = &mut buffer[..pieces.len(index) as usize];
+    version.read(index, 0, piece)?;
+    let mut hasher = PieceHasher::new(pieces, index);
+    hasher.update(piece);
+    let expected = version.outboard().map_or(named.blob.as_bytes(), |all| &all.values()[index as usize]);
+    if hasher.value() == *expected { Ok(piece) } else { Err(Mismatch { blob: named.blob, index }.into()) }
+}
+
+/// Verifies the pieces whose indexes are `selected`.
+pub fn check(
+    version: &Version,
+    selected: &(dyn Fn(u64) -> bool + Sync),
+    progress: &mut Progress,
+    interrupt: &Interrupt,
+) -> anyhow::Result<()> {
+    let pieces = Pieces::new(version.named().size_bytes);
+    progress.phase("verifying");
+    progress.total(version.named().size_bytes);
+    shown(progress, interrupt, |step| {
+        let job = |buffer: &mut [u8], index: u64| {
+            if selected(index) {
+                piece(version, index, buffer)?;
+            }
+            if step(pieces.len(index)) { Ok(()) } else { Err(FileError::Ended) }
+        };
+        on_all_cores(pieces.count(), threads(), &Buffers::default(), &job).map(drop)
+    })
+}
+
+/// Writes a version whose base is in the store, and hashes the result, including cloned extents and holes.
+pub fn write(
+    version: &Version,
+    to: &File,
+    progress: &mut Progress,
+    interrupt: &Interrupt,
+) -> anyhow::Result<()> {
+    progress.phase("writing");
+    progress.total(version.named().size_bytes);
+    shown(progress, interrupt, |step| version.write_unverified(to, threads(), step))?;
+    progress.phase("verifying");
+    progress.total(version.named().size_bytes);
+    let file = to.try_clone().context("too many files are open")?;
+    let written = shown(progress, interrupt, |step| Version::hashed(file, threads(), step))?;
+    if written.named() == version.named() { Ok(()) } else { Err(damaged(version)) }
+}
+
+/// Encodes a delta into a temporary file. A delta against damaged bytes would be invalid once the base is
+/// repaired, so the pieces of the base that the delta changes are verified.
+pub fn encode(
+    encoding: &Encoding<'_>,
+    progress: &mut Progress,
+    interrupt: &Interrupt,
+) -> anyhow::Result<(Encoded, File)> {
+    let mut file = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
+    let encoded = shown(progress, interrupt, |step| velo_files::encode(encoding, &mut file, step))?;
+    check(encoding.base, &|index| encoded.delta.find(index).is_some(), progress, interrupt)?;
+    match encoding.new {
+        New::Version(new) if new.named() != encoded.delta.target() => Err(damaged(new)),
+        _ => Ok((encoded, file)),
+    }
+}
+
+fn damaged(version: &Version) -> anyhow::Error {
+    Failure::integrity(format!("the stored data of {} is damaged: {REMEDY}", version.named().blob))
+}
