@@ -178,6 +178,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.directory).directory_loop());
     tokio::spawn(Arc::clone(&services.replication).replication_loop());
     tokio::spawn(Arc::clone(&services.replication).refill_loop());
+    tokio::spawn(Arc::clone(&services.replication).publish_loop());
     tokio::spawn(Arc::clone(&services.repositories).repositories_loop());
     tokio::spawn(Arc::clone(&services.transfers).try_origin());
     tokio::spawn(Arc::clone(&services.imports).limit_loop());

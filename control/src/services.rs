@@ -112,9 +112,11 @@ impl Services {
             Arc::clone(&cluster),
             Arc::clone(&directory),
             Arc::clone(&transfers),
+            Arc::clone(&names),
             policies,
             setup.repair_after,
         ));
+        replication.convert_delta_pins().await;
         let warming = Warming::new(
             Arc::clone(&cluster),
             Arc::clone(&directory),

@@ -9,6 +9,7 @@
 //! | [`authority`] | a copy of the cluster's authority on its way to another member |
 //! | [`membership`] | records of members, gossip, and the keys that seal it |
 //! | [`refs`] | names, and how changes of them are merged |
+//! | [`versions`] | the names of deltas, and chains of them |
 //! | [`directory`] | which members hold what |
 //! | [`replication`] | policies, and where copies belong |
 //! | [`readers`] | which node reads a file elsewhere for all |
@@ -32,4 +33,5 @@ pub mod readers;
 pub mod refs;
 pub mod replication;
 pub mod signed;
+pub mod versions;
 pub mod warming;

@@ -13,11 +13,12 @@ use velo_proto::messages::{Ask, MAX_IDS, MAX_POLICY_IDS, News, Reply};
 use velo_proto::replication::{
     Candidate, Keeper, Members, Policies, Reconciler, Report, Seen, Step, Wanted, Whole, named,
 };
-use velo_socket::{BlobStat, Priority};
+use velo_socket::{BlobStat, ChainPin, Priority};
 
 use crate::book::POLICIES;
 use crate::cluster::Cluster;
 use crate::directory::Holders;
+use crate::names::WriteNames;
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::transfers::Jobs;
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
@@ -56,7 +57,8 @@ pub(crate) struct Replication {
     pub(super) velod: Velod,
     pub(super) peers: Peers,
     pub(super) cluster: Arc<Cluster>,
-    directory: Box<dyn Holders>,
+    pub(super) directory: Box<dyn Holders>,
+    pub(super) names: Box<dyn WriteNames>,
     transfers: Box<dyn Jobs>,
     pub(crate) policies: Arc<Mutex<Policies>>,
     reconciler: Mutex<Reconciler>,
@@ -72,6 +74,7 @@ impl Replication {
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
         transfers: impl Jobs + 'static,
+        names: impl WriteNames + 'static,
         policies: Policies,
         repair_after: Duration,
     ) -> Self {
@@ -86,6 +89,7 @@ impl Replication {
             cluster,
             directory: Box::new(directory),
             transfers: Box::new(transfers),
+            names: Box::new(names),
             policies,
             keeper: Mutex::default(),
             news: Notify::new(),
@@ -179,13 +183,14 @@ impl Replication {
     async fn carry_out(self: Arc<Self>, step: Step) {
         match step {
             Step::Find(ids) => {
-                let keys: Vec<Key> = ids.iter().map(|id| Key::of(&id.blob)).collect();
-                let named = self.directory.named_by_all(&keys).await;
-                let found: BTreeMap<ObjectId, Vec<NodeId>> = ids
-                    .into_iter()
-                    .zip(keys)
-                    .map(|(id, key)| (id, named.get(&key).cloned().unwrap_or_default()))
-                    .collect();
+                // The directory lists the holder of a chain under its last delta.
+                let keys = self.directory_keys(&ids);
+                let named = self.directory.named_by_all(&keys.concat()).await;
+                let holders = |keys: &Vec<Key>| {
+                    keys.iter().filter_map(|key| named.get(key)).flatten().copied().collect()
+                };
+                let found: BTreeMap<ObjectId, Vec<NodeId>> =
+                    ids.into_iter().zip(keys.iter().map(holders)).collect();
                 lock(&self.reconciler).handle_found(Instant::now(), &found);
             }
             Step::Look(node, ids) => {
@@ -342,7 +347,20 @@ impl Replication {
     }
 
     /// Fetches something in the background, as long as it is `needed`.
-    pub(super) async fn fetch(&self, id: ObjectId, needed: impl Fn() -> bool) -> Result<(), String> {
+    pub(super) async fn fetch(&self, id: ObjectId, needed: impl Fn() -> bool + Sync) -> Result<(), String> {
+        let text = |error: VelodError| error.to_string();
+        let Some((chain, missing)) = self.chain_to_fetch(id).await.map_err(text)? else {
+            return self.fetch_root(id, &needed).await;
+        };
+        for part in missing {
+            self.fetch_root(part, &needed).await?;
+        }
+        self.velod.pin_chain(&chain, ChainPin::Existing).await.map_err(text)?;
+        self.publish(chain.links).await;
+        Ok(())
+    }
+
+    async fn fetch_root(&self, id: ObjectId, needed: &(dyn Fn() -> bool + Sync)) -> Result<(), String> {
         let text = |error: VelodError| error.to_string();
         let job = self.transfers.bring(id, None, Priority::Background).await.map_err(text)?;
         let mut progress = self.transfers.follow(job, LOOK / 4).await.map_err(text)?;
@@ -435,6 +453,23 @@ impl Replication {
 
     /// None where nothing of it is here.
     async fn extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
+        let stored = self.stored_extent(id).await?;
+        if stored.is_some_and(|stored| stored.complete) {
+            return Ok(stored);
+        }
+        let Some(chain) = self.recorded_chain(id).await? else { return Ok(stored) };
+        let mut all = Extent { complete: true, ..Extent::default() };
+        for stat in self.velod.stat(chain.blobs().collect()).await? {
+            let part = stat.as_ref().map(Extent::of).unwrap_or_default();
+            all.complete &= part.complete;
+            all.done_bytes += part.done_bytes;
+            all.total_bytes += part.total_bytes;
+        }
+        Ok(Some(all))
+    }
+
+    /// The same without regard to deltas.
+    async fn stored_extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
         let stats = self.velod.stat(vec![id.blob]).await?;
         let Some(stat) = stats.into_iter().flatten().next() else { return Ok(None) };
         let mut all = Extent::of(&stat);

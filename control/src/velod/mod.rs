@@ -295,6 +295,15 @@ impl Velod {
         expect!(self.ask(Request::Pin { root, pinned }), "pin", Response::Done => ())
     }
 
+    /// Pins a version together with its chain of deltas.
+    pub async fn pin_chain(
+        &self,
+        chain: &velo_proto::versions::Chain,
+        pin: velo_socket::ChainPin,
+    ) -> Result<(), VelodError> {
+        expect!(self.ask(chain.pin_request(pin)), "pin", Response::Done => ())
+    }
+
     /// The pinned roots.
     pub async fn pins(&self) -> Result<Vec<ObjectId>, VelodError> {
         expect!(self.ask(Request::Pins), "pins", Response::Pins(pins) => pins)

@@ -308,6 +308,28 @@ pub enum Request {
     IncompletePins,
     /// As [`Request::Verify`], but only for the files that hold these blobs. Since 0.15.0.
     VerifyBlobs(Vec<BlobId>),
+    /// Pins a version together with its chain of deltas, all of which must be here. [`Response::Done`].
+    PinChain {
+        /// The complete image at the start of the chain.
+        base: BlobId,
+        /// Each delta and the version that it produces. The last version is pinned, or else `base`.
+        steps: Vec<(BlobId, BlobId)>,
+        /// The kind of pin.
+        pin: ChainPin,
+    },
+    /// Releases the [`ChainPin::Watch`] of a version, if it has one. [`Response::Done`].
+    UnpinWatched(BlobId),
+}
+
+/// The pin that is set together with a chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChainPin {
+    /// The same pin as [`Request::Pin`].
+    Caller,
+    /// The pin of `velo vm watch`, which it can release without affecting a pin of the user.
+    Watch,
+    /// No new pin. The chain is recorded only if the version is pinned already.
+    Existing,
 }
 
 /// A file in which a blob stays.

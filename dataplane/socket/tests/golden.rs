@@ -85,6 +85,9 @@ fn requests() -> Vec<Request> {
         Request::Demand { blob: blob(), range: 1..1 << 40, timeout_ms: 1000 },
         Request::Locations(vec![blob()]),
         Request::IncompletePins,
+        Request::VerifyBlobs(vec![blob()]),
+        Request::PinChain { base: blob(), steps: vec![(blob(), blob())], pin: velo_socket::ChainPin::Watch },
+        Request::UnpinWatched(blob()),
     ]
 }
 

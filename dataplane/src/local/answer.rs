@@ -290,6 +290,19 @@ fn answer(
                     .collect(),
             )
         }
+        Request::PinChain { base, steps, pin } => {
+            let pin = match pin {
+                velo_socket::ChainPin::Caller => velo_store::ChainPin::Caller,
+                velo_socket::ChainPin::Watch => velo_store::ChainPin::Watch,
+                velo_socket::ChainPin::Existing => velo_store::ChainPin::Existing,
+            };
+            store.pin_chain(base, &steps, pin).map_err(|e| store_error(&e))?;
+            Response::Done
+        }
+        Request::UnpinWatched(version) => {
+            store.unpin_watched(version).map_err(|e| store_error(&e))?;
+            Response::Done
+        }
         Request::Kept => Response::Pins(store.kept()),
         Request::Pins => Response::Pins(store.pins().map_err(|e| store_error(&e))?),
         Request::Remove { root } => {

@@ -66,6 +66,7 @@ pub use error::StoreError;
 pub use flush::reports_lost_writes;
 pub use hold::Hold;
 pub use maintenance::Maintenance;
+pub use pins::ChainPin;
 pub use put::Put;
 pub use refer::Offered;
 pub use stage::Staging;

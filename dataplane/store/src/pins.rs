@@ -7,23 +7,30 @@
 //!
 //! A root may be pinned by whoever put it here or asked for that, and because a policy needs a copy here: each takes away its own pin only.
 
+mod chains;
+
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
+pub use self::chains::ChainPin;
 use crate::index::{FileRecord, Indexed};
 use crate::store::{Inner, Store, lock};
 use crate::volume::HOME;
 use crate::{Removed, StoreError};
 
 const TABLE: &str = "store.pins";
-/// For a pinned tree: the ids of the files that its table names, one after the other.
+/// For a pinned tree: the ids of the files that its table names, one after the other. Versions with a chain
+/// have a list, too: release 0.14.0 knows no chains, but protects the listed files.
 const LISTS: &str = "store.named";
 
 /// Who pins: bits, as they stand in the book. Where nothing stands there, it is [`BY_CALLER`].
 const BY_CALLER: u8 = 1;
 const BY_POLICY: u8 = 2;
+const BY_WATCH: u8 = 4;
+/// The pins that users can list and remove.
+const BY_USER: u8 = BY_CALLER | BY_WATCH;
 
 /// The pinned roots and what they protect.
 #[derive(Debug, Default)]
@@ -54,6 +61,12 @@ impl PinSet {
             self.named.get(root).cloned().unwrap_or_default(),
             self.open.contains(root) && root.kind == ObjectKind::Tree,
         )
+    }
+
+    /// Whether one of `ids` holds a root itself, or a part of its chain.
+    fn is_stored_in(&self, root: &ObjectId, ids: &HashSet<BlobId>) -> bool {
+        let count = if root.kind == ObjectKind::Tree { 1 } else { usize::MAX };
+        self.named.get(root).into_iter().flatten().take(count).any(|file| ids.contains(file))
     }
 
     fn insert(&mut self, root: ObjectId, mut named: Named) -> Changed {
@@ -116,7 +129,7 @@ struct Changed {
 
 /// The files that a root names.
 struct Named {
-    /// The first one is where the root itself lies.
+    /// The first one holds the root itself, or the last delta of a version.
     files: Vec<BlobId>,
     /// Whether that is all: the root is here.
     known: bool,
@@ -124,6 +137,8 @@ struct Named {
     unread: bool,
     /// The root is a tree that was read from another disk than the book's.
     elsewhere: bool,
+    /// The number of files at the end of `files` that belong to earlier versions in a chain.
+    inherited: usize,
 }
 
 fn key(root: &ObjectId) -> Vec<u8> {
@@ -165,7 +180,7 @@ impl Store {
     /// [`StoreError::Closed`], [`StoreError::Database`].
     pub fn unpin(&self, root: ObjectId) -> Result<bool, StoreError> {
         let _changing = self.0.change()?;
-        self.0.unpin(root, BY_CALLER)
+        self.0.unpin(root, BY_USER)
     }
 
     /// No policy needs a copy here any more. False where none did.
@@ -182,7 +197,7 @@ impl Store {
     /// # Errors
     /// None today.
     pub fn pins(&self) -> Result<Vec<ObjectId>, StoreError> {
-        Ok(self.pinned_by(BY_CALLER))
+        Ok(self.pinned_by(BY_USER))
     }
 
     /// The roots that policies keep here, in order.
@@ -235,8 +250,10 @@ impl Store {
         if lock(&inner.pins).by.get(&root).is_some_and(|by| by & BY_POLICY != 0) {
             return Err(StoreError::Kept(root));
         }
-        let named = inner.named(root)?;
-        let was_pinned = inner.unpin(root, BY_CALLER)?;
+        let mut named = inner.named(root)?;
+        // Earlier versions may have names. They become cache unless another pin needs them.
+        named.files.truncate(named.files.len() - named.inherited);
+        let was_pinned = inner.unpin(root, BY_USER)?;
         let mut removed = Removed::default();
         let mut gone: Vec<Indexed> = Vec::new();
         let mut arriving = Vec::new();
@@ -299,6 +316,9 @@ impl Inner {
     }
 
     fn named(&self, root: ObjectId) -> Result<Named, StoreError> {
+        if let Some(named) = self.chain_files(root)? {
+            return Ok(named);
+        }
         let located = self.locate(&root.blob)?;
         let Some(located) = located else {
             return self.listed(root, root.blob, false);
@@ -322,7 +342,7 @@ impl Inner {
             }
         }
         let elsewhere = root.kind == ObjectKind::Tree && located.record.volume != HOME;
-        Ok(Named { files, known: true, unread: false, elsewhere })
+        Ok(Named { files, known: true, unread: false, elsewhere, inherited: 0 })
     }
 
     /// What the book says of a root that cannot be read from `file`.
@@ -334,15 +354,19 @@ impl Inner {
             known: false,
             unread,
             elsewhere: false,
+            inherited: 0,
         })
     }
 
     /// The same as [`Inner::named`] for a root that is pinned, or is about to be. The book gets its list if it needs one.
     fn named_for_pin(&self, root: ObjectId) -> Result<Named, StoreError> {
         let named = self.named(root)?;
-        if named.elsewhere && self.book.get(LISTS, &key(&root))?.is_none() {
-            let list: Vec<u8> = named.files[1..].iter().flat_map(|id| *id.as_bytes()).collect();
-            self.book.put_if(LISTS, &key(&root), Some(&list), None)?;
+        if named.elsewhere || named.inherited > 0 {
+            let listed = &named.files[usize::from(named.elsewhere)..];
+            let list: Vec<u8> = listed.iter().flat_map(|id| *id.as_bytes()).collect();
+            if self.book.get(LISTS, &key(&root))?.as_ref() != Some(&list) {
+                self.book.put_if(LISTS, &key(&root), Some(&list), None)?;
+            }
         }
         Ok(named)
     }
@@ -388,6 +412,8 @@ impl Inner {
         if let Some(changed) = &changed {
             self.count_changed(changed)?;
         }
+        // Last: a pin must not outlive its chain.
+        self.drop_dependencies(root)?;
         Ok(true)
     }
 
@@ -406,6 +432,9 @@ impl Inner {
         }
         let protected = Changed { more: pins.counts.keys().copied().collect(), less: Vec::new() };
         *lock(&self.pins) = pins;
+        if let Err(error) = self.drop_unpinned_chains() {
+            tracing::warn!(%error, "cannot delete the chains of unpinned versions");
+        }
         self.shared.volumes.all().iter().for_each(|volume| volume.space.pinned_bytes.store(0, Relaxed));
         self.count_changed(&protected)
     }
@@ -430,7 +459,11 @@ impl Inner {
             }
             let packed = added.iter().flat_map(|indexed| &indexed.contents).map(|entry| entry.blob);
             let came: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).chain(packed).collect();
-            pins.open.iter().filter(|root| came.contains(&root.blob)).copied().collect()
+            pins.open
+                .iter()
+                .filter(|root| came.contains(&root.blob) || pins.is_stored_in(root, &came))
+                .copied()
+                .collect()
         };
         self.learn(roots);
     }
@@ -439,9 +472,7 @@ impl Inner {
     /// they are repaired. The caller holds `changing`.
     pub fn pinned_lost(&self, gone: &HashSet<BlobId>) {
         let pins = lock(&self.pins);
-        let lost =
-            pins.named.iter().filter(|(_, files)| files.first().is_some_and(|file| gone.contains(file)));
-        let roots = lost.map(|(root, _)| *root).collect();
+        let roots = pins.named.keys().filter(|root| pins.is_stored_in(root, gone)).copied().collect();
         drop(pins);
         self.learn(roots);
     }

@@ -1,5 +1,6 @@
 //! Versions of an image between real nodes: as deltas, by the pieces that differ, over chains; and what is refused.
 
+mod chains;
 mod safety;
 
 use std::fs;

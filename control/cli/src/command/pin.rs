@@ -8,6 +8,7 @@ use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
 use crate::node::Node;
 use crate::progress::Progress;
+use crate::vm;
 
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]
@@ -35,7 +36,11 @@ impl Pin {
             let mut progress = Progress::begin(&node.output, "getting", 0);
             let (priority, interrupt) = (Priority::Normal, &Interrupt::catch()?);
             let limits = Limits { priority, interrupt, patience: job::PATIENCE };
-            get::fetch(node, &[id], false, limits, &mut progress)?;
+            if vm::is_only_a_delta(node, &id.to_string())? {
+                vm::pin(node, id.blob, limits, &mut progress)?;
+            } else {
+                get::fetch(node, &[id], false, limits, &mut progress)?;
+            }
         }
         velod.pin(id, true)?;
         node.output.answer(&json!({ "ok": true, "id": id.to_string(), "pinned": true }), || {

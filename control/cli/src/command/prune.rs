@@ -1,10 +1,10 @@
 //! `velo prune`: frees the space of content that this node does not need.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use velo_control::client::{RefView, ReplicationView};
-use velo_control::refs::is_internal;
+use velo_control::refs::{DELTAS, is_internal};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::{BlobStat, Client};
 
@@ -67,7 +67,11 @@ impl Prune {
         // Without the names of the cluster nobody can say what has none.
         let (mut velod, control) = (node.velod()?, node.control()?);
         let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
-        let named: Vec<ObjectId> = refs.iter().filter_map(|view| view.id.parse().ok()).collect();
+        let named = refs.iter().filter(|view| !view.name.starts_with(DELTAS));
+        let named: Vec<ObjectId> = named.filter_map(|view| view.id.parse().ok()).collect();
+        let mut links = vm::known(&control)?;
+        let absent = BTreeSet::from_iter(get::absent(&mut velod, links.iter().map(|link| link.delta))?);
+        links.retain(|link| !absent.contains(&link.delta));
         let pins = velod.pins()?;
         let old = old_versions(&control, &refs, &pins)?;
         let mut pruned = Pruned { ok: true, dry_run: self.dry_run, ..Pruned::default() };
@@ -84,7 +88,9 @@ impl Prune {
                 old.iter().try_for_each(|id| velod.pin(*id, false))?;
             }
         }
-        let names = files(&mut velod, named.iter())?;
+        let mut names = files(&mut velod, named.iter())?;
+        names.extend(vm::ancestors(&links, named.iter().map(|id| id.blob).collect()));
+        names.extend(links.iter().map(|link| link.delta).filter(|delta| !only_old.contains(delta)));
         // What arrives for a job that goes on is needed.
         let busy = velod.jobs()?.iter().any(|job| matches!(job.state.name(), "running" | "waiting"));
         let mut gone = Vec::new();
@@ -112,18 +118,19 @@ impl Prune {
             pruned.bytes = gone.iter().map(|(_, stat)| stat.stored_bytes).sum();
         } else {
             (pruned.blobs, pruned.bytes) = remove(&mut velod, &gone)?;
+            let removed = BTreeSet::from_iter(get::absent(&mut velod, links.iter().map(|link| link.delta))?);
+            vm::retire(&mut velod, &control, links.iter().filter(|link| removed.contains(&link.delta)))?;
         }
         node.output.answer(&pruned, || pruned.text())
     }
 }
 
-/// What names meant before, is pinned here, and nothing else needs: no name, no policy, no version that is kept as a delta.
+/// Earlier versions of names that are pinned here, and have neither a name nor a policy.
 fn old_versions(
     control: &Control,
     refs: &[RefView],
     pins: &[ObjectId],
 ) -> anyhow::Result<BTreeSet<ObjectId>> {
-    let links = vm::known(control)?;
     let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
     let needed: BTreeSet<&str> = refs
         .iter()
@@ -132,8 +139,7 @@ fn old_versions(
         .collect();
     let past = refs.iter().filter(|view| !is_internal(&view.name)).flat_map(|view| &view.history);
     let past = past.filter(|past| !needed.contains(past.id.as_str())).filter_map(|past| past.id.parse().ok());
-    let is_base = |id: &ObjectId| vm::needing(&links, id.blob).next().is_some();
-    Ok(past.filter(|id| pins.contains(id) && !is_base(id)).collect())
+    Ok(past.filter(|id| pins.contains(id)).collect())
 }
 
 /// The files of the store that these roots need, as far as their tables are here.
@@ -142,7 +148,10 @@ fn files<'a>(
     roots: impl Iterator<Item = &'a ObjectId>,
 ) -> anyhow::Result<BTreeSet<BlobId>> {
     let mut files = BTreeSet::new();
+    let chains: BTreeMap<_, _> =
+        vm::chains(velod)?.into_iter().map(|chain| (chain.target(), chain)).collect();
     for root in roots {
+        files.extend(chains.get(&root.blob).into_iter().flat_map(|chain| chain.blobs()));
         files.insert(root.blob);
         if root.kind == ObjectKind::Tree
             && velod.stat_one(root.blob)?.is_some_and(|stat| stat.complete)

@@ -3,9 +3,10 @@
 use serde::Serialize;
 use serde_json::json;
 use velo_control::client::{Holders, RefView};
-use velo_object::ObjectId;
-use velo_socket::{ClientError, ErrorCode};
+use velo_object::{ObjectId, ObjectKind};
+use velo_socket::{Client, ClientError, ErrorCode};
 
+use super::ls::kept;
 use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
@@ -56,11 +57,7 @@ impl Rm {
                 .map(|holder| holder.name.clone())
                 .collect();
             let links = control.as_ref().and_then(|c| vm::known(c).ok()).unwrap_or_default();
-            if let Some(version) = vm::needing(&links, id.blob).next().filter(|_| !self.force) {
-                return Err(Failure::usage(format!(
-                    "{version} is stored as a delta to {id}: remove that version first (`velo vm rm`), or use --force, which makes it unusable"
-                )));
-            }
+            self.release_dependents(&mut velod, id)?;
             let deltas = vm::of_whole(&mut velod, &links)?;
             let (blobs, bytes, kept_blobs) = match velod.remove(id) {
                 Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => {
@@ -70,6 +67,9 @@ impl Rm {
             };
             if let Some(control) = &control {
                 vm::forget_gone(&mut velod, control, &deltas)?;
+                if vm::needing(&links, id.blob).next().is_none() {
+                    vm::retire(&mut velod, control, links.iter().filter(|link| link.target == id.blob))?;
+                }
             }
             removed.push(Removed {
                 blobs,
@@ -84,6 +84,28 @@ impl Rm {
         node.output.answer(&json!({ "ok": true, "removed": removed }), || {
             removed.iter().map(Removed::text).collect()
         })
+    }
+
+    /// Refuses content that pinned versions are built from. With --force, unpins those that need its file.
+    fn release_dependents(&self, velod: &mut Client, id: ObjectId) -> anyhow::Result<()> {
+        let mut chains = vm::chains(velod)?;
+        chains.retain(|chain| vm::needing(&chain.links, id.blob).next().is_some());
+        if let Some(nearest) = chains.iter().min_by_key(|chain| chain.links.len()).filter(|_| !self.force) {
+            return Err(Failure::usage(format!(
+                "{} is stored as a delta to {id}: remove that version first (`velo vm rm`), or use --force, which makes it unusable",
+                nearest.target()
+            )));
+        }
+        chains.retain(|chain| chain.blobs().any(|blob| blob == id.blob));
+        if chains.is_empty() {
+            return Ok(());
+        }
+        let versions: Vec<_> =
+            chains.iter().map(|chain| ObjectId { kind: ObjectKind::Blob, blob: chain.target() }).collect();
+        if let Some(root) = kept(velod)?.iter().find(|root| **root == id || versions.contains(root)) {
+            anyhow::bail!("a replication policy needs {id}: run `velo replicate rm {root}` first");
+        }
+        Ok(versions.into_iter().try_for_each(|version| velod.pin(version, false))?)
     }
 }
 

@@ -26,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 pub enum Vm {
     /// Add an image to this node's store: all of it, or only the changes since another version
     ///
-    /// With --base, the store keeps a delta, and pins the versions that the delta needs on this node.
+    /// With --base, the store keeps a delta, and everything that the delta needs.
     Put {
         /// Image: the disk or memory of a VM, any other large file, a block device, or a disk exported by QEMU (nbd+unix:///… or nbd://…)
         image: PathBuf,
@@ -117,9 +117,10 @@ pub enum Vm {
         #[command(flatten)]
         manner: vm::Manner,
     },
-    /// Remove a version that is stored as a delta, and its names, on all nodes
+    /// Remove a version that is stored as a delta, and its names
     ///
-    /// If NAME is one of several names of the version, only NAME is removed.
+    /// If NAME is one of several names of the version, only NAME is removed. Other nodes that have put or
+    /// pinned the version keep their copies.
     Rm {
         /// Version: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]
@@ -262,9 +263,7 @@ impl Vm {
                     let bytes = output::bytes(done.bytes);
                     let mut text = format!("Removed {}: {bytes} freed on this node.\n", output::id(&done.id));
                     for name in &done.names {
-                        text.push_str(&format!(
-                            "Removed the name {name}: the delta is gone from all nodes, and none has the whole image.\n"
-                        ));
+                        text.push_str(&format!("Removed the name {name}.\n"));
                     }
                     for name in &done.names_left {
                         text.push_str(&format!(

@@ -8,8 +8,8 @@ use velo_files::Version;
 use velo_object::{BlobId, Named};
 use velo_socket::Client;
 
-use super::blob;
-use super::links::{Link, Way, cheapest, leading_to};
+use super::links::{Chain, Link, cheapest, leading_to};
+use super::{blob, kept};
 use crate::exit::Failure;
 use crate::get::{Traffic, fetch, open};
 use crate::job::Limits;
@@ -25,7 +25,7 @@ pub struct Found {
     /// All deltas that lead to it.
     pub links: Vec<Link>,
     /// The cheapest way.
-    pub way: Way,
+    pub way: Chain,
     /// Bytes to bring here for each blob that somebody has; 0: it is here.
     pub costs: HashMap<BlobId, u64>,
 }
@@ -33,7 +33,9 @@ pub struct Found {
 /// Looks for the cheapest way to `target`. `own`: a version that the caller has as a file.
 pub fn find(node: &Node, velod: &mut Client, target: BlobId, own: Option<BlobId>) -> anyhow::Result<Found> {
     let control = node.control()?;
-    let links = leading_to(&control, target)?;
+    let mut links = leading_to(&control, target)?;
+    // A pinned version does not depend on names, which other nodes can delete.
+    links.extend(kept::recorded(velod, target)?.into_iter().flat_map(|chain| chain.links));
     let mut ids: Vec<BlobId> =
         links.iter().flat_map(|link| [link.delta, link.base]).chain([target]).collect();
     ids.sort();
@@ -77,7 +79,7 @@ pub fn version(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<(Version, Traffic)> {
-    let Way { start, links } = &found.way;
+    let Chain { start, links } = &found.way;
     let own = own.filter(|own| own.named().blob == *start);
     let needed = links.iter().map(|link| link.delta).chain(own.is_none().then_some(*start));
     let missing: Vec<_> =

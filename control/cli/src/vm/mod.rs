@@ -8,6 +8,7 @@ mod convert;
 mod device;
 mod get;
 mod journals;
+mod kept;
 mod links;
 mod lock;
 mod manner;
@@ -35,10 +36,11 @@ use crate::progress::Progress;
 pub use convert::{Format, Raw};
 pub use device::Device;
 pub use get::Get;
+pub use kept::{ancestors, chains, pin};
 pub use links::{known, needing};
 pub use manner::Manner;
 pub use put::Put;
-pub use remove::remove;
+pub use remove::{remove, retire};
 pub use serve::Serve;
 pub use squash::squash;
 pub use tree::{before, forget_gone, make, of_whole, pair};
@@ -59,7 +61,9 @@ pub fn is_only_a_delta(node: &Node, what: &str) -> anyhow::Result<bool> {
     if id.kind != ObjectKind::Blob || node.velod()?.stat_one(id.blob)?.is_some_and(|stat| stat.complete) {
         return Ok(false);
     }
-    if !known(&control)?.iter().any(|link| link.target == id.blob) {
+    if !known(&control)?.iter().any(|link| link.target == id.blob)
+        && kept::recorded(&mut node.velod()?, id.blob)?.is_none()
+    {
         return Ok(false);
     }
     let found: Vec<Holders> = control.get("/v1/where", &[("id", id.to_string().as_str())])?;

@@ -9,19 +9,17 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use serde::Serialize;
 use velo_files::extents::written_ranges;
-use velo_files::{Encoded, Encoding, MAX_STEPS, New, Version};
-use velo_object::{BlobId, PIECE_BYTES};
-use velo_socket::Client;
+use velo_files::{Encoding, MAX_STEPS, New, Version};
+use velo_object::PIECE_BYTES;
+use velo_socket::ChainPin;
 
-use super::links::{Link, Name};
-use super::{Device, Manner, Raw, blob, chain, verified};
-use crate::control::Control;
+use super::{Device, Manner, Raw, chain, kept, verified};
 use crate::exit::Failure;
 use crate::get::threads;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
-use crate::put::{Stamp, put_open};
+use crate::put::Stamp;
 
 /// What was put.
 #[derive(Debug, Clone, Serialize)]
@@ -79,7 +77,8 @@ impl Put<'_> {
         let mut velod = self.node.velod()?;
         let base = super::image(self.node, base)?;
         self.progress.phase("finding");
-        let found = chain::find(self.node, &mut velod, base, None)?;
+        let mut found = chain::find(self.node, &mut velod, base, None)?;
+        velod.hold(found.way.blobs().collect())?;
         let (mut base, _) = chain::version(self.node, &mut velod, &found, None, self.limits, self.progress)?;
         let over = self.diff || image.over().is_some();
         if base.steps() == MAX_STEPS {
@@ -92,6 +91,7 @@ impl Put<'_> {
             }
             // The chain is as long as one may be: this delta begins where it does.
             base = chain::stored(&mut velod, found.way.start)?;
+            found.way.links.clear();
         }
 
         if self.diff {
@@ -119,18 +119,19 @@ impl Put<'_> {
         }
         self.progress.phase("committing");
         let target = encoded.delta.target().blob;
-        let link = if found.links.iter().any(|link| link.base == target) {
-            // The image is an earlier version again, of which the base is made: a delta would make each of the other.
-            let before = chain::find(self.node, &mut velod, target, None)?;
-            chain::version(self.node, &mut velod, &before, None, self.limits, self.progress)?;
-            for id in before.way.blobs() {
-                velod.pin(blob(id), true)?;
-            }
+        let link = if target == base.named().blob {
+            None
+        } else if let Some(index) = found.way.links.iter().position(|link| link.base == target) {
+            // The image equals an earlier version of the chain.
+            found.way.links.truncate(index);
             None
         } else {
-            let needed: Vec<BlobId> = found.way.blobs().collect();
-            keep(&mut velod, &control, &base, &encoded, &to, &needed, Name::Own)?
+            Some(kept::extend(&mut velod, &mut found.way, &encoded, &to, ChainPin::Caller)?)
         };
+        if link.is_none() {
+            kept::record(&mut velod, &found.way, ChainPin::Caller)?;
+        }
+        kept::publish_chain(&control, &found.way)?;
         Ok(Done {
             ok: true,
             id: encoded.delta.target().blob.to_string(),
@@ -239,28 +240,4 @@ fn check_base(base: &Version, file: &File, unchanged: &[Range<u64>]) -> anyhow::
         }
     }
     Ok(())
-}
-
-/// Puts a delta into the store, pins what it needs, and lets all members know what it makes, by `name`. None where it makes nothing new.
-pub fn keep(
-    velod: &mut Client,
-    control: &Control,
-    base: &Version,
-    encoded: &Encoded,
-    file: &File,
-    needed: &[BlobId],
-    name: Name,
-) -> anyhow::Result<Option<Link>> {
-    let target = encoded.delta.target().blob;
-    if target == base.named().blob {
-        return Ok(None);
-    }
-    // What it is made of goes before it does: a delta without its base is worth nothing.
-    for id in needed {
-        velod.pin(blob(*id), true)?;
-    }
-    let delta = put_open(velod, file)?.blob;
-    let link = Link { target, base: base.named().blob, delta, name };
-    link.publish(control)?;
-    Ok(Some(link))
 }

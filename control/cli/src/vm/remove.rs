@@ -4,15 +4,15 @@ use std::collections::HashSet;
 
 use anyhow::bail;
 use serde::Serialize;
-use velo_control::client::{Holders, RefView};
+use velo_control::client::{Holders, RefView, ReplicationView};
 use velo_control::refs::is_internal;
 use velo_object::BlobId;
-use velo_socket::{Client, ClientError, ErrorCode};
+use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 
-use super::links::{Link, Name, cheapest, known, needing, unpublish};
-use super::{blob, image};
+use super::links::{Chain, Link, Name, cheapest, known, needing, unpublish};
+use super::{blob, image, kept};
 use crate::control::Control;
-use crate::exit::Failure;
+use crate::exit::{self, Failure};
 use crate::node::Node;
 
 /// What was removed.
@@ -41,7 +41,8 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     let (mut velod, control) = (node.velod()?, node.control()?);
     let links = known(&control)?;
     let last: Vec<_> = links.iter().filter(|link| link.target == target).collect();
-    if last.is_empty() {
+    let recorded = kept::recorded(&mut velod, target)?;
+    if last.is_empty() && recorded.is_none() {
         return Err(Failure::not_found(format!(
             "{target} is not stored as a delta: `velo rm` removes whole content"
         )));
@@ -66,18 +67,55 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
             );
         }
     }
-    // Nobody needs what leads on from there.
-    let last =
-        last.into_iter().chain(links.iter().filter(|link| link.base == target && link.name != Name::Beside));
-    for link in last {
-        removed.bytes += forget(&mut velod, &control, link)?;
-        removed.deltas += 1;
+    let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+    let is_complete = velod.stat_one(target)?.is_some_and(|stat| stat.complete);
+    if is_complete {
+        kept::record(&mut velod, &Chain::of_image(target), ChainPin::Existing)?;
+    } else if policies.iter().any(|policy| policy.id == removed.id) {
+        bail!("a replication policy keeps {target}: run `velo replicate rm {what}` first");
+    } else if recorded.is_some() {
+        removed.bytes = velod.remove(blob(target))?.1;
+    }
+    let onward: Vec<_> =
+        links.iter().filter(|link| link.base == target && link.name != Name::Beside).collect();
+    let (retired, bytes) = retire(&mut velod, &control, onward.iter().copied())?;
+    removed.deltas += retired as u64;
+    removed.bytes += bytes;
+    // A remaining delta against this version still needs the deltas that produce it.
+    if retired == onward.len() {
+        for link in last {
+            removed.bytes += forget(&mut velod, &control, link)?;
+            removed.deltas += 1;
+        }
     }
     if !removed.names_left.is_empty() && is_nowhere(&control, &removed.id)? {
         removed.names = std::mem::take(&mut removed.names_left);
         removed.names.iter().try_for_each(|name| unpublish(&control, name))?;
     }
     Ok(removed)
+}
+
+/// Removes those of `links` that no pinned version on this node needs and no other node holds. Returns their
+/// number and the freed bytes. The names in a ring are left to its watch.
+pub fn retire<'a>(
+    velod: &mut Client,
+    control: &Control,
+    links: impl Iterator<Item = &'a Link>,
+) -> anyhow::Result<(usize, u64)> {
+    let needed: HashSet<BlobId> = kept::chains(velod)?.iter().flat_map(Chain::blobs).collect();
+    let (mut count, mut bytes) = (0, 0);
+    for link in links.filter(|link| link.is_permanent() && !needed.contains(&link.delta)) {
+        if is_elsewhere(velod, control, link.delta)? {
+            continue;
+        }
+        match forget(velod, control, link) {
+            Ok(freed) => (count, bytes) = (count + 1, bytes + freed),
+            // The node that published the delta is down, and may still need it.
+            Err(error) if exit::status(&error) == exit::UNREACHABLE => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((count, bytes))
 }
 
 /// Whether neither a member nor the origin has this content whole. Members that do not answer may have it.
@@ -91,7 +129,7 @@ fn is_nowhere(control: &Control, id: &str) -> anyhow::Result<bool> {
 }
 
 /// Whether another member has this blob whole. One that does not answer may have it.
-pub fn is_elsewhere(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result<bool> {
+fn is_elsewhere(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result<bool> {
     let own = velod.node().to_hex();
     let found: Vec<Holders> = control.get("/v1/where", &[("id", &blob(id).to_string())])?;
     Ok(found.iter().any(|found| {

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use velo_control::client::RefView;
 use velo_object::BlobId;
 
-use super::links::{Link, Name, in_ring, unpublish};
+use super::links::{Link, Name, in_ring, parse, unpublish};
 use crate::control::Control;
 
 /// The names of one ring, and which of them mean a delta.
@@ -19,17 +19,17 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// The ring of what is watched as `name`, and the deltas that an earlier run left in it. What a crash left half written is deleted.
-    pub fn open(control: &Control, name: &str) -> anyhow::Result<(Self, Vec<Link>)> {
+    /// The ring of what is watched as `name`, and the deltas that an earlier run on `node` left in it. What a crash left half written is deleted.
+    pub fn open(control: &Control, name: &str, node: &str) -> anyhow::Result<(Self, Vec<Link>)> {
         let number = BlobId::of(name.as_bytes()).as_bytes().first_chunk().copied().map(u64::from_le_bytes);
         let mut ring = Self { number: number.expect("an id has 32 bytes"), taken: HashSet::new() };
         let mut left = Vec::new();
         let named: Vec<RefView> = in_ring(control, ring.number)?;
         for view in &named {
-            match Link::of(view) {
+            match parse(view) {
                 Some(link) => {
                     ring.take(&link);
-                    left.push(link);
+                    left.extend((view.writer == node).then_some(link));
                 }
                 None => unpublish(control, &view.name)?,
             }
@@ -58,7 +58,7 @@ impl Ring {
     }
 
     /// Where in this ring its name stands.
-    pub fn place(&self, link: &Link) -> Option<usize> {
+    fn place(&self, link: &Link) -> Option<usize> {
         match link.name {
             Name::Ring { ring, place } if ring == self.number => Some(place),
             _ => None,

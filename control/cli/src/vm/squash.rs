@@ -3,11 +3,11 @@
 use anyhow::Context;
 use serde::Serialize;
 use velo_files::{Encoding, New};
+use velo_socket::ChainPin;
 
-use super::links::{Name, known, needing};
-use super::put::keep;
-use super::remove::{forget, is_elsewhere};
-use super::{Manner, chain, image, verified};
+use super::links::{Chain, known, needing};
+use super::remove::retire;
+use super::{Manner, chain, image, kept, verified};
 use crate::get::threads;
 use crate::job::Limits;
 use crate::node::Node;
@@ -70,13 +70,23 @@ pub fn squash(
     let mut result = chain::stored(&mut velod, found.way.start)?;
     result.add(to.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
     verified::check(&result, &|_| true, progress, limits.interrupt)?;
-    keep(&mut velod, &control, &base, &encoded, &to, &[found.way.start], Name::Own)?;
+    let mut short = Chain::of_image(found.way.start);
+    kept::extend(&mut velod, &mut short, &encoded, &to, ChainPin::Caller)?;
+    kept::publish_chain(&control, &short)?;
     squashed.delta_bytes = encoded.delta_bytes;
-    let needed = needing(&known(&control)?, target).next().is_some();
-    if let Some(last) = found.way.links.last().filter(|_| !needed)
-        && !is_elsewhere(&velod, &control, last.delta)?
-    {
-        forget(&mut velod, &control, last)?;
+    // Later versions on this node take the short chain, too.
+    for later in kept::chains(&mut velod)? {
+        if let Some(index) =
+            later.links.iter().position(|link| link.target == target).filter(|index| *index > 0)
+        {
+            let chain = later.links[index + 1..].iter().copied().fold(short.clone(), Chain::then);
+            kept::record(&mut velod, &chain, ChainPin::Existing)?;
+        }
+    }
+    let links = known(&control)?;
+    if needing(&links, target).next().is_none() {
+        let last = found.way.links.last().map(|link| link.delta);
+        retire(&mut velod, &control, links.iter().filter(|link| Some(link.delta) == last))?;
     }
     Ok(squashed)
 }

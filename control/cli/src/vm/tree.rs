@@ -15,8 +15,7 @@ use velo_files::{Encoding, New};
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
 use velo_socket::Client;
 
-use super::links::{Link, Name, known};
-use super::put::keep;
+use super::links::{Link, Name, known, publish};
 use super::remove::forget;
 use super::{Manner, blob, chain, shown, verified};
 use crate::control::Control;
@@ -25,6 +24,7 @@ use crate::get::{Traffic, absent, fetch, table, threads};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
+use crate::put::put_open;
 
 /// What was put as deltas beside a directory.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -105,7 +105,8 @@ pub fn pair(
         };
         // One that saves next to nothing is not worth its place.
         if encoded.delta_bytes < size_bytes - size_bytes / 8 {
-            keep(&mut velod, &control, &base, &encoded, &to, &[], Name::Beside)?;
+            let delta = put_open(&mut velod, &to)?.blob;
+            publish(&control, &Link { target: new.named().blob, base: old, delta, name: Name::Beside })?;
             paired.files += 1;
             paired.bytes += size_bytes;
             paired.delta_bytes += encoded.delta_bytes;

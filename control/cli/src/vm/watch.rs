@@ -3,6 +3,8 @@
 //! The memory is a file that QEMU maps (`-object memory-backend-file,share=on`). A copy of the last version lies in a temporary file;
 //! a round compares the memory with it, and brings it up to date in the same pass. What a running guest writes meanwhile is in this version
 //! or in the next, page by page: only a version that was taken while it was paused is one that it can go on from.
+//!
+//! A watch pins only its last version, with its chain. Older deltas are cache for followers until they expire.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -12,27 +14,24 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use serde::Serialize;
-use velo_control::client::{RefPut, RefView};
+use velo_control::client::{RefPut, RefView, ReplicationView};
 use velo_control::refs::DELTAS;
 use velo_files::extents::{data_ranges, write_sparse};
 use velo_files::{Encoded, Encoding, MAX_STEPS, New, Version, encode};
 use velo_object::{BlobId, Named, ObjectId, Outboard, PIECE_BYTES};
-use velo_socket::Client;
+use velo_socket::{ChainPin, Client, Request};
 
-use super::links::{Link, known, unpublish};
-use super::put::keep;
+use super::links::{Chain, Link, known, publish, unpublish};
 use super::qmp::Qmp;
-use super::remove::forget;
 use super::ring::Ring;
-use super::{Manner, blob, chain, shown, verified};
+use super::{Manner, chain, kept, shown, verified};
 use crate::control::{Control, path_of};
-use crate::exit::Failure;
+use crate::exit::{self, Failure};
 use crate::get::threads;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::output::{self, Output};
 use crate::progress::Progress;
-use crate::put::put_open;
 
 /// Deltas after which one leads from the first version straight to the last: whoever comes new takes a short way.
 const SHORT_CUT_EVERY: usize = 16;
@@ -102,17 +101,11 @@ struct Last {
     copy: File,
     named: Named,
     outboard: Option<Outboard>,
-    /// What is kept whole.
-    start: BlobId,
-    /// Whether this run put that.
-    own_start: bool,
-    /// What it takes to make the versions that `steps` begin with.
-    needed: Vec<BlobId>,
+    /// Its pinned chain.
+    chain: Chain,
     /// Where its deltas get their names.
     ring: Ring,
-    /// Whether others use a version that this run made, so that what is whole has to stay.
-    others: bool,
-    /// From `start` to a later one.
+    /// From the start of the chain to a later version.
     short_cut: Option<Link>,
     /// From one version to the next, oldest first; before them what earlier runs left in the ring.
     steps: Vec<Link>,
@@ -188,15 +181,9 @@ impl Watch<'_> {
     fn first(&mut self, velod: &mut Client, control: &Control, memory: &File) -> anyhow::Result<Last> {
         let size_bytes = size_of(memory)?;
         let copy = tempfile::tempfile().context("cannot create a temporary file")?;
-        let (ring, left) = Ring::open(control, self.name)?;
-        let mut steps = Vec::new();
-        for link in left {
-            // What another node keeps is for that one to remove.
-            if velod.stat_one(link.delta)?.is_some_and(|stat| stat.pinned) {
-                steps.push(link);
-            }
-        }
-        if let Ok(known) = super::image(self.node, self.name)
+        let (ring, mut steps) = Ring::open(control, self.name, &velod.node().to_hex())?;
+        let previous = super::image(self.node, self.name).ok();
+        if let Some(known) = previous
             && let Ok(found) = chain::find(self.node, velod, known, None)
             && found.way.links.len() <= MAX_STEPS - 2 * SHORT_CUT_EVERY
         {
@@ -205,23 +192,10 @@ impl Watch<'_> {
             if version.named().size_bytes == size_bytes {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
                 let (named, outboard) = (version.named(), version.outboard().cloned());
-                let start = found.way.start;
-                let needed = found.way.links.iter().map(|link| link.delta).chain([start]).collect();
+                kept::record(velod, &found.way, ChainPin::Watch)?;
                 // Those that lead here last: the others go before them.
                 steps.sort_by_key(|step| found.way.links.iter().position(|link| link == step));
-                let (own_start, others, short_cut) = (false, false, None);
-                return Ok(Last {
-                    copy,
-                    named,
-                    outboard,
-                    start,
-                    own_start,
-                    needed,
-                    ring,
-                    others,
-                    short_cut,
-                    steps,
-                });
+                return Ok(Last { copy, named, outboard, chain: found.way, ring, short_cut: None, steps });
             }
         }
         self.progress.phase("copying");
@@ -236,11 +210,14 @@ impl Watch<'_> {
             }
         }
         self.progress.phase("putting");
-        let named = Named { blob: put_open(velod, &copy)?.blob, size_bytes };
+        let named = Named { blob: kept::store(velod, &copy, ChainPin::Watch, Chain::of_image)?, size_bytes };
         self.publish(control, named.blob)?;
         let outboard = velod.outboard(named.blob)?;
-        let (start, own_start, needed, others, short_cut) = (named.blob, true, vec![named.blob], false, None);
-        Ok(Last { copy, named, outboard, start, own_start, needed, ring, others, short_cut, steps })
+        if let Some(previous) = previous.filter(|previous| *previous != named.blob) {
+            self.pin_restore_points(control, &steps, previous)?;
+            velod.call(&Request::UnpinWatched(previous), &[])?;
+        }
+        Ok(Last { copy, named, outboard, chain: Chain::of_image(named.blob), ring, short_cut: None, steps })
     }
 
     fn round(
@@ -258,16 +235,17 @@ impl Watch<'_> {
         let mut encoded =
             shown(&mut self.progress, self.limits.interrupt, |step| encode(&encoding, &mut to, step))?;
         copy.set_len(size_bytes)?;
-        let Some(link) = keep(velod, control, &base, &encoded, &to, &last.needed, last.ring.free())? else {
+        if encoded.delta.target() == last.named {
             // Nothing changed, and nothing has to be sent.
             encoded.delta_bytes = 0;
             return Ok(encoded);
-        };
+        }
+        let link = last.append(velod, control, &encoded, &to)?;
         last.outboard = encoded.delta.outboard(last.outboard.as_ref())?;
         last.named = encoded.delta.target();
-        last.ring.take(&link);
         last.steps.push(link);
         self.publish(control, last.named.blob)?;
+        velod.call(&Request::UnpinWatched(link.base), &[])?;
         Ok(encoded)
     }
 
@@ -276,41 +254,61 @@ impl Watch<'_> {
         if !last.steps.len().is_multiple_of(SHORT_CUT_EVERY) {
             return Ok(());
         }
-        let (start, now) = (chain::stored(velod, last.start)?, last.version()?);
+        let (start, now) = (chain::stored(velod, last.chain.start)?, last.version()?);
         let encoding = self.encoding(&start, New::Version(&now), last.named.size_bytes, None);
         let (encoded, to) = verified::encode(&encoding, &mut self.progress, self.limits.interrupt)?;
+        self.pin_restore_points(control, &last.steps, last.chain.start)?;
         let before = last.short_cut.take();
-        if encoded.delta_bytes < last.named.size_bytes / 2 {
-            last.short_cut = keep(velod, control, &start, &encoded, &to, &[], last.ring.free())?;
-            last.short_cut.iter().for_each(|link| last.ring.take(link));
-            last.needed = vec![last.start];
-        } else {
+        if encoded.delta_bytes >= last.named.size_bytes / 2 {
             // Little is left of the first version: the last one takes its place.
-            put_open(velod, &last.copy)?;
-            let (gone, own) = (last.start, last.own_start);
-            let versions: HashSet<BlobId> = last.steps.iter().map(|link| link.target).chain([gone]).collect();
-            last.others |= last.is_used_by_others(control, self.name, &versions)?;
-            (last.start, last.own_start, last.needed) = (last.named.blob, true, vec![last.named.blob]);
-            if own && !last.others {
-                velod.remove(blob(gone))?;
-            }
+            last.chain = Chain::of_image(kept::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
+            velod.forget(vec![start.named().blob])?;
+        } else if !last.chain.links.is_empty() {
+            last.chain.links.clear();
+            last.short_cut = Some(last.append(velod, control, &encoded, &to)?);
         }
-        let old = last.steps.len().saturating_sub(KEPT);
-        let old: Vec<Link> = before.into_iter().chain(last.steps.drain(..old)).collect();
-        let versions = old.iter().map(|link| link.target).collect();
-        if last.is_used_by_others(control, self.name, &versions)? {
-            last.others = true;
-            return Ok(());
-        }
-        for link in &old {
-            // The memory may have become again what it was: then one delta has two names.
-            let mut kept = last.steps.iter().chain(&last.short_cut);
-            if kept.any(|kept| kept.delta == link.delta) {
-                unpublish(control, &link.name())?;
-            } else {
-                forget(velod, control, link)?;
+        let expired = last.steps.len().saturating_sub(KEPT);
+        let expired: Vec<Link> = before.into_iter().chain(last.steps.drain(..expired)).collect();
+        for link in &expired {
+            match unpublish(control, &link.name()) {
+                Err(error) if exit::status(&error) == exit::NOT_FOUND => {}
+                result => result?,
             }
             last.ring.give_back(link);
+        }
+        // A delta recurs if the memory returns to an earlier state. The store keeps those that pins need.
+        let deltas = expired.iter().map(|link| link.delta);
+        velod.forget(deltas.filter(|delta| last.steps.iter().all(|step| step.delta != *delta)).collect())?;
+        Ok(())
+    }
+
+    /// Pins those of `version` and the targets of `steps` that have another name or a policy, or are the base
+    /// of a version whose node has not published its chain (release 0.14.0 does not).
+    fn pin_restore_points(
+        &mut self,
+        control: &Control,
+        steps: &[Link],
+        version: BlobId,
+    ) -> anyhow::Result<()> {
+        let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
+        let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+        let named = refs.iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS));
+        let ids = named.map(|view| &view.id).chain(policies.iter().map(|policy| &policy.id));
+        let mut wanted: HashSet<BlobId> =
+            ids.filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob)).collect();
+        let (bases, targets): (HashSet<_>, HashSet<_>) = known(control)?
+            .into_iter()
+            .filter(Link::is_permanent)
+            .map(|link| (link.base, link.target))
+            .unzip();
+        wanted.extend(bases.difference(&targets).filter(|base| **base != version));
+        for id in steps.iter().map(|step| step.target).chain([version]).filter(|id| wanted.remove(id)) {
+            match kept::pin(self.node, id, self.limits, &mut self.progress) {
+                Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {
+                    self.node.output.warn(format!("cannot keep an expired version: {error:#}"));
+                }
+                result => result?,
+            }
         }
         Ok(())
     }
@@ -354,20 +352,18 @@ impl Last {
         Ok(Version::stored(self.copy.try_clone()?, 0, self.named, self.outboard.clone())?)
     }
 
-    /// Whether another name than `name` means one of these versions, or another version is made of one: then all that leads there has to stay.
-    fn is_used_by_others(
-        &self,
+    /// Appends a delta to the chain, pins its target, and publishes it in the ring.
+    fn append(
+        &mut self,
+        velod: &mut Client,
         control: &Control,
-        name: &str,
-        versions: &HashSet<BlobId>,
-    ) -> anyhow::Result<bool> {
-        let strange = |link: &Link| self.ring.place(link).is_none();
-        if known(control)?.iter().any(|link| strange(link) && versions.contains(&link.base)) {
-            return Ok(true);
-        }
-        let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
-        let named = refs.iter().filter(|view| view.name != name && !view.name.starts_with(DELTAS));
-        let mut named = named.filter_map(|view| view.id.parse::<ObjectId>().ok());
-        Ok(named.any(|id| versions.contains(&id.blob)))
+        encoded: &Encoded,
+        file: &File,
+    ) -> anyhow::Result<Link> {
+        let link = kept::extend(velod, &mut self.chain, encoded, file, ChainPin::Watch)?;
+        let link = Link { name: self.ring.free(), ..link };
+        publish(control, &link)?;
+        self.ring.take(&link);
+        Ok(link)
     }
 }

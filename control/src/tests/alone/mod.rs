@@ -247,7 +247,8 @@ async fn an_import_brings_a_file_by_its_url() {
     let (places, jobs) = (Places::default(), ground.deliveries(&[]));
     let imports =
         Imports::new(ground.cluster(), ground.holder(), jobs, places, String::new(), &Default::default());
-    let import = Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
+    let import =
+        Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
     until("it has ended", || import.ended().is_some()).await;
     assert_eq!(import.ended().expect("it has").expect("it came"), blob(b"weights"));
     assert!(lock(&ground.velod.state).blobs.contains_key(&BlobId::of(b"weights")));
@@ -294,7 +295,9 @@ async fn a_policy_keeps_what_is_here() {
     let mut ground = Ground::new(has_all).await;
     let (policies, jobs) = (ground.policies.take().expect("once"), ground.deliveries(&[]));
     let (holder, second) = (OneHolder(ground.cluster.node), Duration::from_secs(1));
-    let replication = Arc::new(Replication::new(ground.cluster(), holder, jobs, policies, second));
+    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
+    let names = OwnNames { identity: ground.cluster.identity.load_full(), refs };
+    let replication = Arc::new(Replication::new(ground.cluster(), holder, jobs, names, policies, second));
     let root = blob(b"x");
     lock(&ground.velod.state).store(b"x");
     let wanted = Wanted::new(1, Default::default()).expect("good");

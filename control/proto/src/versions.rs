@@ -1,0 +1,311 @@
+//! The graph of image versions: names publish the deltas, and a chain is a path through them.
+
+use std::collections::{HashMap, HashSet};
+
+use velo_object::BlobId;
+use velo_socket::{ChainPin, Request};
+
+use crate::refs::DELTAS;
+
+/// The store's table of the chains of pinned versions, by their 32-byte ids. See [`Chain::decode`].
+pub const CHAINS: &str = "store.chains";
+/// The maximum number of deltas in a chain.
+pub const MAX_STEPS: usize = 64;
+/// The most versions that are looked at for one way.
+const MOST_VERSIONS: usize = 1000;
+
+/// A delta that makes one version of another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Link {
+    /// What it makes.
+    pub target: BlobId,
+    /// Of what.
+    pub base: BlobId,
+    /// The delta itself.
+    pub delta: BlobId,
+    /// Which name means it.
+    pub name: Name,
+}
+
+/// Which name means a delta.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Name {
+    /// `deltas/TARGET/BASE`.
+    Own,
+    /// `deltas/TARGET/BASE/other/DIGITS`, if the plain name refers to another encoding of the same change.
+    Other,
+    /// `deltas/TARGET/BASE/beside`: it lies beside its target, which whoever made it keeps whole.
+    Beside,
+    /// `deltas/ring/RING/PLACE`, one of a few that are used again and again: every deleted name is remembered for months, and a machine's
+    /// memory has a new version each second. What the name meant before says what the delta is for: first the target, then the base.
+    Ring {
+        /// Which ring: a number of whoever writes it.
+        ring: u64,
+        /// Which of its names.
+        place: usize,
+    },
+}
+
+/// What the names of deltas beside their targets end with.
+const BESIDE: &str = "/beside";
+/// The separator before the first digits of the delta in a [`Name::Other`].
+const OTHER: &str = "/other/";
+/// The prefix of the names of all rings.
+pub const RINGS: &str = "deltas/ring/";
+
+impl Link {
+    /// The name that means the delta.
+    pub fn name(&self) -> String {
+        let suffix = match self.name {
+            Name::Ring { ring, place } => return format!("{}{place}", ring_prefix(ring)),
+            Name::Beside => BESIDE,
+            Name::Other => &format!("{OTHER}{}", &self.delta.to_hex()[..16]),
+            Name::Own => "",
+        };
+        format!("{DELTAS}{}/{}{suffix}", self.target.to_hex(), self.base.to_hex())
+    }
+
+    /// Parses the name of a delta. `values` are its ids with their version numbers, newest first.
+    pub fn parse(name: &str, values: &[(BlobId, u64)]) -> Option<Self> {
+        if let Some(name) = name.strip_prefix(RINGS) {
+            let (ring, place) = name.split_once('/')?;
+            // A gap in the version numbers is a deletion: the name is still being written.
+            let [delta, base, target] = values.first_chunk()?;
+            if [base.1 + 1, target.1 + 2] != [delta.1; 2] {
+                return None;
+            }
+            let name = Name::Ring { ring: u64::from_str_radix(ring, 16).ok()?, place: place.parse().ok()? };
+            return Some(Self { target: target.0, base: base.0, delta: delta.0, name });
+        }
+        let path = name.strip_prefix(DELTAS)?;
+        let (path, name) = match (path.strip_suffix(BESIDE), path.split_once(OTHER)) {
+            (Some(path), _) => (path, Name::Beside),
+            (_, Some((path, _))) => (path, Name::Other),
+            _ => (path, Name::Own),
+        };
+        let (target, base) = path.split_once('/')?;
+        let (target, base) = (BlobId::from_hex(target).ok()?, BlobId::from_hex(base).ok()?);
+        Some(Self { target, base, delta: values.first()?.0, name })
+    }
+
+    /// Whether the name lasts until the version is removed.
+    pub fn is_permanent(&self) -> bool {
+        matches!(self.name, Name::Own | Name::Other)
+    }
+
+    /// This link under a free permanent name, unless it has one among the `published` links to its target.
+    pub fn to_publish(self, published: &[Self]) -> Option<Self> {
+        if published.iter().any(|link| link.is_permanent() && link.delta == self.delta) {
+            return None;
+        }
+        let is_taken = published.iter().any(|link| link.name == Name::Own && link.base == self.base);
+        Some(Self { name: if is_taken { Name::Other } else { Name::Own }, ..self })
+    }
+}
+
+/// The prefix of the names of one ring.
+pub fn ring_prefix(ring: u64) -> String {
+    format!("{RINGS}{ring:016x}/")
+}
+
+/// The prefix of the names of the deltas that produce `target`, outside of rings.
+pub fn target_prefix(target: BlobId) -> String {
+    format!("{DELTAS}{}/", target.to_hex())
+}
+
+/// All deltas on chains to `target`. `list` returns the links whose names have a prefix.
+///
+/// # Errors
+/// Those of `list`.
+pub fn leading_to<E>(target: BlobId, list: impl Fn(&str) -> Result<Vec<Link>, E>) -> Result<Vec<Link>, E> {
+    let rings = list(RINGS)?;
+    let (mut links, mut seen, mut next) = (Vec::new(), HashSet::from([target]), vec![target]);
+    while let Some(version) = next.pop() {
+        let in_rings = rings.iter().filter(|link| link.target == version).copied();
+        for link in list(&target_prefix(version))?.into_iter().chain(in_rings) {
+            links.push(link);
+            if seen.len() < MOST_VERSIONS && seen.insert(link.base) {
+                next.push(link.base);
+            }
+        }
+    }
+    Ok(links)
+}
+
+/// The versions that are kept as deltas and need this blob: as their base, or as the delta itself.
+pub fn needing(links: &[Link], blob: BlobId) -> impl Iterator<Item = BlobId> {
+    let links = links.iter().filter(|link| link.name != Name::Beside);
+    links.filter(move |link| link.base == blob || link.delta == blob).map(|link| link.target)
+}
+
+/// A version that is had whole, and the deltas from there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chain {
+    /// The version that it begins with; the target itself where there are no links.
+    pub start: BlobId,
+    /// In order.
+    pub links: Vec<Link>,
+}
+
+impl Chain {
+    /// The chain of a complete image, which has no deltas.
+    pub fn of_image(start: BlobId) -> Self {
+        Self { start, links: Vec::new() }
+    }
+
+    /// Decodes a record of [`CHAINS`]: the start, then each delta followed by its target.
+    pub fn decode(record: &[u8]) -> Option<Self> {
+        let (start, steps) = record.as_chunks::<32>().0.split_first()?;
+        let mut chain = Self::of_image(BlobId::from_bytes(*start));
+        for step in steps.as_chunks::<2>().0 {
+            let [delta, target] = step.map(BlobId::from_bytes);
+            chain.links.push(Link { target, base: chain.target(), delta, name: Name::Own });
+        }
+        Some(chain)
+    }
+
+    /// The request that pins the target with this chain.
+    pub fn pin_request(&self, pin: ChainPin) -> Request {
+        let steps = self.links.iter().map(|link| (link.delta, link.target)).collect();
+        Request::PinChain { base: self.start, steps, pin }
+    }
+
+    /// The version that the chain produces.
+    pub fn target(&self) -> BlobId {
+        self.links.last().map_or(self.start, |link| link.target)
+    }
+
+    /// Appends a link. If it returns to an earlier version, the chain is cut there instead.
+    pub fn then(mut self, link: Link) -> Self {
+        match self.links.iter().position(|earlier| earlier.base == link.target) {
+            Some(index) => self.links.truncate(index),
+            None => self.links.push(link),
+        }
+        self
+    }
+
+    /// The deltas, and what it begins with.
+    pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
+        self.links.iter().map(|link| link.delta).chain([self.start])
+    }
+
+    /// Bytes that have to come here, by what each blob costs.
+    pub fn bytes(&self, costs: &HashMap<BlobId, u64>) -> u64 {
+        self.blobs().filter_map(|blob| costs.get(&blob)).sum()
+    }
+}
+
+/// The way to `target` that brings the fewest bytes here; of equal ones that with the fewest deltas. `cost` says what it takes to have a
+/// blob here: nothing where it is, none where nobody has it.
+pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option<u64>) -> Option<Chain> {
+    // Bytes and deltas to each version, and the last delta on the way.
+    let mut best: HashMap<BlobId, (u64, usize, Option<Link>)> = HashMap::new();
+    for version in links.iter().flat_map(|link| [link.base, link.target]).chain([target]) {
+        if let Some(bytes) = cost(&version) {
+            best.insert(version, (bytes, 0, None));
+        }
+    }
+    for _ in 0..MAX_STEPS {
+        let mut better = false;
+        for link in links {
+            let (Some(&(bytes, steps, _)), Some(more)) = (best.get(&link.base), cost(&link.delta)) else {
+                continue;
+            };
+            let (bytes, steps) = (bytes.saturating_add(more), steps + 1);
+            let worse = |&(known, known_steps, _): &(u64, usize, _)| (bytes, steps) < (known, known_steps);
+            if steps <= MAX_STEPS && best.get(&link.target).is_none_or(worse) {
+                best.insert(link.target, (bytes, steps, Some(*link)));
+                better = true;
+            }
+        }
+        if !better {
+            break;
+        }
+    }
+    let (mut start, mut way) = (target, Vec::new());
+    while let Some(link) = best.get(&start)?.2 {
+        way.push(link);
+        start = link.base;
+    }
+    way.reverse();
+    Some(Chain { start, links: way })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(number: u64) -> BlobId {
+        BlobId::of(&number.to_le_bytes())
+    }
+
+    fn link(base: u64, target: u64) -> Link {
+        Link { target: id(target), base: id(base), delta: id(1000 * (base + 1) + target), name: Name::Own }
+    }
+
+    #[test]
+    fn a_chain_has_no_cycles() {
+        let chain = Chain::of_image(id(0)).then(link(0, 1)).then(link(1, 2));
+        assert_eq!(chain.clone().then(link(2, 1)).links, [link(0, 1)]);
+        assert_eq!(chain.then(link(2, 0)), Chain::of_image(id(0)));
+    }
+
+    #[test]
+    fn two_encodings_of_a_change_get_different_names() {
+        let first = link(1, 2);
+        assert_eq!((first.to_publish(&[]), first.to_publish(&[first])), (Some(first), None));
+        let second = Link { delta: id(9), ..first }.to_publish(&[first]).expect("it has no name");
+        assert_ne!(second.name(), first.name());
+        assert!(second.name().parse::<crate::refs::RefName>().is_ok());
+        assert_eq!(Link::parse(&second.name(), &[(id(9), 1)]), Some(second));
+    }
+
+    #[test]
+    fn a_name_says_what_leads_where() {
+        let link = link(1, 2);
+        assert_eq!(Link::parse(&link.name(), &[(link.delta, 1)]), Some(link));
+        assert_eq!(Link::parse("deltas/my/own", &[(link.delta, 1)]), None);
+        let beside = Link { name: Name::Beside, ..link };
+        assert_eq!(Link::parse(&beside.name(), &[(link.delta, 1)]), Some(beside));
+        assert_eq!(needing(&[beside], id(1)).count(), 0, "its target is whole");
+        assert_eq!(needing(&[link], id(1)).collect::<Vec<_>>(), [id(2)]);
+        assert_eq!(needing(&[link], id(2)).count(), 0);
+    }
+
+    #[test]
+    fn a_name_of_a_ring_means_a_delta_when_all_of_it_is_written() {
+        let link = Link { name: Name::Ring { ring: 0xfeed, place: 31 }, ..link(1, 2) };
+        let old = [(id(7), 3), (id(8), 2), (id(9), 1)];
+        // Version 4 is the deletion of what the name meant before.
+        let new = [(link.delta, 7), (link.base, 6), (link.target, 5)];
+        for written in 1..=3 {
+            let values = [&new[3 - written..], &old].concat();
+            let whole = (written == 3).then_some(link);
+            assert_eq!(Link::parse(&link.name(), &values), whole, "{written} of 3");
+        }
+        assert_eq!(Link::parse(&link.name(), &new[..1]), None, "without its history");
+    }
+
+    #[test]
+    fn the_cheapest_way_is_taken() {
+        let links = [link(0, 1), link(1, 2), link(2, 3), link(0, 3), link(3, 2)];
+        let costs = |whole: &[(u64, u64)], deltas: &[(u64, u64, u64)]| {
+            let whole = whole.iter().map(|(version, bytes)| (id(*version), *bytes));
+            let deltas = deltas.iter().map(|(base, target, bytes)| (link(*base, *target).delta, *bytes));
+            whole.chain(deltas).collect::<HashMap<BlobId, u64>>()
+        };
+        let way = |costs: &HashMap<BlobId, u64>| {
+            let way = cheapest(id(3), &links, |blob| costs.get(blob).copied())?;
+            Some((way.start, way.links.len()))
+        };
+        let chain = [(0, 1, 5), (1, 2, 5), (2, 3, 5)];
+        assert_eq!(way(&costs(&[(0, 0), (3, 1000)], &chain)), Some((id(0), 3)), "deltas beat the image");
+        assert_eq!(way(&costs(&[(0, 0), (3, 14)], &chain)), Some((id(3), 0)), "a small image beats them");
+        assert_eq!(way(&costs(&[(0, 0), (2, 0)], &chain)), Some((id(2), 1)), "the nearest version");
+        assert_eq!(way(&costs(&[(0, 900)], &chain)), Some((id(0), 3)), "the base comes first");
+        let with_short = [chain[0], chain[1], chain[2], (0, 3, 15)];
+        assert_eq!(way(&costs(&[(0, 0)], &with_short)), Some((id(0), 1)), "fewer deltas for the same bytes");
+        assert_eq!(way(&costs(&[(0, 0)], &chain[1..])), None, "a delta that nobody has");
+        assert_eq!(way(&costs(&[], &chain)), None, "no version that anybody has");
+    }
+}

@@ -1,0 +1,211 @@
+//! Versions that are stored as deltas: chooses the chain for a copy, keeps the chains of pinned versions
+//! published, and converts the pins of releases that recorded no chains.
+
+use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_proto::directory::Key;
+use velo_proto::messages::MAX_IDS;
+use velo_proto::refs::{Change, DELTAS, Held, is_internal};
+use velo_proto::versions::{CHAINS, Chain, Link, Name, cheapest, leading_to, target_prefix};
+use velo_socket::ChainPin;
+
+use super::Replication;
+use crate::directory::Purpose;
+use crate::now_ms;
+use crate::velod::VelodError;
+
+/// The interval at which changed names are compared with the recorded chains.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(2);
+
+fn root(blob: BlobId) -> ObjectId {
+    ObjectId { kind: ObjectKind::Blob, blob }
+}
+
+impl Replication {
+    /// The published deltas with this prefix, except those that only accompany a complete file.
+    fn links(&self, prefix: &str) -> Vec<Link> {
+        let parse = |held: &Held| {
+            held.current.id()?;
+            let record = &held.current.record;
+            let values = record.values.iter().filter_map(|value| Some((value.id?.blob, value.version)));
+            Link::parse(record.name.as_str(), &values.collect::<Vec<_>>())
+        };
+        self.names
+            .refs()
+            .beginning_with(prefix)
+            .filter_map(parse)
+            .filter(|link| link.name != Name::Beside)
+            .collect()
+    }
+
+    fn links_to(&self, target: BlobId) -> Vec<Link> {
+        let Ok(links) = leading_to(target, |prefix| Ok::<_, Infallible>(self.links(prefix)));
+        links
+    }
+
+    /// For each id, its own key and those of the deltas that produce it.
+    pub(super) fn directory_keys(&self, ids: &[ObjectId]) -> Vec<Vec<Key>> {
+        let mut deltas: HashMap<BlobId, Vec<BlobId>> = HashMap::new();
+        for link in self.links(DELTAS) {
+            deltas.entry(link.target).or_default().push(link.delta);
+        }
+        ids.iter()
+            .map(|id| deltas.get(&id.blob).into_iter().flatten().chain([&id.blob]).map(Key::of).collect())
+            .collect()
+    }
+
+    /// The chain that the store has recorded for a pinned version.
+    pub(super) async fn recorded_chain(&self, id: ObjectId) -> Result<Option<Chain>, VelodError> {
+        if id.kind != ObjectKind::Blob {
+            return Ok(None);
+        }
+        Ok(self.velod.book_get(CHAINS, id.blob.as_bytes()).await?.as_deref().and_then(Chain::decode))
+    }
+
+    /// The chain for a copy of `id`, and its parts that are not here. None if `id` itself is to be fetched.
+    pub(super) async fn chain_to_fetch(
+        &self,
+        id: ObjectId,
+    ) -> Result<Option<(Chain, Vec<ObjectId>)>, VelodError> {
+        let recorded = self.recorded_chain(id).await?;
+        let mut links = self.links_to(id.blob);
+        links.extend(recorded.iter().flat_map(|chain| &chain.links));
+        if id.kind != ObjectKind::Blob || links.is_empty() {
+            return Ok(None);
+        }
+        let ids: HashSet<BlobId> =
+            links.iter().flat_map(|link| [link.base, link.delta, link.target]).collect();
+        let ids: Vec<BlobId> = ids.into_iter().collect();
+        let mut costs: HashMap<BlobId, u64> = HashMap::new();
+        for batch in ids.chunks(MAX_IDS) {
+            let mut responses = self.directory.search(batch, Purpose::Show);
+            while let Some((_, holdings)) = responses.recv().await {
+                for (id, holding) in batch.iter().zip(holdings.unwrap_or_default()) {
+                    let size_bytes =
+                        holding.filter(|holding| holding.complete).and_then(|holding| holding.size_bytes);
+                    costs.extend(size_bytes.map(|bytes| (*id, bytes.max(1))));
+                }
+            }
+            for (id, stat) in batch.iter().zip(self.velod.stat(batch.to_vec()).await?) {
+                costs.extend(stat.filter(|stat| stat.complete).map(|_| (*id, 0)));
+            }
+        }
+        // A complete image is the better copy, because it can also be mounted and served.
+        if recorded.is_none() && costs.contains_key(&id.blob) {
+            return Ok(None);
+        }
+        Ok(cheapest(id.blob, &links, |blob| costs.get(blob).copied()).map(|chain| {
+            let missing = chain.blobs().filter(|blob| costs[blob] > 0).map(root).collect();
+            (chain, missing)
+        }))
+    }
+
+    /// Gives permanent names to the links that have none. [`Self::publish_loop`] makes up for failures.
+    pub(super) async fn publish(&self, links: Vec<Link>) {
+        for link in links {
+            let Some(link) = link.to_publish(&self.links(&target_prefix(link.target))) else { continue };
+            let name = link.name().parse().expect("the name of a delta is valid");
+            let change = Change { name, id: Some(root(link.delta)), expect: Some(0) };
+            if let Err(error) = self.names.change_ref(change).await {
+                tracing::debug!(%error, delta = %link.delta, "cannot publish a delta; retrying later");
+            }
+        }
+    }
+
+    /// Publishes the deltas of pinned versions again when their names are deleted. Any member can delete a
+    /// name, and it cannot know all pins of the others.
+    pub(crate) async fn publish_loop(self: Arc<Self>) {
+        let (mut checked, mut missing_before) = (None, HashMap::new());
+        loop {
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
+            let digest = Some(self.names.refs().digest(now_ms()));
+            if digest == checked && missing_before.is_empty() {
+                continue;
+            }
+            let published: HashSet<BlobId> = self.links(DELTAS).iter().map(|link| link.delta).collect();
+            let Ok(records) = self.velod.book_scan(CHAINS).await else { continue };
+            let missing: HashMap<BlobId, Link> = records
+                .iter()
+                .filter_map(|(_, record)| Chain::decode(record))
+                .flat_map(|chain| chain.links)
+                .filter(|link| !published.contains(&link.delta))
+                .map(|link| (link.delta, link))
+                .collect();
+            // A command that has just pinned a version gets one interval to publish it.
+            let due =
+                missing.values().filter(|link| missing_before.contains_key(&link.delta)).copied().collect();
+            self.publish(due).await;
+            (checked, missing_before) = (digest, missing);
+        }
+    }
+
+    /// Releases up to 0.14.0 pinned each delta. Replaces those pins by pins of the versions with their chains.
+    /// Pins that cannot be converted stay until the next start.
+    pub(crate) async fn convert_delta_pins(&self) {
+        if let Err(error) = self.try_convert_delta_pins().await {
+            tracing::warn!(%error, "cannot record the chains of image versions; retrying at the next start");
+        }
+    }
+
+    async fn try_convert_delta_pins(&self) -> Result<(), VelodError> {
+        let mut links = self.links(DELTAS);
+        if links.is_empty() {
+            return Ok(());
+        }
+        let pins: HashSet<BlobId> = self.velod.pins().await?.iter().map(|id| id.blob).collect();
+        links.retain(|link| pins.contains(&link.delta));
+        let named: HashSet<BlobId> = self
+            .names
+            .refs()
+            .iter_live()
+            .filter(|held| !is_internal(held.current.record.name.as_str()))
+            .filter_map(|held| Some(held.current.id()?.blob))
+            .collect();
+        let (mut converted, mut unconverted) = (HashSet::new(), HashSet::new());
+        for link in links {
+            converted.insert(link.delta);
+            // The unnamed versions of a watch are cache.
+            if !link.is_permanent() && !named.contains(&link.target) {
+                continue;
+            }
+            let candidates = self.links_to(link.target);
+            match self.local_chain(link.target, &candidates, &pins).await? {
+                Some(chain) => {
+                    let pin = if link.is_permanent() { ChainPin::Caller } else { ChainPin::Watch };
+                    self.velod.pin_chain(&chain, pin).await?;
+                }
+                None => unconverted.extend(candidates.iter().map(|link| link.delta)),
+            }
+        }
+        for delta in converted.difference(&unconverted) {
+            self.velod.pin(root(*delta), false).await?;
+        }
+        Ok(())
+    }
+
+    /// A chain of at least one delta from blobs that are here, or else pinned: their disk may come back.
+    async fn local_chain(
+        &self,
+        target: BlobId,
+        links: &[Link],
+        pins: &HashSet<BlobId>,
+    ) -> Result<Option<Chain>, VelodError> {
+        let ids: Vec<BlobId> =
+            links.iter().flat_map(|link| [link.base, link.delta]).filter(|id| *id != target).collect();
+        let mut costs = HashMap::new();
+        for batch in ids.chunks(MAX_IDS) {
+            for (id, stat) in batch.iter().zip(self.velod.stat(batch.to_vec()).await?) {
+                if stat.is_some_and(|stat| stat.complete) {
+                    costs.insert(*id, 0);
+                } else if pins.contains(id) && self.recorded_chain(root(*id)).await?.is_none() {
+                    costs.insert(*id, 1);
+                }
+            }
+        }
+        Ok(cheapest(target, links, |blob| costs.get(blob).copied()))
+    }
+}
