@@ -198,10 +198,7 @@ impl Get<'_> {
             let size = sinks[0].finish()?.size_bytes;
             return Ok(self.got(target, size, "pieces", 0, traffic, begun));
         }
-        // A machine will write to the file, and the next version needs this one.
-        let options = get::Options { link: false, keep: get::Keep::InStore, force: self.force };
-        let get = get::Get { node: self.node, options, limits: self.limits, progress: self.progress };
-        let done = get.run(&target.to_string(), dest)?;
+        let done = self.plain().run(&target.to_string(), dest)?;
         Ok(Got {
             ok: true,
             id: done.id,
@@ -213,9 +210,16 @@ impl Get<'_> {
         })
     }
 
+    /// The `velo get` with the same limits.
+    fn plain(&mut self) -> get::Get<'_> {
+        // A machine will write to the file, and the next version needs this one.
+        let options = get::Options { link: false, keep: get::Keep::InStore, force: self.force };
+        get::Get { node: self.node, options, limits: self.limits, progress: self.progress }
+    }
+
     /// The file beside `dest` that becomes it when it is whole.
     fn sink(
-        &self,
+        &mut self,
         velod: &mut Client,
         dest: &Path,
         target: BlobId,
@@ -228,6 +232,7 @@ impl Get<'_> {
         if !self.force && !shared {
             fits(bytes, destination.free_bytes()?, &destination.show(b""))?;
         }
+        self.plain().save_pinned(velod, &destination, [name.as_encoded_bytes()])?;
         let readers = readers::recall(velod, blob(target))?;
         let folder = destination.directory(b"")?;
         let sink = Sink::open(readers, folder, name, EntryKind::File, target, None, 0)?;
