@@ -502,3 +502,18 @@ fn what_is_watched_for_long_has_few_names() {
     image.assert_at(&dest);
     assert!(names(a).len() <= 51, "{:?}", names(a));
 }
+
+#[test]
+fn a_version_does_not_overwrite_the_only_copy_of_pinned_content() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let mut image = Image::new(cluster.path("image"), 4);
+    node.ok(&["vm", "put", image.path(), "--name", "vm"]);
+    image.change();
+    put(node, &image, "vm");
+    let other = Image::new(cluster.path("other"), 3);
+    node.ok(&["put", "--in-place", other.path(), "--name", "other"]);
+    node.ok(&["vm", "get", "vm", other.path()]);
+    image.assert_at(&other.path);
+    assert_gives(node, "other", &other.content);
+}
