@@ -48,6 +48,10 @@ pub(crate) struct Directory {
     pub(crate) left_out: Vec<LeftOut>,
 }
 
+fn no_match(url: &str) -> RemoteError {
+    RemoteError::Url(format!("no file of {} matches the path and the patterns", shown(url)))
+}
+
 impl Imports {
     /// Asks the origin what the URL names now. Of a repository of the hub also what its clients call the files.
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
@@ -55,7 +59,7 @@ impl Imports {
         let mut listing = match url.split_once("://") {
             Some(("s3" | "gs" | "az", _)) => self.bucket(url).await?,
             Some(("hf", rest)) => {
-                let (listing, named) = self.repository(&source.hub, url, rest).await?;
+                let (listing, named) = self.repository(&source.hub, url, rest, &source.filter).await?;
                 snapshot = Some(named);
                 listing
             }
@@ -70,10 +74,7 @@ impl Imports {
         {
             files.retain(|(path, _)| source.filter.selects(path.as_bytes(), false));
             if files.is_empty() {
-                return Err(RemoteError::Url(format!(
-                    "no file of {} matches the path and the patterns",
-                    shown(url)
-                )));
+                return Err(no_match(url));
             }
         }
         match &listing {
@@ -221,6 +222,7 @@ impl Imports {
         upstream: &Upstream,
         url: &str,
         rest: &str,
+        filter: &PathFilter,
     ) -> Result<(Listing, SnapshotView), RemoteError> {
         let bad = || {
             RemoteError::Url(format!("`{url}` names no repository: write hf://ORG/MODEL[@REVISION][/PATH]"))
@@ -257,16 +259,23 @@ impl Imports {
             return Ok((Listing::One(upstream.source(&repo, &commit, &file)), snapshot));
         }
         let tree = patiently(async || Ok(client.tree(view, &path).await?)).await?;
-        let selected = tree.files.iter().filter(|file| within(&path, &file.path).is_some());
-        let paths: Vec<String> = selected.map(|file| file.path.clone()).collect();
+        let mut selected: Vec<_> =
+            tree.files.iter().filter_map(|file| Some((within(&path, &file.path)?, file))).collect();
+        let listed = selected.len();
+        selected.retain(|(path, _)| filter.selects(path.as_bytes(), false));
+        if selected.is_empty() && listed > 0 {
+            return Err(no_match(url));
+        }
+        // Access to some files must not vouch for the others.
+        let is_whole = path.is_empty() && selected.len() == listed;
+        let paths: Vec<String> = selected.iter().map(|(_, file)| file.path.clone()).collect();
         if paths.len() > MOST_FILES {
             return Err(too_many_files(url));
         }
-        let mut unreadable = client.check_all(view, paths, path.is_empty()).await?;
-        client.prepare_offline(view, path.is_empty()).await;
+        let mut unreadable = client.check_all(view, paths, is_whole).await?;
+        client.prepare_offline(view, is_whole).await;
         let mut found = Directory::default();
-        for file in &tree.files {
-            let Some(path) = within(&path, &file.path) else { continue };
+        for (path, file) in selected {
             let source = upstream.source(&repo, &commit, file);
             match unusable(path).or_else(|| unreadable.remove(&file.path)) {
                 None => {

@@ -22,7 +22,7 @@ fn brief_query(repo: &Repo) -> &'static str {
 
 /// The name of a stored description. One with selected fields must not replace the complete one.
 fn record(revision: &str, query: &str) -> String {
-    match query.contains("expand") {
+    match percent_encoding::percent_decode_str(query).decode_utf8_lossy().contains("expand") {
         true => format!("revision {revision}?{query}"),
         false => format!("revision {revision}"),
     }
