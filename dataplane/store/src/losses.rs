@@ -72,6 +72,10 @@ impl Inner {
     }
 
     fn lacks_something(&self, root: &ObjectId) -> bool {
+        // A stored image does not depend on its chain of deltas.
+        if root.kind == velo_object::ObjectKind::Blob && matches!(self.locate(&root.blob), Ok(Some(_))) {
+            return false;
+        }
         let (files, is_unread) = lock(&self.pins).files(root);
         is_unread || files.iter().any(|id| self.lacks(id))
     }

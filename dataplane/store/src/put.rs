@@ -79,6 +79,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Mismatch`], [`StoreError::Full`], [`StoreError::Io`].
     pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
+        // An existing pin must protect this copy, even if the content is also kept in place.
+        self.0.set_spare(&id, false)?;
         if let Some(record) = self.0.sound_file(&id)? {
             return Ok(Ingested { blob: id, size_bytes: record.size_bytes, known: true });
         }

@@ -65,7 +65,16 @@ impl Get<'_> {
 
 fn unstored(velod: &mut Client) -> anyhow::Result<Unstored> {
     let mut pinned = Vec::new();
-    for root in velod.pins()? {
+    // A version with a complete chain of deltas needs no copy of its own.
+    let mut chained = HashSet::new();
+    for chain in crate::vm::chains(velod)? {
+        let stats = velod.stat(chain.blobs().collect())?;
+        if stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete)) {
+            chained.insert(chain.target());
+        }
+        pinned.extend(chain.blobs().map(|blob| (blob, None)));
+    }
+    for root in velod.pins()?.into_iter().filter(|root| !chained.contains(&root.blob)) {
         if root.kind == ObjectKind::Blob {
             pinned.push((root.blob, None));
             continue;
@@ -82,7 +91,8 @@ fn unstored(velod: &mut Client) -> anyhow::Result<Unstored> {
         let stats = velod.stat(batch.iter().map(|(blob, _)| *blob).collect())?;
         for ((blob, size), stat) in batch.iter().zip(stats) {
             let stat = stat.filter(|stat| stat.complete);
-            if stat.as_ref().is_none_or(is_elsewhere) {
+            // A copy that the store made for a reader is not pinned, and can be evicted.
+            if stat.as_ref().is_none_or(|stat| is_elsewhere(stat) || !stat.pinned) {
                 unstored.entry(size.or(stat.and_then(|stat| stat.size_bytes))).or_default().insert(*blob);
             }
         }
