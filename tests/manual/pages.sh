@@ -4,7 +4,7 @@
 repository=$PWD
 : "${VELO_SKIPS:=/dev/null}"
 # In the order in which tests/manual/commands runs them.
-pages=(docs/installation.md README.md docs/[!i]*.md docs/images.md)
+pages=(docs/installation.md README.md docs/[!i]*.md docs/integrity.md docs/images.md)
 # Their commands are checked, but tests/manual/commands does not run them.
 other_pages=(deploy/README.md control/python/README.md)
 # No program asks a cloud for credentials.

@@ -98,7 +98,10 @@ pub fn record(executable: PathBuf, archive: &Path) {
     wait_until("the node holds the authority", || {
         founder.run(&["cluster", "authority", "add", &node.id()]).status.success()
     });
+    // An absent member could otherwise be responsible for the policy.
+    let founder_id = founder.id();
     founder.stop();
+    node.ok(&["cluster", "revoke", &founder_id]);
 
     many_files(&tree, 1, 50, 200);
     for name in ["one", "two"] {

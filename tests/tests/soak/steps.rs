@@ -147,5 +147,12 @@ pub fn empty_the_stores(world: &World) {
                 left => Err(format!("{} blobs are left, the first is {}", left.len(), left[0])),
             }
         });
+        // A node keeps the location of an absent file for a week, because its disk may return.
+        let folder = world.nodes()[at].dir.join("data/store/references");
+        for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+            if let Some(id) = entry.file_name().to_string_lossy().get(..64) {
+                remove(world, at, &["rm", &format!("blob:{id}")]);
+            }
+        }
     }
 }

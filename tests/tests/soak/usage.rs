@@ -28,6 +28,9 @@ const TCP_STREAMS: u64 = 4 * (NODES as u64 - 1);
 /// The limit of velo-control's pool of blocking threads. Its periodic tasks keep a varying number of them alive.
 const BLOCKING_THREADS: u64 = 32;
 
+/// The store opens one inotify instance for directories and one for destination files, each at its first use.
+const INOTIFY_INSTANCES: u64 = 2;
+
 /// One measured quantity.
 struct Figure {
     /// A process or a disk.
@@ -111,12 +114,14 @@ impl Usage {
             };
             let [up, velod, control] = world.processes(at);
             let (pooled, streams) = (unix_sockets(control), established_tcp_sockets(velod));
+            let inotify =
+                descriptors(velod).iter().filter(|name| *name == "anon_inode:inotify").count() as u64;
             // Each pooled connection has two descriptors and one thread in velod, and one descriptor in velo-control. These and
             // the TCP connections are subtracted, so their tolerances cannot hide another leak.
             // The pages of velod's buffers become resident at their first use.
             for (name, process, counted_files, counted_threads, more_threads, more_kib) in [
                 ("up", up, 0, 0, 0, 0),
-                ("velod", velod, 2 * pooled + streams, pooled, 0, BUFFER_BYTES >> 10),
+                ("velod", velod, 2 * pooled + streams + inotify, pooled, 0, BUFFER_BYTES >> 10),
                 ("control", control, pooled, 0, BLOCKING_THREADS, 0),
             ] {
                 let (files, threads) = (descriptors(process), threads(process));
@@ -131,6 +136,7 @@ impl Usage {
                 add(name, "KiB anonymous", status_field(process, "RssAnon"), HEAP_KIB + more_kib, Vec::new());
                 if process == velod {
                     add(name, "TCP", streams, TCP_STREAMS, Vec::new());
+                    add(name, "inotify", inotify, INOTIFY_INSTANCES, Vec::new());
                 }
                 processes.push(process);
             }

@@ -24,8 +24,11 @@ pub fn restart(run: &Run, allowed: &Allowed<'_>) {
         node.ok(&["get", "--keep-copy", id, text(&work.path().join(number.to_string()))]);
     }
     let verified = node.run(&["verify"]);
+    // The status also reports pins that lack content, such as a quarantined file. The required content was read above.
+    let is_sound = String::from_utf8_lossy(&verified.stdout).contains("no damage.");
     assert!(
-        verified.status.success() || allowed.tolerates_damage() && verified.status.code() == Some(DAMAGED),
+        verified.status.success()
+            || (is_sound || allowed.tolerates_damage()) && verified.status.code() == Some(DAMAGED),
         "velo verify fails: {verified:?}"
     );
     if run.tests_primary() && allowed.requires(&Subject::GitRef("refs/heads/main".to_owned())) {

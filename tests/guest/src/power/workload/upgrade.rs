@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rcgen::{CertificateParams, KeyPair};
 use velo_config::Paths;
 use velo_control::authority::Authority;
+use velo_control::refs::DELTAS;
 use velo_tests::wait_until;
 
 use super::{Shape, Work, content, data_dir, flush_disk, now};
@@ -32,7 +33,15 @@ pub fn upgrade(work: &mut Work<'_>, random: &mut StdRng) {
     let archive = text(&archives[work.run.round % archives.len()]);
     // The link to the repository leads out of the data directory.
     let options = ["-xz", "--strip-components=1", "--no-same-owner", "--exclude=project.git", "-f", archive];
-    execute("tar", &[&options[..], &["-C", text(&old)]].concat()).expect("the archive is unpacked");
+    // Only one disk is recorded, so it also gets the content of the node's other disks.
+    let one_disk = [
+        "--exclude=in-place",
+        "--exclude=velo-store/LOCK",
+        "--exclude=velo-store/owner",
+        "--transform=s,^disk-./velo-store,data/store,",
+    ];
+    execute("tar", &[&options[..], &one_disk, &["-C", text(&old)]].concat())
+        .expect("the archive is unpacked");
     let expired = work.run.round / archives.len() % 2 == 1;
     let certificate = expired.then(|| expire_certificate(&old));
     execute("cp", &["-a", "--sparse=always", "-T", text(&old), text(&data_dir())]).expect("a copy");
@@ -40,12 +49,19 @@ pub fn upgrade(work: &mut Work<'_>, random: &mut StdRng) {
     // From the original, because opening the store changes it.
     let state = Inspector::default().state(&old, std::iter::empty()).expect("the release's directory opens");
     assert!(state.keys().any(|subject| matches!(subject, Subject::Policy(_))), "{state:?}");
+    let is_delta = |subject: &Subject| matches!(subject, Subject::Name(name) if name.starts_with(DELTAS));
+    let deltas: Vec<_> =
+        state.iter().filter(|(subject, _)| is_delta(subject)).map(|(_, id)| id.clone()).collect();
     for (subject, value) in state {
         work.promise(subject, Some(&value), 0);
     }
     work.begin_phase();
 
     let began = now();
+    // The start moves the pin of each delta to the version that it produces.
+    for id in deltas {
+        work.permit(Subject::Pin(id), None, began);
+    }
     work.node.up(&[]);
     work.promise(Subject::Format, Some(PRESENT), began);
     if let Some(expired) = certificate {
