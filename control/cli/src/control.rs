@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Response, Uri};
 use ureq::{Agent, Body};
+use velo_api::{ControlJson, ErrorBody};
 use velo_config::Paths;
-use velo_control::client::{ControlJson, ErrorBody};
 
 use crate::exit::Failure;
 

@@ -11,7 +11,7 @@ const PAGE: u32 = 1000;
 
 /// Remembers where content came from. What has gone since is forgotten.
 pub fn remember(velod: &mut Client, id: ObjectId, url: &str) -> anyhow::Result<()> {
-    let url = velo_control::shown(url).into_bytes();
+    let url = velo_api::shown(url).into_bytes();
     let key = id.to_string().into_bytes();
     if velod.book_get(TABLE, &key)?.as_ref() == Some(&url) {
         return Ok(());

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::Context;
+use velo_api::{RefView, Resolved};
 use velo_config::{Config, Paths};
-use velo_control::client::{RefView, Resolved};
 use velo_object::ObjectId;
 use velo_socket::Client;
 

@@ -1,6 +1,6 @@
 //! The options `--include` and `--exclude` of `velo get` and `velo put`.
 
-use velo_control::client::{PathFilter, PathPattern};
+use velo_api::{PathFilter, PathPattern};
 
 // No doc comment: clap would use it as the description of the command.
 #[derive(Debug, clap::Args)]

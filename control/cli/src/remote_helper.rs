@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
-use velo_control::client::RepositoryView;
-use velo_repository::RepositoryName;
+use velo_api::RepositoryView;
+use velo_git::RepositoryName;
 
 use crate::exit::{Failure, Said};
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use rustix::fs::{MemfdFlags, memfd_create};
+use velo_api::{PeerView, SpeedTestReply, SpeedTestRequest};
 use velo_config::Fabric;
-use velo_control::client::{PeerView, SpeedTestReply, SpeedTestRequest};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{Client, JobState, Pull, Response};
 

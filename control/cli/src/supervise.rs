@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
-use velo_control::client::ControlJson;
+use velo_api::ControlJson;
 use velo_proto::backoff::Backoff;
 
 use crate::exit::{FAILED, Failure, Said};

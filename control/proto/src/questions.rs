@@ -1,8 +1,8 @@
 //! The parts of messages that concern files outside the cluster and Git repositories.
 
 use serde::{Deserialize, Serialize};
+use velo_git::{Acknowledgement, Position, RepositoryName, Snapshot, Update};
 use velo_object::BlobId;
-use velo_repository::{Acknowledgement, Position, RepositoryName, Snapshot, Update};
 
 use crate::readers::Key;
 use crate::signed::{Signed, Statement};

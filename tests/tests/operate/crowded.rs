@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use velo_control::client::{Link, MemberNow, Moment, Problem, Sample, Severity, TierNow, Transfer};
+use velo_api::{Link, MemberNow, Moment, Problem, Sample, Severity, TierNow, Transfer};
 use velo_tests::{has_program, skip, wait_until};
 
 use crate::browser::Browser;
@@ -119,9 +119,11 @@ fn answer(mut tcp: TcpStream) -> std::io::Result<()> {
     let first = lines.next().transpose()?.unwrap_or_default();
     lines.map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
     let (kind, body) = match first.split(' ').nth(1) {
-        Some("/") => ("text/html", include_str!("../../../control/src/http/page/index.html")),
-        Some("/page.css") => ("text/css", include_str!("../../../control/src/http/page/page.css")),
-        Some("/page.js") => ("text/javascript", include_str!("../../../control/src/http/page/page.js")),
+        Some("/") => ("text/html", include_str!("../../../control/daemon/src/http/page/index.html")),
+        Some("/page.css") => ("text/css", include_str!("../../../control/daemon/src/http/page/page.css")),
+        Some("/page.js") => {
+            ("text/javascript", include_str!("../../../control/daemon/src/http/page/page.js"))
+        }
         _ => ("text/event-stream", ""),
     };
     write!(tcp, "HTTP/1.1 200 OK\r\nContent-Type: {kind}; charset=utf-8\r\nConnection: close\r\n\r\n{body}")?;

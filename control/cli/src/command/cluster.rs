@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use serde_json::json;
+use velo_api::{HolderReply, HolderRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
 use velo_control::authority;
-use velo_control::client::{
-    HolderReply, HolderRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
-};
 use velo_socket::Member;
 use velo_socket::join::Token;
 

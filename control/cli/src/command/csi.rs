@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use velo_control::shown;
+use velo_api::shown;
 use velo_csi::{Code, Driver, Refusal, Volume, Volumes};
 
 use crate::exit::{NOT_FOUND, UNREACHABLE, USAGE};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_control::client::{Drain as Request, Moment};
+use velo_api::{Drain as Request, Moment};
 
 use crate::exit::FAILED;
 use crate::interrupt::Interrupt;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Serialize;
-use velo_control::client::{LeftOut, SnapshotView};
+use velo_api::{LeftOut, SnapshotView};
 use velo_object::ObjectKind;
 use velo_socket::Priority;
 
@@ -232,7 +232,7 @@ impl Get {
         if !self.what.starts_with("hf://") {
             return Err(Failure::usage(format!(
                 "--hf-cache takes a repository of Hugging Face, such as hf://ORG/MODEL, and not {}",
-                velo_control::shown(&self.what)
+                velo_api::shown(&self.what)
             )));
         }
         let request = self.request();

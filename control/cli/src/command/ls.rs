@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde_json::json;
-use velo_control::client::RefView;
-use velo_control::refs::{REPOSITORIES, is_internal};
+use velo_api::RefView;
 use velo_object::tree::path_text;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Tree};
+use velo_proto::refs::{REPOSITORIES, is_internal};
 use velo_socket::{BlobStat, Client, Priority, Request, Response};
 
 use crate::exit::Failure;

@@ -1,7 +1,7 @@
 //! `velo peers`: the members of the cluster, as this node sees them.
 
 use serde_json::json;
-use velo_control::client::PeerView;
+use velo_api::PeerView;
 
 use super::stat::short;
 use crate::node::Node;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use velo_control::client::{RefView, ReplicationView};
-use velo_control::refs::{DELTAS, is_internal};
+use velo_api::{RefView, ReplicationView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_proto::refs::{DELTAS, is_internal};
 use velo_socket::{BlobStat, Client};
 
 use super::ls::{every_blob, kept};

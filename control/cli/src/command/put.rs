@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_control::client::{OriginPut, OriginPutReply, RefPut, RefView, StatusView};
-use velo_control::refs::RefName;
+use velo_api::{OriginPut, OriginPutReply, RefPut, RefView, StatusView};
+use velo_proto::refs::RefName;
 use velo_socket::Priority;
 
 use crate::control::{Control, path_of};

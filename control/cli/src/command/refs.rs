@@ -1,8 +1,8 @@
 //! `velo ref`: names for ids.
 
 use serde_json::json;
-use velo_control::client::{RefPut, RefView};
-use velo_control::refs::is_internal;
+use velo_api::{RefPut, RefView};
+use velo_proto::refs::is_internal;
 
 use super::stat::short;
 use crate::control::path_of;
@@ -95,7 +95,7 @@ fn list(refs: &[RefView]) -> String {
 }
 
 fn history(view: &RefView) -> String {
-    let row = |past: &velo_control::client::RefPast| {
+    let row = |past: &velo_api::RefPast| {
         vec![past.version.to_string(), output::date(past.updated_ms), output::id(&past.id)]
     };
     let rows: Vec<Vec<String>> = view.history.iter().map(row).collect();

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use serde_json::json;
-use velo_control::client::{PeerView, RefView, ReplicationPut, ReplicationView};
-use velo_control::refs::is_internal;
+use velo_api::{PeerView, RefView, ReplicationPut, ReplicationView};
+use velo_proto::refs::is_internal;
 
 use super::refs;
 use crate::control::{Control, path_of};

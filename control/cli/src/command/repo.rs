@@ -11,11 +11,9 @@ use std::process::Command;
 
 use anyhow::Context;
 use serde_json::json;
-use velo_control::client::{
-    RepositoryAction, RepositoryCopyView, RepositoryDone, RepositoryPut, RepositoryView,
-};
-use velo_control::shown;
-use velo_repository::{
+use velo_api::shown;
+use velo_api::{RepositoryAction, RepositoryCopyView, RepositoryDone, RepositoryPut, RepositoryView};
+use velo_git::{
     Acknowledgement, Git, HookNode, ObjectLocation, Oid, RepositoryName, Watcher, install_hook, remove_hook,
 };
 

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::json;
-use velo_control::client::{Holders, RefView};
+use velo_api::{Holders, RefView};
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, ClientError, ErrorCode};
 

@@ -1,7 +1,7 @@
 //! `velo stat`: what is known of an id or a name.
 
 use serde_json::json;
-use velo_control::client::{Holder, Holders};
+use velo_api::{Holder, Holders};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_socket::{BlobStat, Location};
 

@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
-use velo_control::client::{JobView, PeerView, RefView, SessionView, Severity, StatusView};
-use velo_control::refs::is_internal;
+use velo_api::{JobView, PeerView, RefView, SessionView, Severity, StatusView};
+use velo_proto::refs::is_internal;
 
 use super::stat::short;
 use crate::control::Control;

@@ -4,8 +4,8 @@ use std::io::{BufRead as _, IsTerminal as _};
 
 use anyhow::bail;
 use serde_json::json;
+use velo_api::{TokenReply, TokenRequest};
 use velo_control::authority;
-use velo_control::client::{TokenReply, TokenRequest};
 use velo_socket::Client;
 
 use crate::interrupt::Interrupt;

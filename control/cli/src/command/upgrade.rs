@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use velo_control::client::{JobView, PeerView, ReplicationView, RepositoryView, Severity, StatusView};
+use velo_api::{JobView, PeerView, ReplicationView, RepositoryView, Severity, StatusView};
 
 use crate::control::{Control, path_of};
 use crate::doctor::{self, Finding, Verdict};

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::json;
-use velo_control::client::{RefPut, RefView};
-use velo_control::refs::RefName;
+use velo_api::{RefPut, RefView};
+use velo_proto::refs::RefName;
 use velo_socket::Priority;
 
 use crate::control::{Control, path_of};

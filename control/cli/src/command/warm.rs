@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use velo_control::client::{WarmNode, WarmRequest, WarmView};
+use velo_api::{WarmNode, WarmRequest, WarmView};
 
 use crate::control::Control;
 use crate::exit::{FAILED, Failure, status};
@@ -167,7 +167,7 @@ fn message(node: &WarmNode) -> String {
 
 #[cfg(test)]
 mod tests {
-    use velo_control::client::ErrorView;
+    use velo_api::ErrorView;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! `velo where`: what each tier says of an id.
 
-use velo_control::client::{TierView, TiersView};
+use velo_api::{TierView, TiersView};
 
 use crate::exit::NOT_FOUND;
 use crate::node::Node;

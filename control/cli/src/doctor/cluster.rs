@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use velo_control::client::{ClocksView, PeerView, Severity, StatusView, TierView, TiersView};
+use velo_api::{ClocksView, PeerView, Severity, StatusView, TierView, TiersView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use super::{Finding, Verdict};

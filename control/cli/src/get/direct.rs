@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use velo_control::client::{LookupReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_api::{LookupReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Readers};
 use velo_socket::{Client, JobId, Priority, Pull};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_control::client::{ImportRequest, ImportView, LeftOut, PathFilter};
+use velo_api::{ImportRequest, ImportView, LeftOut, PathFilter};
 use velo_object::ObjectId;
 use velo_object::tree::path_text;
 
@@ -78,7 +78,7 @@ pub fn import(
             view.notes.iter().for_each(|note| node.output.note(note));
             let id = id
                 .parse()
-                .with_context(|| format!("velo-control answered `{id}` for {}", velo_control::shown(url)))?;
+                .with_context(|| format!("velo-control answered `{id}` for {}", velo_api::shown(url)))?;
             return Ok(Imported { import: view.import, id, left_out: view.left_out });
         }
         if interrupt.is_set() {

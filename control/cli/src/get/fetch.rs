@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use velo_control::client::{PullReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_object::{BlobId, ObjectId, Tree};
 use velo_socket::{Client, JobState, JobStatus, Moved};
 

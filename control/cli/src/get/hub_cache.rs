@@ -21,7 +21,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use serde::Serialize;
-use velo_control::client::{SnapshotFile, SnapshotView};
+use velo_api::{SnapshotFile, SnapshotView};
 use velo_object::tree::check_path;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, PIECE_BYTES, Readers};
 use velo_socket::Client;

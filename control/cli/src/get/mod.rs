@@ -32,7 +32,7 @@ use std::time::Instant;
 
 use anyhow::bail;
 use serde::Serialize;
-use velo_control::client::PathFilter;
+use velo_api::PathFilter;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::{Client, ErrorCode};
 

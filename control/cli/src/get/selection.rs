@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use velo_control::client::PathFilter;
+use velo_api::PathFilter;
 use velo_object::{Entry, Tree, path_order};
 
 use crate::beneath;

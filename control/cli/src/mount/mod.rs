@@ -7,7 +7,7 @@ pub mod successor;
 
 use std::time::{Duration, Instant};
 
-use velo_control::client::{PullReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_mount::Control;
 use velo_object::{Named, NodeId, ObjectId};
 use velo_socket::{Client, ErrorCode, JobId, Priority};

@@ -3,9 +3,9 @@
 use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
-use velo_control::client::{RefPut, RefView};
-use velo_control::refs::PROFILES;
+use velo_api::{RefPut, RefView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_proto::refs::PROFILES;
 
 use crate::control::path_of;
 use crate::node::Node;

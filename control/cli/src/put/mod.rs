@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use rustix::fs::FileType;
-use velo_control::client::PathFilter;
+use velo_api::PathFilter;
 use velo_files::Version;
 use velo_files::cores::{Buffers, in_order};
 use velo_object::tree::path_text;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
-use velo_control::client::PathFilter;
+use velo_api::PathFilter;
 use velo_files::cores::{Buffers, in_order};
 use velo_object::tree::{MAX_ENTRIES, check_path, path_text};
 use velo_object::{Readers, TreeError, path_order};

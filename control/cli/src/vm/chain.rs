@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use anyhow::Context;
-use velo_control::client::Holders;
+use velo_api::Holders;
 use velo_files::Version;
 use velo_object::{BlobId, Named};
 use velo_socket::Client;

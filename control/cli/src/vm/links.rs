@@ -1,8 +1,8 @@
 //! Reads and writes the names that publish deltas.
 
-use velo_control::client::{RefPut, RefView};
-use velo_control::refs::DELTAS;
+use velo_api::{RefPut, RefView};
 use velo_object::{BlobId, ObjectId};
+use velo_proto::refs::DELTAS;
 use velo_proto::versions::{self, ring_prefix, target_prefix};
 pub use velo_proto::versions::{Chain, Link, Name, cheapest, needing};
 

@@ -24,7 +24,7 @@ mod verified;
 mod watch;
 
 use anyhow::anyhow;
-use velo_control::client::Holders;
+use velo_api::Holders;
 use velo_files::FileError;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 

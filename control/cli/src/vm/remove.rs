@@ -4,9 +4,9 @@ use std::collections::HashSet;
 
 use anyhow::bail;
 use serde::Serialize;
-use velo_control::client::{Holders, RefView, ReplicationView};
-use velo_control::refs::is_internal;
+use velo_api::{Holders, RefView, ReplicationView};
 use velo_object::BlobId;
+use velo_proto::refs::is_internal;
 use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 
 use super::links::{Chain, Link, Name, cheapest, known, needing, unpublish};

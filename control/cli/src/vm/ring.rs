@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use velo_control::client::RefView;
+use velo_api::RefView;
 use velo_object::BlobId;
 
 use super::links::{Link, Name, in_ring, parse, unpublish};

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use serde::Serialize;
-use velo_control::client::{RefPut, RefView, ReplicationView};
-use velo_control::refs::DELTAS;
+use velo_api::{RefPut, RefView, ReplicationView};
 use velo_files::extents::{data_ranges, write_sparse};
 use velo_files::{Encoded, Encoding, MAX_STEPS, New, Version, encode};
 use velo_object::{BlobId, Named, ObjectId, Outboard, PIECE_BYTES};
+use velo_proto::refs::DELTAS;
 use velo_socket::{ChainPin, Client, Request};
 
 use super::links::{Chain, Link, known, publish, unpublish};

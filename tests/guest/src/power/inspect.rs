@@ -10,9 +10,9 @@ use anyhow::{Context as _, anyhow, ensure};
 use velo_config::Paths;
 use velo_control::authority::Authority;
 use velo_control::identity::Identity;
-use velo_control::refs::Held;
 use velo_files::extents::data_ranges;
 use velo_object::{BlobId, Expected, ObjectId, ObjectKind, Pieces, Verified};
+use velo_proto::refs::Held;
 use velo_store::{BlobFile, BlobStat, Store, StoreOptions};
 use velo_tests::repository::try_git;
 

@@ -1,4 +1,4 @@
-//! Who reads a segment from the origin for all, as `control/src/imports` does it.
+//! Who reads a segment from the origin for all, as `control/daemon/src/imports` does it.
 
 use rand::RngExt as _;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};

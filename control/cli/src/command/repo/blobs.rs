@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 
+use velo_git::{Snapshot, Update};
 use velo_object::BlobId;
 use velo_proto::signed::{Signed, Statement};
-use velo_repository::{Snapshot, Update};
 use velo_socket::Client;
 
 use crate::get;

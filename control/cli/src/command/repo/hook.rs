@@ -6,9 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use velo_api::{ChangePhase, RepositoryAction, RepositoryDone};
 use velo_config::Paths;
-use velo_control::client::{ChangePhase, RepositoryAction, RepositoryDone};
-use velo_repository::{Watcher, Witness, changes_in_text, flush_changes, watchers};
+use velo_git::{Watcher, Witness, changes_in_text, flush_changes, watchers};
 
 use super::at;
 use crate::control::Control;
@@ -95,7 +95,7 @@ pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) ->
 pub fn receive(mut nodes: Nodes, repository: &Path, hooks: &Path) -> anyhow::Result<()> {
     let witness: Option<&mut dyn Witness> = if nodes.watchers.is_empty() { None } else { Some(&mut nodes) };
     let (mut input, mut output) = (std::io::stdin().lock(), std::io::stdout().lock());
-    velo_repository::receive(repository, hooks, witness, &mut input, &mut output).context("the push failed")
+    velo_git::receive(repository, hooks, witness, &mut input, &mut output).context("the push failed")
 }
 
 /// The nodes of the repository that a hook runs in; `own` is the one whose hook it is. None where that is another one: a copy of a repository has its hooks

@@ -8,7 +8,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use velo_control::client::{MemberNow, Moment, Sample};
+use velo_api::{MemberNow, Moment, Sample};
 
 use self::paint::Paint;
 use self::view::View;

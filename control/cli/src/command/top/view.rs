@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use velo_control::client::{MemberNow, Moment, Sample, Severity, Transfer};
-use velo_control::refs::is_internal;
+use velo_api::{MemberNow, Moment, Sample, Severity, Transfer};
+use velo_proto::refs::is_internal;
 
 use super::paint::{Colour, Paint};
 use crate::command::stat::short;

@@ -1,0 +1,197 @@
+//! Applies records, revocations and keys that other members send. Records that arrive together are verified and stored together.
+
+use velo_object::NodeId;
+use velo_proto::membership::{CheckedMember, Keyring};
+use velo_proto::signed::Signed;
+
+use crate::cluster::Cluster;
+use crate::cluster::authority::Heard;
+use crate::cluster::service::{GOSSIP_KEY, Revoking};
+use crate::metadata::{CLUSTER, MEMBERS};
+use crate::{lock, now_ms};
+
+/// The most members that are forgotten at once.
+const FORGOTTEN_AT_ONCE: usize = 500;
+
+impl Cluster {
+    /// Records of members, whose signatures are checked here.
+    pub(crate) async fn apply_members(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
+        let (mut heard, mut new) = (Vec::with_capacity(signed.len()), Vec::new());
+        for signed in signed {
+            heard.push(match CheckedMember::check(signed, &self.id) {
+                Ok(member) => {
+                    let is_new = self.merge_member(&member).await;
+                    new.extend(is_new.then_some(member));
+                    Ok(is_new)
+                }
+                Err(error) => Err(error),
+            });
+        }
+        self.keep_members(&new).await;
+        heard
+    }
+
+    pub(crate) async fn apply_member(&self, member: &CheckedMember) -> bool {
+        let new = self.merge_member(member).await;
+        if new {
+            self.keep_members(std::slice::from_ref(member)).await;
+        }
+        new
+    }
+
+    async fn merge_member(&self, member: &CheckedMember) -> bool {
+        if self.revoked(&member.node()) {
+            return false;
+        }
+        if member.node() == self.node {
+            return self.correct_own_record(member).await;
+        }
+        if !self.roster().has_room_for(&member.node()) {
+            if member.has_ended(now_ms()) {
+                return false;
+            }
+            self.forget_members().await;
+        }
+        self.roster().merge(member)
+    }
+
+    /// Somebody may remember this node with a later version than it does: it must rise above that.
+    async fn correct_own_record(&self, member: &CheckedMember) -> bool {
+        let behind = lock(&self.own).as_ref().is_some_and(|own| {
+            own.record.version < member.record.version
+                || own.record.version == member.record.version && own.record != member.record
+        });
+        if behind {
+            if member.record.started_ms != self.started_ms {
+                self.doubles.suspect(&member.record);
+            }
+            self.roster().merge(member);
+            self.publish(false, true).await;
+        }
+        behind
+    }
+
+    /// New records of other members.
+    async fn keep_members(&self, members: &[CheckedMember]) {
+        let others: Vec<&CheckedMember> =
+            members.iter().filter(|member| member.node() != self.node).collect();
+        if others.is_empty() {
+            return;
+        }
+        if let Some(gossip) = self.gossip.get() {
+            gossip.prove(others.iter().map(|member| member.node()).collect());
+        }
+        let entry = |member: &&CheckedMember| {
+            let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+            (member.node().as_bytes().to_vec(), Some(value))
+        };
+        let entries = others.iter().map(entry).collect();
+        // The book is only where a restart begins: the cluster itself knows better.
+        for kept in self.velod.book_put_all(MEMBERS, entries).await {
+            if let Err(error) = kept {
+                tracing::debug!(%error, "cannot save a member's record");
+            }
+        }
+        self.members_changed.notify_one();
+    }
+
+    /// Forgets members that are gone for so long that their certificates have ended, to make room for others. Who has signed a name or a policy stays:
+    /// newcomers believe only what a member has signed.
+    async fn forget_members(&self) {
+        let mut gone = self.roster().forgettable(now_ms(), |entry| self.takes_part(entry));
+        if gone.is_empty() {
+            return;
+        }
+        let signers = self.signers();
+        gone.retain(|node| !signers.contains(node));
+        gone.truncate(FORGOTTEN_AT_ONCE);
+        for node in &gone {
+            self.roster().remove(node);
+        }
+        tracing::info!(members = gone.len(), "removed members that left long ago, to make room for new ones");
+        self.erase_members(gone).await;
+    }
+
+    /// Forgets long absent members.
+    pub(crate) async fn forget_absent_members(&self) {
+        let signers = self.signers();
+        let gone = self.roster().forget_absent(now_ms(), |entry| self.takes_part(entry), &signers);
+        if !gone.is_empty() {
+            tracing::info!(members = gone.len(), "removed members that have been absent for months");
+            self.erase_members(gone).await;
+        }
+    }
+
+    /// Removes forgotten members from the book, from gossip and from velod.
+    async fn erase_members(&self, gone: Vec<NodeId>) {
+        let entries = gone.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
+        self.velod.book_put_all(MEMBERS, entries).await;
+        if let Some(gossip) = self.gossip.get() {
+            gossip.forget(gone).await;
+        }
+        self.members_changed.notify_one();
+    }
+
+    pub(crate) async fn apply_gossip_key(&self, signed: &Signed) -> Result<bool, String> {
+        let one = self.revoking.lock().await;
+        self.take_key(&one, signed).await
+    }
+
+    /// [`apply_gossip_key`] for whoever holds `revoking` already.
+    pub(crate) async fn take_key(&self, _one: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
+        let authority = self.identity.load().authority;
+        let heard = self.revocations().serial();
+        let key = Keyring::check(signed, &self.id, authority, heard)?;
+        if lock(&self.keyring).epoch() >= Some(key.epoch) {
+            return Ok(false);
+        }
+        // The book before the keyring: what could not be kept must be news again when it comes again.
+        let value = postcard::to_stdvec(signed).map_err(|error| error.to_string())?;
+        let kept = self.velod.book_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
+        kept.map_err(|error| error.to_string())?;
+        let new = lock(&self.keyring).merge(signed, &self.id, authority, heard, now_ms());
+        tracing::info!(epoch = key.epoch, "the gossip key has changed");
+        Ok(new)
+    }
+
+    pub(crate) async fn apply_revocations(&self, signed: &Signed) -> Result<bool, String> {
+        let one = self.revoking.lock().await;
+        self.take_revoked(&one, signed).await
+    }
+
+    /// [`apply_revocations`] for whoever holds `revoking` already.
+    pub(crate) async fn take_revoked(&self, _one: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
+        let mut next = self.revocations().clone();
+        let heard = next.merge(signed);
+        match heard {
+            Heard::Known => return Ok(false),
+            Heard::Foreign => {
+                return Err(
+                    "rejected a revocation list that the cluster's authority has not signed".to_owned()
+                );
+            }
+            Heard::Newer | Heard::Divided => {}
+        }
+        next.store(&self.files).map_err(|error| error.to_string())?;
+        let (serial, nodes) = (next.serial(), next.nodes());
+        *self.revocations() = next;
+        tracing::warn!(serial, revoked = nodes.len(), "the revocation list has changed");
+        for node in &nodes {
+            self.roster().remove(node);
+            let _ = self.velod.book_put(MEMBERS, node.as_bytes(), None).await;
+        }
+        if let Some(gossip) = self.gossip.get() {
+            gossip.block(nodes.clone()).await;
+            gossip.spread_revoked(serial).await;
+        }
+        // A velod that is down is told when it is back.
+        if let Err(error) = self.velod.revoked(nodes).await {
+            tracing::warn!(%error, "velod does not know of the revocation yet");
+        }
+        self.members_changed.notify_one();
+        if heard == Heard::Divided {
+            self.revocations_divided.notify_one();
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,501 @@
+//! The members of the cluster: their records, which of them are alive, which are revoked, and the gossip key.
+//!
+//! **Architecture invariant:** a list of revocations and a gossip key are stored before they are acknowledged.
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{Notify, mpsc};
+use velo_config::Paths;
+use velo_object::NodeId;
+use velo_proto::directory::Announcement;
+use velo_proto::membership::{
+    CheckedMember, GossipEvent, Keyring, Liveness, MAX_ADDRESSES, MemberRecord, Roster, RosterEntry, Seeker,
+};
+use velo_proto::messages::{Ask, News, Reply};
+use velo_proto::refs::Refs;
+use velo_proto::replication::Policies;
+use velo_proto::signed::Signed;
+use velo_socket::Member;
+
+use super::address::{self, Reach};
+use super::authority::{self, Authority, AuthorityError, Revocations};
+use super::duplicate::Doubles;
+use super::identity::Identity;
+use super::stamp;
+use crate::cluster::gossip::Gossip;
+use crate::metadata::{self, CLUSTER, MEMBERS, Recalled, Seal};
+use crate::metrics::Metrics;
+use crate::peers::{ASK_TIMEOUT, CALL_TIMEOUT, PeerError, Peers};
+use crate::velod::{self, Velod, VelodError};
+use crate::{lock, now_ms};
+
+/// In [`CLUSTER`]: the key of gossip, as the authority has signed it.
+pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
+
+/// How long after the start a member counts as living of which gossip has not told.
+pub(crate) const UNHEARD: Duration = Duration::from_secs(60);
+// Otherwise a starting node would replace the copies of members that it has not heard of yet.
+const _: () = assert!(UNHEARD.as_secs() < velo_proto::replication::STARTING.as_secs());
+/// Members that are asked, or told, at once.
+const AT_ONCE: usize = 32;
+
+/// What a member has told by gossip of the content that many ask it for.
+pub(crate) type HotHoldings = (NodeId, Box<Announcement>);
+
+/// Adds the nodes whose signature something bears that is still kept.
+type Signers = Box<dyn Fn(&mut HashSet<NodeId>) + Send + Sync>;
+
+/// What this node tells others of itself, and whom it knows at the start.
+#[derive(Debug, Clone)]
+pub struct Profile {
+    /// What people call it.
+    pub name: String,
+    /// Its zone.
+    pub zone: String,
+    /// Where its velod is reached, as far as is known at the start.
+    pub addresses: Vec<SocketAddr>,
+    /// How that follows from `run/velod.json`, which changes with velod; none where it does not.
+    pub reach: Option<Reach>,
+    /// Where its gossip is reached.
+    pub gossip: SocketAddr,
+    /// Fabrics that its velod is to have, best first.
+    pub fabrics: Vec<String>,
+    /// Members to begin with, from the join.
+    pub seeds: Vec<Member>,
+}
+
+/// Why a control plane does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// Its identity cannot be read.
+    #[error(transparent)]
+    Identity(#[from] AuthorityError),
+    /// velod does not answer.
+    #[error(transparent)]
+    Velod(#[from] VelodError),
+    /// The system has no randomness.
+    #[error("the system's randomness: {0}")]
+    Randomness(getrandom::Error),
+    /// It is revoked.
+    #[error("this node ({0}) is revoked: remove its data directory and join again with a new token")]
+    Revoked(NodeId),
+}
+
+/// The cluster, as this node knows it.
+pub(crate) struct Cluster {
+    pub(crate) node: NodeId,
+    /// The cluster's id.
+    pub(crate) id: [u8; 32],
+    pub(crate) profile: Profile,
+    pub(crate) files: Paths,
+    pub(crate) identity: ArcSwap<Identity>,
+    /// Whether this node holds a copy of the cluster's authority.
+    pub(super) has_authority: AtomicBool,
+    pub(super) velod: Velod,
+    pub(super) peers: Peers,
+    /// Marks what this node has checked and put into the book.
+    pub(crate) seal: Seal,
+    pub(crate) started: Instant,
+    /// The time of this start, or more where the clock was set back: higher than at any before.
+    pub(crate) started_ms: u64,
+    /// Whether this node begins no transfers and is no source for new ones, because it is to be stopped.
+    pub(crate) drained: AtomicBool,
+    pub(crate) doubles: Doubles,
+    /// How many members others were told of that asked for newer ones: each time they hear of the next.
+    members_told: AtomicUsize,
+    pub(crate) gossip: OnceLock<Gossip>,
+    pub(crate) keyring: Arc<Mutex<Keyring>>,
+    /// Lists of revocations and keys are taken over one at a time.
+    pub(super) revoking: tokio::sync::Mutex<()>,
+    /// Lists of revocations do not follow from each other: a holder of the authority is to sign one.
+    pub(super) revocations_divided: Notify,
+    /// velod is to be told who is in the cluster.
+    pub(crate) members_changed: Notify,
+    /// Somebody knows something that this node does not.
+    pub(crate) sync_wanted: Notify,
+    signers: Mutex<Vec<Signers>>,
+    roster: Mutex<Roster>,
+    revocations: Mutex<Revocations>,
+    pub(crate) own: Mutex<Option<CheckedMember>>,
+    addresses: ArcSwap<Vec<SocketAddr>>,
+}
+
+/// The right to change the list of revocations and the gossip key.
+pub(crate) type Revoking<'a> = tokio::sync::MutexGuard<'a, ()>;
+
+impl Cluster {
+    /// Reads what the disk and the book know. Gives the names and policies of the book, too: the same pass reads them.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub(crate) async fn open(
+        files: Paths,
+        profile: Profile,
+        authority: Option<&Authority>,
+        velod: Velod,
+        metrics: Arc<Metrics>,
+    ) -> Result<(Arc<Self>, Refs, Policies), StartError> {
+        let identity = Identity::load(files.data_dir())?;
+        let (node, id, authority_key) = (identity.node, identity.cluster, identity.authority);
+        let revocations = Revocations::load(&files, id, authority_key)?;
+        if revocations.contains(&node) {
+            return Err(StartError::Revoked(node));
+        }
+        let seal = Seal::new(&identity.signer);
+        let out = |node: &NodeId| revocations.contains(node);
+        let Recalled { refs, roster, policies } = metadata::recall(&velod, &seal, &id, out).await?;
+        let last_ms = roster.get(&node).map_or(0, |own| own.member.record.version);
+        let started_ms = stamp::next(&velod, last_ms).await?;
+        let mut keyring = Keyring::default();
+        if let Some(value) = velod.book_get(CLUSTER, GOSSIP_KEY).await?
+            && let Ok(signed) = postcard::from_bytes(&value)
+        {
+            keyring.merge(&signed, &id, authority_key, revocations.serial(), now_ms());
+        }
+        if let Some(authority) = authority
+            && keyring.epoch().is_none()
+        {
+            let epoch = authority::next_epoch(None, now_ms());
+            let key = authority.gossip_key(epoch, &revocations.nodes(), revocations.serial());
+            let key = authority.signer().sign(&key);
+            velod.book_put(CLUSTER, GOSSIP_KEY, Some(postcard::to_stdvec(&key).unwrap_or_default())).await?;
+            keyring.merge(&key, &id, authority_key, revocations.serial(), now_ms());
+        }
+        let identity = ArcSwap::from_pointee(identity);
+        let expires_ms = Arc::new(AtomicU64::new(identity.load().expires_ms));
+        let peers = Peers { node, expires_ms, velod: velod.clone(), metrics };
+        let cluster = Self {
+            node,
+            id,
+            addresses: ArcSwap::from_pointee(profile.addresses.clone()),
+            profile,
+            files,
+            identity,
+            has_authority: AtomicBool::new(authority.is_some()),
+            velod,
+            peers,
+            seal,
+            started: Instant::now(),
+            started_ms,
+            drained: AtomicBool::new(false),
+            doubles: Doubles::default(),
+            members_told: AtomicUsize::new(0),
+            gossip: OnceLock::new(),
+            keyring: Arc::new(Mutex::new(keyring)),
+            revoking: tokio::sync::Mutex::new(()),
+            revocations_divided: Notify::new(),
+            members_changed: Notify::new(),
+            sync_wanted: Notify::new(),
+            signers: Mutex::default(),
+            roster: Mutex::new(roster),
+            revocations: Mutex::new(revocations),
+            own: Mutex::new(None),
+        };
+        Ok((Arc::new(cluster), refs, policies))
+    }
+
+    /// This node has a new certificate.
+    pub(super) fn take_identity(&self, identity: Identity) {
+        self.peers.expires_ms.store(identity.expires_ms, Ordering::Relaxed);
+        self.identity.store(Arc::new(identity));
+    }
+
+    /// The way to the control planes of the members.
+    pub(crate) fn peers(&self) -> Peers {
+        self.peers.clone()
+    }
+
+    /// Registers who has signed something that is kept: newcomers believe it only while its signer is known as a member, so that one is not forgotten.
+    pub(crate) fn keep_signers(&self, signers: impl Fn(&mut HashSet<NodeId>) + Send + Sync + 'static) {
+        lock(&self.signers).push(Box::new(signers));
+    }
+
+    /// All who have signed something that is kept.
+    pub(super) fn signers(&self) -> HashSet<NodeId> {
+        let mut nodes = HashSet::new();
+        lock(&self.signers).iter().for_each(|signers| signers(&mut nodes));
+        nodes
+    }
+
+    pub(crate) fn roster(&self) -> MutexGuard<'_, Roster> {
+        lock(&self.roster)
+    }
+
+    pub(crate) fn revocations(&self) -> MutexGuard<'_, Revocations> {
+        lock(&self.revocations)
+    }
+
+    pub(crate) fn revoked(&self, node: &NodeId) -> bool {
+        self.revocations().contains(node)
+    }
+
+    /// Whether a node is a member or was one, as far as this node knows.
+    pub(crate) fn was_member(&self, node: &NodeId) -> bool {
+        *node == self.node
+            || self.roster().get(node).is_some()
+            || self.revoked(node)
+            || self.profile.seeds.iter().any(|seed| seed.node == *node)
+    }
+
+    /// Whether a member takes part, as far as is known here. Gossip does not tell of those that had died before this node began: who has not been heard of
+    /// for a while is one of them.
+    pub(crate) fn takes_part(&self, entry: &RosterEntry) -> bool {
+        entry.member.node() == self.node
+            || !entry.member.record.left
+                && match entry.liveness {
+                    Liveness::Alive => true,
+                    Liveness::Unknown => self.started.elapsed() < UNHEARD,
+                    Liveness::Down => false,
+                }
+    }
+
+    /// Members that may answer a call, seeds among them that have not shown a record yet.
+    pub(crate) fn reachable(&self) -> Vec<NodeId> {
+        let mut nodes = self.roster().reachable(self.node);
+        for seed in &self.profile.seeds {
+            if seed.node != self.node && self.roster().get(&seed.node).is_none() && !self.revoked(&seed.node)
+            {
+                nodes.push(seed.node);
+            }
+        }
+        nodes
+    }
+
+    /// A node's name, for people; empty if it is not known.
+    pub(crate) fn name_of(&self, node: &NodeId) -> String {
+        self.roster().get(node).map(|entry| entry.member.record.name.clone()).unwrap_or_default()
+    }
+
+    /// What velod is told: all members, and the seeds that have not shown a record yet.
+    pub(crate) fn members(&self) -> Vec<Member> {
+        let roster = self.roster();
+        let mut members = roster.members();
+        let unseen = self.profile.seeds.iter().filter(|seed| roster.get(&seed.node).is_none());
+        members.extend(unseen.cloned());
+        drop(roster);
+        members.retain(|member| !self.revoked(&member.node));
+        members
+    }
+
+    /// Signs this node's record anew if something in it has changed or it is old (or `again`), keeps it and spreads it.
+    pub(crate) async fn publish(&self, left: bool, again: bool) {
+        let status = self.velod.status().await.unwrap_or_default();
+        let free_bytes = velod::store_free_bytes(&status);
+        let drained = self.drained.load(Ordering::Relaxed);
+        let room_bytes = if drained { 0 } else { velod::store_room_bytes(&status) };
+        let members = self.roster().len();
+        let member = {
+            let mut own = lock(&self.own);
+            let before = own.as_ref().map(|own| &own.record);
+            let known = self.roster().get(&self.node).map_or(0, |entry| entry.member.record.version);
+            let record = MemberRecord {
+                cluster: self.id,
+                version: now_ms().max(known + 1),
+                name: self.profile.name.chars().filter(|c| !c.is_control()).take(32).collect(),
+                addresses: self.addresses().into_iter().take(MAX_ADDRESSES).collect(),
+                gossip: self.profile.gossip,
+                zone: self.profile.zone.chars().filter(|c| !c.is_control()).take(32).collect(),
+                free_bytes,
+                fabrics: self.profile.fabrics.clone(),
+                software: env!("CARGO_PKG_VERSION").to_owned(),
+                authority: self.has_authority.load(Ordering::Relaxed),
+                started_ms: self.started_ms,
+                room_bytes,
+                left,
+            };
+            let same = before.is_some_and(|before| {
+                before.left == left
+                    && !before.needs_refresh(record.version)
+                    && !before.space_differs(&record, &self.node, members)
+            });
+            if same && !again {
+                return;
+            }
+            let signed = self.identity.load().signer.sign(&record);
+            let member = CheckedMember { record, signed };
+            *own = Some(member.clone());
+            member
+        };
+        self.roster().set_liveness(self.node, velo_proto::membership::Liveness::Alive);
+        self.roster().merge(&member);
+        self.roster().set_liveness(self.node, velo_proto::membership::Liveness::Alive);
+        self.keep_member(&member).await;
+        if let Some(gossip) = self.gossip.get() {
+            gossip.spread(&member.signed).await;
+        }
+        self.members_changed.notify_one();
+    }
+
+    /// Where velod is reached.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.addresses.load().to_vec()
+    }
+
+    /// velod may have begun anew, on another port.
+    pub(crate) async fn look_for_velod(&self) {
+        let Some(reach) = &self.profile.reach else { return };
+        let Some(listens) = address::listens(&self.files.velod_ready(), self.node) else { return };
+        let addresses = reach.advertised(&listens);
+        if addresses != self.addresses() {
+            self.addresses.store(Arc::new(addresses));
+            self.publish(false, true).await;
+        }
+    }
+
+    /// This node's record.
+    pub(crate) fn own_record(&self) -> Option<Signed> {
+        lock(&self.own).as_ref().map(|own| own.signed.clone())
+    }
+
+    pub(crate) async fn keep_member(&self, member: &CheckedMember) {
+        let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+        // The book is only where a restart begins: the cluster itself knows better.
+        if let Err(error) = self.velod.book_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
+            tracing::debug!(%error, "cannot save a member's record");
+        }
+    }
+
+    /// Tells velod who is in the cluster whenever that changes.
+    pub(crate) async fn members_loop(self: Arc<Self>) {
+        loop {
+            self.members_changed.notified().await;
+            // Changes come in groups.
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            if let Err(error) = self.velod.members(self.members()).await {
+                tracing::debug!(%error, "cannot send the member list to velod; retrying when it reconnects");
+            }
+        }
+    }
+
+    /// Sends one request to each of these members. The replies are in the order of their arrival.
+    pub(crate) async fn ask_each(
+        &self,
+        members: Vec<NodeId>,
+        ask: &Ask,
+    ) -> Vec<(NodeId, Result<Reply, PeerError>)> {
+        let asks = members
+            .into_iter()
+            .map(|node| async move { (node, self.peers.ask(node, ask, ASK_TIMEOUT).await) });
+        stream::iter(asks).buffer_unordered(AT_ONCE).collect().await
+    }
+
+    /// Takes over what gossip hears, and calls members that gossip has lost.
+    pub(crate) async fn gossip_loop(
+        self: Arc<Self>,
+        mut events: mpsc::Receiver<GossipEvent>,
+        holdings: mpsc::Sender<HotHoldings>,
+    ) {
+        let mut again = tokio::time::interval(Duration::from_secs(1));
+        let mut seeker = Seeker::default();
+        loop {
+            tokio::select! {
+                event = events.recv() => match event {
+                    Some(event) => self.handle_gossip(event, &holdings).await,
+                    None => return,
+                },
+                _ = again.tick() => {
+                    if self.doubles.is_suspicious() {
+                        tokio::spawn(Arc::clone(&self).look_into_strange_record());
+                    }
+                    let lost = seeker.tick(&self.roster(), self.node);
+                    if !lost.is_empty() && let Some(gossip) = self.gossip.get() {
+                        gossip.announce(lost).await;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn handle_gossip(self: &Arc<Self>, event: GossipEvent, holdings: &mpsc::Sender<HotHoldings>) {
+        match event {
+            GossipEvent::Record(member) => {
+                self.apply_member(&member).await;
+            }
+            GossipEvent::Liveness(node, liveness) => {
+                let known = {
+                    let mut roster = self.roster();
+                    roster.set_liveness(node, liveness);
+                    roster.get(&node).is_some()
+                };
+                let name = Some(self.name_of(&node)).filter(|name| !name.is_empty());
+                let state = match liveness {
+                    Liveness::Alive => "alive",
+                    Liveness::Down => "down",
+                    Liveness::Unknown => "not heard",
+                };
+                tracing::info!(node = %node.short(), name, "a member is {state}");
+                if liveness == Liveness::Alive && !known {
+                    self.sync_wanted.notify_one();
+                }
+            }
+            GossipEvent::Holds(node, announcement) => {
+                // A hint that is lost does no harm.
+                if !self.revoked(&node) {
+                    let _ = holdings.try_send((node, announcement));
+                }
+            }
+            GossipEvent::Duplicate(found) => drop(tokio::spawn(Arc::clone(self).meet_duplicate(found))),
+            GossipEvent::UnknownEpoch => self.sync_wanted.notify_one(),
+            GossipEvent::RevokedSerial(serial) => {
+                if serial > self.revocations().serial() {
+                    self.sync_wanted.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Keeps this node's record true.
+    pub(crate) async fn record_loop(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(velo_proto::membership::RECORD_LOOK).await;
+            self.publish(false, false).await;
+            // A key that gossip got late opens the way for the record.
+            if lock(&self.keyring).epoch().is_some()
+                && let (Some(gossip), Some(record)) = (self.gossip.get(), self.own_record())
+            {
+                gossip.spread(&record).await;
+            }
+        }
+    }
+
+    /// Records of members, other ones each time where there are more than `most`: the other side does not say which it lacks.
+    pub(crate) fn members_in_turn(&self, most: usize) -> Vec<Signed> {
+        let roster = self.roster();
+        let first = self.members_told.fetch_add(most, Ordering::Relaxed) % roster.passed_on().count().max(1);
+        let in_turn = roster.passed_on().skip(first).chain(roster.passed_on().take(first));
+        in_turn.take(most).map(|entry| entry.member.signed.clone()).collect()
+    }
+
+    /// All other members that have not left, whether or not they are heard.
+    pub(crate) fn members_but_this_one(&self) -> Vec<NodeId> {
+        let roster = self.roster();
+        let others =
+            roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
+        others.map(|entry| entry.member.node()).collect()
+    }
+
+    /// Tells all reachable members; gives those that took all of it, and those that did not or did not answer.
+    pub(crate) async fn tell_all(&self, news: Vec<News>) -> (Vec<NodeId>, Vec<NodeId>) {
+        let ask = Ask::Push(news);
+        let told = self.reachable().into_iter().map(|node| {
+            let ask = &ask;
+            async move {
+                let reply = self.peers.ask(node, ask, CALL_TIMEOUT).await;
+                if let Ok(Reply::Refused(news)) = &reply {
+                    tracing::warn!(node = %node.short(), ?news, "a member rejected an update from this node");
+                }
+                (node, matches!(reply, Ok(Reply::Done)))
+            }
+        });
+        let told: Vec<_> = stream::iter(told).buffer_unordered(AT_ONCE).collect().await;
+        let (told, silent): (Vec<_>, Vec<_>) = told.into_iter().partition(|(_, told)| *told);
+        let nodes = |list: Vec<(NodeId, bool)>| list.into_iter().map(|(node, _)| node).collect();
+        (nodes(told), nodes(silent))
+    }
+}

@@ -1,0 +1,57 @@
+//! A number for each start of this node that always increases, even if the clock was set back. Other members ignore records with a lower number.
+
+use std::time::Duration;
+
+use velo_proto::refs::CLOCK_SKEW_MS;
+
+use crate::metadata::CLUSTER;
+use crate::now_ms;
+use crate::velod::{Velod, VelodError};
+
+/// In [`CLUSTER`]: the latest time with which this node has signed or sealed something, in ms since the Unix epoch (little-endian).
+const STAMP: &[u8] = b"stamp";
+/// How often it is kept while the node runs.
+pub(crate) const KEEP_EVERY: Duration = Duration::from_secs(600);
+
+/// The number of this start. `known_ms` is another one that this node is known to have used.
+pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
+    let kept = velod.book_get(CLUSTER, STAMP).await?;
+    let kept = kept.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
+    let next = after(kept.unwrap_or(0).max(known_ms), now_ms());
+    keep(velod, next).await?;
+    Ok(next)
+}
+
+/// Keeps the latest time that was used.
+pub(crate) async fn keep(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError> {
+    velod.book_put(CLUSTER, STAMP, Some(stamp_ms.to_le_bytes().to_vec())).await
+}
+
+/// The time, if it is later than what was kept. If not, what was used after it was kept is left out as well; but not so much that the others take the clock
+/// for a wrong one, however often the node starts.
+fn after(kept_ms: u64, now_ms: u64) -> u64 {
+    if now_ms > kept_ms {
+        return now_ms;
+    }
+    let beyond = kept_ms.saturating_add(KEEP_EVERY.as_millis() as u64);
+    beyond.min(now_ms.saturating_add(CLOCK_SKEW_MS / 2)).max(kept_ms.saturating_add(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_rise_whatever_the_clock_says() {
+        let hour = 3_600_000;
+        assert_eq!(after(10 * hour, 11 * hour), 11 * hour);
+        assert_eq!(after(10 * hour, 9 * hour), 10 * hour + hour / 6);
+        let mut last = 10 * hour;
+        for _ in 0..1000 {
+            let next = after(last, 9 * hour);
+            assert!(next > last && next < 9 * hour + CLOCK_SKEW_MS, "{next}");
+            last = next;
+        }
+        assert_eq!(after(100 * CLOCK_SKEW_MS, hour), 100 * CLOCK_SKEW_MS + 1);
+    }
+}

@@ -1,0 +1,363 @@
+//! The daemon: waits for velod, opens the services, starts their tasks and listeners, and stops them cleanly.
+
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use sd_notify::NotifyState;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use velo_config::{Config, Paths};
+use velo_object::NodeId;
+use velo_proto::membership::GossipOptions;
+use velo_socket::Member;
+use velo_socket::join::SEEDS_FILE;
+
+use crate::cluster::Profile;
+use crate::cluster::address::{self, Reach};
+use crate::cluster::authority::replace;
+use crate::cluster::finder::Duplicates;
+use crate::cluster::gossip::Gossip;
+use crate::cluster::identity::Identity;
+use crate::http::{self, Addresses, HostNames};
+use crate::remote::Places;
+use crate::services::{Services, Setup};
+use crate::transfers::cache::Cache;
+use crate::transfers::origin::Origin;
+use crate::velod::{Socket, Velod, VelodError};
+use velo_api::ControlJson;
+
+/// velod starts at the same time; its absence is worth a word only after this.
+const QUIET: Duration = Duration::from_secs(3);
+/// In `run/`: why velo-control does not run, for `velo status`.
+const ENDED: &str = "control.error";
+/// How long open requests may go on after a signal to stop.
+const GRACE: Duration = Duration::from_secs(2);
+/// What gossip tells of content that many ask for, and that waits to be looked at.
+const HINTS: usize = 1024;
+
+/// The threads that run tasks.
+const WORKERS: usize = 2;
+
+/// Runs velo-control until SIGTERM or SIGINT.
+///
+/// # Errors
+/// Where it cannot start: no identity, another process on its ports, a configuration that makes no sense.
+pub fn run(config: Config) -> anyhow::Result<()> {
+    velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
+    velo_files::memory::keep_little(WORKERS);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(WORKERS)
+        .max_blocking_threads(32)
+        .thread_name("control")
+        .enable_all()
+        .build()?;
+    let ended = config.paths().run_dir().join(ENDED);
+    let done = runtime.block_on(daemon(config));
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    let _ = match &done {
+        Ok(()) => std::fs::remove_file(ended),
+        Err(error) => std::fs::write(ended, format!("{error:#}\n")),
+    };
+    done
+}
+
+async fn daemon(config: Config) -> anyhow::Result<()> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (stop, stopped) = watch::channel(false);
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        let _ = stop.send(true);
+    });
+    let mut stopping = stopped.clone();
+    tokio::select! {
+        done = serve(config, stopped) => done,
+        // Before there is anything to stop.
+        () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(GRACE * 3).await } => Ok(()),
+    }
+}
+
+async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let paths = config.paths();
+    let data_dir = paths.data_dir().to_owned();
+    let files = Paths::new(data_dir.clone());
+    files.check_format()?;
+    let identity = Identity::load(&data_dir)
+        .context("this node has no identity: run `velo cluster init`, or `velo up --join` with a token")?;
+    let places = Places::new(config.origin.clone());
+    let cache = Cache::open(&config.cache)?;
+    let origin = config.origin_url().map(|url| Origin::open(url, &places)).transpose()?;
+
+    let socket = Socket::new(&paths.socket());
+    let (mut stop, ready) = (stopped.clone(), paths.velod_ready());
+    let found = tokio::select! {
+        found = wait_for_velod(&socket, &ready, identity.node) => found?,
+        _ = stop.wait_for(|&stop| stop) => return Ok(()),
+    };
+    let velod = Velod::new(socket);
+    let _alone = alone(&files)?;
+
+    let seeds = seeds(&files);
+    let gossip_socket = UdpSocket::bind(config.gossip.listen)
+        .await
+        .with_context(|| format!("gossip cannot listen on {} (UDP)", config.gossip.listen))?;
+    let gossip_address = gossip_socket.local_addr()?;
+    let listener = TcpListener::bind(config.http.listen)
+        .await
+        .with_context(|| format!("HTTP cannot listen on {}", config.http.listen))?;
+    let http_address = listener.local_addr()?;
+    http::warn_of_exposure(http_address);
+    let names = HostNames::new(&config);
+
+    let reach = Reach::new(&config.net.advertise, seeds.iter().flat_map(|seed| &seed.addresses).next());
+    let profile = Profile {
+        name: config.node_name(),
+        zone: config.node.zone.clone(),
+        addresses: reach.advertised(&found),
+        gossip: config.gossip.advertise.unwrap_or_else(|| reach.at(gossip_address)),
+        reach: Some(reach),
+        fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
+        seeds,
+    };
+    let setup = Setup {
+        data_dir: data_dir.clone(),
+        profile,
+        hub: http::hub_url(&config.hub, config.hub.listen)?,
+        hub_config: config.hub.clone(),
+        repair_after: Duration::from_secs(config.replication.repair_after_s),
+        repositories: config.repositories.clone(),
+    };
+    let (mut hub, mut s3) = (None, None);
+    let services = Services::open(setup, velod, origin, cache, places).await?;
+    let randomness = |error| anyhow::anyhow!("the system's randomness: {error}");
+    let duplicates =
+        Duplicates::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
+    let duplicates = Arc::new(duplicates.map_err(randomness)?);
+    services.cluster.look_for_older(Arc::clone(&duplicates)).await?;
+    services.cluster.publish(false, true).await;
+
+    let options = GossipOptions {
+        node: services.node,
+        cluster: services.cluster.id,
+        generation: services.cluster.started_ms,
+        advertised: services.cluster.profile.gossip,
+        keyring: Arc::clone(&services.cluster.keyring),
+    };
+    let (gossip, events) = Gossip::start(gossip_socket, options, Some(duplicates)).map_err(randomness)?;
+    let revoked = services.cluster.revocations().nodes();
+    gossip.block(revoked).await;
+    let known = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
+    gossip.prove(known);
+    let _ = services.cluster.gossip.set(gossip.clone());
+    let (holdings, held) = mpsc::channel(HINTS);
+    tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, holdings));
+    tokio::spawn(Arc::clone(&services.directory).hot_loop(held));
+    let changes = services.names.hold_changes().await;
+    let (serves, serves_nodes) = tokio::sync::oneshot::channel();
+    tokio::spawn(Arc::clone(&services).serve_loop(serves));
+    tokio::spawn(Arc::clone(&services.cluster).members_loop());
+    let sync = Arc::clone(&services.sync);
+    tokio::spawn(async move {
+        // A node that was restored from a backup would reuse the versions of its names, and these changes would lose against the older ones.
+        sync.catch_up_after_start().await;
+        drop(changes);
+        sync.sync_loop().await;
+    });
+    tokio::spawn(Arc::clone(&services.admission).renewal_loop());
+    tokio::spawn(Arc::clone(&services.admission).holders_loop());
+    tokio::spawn(Arc::clone(&services.cluster).record_loop());
+    tokio::spawn(Arc::clone(&services.directory).directory_loop());
+    tokio::spawn(Arc::clone(&services.replication).replication_loop());
+    tokio::spawn(Arc::clone(&services.replication).refill_loop());
+    tokio::spawn(Arc::clone(&services.replication).publish_loop());
+    tokio::spawn(Arc::clone(&services.repositories).repositories_loop());
+    tokio::spawn(Arc::clone(&services.transfers).try_origin());
+    tokio::spawn(Arc::clone(&services.imports).limit_loop());
+    tokio::spawn(Arc::clone(&services).tidy_loop());
+    tokio::spawn(return_memory());
+    if let Some(cache) = &services.transfers.cache {
+        tokio::spawn(Arc::clone(cache).check_loop());
+    }
+    tokio::spawn(Arc::clone(&services.live).live_loop());
+
+    if let Some(listen) = config.hub.listen {
+        let listener = TcpListener::bind(listen).await;
+        let listener = listener.with_context(|| format!("hub.listen: cannot listen on {listen}"))?;
+        let (address, mut stop) = (listener.local_addr()?, stopped.clone());
+        tracing::info!(
+            upstream = crate::remote::shown(&services.imports.hub),
+            "HF_ENDPOINT=http://{address} downloads through this node"
+        );
+        let router = http::hub_router(Arc::clone(&services), names.clone());
+        tokio::spawn(http::serve(listener, router, async move {
+            let _ = stop.wait_for(|&stop| stop).await;
+        }));
+        hub = Some(address);
+    }
+    if let Some(listen) = config.s3.listen {
+        let listener = TcpListener::bind(listen).await;
+        let listener = listener.with_context(|| format!("s3.listen: cannot listen on {listen}"))?;
+        let (address, mut stop) = (listener.local_addr()?, stopped.clone());
+        tracing::info!("AWS_ENDPOINT_URL=http://{address} reads S3 through this node");
+        let router = http::s3_router(Arc::clone(&services), config.s3.clone(), names.clone());
+        tokio::spawn(http::serve(listener, router, async move {
+            let _ = stop.wait_for(|&stop| stop).await;
+        }));
+        s3 = Some(address);
+    }
+    let mut git = None;
+    if let Some(listen) = config.repositories.listen {
+        let listener = TcpListener::bind(listen).await;
+        let listener = listener.with_context(|| format!("repositories.listen: cannot listen on {listen}"))?;
+        git = Some(listener.local_addr()?);
+        let mut stop = stopped.clone();
+        let router = http::git_router(Arc::clone(&services), names.clone());
+        tokio::spawn(http::serve(listener, router, async move {
+            let _ = stop.wait_for(|&stop| stop).await;
+        }));
+    }
+    let token = write_token(&files)?;
+    let addresses = Addresses { http: http_address, gossip: gossip_address };
+    let router = http::router(Arc::clone(&services), &token, addresses, names.clone());
+    let mut stop_http = stopped.clone();
+    let serving = tokio::spawn(http::serve(listener, router, async move {
+        let _ = stop_http.wait_for(|&stop| stop).await;
+    }));
+    if let Some(address) = config.http.metrics {
+        let listener = TcpListener::bind(address);
+        let listener =
+            listener.await.with_context(|| format!("`http.metrics`: cannot listen on {address}"))?;
+        let mut stop = stopped.clone();
+        let router = http::open_router(Arc::clone(&services), names);
+        tokio::spawn(http::serve(listener, router, async move {
+            let _ = stop.wait_for(|&stop| stop).await;
+        }));
+    }
+    // Whoever reads that this node is ready may send another one here at once.
+    let mut stop = stopped.clone();
+    tokio::select! {
+        _ = serves_nodes => {}
+        _ = stop.wait_for(|&stop| stop) => return Ok(()),
+    }
+    let ready =
+        ControlJson { pid: std::process::id(), http: http_address, gossip: gossip_address, hub, s3, git };
+    replace(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;
+    let _ = std::fs::remove_file(files.run_dir().join(ENDED));
+    tracing::info!(node = %services.node, http = %http_address, gossip = %gossip_address, "velo-control is ready");
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
+
+    let mut stop = stopped;
+    tokio::select! {
+        _ = stop.wait_for(|&stop| stop) => {}
+        () = feed_watchdog(&services) => {}
+        // Without taking leave: the other one stays.
+        doubled = services.cluster.displaced() => {
+            let _ = std::fs::remove_file(paths.control_ready());
+            return Err(doubled.into());
+        }
+    }
+    tracing::info!("velo-control is stopping");
+    let _ = sd_notify::notify(&[NotifyState::Stopping]);
+    let _ = std::fs::remove_file(paths.control_ready());
+    let leaving = async {
+        services.cluster.publish(true, true).await;
+        services.directory.keep_stamp().await;
+        gossip.leave().await;
+    };
+    let _ = tokio::time::timeout(GRACE, leaving).await;
+    // Streams of events and long reads do not keep the daemon.
+    let _ = tokio::time::timeout(GRACE, serving).await;
+    Ok(())
+}
+
+/// Makes sure that no other velo-control runs on this data directory, for as long as the file is open.
+fn alone(files: &Paths) -> anyhow::Result<File> {
+    use rustix::fs::{FlockOperation, flock};
+    let path = files.run_dir().join("control.lock");
+    let context = || format!("cannot use {}", path.display());
+    let mut options = File::options();
+    let mut file =
+        options.read(true).write(true).create(true).truncate(false).open(&path).with_context(context)?;
+    if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+        let mut pid = String::new();
+        let _ = (&file).take(16).read_to_string(&mut pid);
+        anyhow::bail!(
+            "{} is in use by velo-control, process {}: stop that one, or choose another data directory",
+            files.data_dir().display(),
+            pid.trim()
+        );
+    }
+    file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())).with_context(context)?;
+    Ok(file)
+}
+
+/// Waits until velod answers, and gives the addresses that it listens on.
+async fn wait_for_velod(socket: &Socket, ready: &Path, own: NodeId) -> anyhow::Result<Vec<SocketAddr>> {
+    let (mut said, began) = (false, Instant::now());
+    loop {
+        match socket.hello().await {
+            Ok(node) if node != own => {
+                anyhow::bail!("velod runs as node {node}, but this data directory belongs to node {own}");
+            }
+            Ok(_) => {
+                if let Some(listens) = address::listens(ready, own) {
+                    return Ok(listens);
+                }
+            }
+            Err(VelodError::Refused(error)) => return Err(error.into()),
+            Err(error) if !said && began.elapsed() > QUIET => {
+                said = true;
+                tracing::info!(%error, "waiting for velod");
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Tells systemd, where it waits for that, that this process still works: its tasks run, and its members can be looked up. Never ends.
+async fn feed_watchdog(services: &Services) {
+    let Some(patience) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+    loop {
+        drop(services.cluster.roster());
+        drop(services.names.refs());
+        let _ = sd_notify::notify(&[NotifyState::Watchdog]);
+        tokio::time::sleep(patience / 3).await;
+    }
+}
+
+/// The members that the join told of.
+fn seeds(files: &Paths) -> Vec<Member> {
+    let path = files.identity_dir().join(SEEDS_FILE);
+    let Ok(bytes) = std::fs::read(&path) else { return Vec::new() };
+    postcard::from_bytes(&bytes).unwrap_or_else(|error| {
+        tracing::warn!(%error, path = %path.display(), "cannot read the member list that was received when joining");
+        Vec::new()
+    })
+}
+
+/// A new token for HTTP at every start, in `run/token`.
+fn write_token(files: &Paths) -> anyhow::Result<String> {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("the system's randomness: {error}"))?;
+    let token = hex::encode(bytes);
+    replace(&files.run_dir().join("token"), token.as_bytes(), 0o640)?;
+    Ok(token)
+}
+
+/// Returns free memory to the system from time to time. The allocator would keep the most that each thread has ever used.
+async fn return_memory() {
+    loop {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        velo_files::memory::give_back();
+    }
+}

@@ -1,0 +1,373 @@
+//! Handlers for the node, the cluster and names.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::Json;
+use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
+use axum::extract::{FromRequest, FromRequestParts, Path, Request, State};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use velo_object::{IdPrefix, NodeId, ObjectId};
+use velo_proto::membership::{Liveness, RosterEntry};
+use velo_proto::refs::{Change, Held, REPOSITORIES, RefError, RefName};
+
+use super::{ApiError, App};
+use crate::metrics::Reader;
+use crate::observe::problems;
+use crate::services::Services;
+use velo_api::*;
+
+/// A body, with our own words where it is wrong.
+pub(super) struct Body<T>(pub(super) T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
+    type Rejection = ApiError;
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        Ok(Self(Json::from_request(request, state).await?.0))
+    }
+}
+
+/// A query, likewise.
+pub(super) struct Query<T>(pub(super) T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        Ok(Self(axum::extract::Query::from_request_parts(parts, state).await?.0))
+    }
+}
+
+impl From<JsonRejection> for ApiError {
+    fn from(error: JsonRejection) -> Self {
+        Self::new(error.status(), "invalid", error.body_text())
+    }
+}
+
+impl From<QueryRejection> for ApiError {
+    fn from(error: QueryRejection) -> Self {
+        Self::invalid(error.body_text())
+    }
+}
+
+impl From<PathRejection> for ApiError {
+    fn from(error: PathRejection) -> Self {
+        Self::invalid(error.body_text())
+    }
+}
+
+pub(super) type Answer<T> = Result<Json<T>, ApiError>;
+
+pub(super) async fn unknown() -> ApiError {
+    ApiError::not_found("there is nothing at this path")
+}
+
+pub(super) async fn health() -> &'static str {
+    "ok\n"
+}
+
+pub(super) async fn ready(State(services): State<Arc<Services>>) -> Response {
+    match services.velod.status().await {
+        Ok(_) => "ready\n".into_response(),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
+    }
+}
+
+pub(super) async fn metrics(State(services): State<Arc<Services>>) -> impl IntoResponse {
+    render_metrics(&services, Reader::Trusted).await
+}
+
+pub(super) async fn open_metrics(State(services): State<Arc<Services>>) -> impl IntoResponse {
+    render_metrics(&services, Reader::Anybody).await
+}
+
+async fn render_metrics(services: &Services, reader: Reader) -> impl IntoResponse + use<> {
+    services.metrics.set_members(services.cluster.roster().iter().map(RosterEntry::state));
+    let holders = services.cluster.roster().holders().filter(|entry| entry.state() == "alive").count();
+    services.metrics.authority_holders.set(i64::try_from(holders).unwrap_or(i64::MAX));
+    let names = services.names.refs().iter_live().count();
+    services.metrics.refs.set(i64::try_from(names).unwrap_or(i64::MAX));
+    services.metrics.replication_deficit.set(services.replication.replication_deficit());
+    services
+        .metrics
+        .cache_down
+        .set(services.transfers.cache.as_ref().is_some_and(|cache| cache.is_down()).into());
+    let copies = services.repositories.repositories_known().into_iter();
+    let lags = copies.filter_map(|(name, _, copy)| {
+        copy.map(|copy| (name.to_string(), copy.behind_updates, copy.behind_ms))
+    });
+    services.metrics.set_repositories(lags);
+    let status = services.velod.status().await.ok();
+    let text = services.metrics.render(status.as_ref(), reader);
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text)
+}
+
+pub(super) async fn status(State(app): State<App>) -> Answer<StatusView> {
+    let services = &app.services;
+    let velod = services.velod.status().await;
+    let problems = problems::find(&services.live, &velod, services.live.before());
+    let connected = velod.is_ok();
+    let velod = velod.unwrap_or_default();
+    let members = services.cluster.roster().iter().filter(|entry| entry.liveness == Liveness::Alive).count();
+    let sessions = velod.sessions.into_iter().map(|session| SessionView {
+        node: session.node.to_hex(),
+        address: session.address.to_string(),
+        up_ms: session.up_ms,
+        fabric: session.fabric,
+        rtt_us: session.rtt_us,
+        loss_ppm: session.loss_ppm,
+        received_bytes: session.received_bytes,
+        sent_bytes: session.sent_bytes,
+        bad_pieces: session.bad_pieces,
+    });
+    Ok(Json(StatusView {
+        drained: services.cluster.drained.load(Ordering::Relaxed),
+        node: services.node.to_hex(),
+        name: services.cluster.profile.name.clone(),
+        zone: services.cluster.profile.zone.clone(),
+        cluster: hex::encode(services.cluster.id),
+        authority: services.admission.authority().is_some(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        up_ms: u64::try_from(services.cluster.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+        certificate_expires_ms: services.cluster.identity.load().expires_ms,
+        members: members as u64,
+        refs: services.names.refs().iter_live().count() as u64,
+        http: app.addresses.http.to_string(),
+        gossip: app.addresses.gossip.to_string(),
+        origin: services.transfers.origin.is_some(),
+        velod_connected: connected,
+        counters: velod.counters,
+        gauges: velod.gauges,
+        sessions: sessions.collect(),
+        workers: velod.workers,
+        notes: problems.iter().map(|problem| problem.text.clone()).collect(),
+        problems,
+    }))
+}
+
+pub(super) async fn drain(State(app): State<App>, Body(request): Body<Drain>) -> Json<Drain> {
+    tracing::info!(drained = request.drained, "drain");
+    app.services.cluster.drained.store(request.drained, Ordering::Relaxed);
+    // The others put no copies here meanwhile.
+    app.services.cluster.publish(false, true).await;
+    Json(request)
+}
+
+pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
+    let services = &app.services;
+    // A velod that is down has no sessions.
+    let velod = services.velod.status().await.unwrap_or_default();
+    let roster = services.cluster.roster();
+    let peers = roster.iter().map(|entry| {
+        let record = &entry.member.record;
+        let session = velod.sessions.iter().find(|session| session.node == entry.member.node());
+        let quarantined = velod.quarantined.iter().find(|out| out.node == entry.member.node());
+        PeerView {
+            node: entry.member.node().to_hex(),
+            name: record.name.clone(),
+            zone: record.zone.clone(),
+            addresses: record.addresses.iter().map(ToString::to_string).collect(),
+            gossip: record.gossip.to_string(),
+            state: entry.state().to_owned(),
+            this: entry.member.node() == services.node,
+            free_bytes: record.free_bytes,
+            fabrics: record.fabrics.clone(),
+            fabric: session.map(|session| session.fabric.clone()),
+            rtt_us: session.and_then(|session| session.rtt_us),
+            loss_ppm: session.and_then(|session| session.loss_ppm),
+            quarantine: quarantined.map(|out| Quarantine {
+                reason: out.reason.clone(),
+                left_ms: out.left_ms,
+                times: out.times,
+            }),
+            authority: record.authority,
+            version: record.software.clone(),
+            updated_ms: record.version,
+        }
+    });
+    let revoked = services.cluster.revocations().nodes().into_iter().map(|node| PeerView {
+        node: node.to_hex(),
+        name: String::new(),
+        zone: String::new(),
+        addresses: Vec::new(),
+        gossip: String::new(),
+        state: "revoked".to_owned(),
+        this: false,
+        free_bytes: 0,
+        fabrics: Vec::new(),
+        fabric: None,
+        rtt_us: None,
+        loss_ppm: None,
+        quarantine: None,
+        authority: false,
+        version: String::new(),
+        updated_ms: 0,
+    });
+    Json(peers.chain(revoked).collect())
+}
+
+fn ref_view(services: &Services, held: &Held, history: bool) -> Option<RefView> {
+    let record = &held.current.record;
+    let value = held.current.value();
+    let past = record.values.iter().filter(|_| history).filter_map(|value| {
+        Some(RefPast { id: value.id?.to_string(), version: value.version, updated_ms: value.written_ms })
+    });
+    // Of a name that was deleted, what it meant last.
+    let id = record.values.iter().find_map(|value| value.id)?;
+    let writer = held.current.writer();
+    Some(RefView {
+        name: record.name.to_string(),
+        id: id.to_string(),
+        version: value.version,
+        writer: writer.to_hex(),
+        writer_name: services.cluster.name_of(&writer),
+        updated_ms: value.written_ms,
+        history: past.collect(),
+        lost_to_this: held.lost.as_ref().map(|lost| RefLost {
+            id: lost.id.map(|id| id.to_string()).unwrap_or_default(),
+            writer: lost.writer.to_hex(),
+            created_ms: lost.created_ms,
+        }),
+    })
+}
+
+fn name(text: &str) -> Result<RefName, ApiError> {
+    text.parse().map_err(ApiError::invalid)
+}
+
+/// A name that people may change: where others begin, each means something to whoever writes it.
+fn own_name(text: &str) -> Result<RefName, ApiError> {
+    if text.starts_with(REPOSITORIES) {
+        return Err(ApiError::invalid(format!(
+            "`{text}` is the log of a Git repository: `velo repo` writes it"
+        )));
+    }
+    name(text)
+}
+
+fn no_such_name(name: &str) -> ApiError {
+    crate::names::ChangeError::Ref(RefError::Absent(name.to_owned())).into()
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Names {
+    #[serde(default)]
+    prefix: String,
+    #[serde(default)]
+    history: bool,
+}
+
+pub(super) async fn refs(State(app): State<App>, Query(query): Query<Names>) -> Json<Vec<RefView>> {
+    let begins = |held: &&Held| held.current.record.name.as_str().starts_with(&query.prefix);
+    let refs: Vec<Held> = app.services.names.refs().iter_live().filter(begins).cloned().collect();
+    Json(refs.iter().filter_map(|held| ref_view(&app.services, held, query.history)).collect())
+}
+
+pub(super) async fn get_ref(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> Answer<RefView> {
+    let Path(text) = path?;
+    let held = app.services.names.refs().live(&name(&text)?).cloned();
+    let view = held.and_then(|held| ref_view(&app.services, &held, true));
+    view.map(Json).ok_or_else(|| no_such_name(&text))
+}
+
+pub(super) async fn put_ref(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+    Body(put): Body<RefPut>,
+) -> Answer<RefView> {
+    let Path(text) = path?;
+    let id: ObjectId = put.id.parse().map_err(ApiError::invalid)?;
+    let change = Change { name: own_name(&text)?, id: Some(id), expect: put.expect };
+    let held = app.services.names.change_ref(change).await?;
+    app.services.transfers.count_delta(&text, id.blob).await;
+    ref_view(&app.services, &held, true).map(Json).ok_or_else(|| no_such_name(&text))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Expect {
+    expect: Option<u64>,
+}
+
+pub(super) async fn delete_ref(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+    Query(query): Query<Expect>,
+) -> Answer<RefView> {
+    let Path(text) = path?;
+    let change = Change { name: own_name(&text)?, id: None, expect: query.expect };
+    let held = app.services.names.change_ref(change).await?;
+    ref_view(&app.services, &held, true).map(Json).ok_or_else(|| no_such_name(&text))
+}
+
+/// What a person means: a name, a whole id, or the beginning of one.
+pub(super) async fn meaning(app: &App, what: &str) -> Result<Resolved, ApiError> {
+    let as_name = what.parse::<RefName>();
+    let named = |name: &RefName| {
+        let (id, version) = app.services.names.resolve_name(name)?;
+        Some(Resolved { id: id.to_string(), name: Some(what.to_owned()), version: Some(version) })
+    };
+    if let Some(resolved) = as_name.as_ref().ok().and_then(named) {
+        return Ok(resolved);
+    }
+    match what.parse::<IdPrefix>() {
+        Ok(prefix) if prefix.kind.is_some() && prefix.whole().is_some() => {
+            let id: ObjectId = what.parse().map_err(ApiError::invalid)?;
+            Ok(Resolved { id: id.to_string(), name: None, version: None })
+        }
+        Ok(prefix) => {
+            let id = app.services.resolver.resolve_prefix(&prefix).await?;
+            Ok(Resolved { id: id.to_string(), name: None, version: None })
+        }
+        Err(error) => {
+            let Ok(name) = as_name else { return Err(ApiError::invalid(error)) };
+            app.services.sync.catch_up().await;
+            named(&name).ok_or_else(|| no_such_name(what))
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct What {
+    pub(super) what: String,
+}
+
+pub(super) async fn resolve(State(app): State<App>, Query(query): Query<What>) -> Answer<Resolved> {
+    meaning(&app, &query.what).await.map(Json)
+}
+
+/// The member that a person means: by its name, its id, or the beginning of it.
+pub(super) fn member(services: &Services, text: &str) -> Result<NodeId, ApiError> {
+    let found = services.cluster.roster().find(text);
+    match (found.as_slice(), NodeId::from_hex(text)) {
+        (_, Ok(whole)) => Ok(whole),
+        ([node], _) => Ok(*node),
+        ([], _) => Err(ApiError::not_found(format!("no member is called `{text}`"))),
+        (several, _) => {
+            let ids: Vec<String> = several.iter().map(NodeId::short).collect();
+            let message = format!("`{text}` means several members: {}", ids.join(", "));
+            Err(ApiError::new(StatusCode::CONFLICT, "ambiguous", message))
+        }
+    }
+}
+
+pub(super) async fn clocks(State(app): State<App>) -> Json<ClocksView> {
+    Json(app.services.speed_tests.clocks().await)
+}
+
+pub(super) async fn speed_test(
+    State(app): State<App>,
+    Body(request): Body<SpeedTestRequest>,
+) -> Answer<SpeedTestReply> {
+    let node = member(&app.services, &request.node)?;
+    let made = app.services.speed_tests.ask_for_test_content(node, &request).await;
+    made.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
+}

@@ -1,0 +1,66 @@
+//! Tokens, revocations, and the nodes that hold the cluster's authority.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use velo_object::NodeId;
+
+use super::api::{Answer, Body, member};
+use super::{ApiError, App};
+use crate::now_ms;
+use crate::services::Services;
+use velo_api::{HolderReply, HolderRequest, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+
+pub(super) async fn token(State(app): State<App>, Body(request): Body<TokenRequest>) -> Answer<TokenReply> {
+    let services = app.services.clone();
+    let made = tokio::task::spawn_blocking(move || {
+        services.admission.make_token(request.uses, Duration::from_secs(request.expires_s))
+    });
+    let token =
+        made.await.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
+    Ok(Json(TokenReply {
+        token: token.to_string(),
+        cluster: hex::encode(token.cluster),
+        expires_ms: token.expires_s.saturating_mul(1000),
+        uses: request.uses,
+        addresses: app.services.cluster.addresses().iter().map(ToString::to_string).collect(),
+    }))
+}
+
+pub(super) async fn revoke(
+    State(app): State<App>,
+    Body(request): Body<RevokeRequest>,
+) -> Answer<RevokeReply> {
+    let services = &app.services;
+    let node = member(services, &request.node)?;
+    let name = services.cluster.name_of(&node);
+    tracing::warn!(node = %node.short(), name, at_ms = now_ms(), "revoking a node");
+    let revoked = services.admission.revoke(node).await?;
+    Ok(Json(RevokeReply {
+        node: node.to_hex(),
+        name,
+        serial: revoked.serial,
+        told: revoked.told.iter().map(NodeId::to_hex).collect(),
+        silent: revoked.silent.iter().map(NodeId::to_hex).collect(),
+    }))
+}
+
+fn holder(services: &Services, node: &NodeId) -> HolderReply {
+    HolderReply { node: node.to_hex(), name: services.cluster.name_of(node) }
+}
+
+pub(super) async fn add_holder(
+    State(app): State<App>,
+    Body(request): Body<HolderRequest>,
+) -> Answer<HolderReply> {
+    let node = member(&app.services, &request.node)?;
+    app.services.admission.add_holder(node).await?;
+    Ok(Json(holder(&app.services, &node)))
+}
+
+pub(super) async fn release_authority(State(app): State<App>) -> Answer<HolderReply> {
+    app.services.admission.release_authority().await?;
+    Ok(Json(holder(&app.services, &app.services.node)))
+}

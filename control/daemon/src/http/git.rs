@@ -1,0 +1,162 @@
+//! Clones and fetches over HTTP. Git's own server code (`git http-backend`) answers, and this module speaks CGI with it. Pushes are not possible
+//! here.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use axum::response::Response;
+use futures_util::StreamExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::timeout;
+use velo_git::RepositoryName;
+
+use super::ApiError;
+use crate::services::Services;
+
+/// Clones and fetches that are answered at once; each makes a pack.
+const AT_ONCE: usize = 32;
+/// The longest list of headers of an answer, in bytes.
+const MAX_HEADERS_BYTES: u64 = 16 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
+/// A client that neither sends nor takes anything for so long has gone.
+const SILENCE: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+struct Serving {
+    services: Arc<Services>,
+    turns: Arc<Semaphore>,
+}
+
+/// Answers for all repositories of this node, to everybody.
+pub(crate) fn router(services: Arc<Services>) -> Router {
+    let turns = Arc::new(Semaphore::new(AT_ONCE));
+    Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(Serving { services, turns })
+}
+
+/// The repository and the service in `/NAME[.git]/SERVICE`, of those that read.
+fn parse(path: &str) -> Option<(RepositoryName, &'static str)> {
+    let path = path.strip_prefix('/')?;
+    let (name, service) = ["info/refs", "git-upload-pack"]
+        .into_iter()
+        .find_map(|service| Some((path.strip_suffix(service)?.strip_suffix('/')?, service)))?;
+    Some((name.strip_suffix(".git").unwrap_or(name).parse().ok()?, service))
+}
+
+/// The command that answers a request, as CGI has it.
+fn http_backend(request: &Request, repository: &Path, service: &str) -> Command {
+    let text = |name: HeaderName| {
+        request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    };
+    let protocol = text(HeaderName::from_static("git-protocol"));
+    let mut command = Command::new(velo_git::git_program());
+    command.args(["-c", "safe.directory=*", "http-backend"]).env_clear();
+    command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
+    command
+        .env("GIT_CONFIG_NOSYSTEM", "1")
+        .env("GIT_CONFIG_GLOBAL", "/dev/null")
+        .env("GIT_HTTP_EXPORT_ALL", "1");
+    command.env("GIT_PROJECT_ROOT", repository).env("PATH_INFO", format!("/{service}"));
+    command.env("REQUEST_METHOD", request.method().as_str());
+    command.env("QUERY_STRING", request.uri().query().unwrap_or_default());
+    command.env("CONTENT_TYPE", text(header::CONTENT_TYPE));
+    command.env("HTTP_CONTENT_ENCODING", text(header::CONTENT_ENCODING));
+    command.env("GIT_PROTOCOL", protocol).env("HTTP_GIT_PROTOCOL", protocol);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+async fn answer(State(serving): State<Serving>, request: Request) -> Result<Response, ApiError> {
+    let failed = |error: std::io::Error| {
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", format!("git http-backend: {error}"))
+    };
+    let path = request.uri().path().to_owned();
+    let unknown = || ApiError::not_found(format!("no repository is served at {path}"));
+    let (name, service) = parse(&path).ok_or_else(unknown)?;
+    let repository = serving.services.repositories.repository_path(&name);
+    if !repository.is_dir() {
+        return Err(unknown());
+    }
+    let turn = Arc::clone(&serving.turns).acquire_owned().await;
+    let turn = turn.map_err(|error| failed(std::io::Error::other(error)))?;
+
+    let mut command = http_backend(&request, &repository, service);
+    let mut child = command.spawn().map_err(failed)?;
+    let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
+    let mut body = request.into_body().into_data_stream();
+    tokio::spawn(async move {
+        let Some(mut stdin) = stdin else { return };
+        // Where git stops to read, its answer says why.
+        while let Ok(Some(Ok(chunk))) = timeout(SILENCE, body.next()).await {
+            if stdin.write_all(&chunk).await.is_err() {
+                return;
+            }
+        }
+    });
+    let stdout = stdout.ok_or_else(|| failed(std::io::ErrorKind::BrokenPipe.into()))?;
+    let mut output = BufReader::new(stdout);
+    let mut response = Response::new(Body::empty());
+    let mut headers = (&mut output).take(MAX_HEADERS_BYTES);
+    loop {
+        let mut line = String::new();
+        headers.read_line(&mut line).await.map_err(failed)?;
+        let line = line.trim_end();
+        let Some((name, value)) = line.split_once(": ") else { break };
+        if name.eq_ignore_ascii_case("status") {
+            let code = value.get(..3).and_then(|code| code.parse::<StatusCode>().ok());
+            *response.status_mut() = code.unwrap_or(StatusCode::BAD_GATEWAY);
+        } else if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>()) {
+            response.headers_mut().append(name, value);
+        }
+    }
+    let (chunks, taken) = mpsc::channel(4);
+    tokio::spawn(pass_on(output, chunks, child, turn));
+    let next = |mut taken: mpsc::Receiver<_>| async { taken.recv().await.map(|chunk| (chunk, taken)) };
+    *response.body_mut() = Body::from_stream(futures_util::stream::unfold(taken, next));
+    Ok(response)
+}
+
+/// Hands on what git says, for as long as somebody takes it; then git ends, and the turn is free.
+async fn pass_on(
+    mut output: BufReader<ChildStdout>,
+    chunks: mpsc::Sender<std::io::Result<Bytes>>,
+    _child: Child,
+    _turn: OwnedSemaphorePermit,
+) {
+    loop {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let read = output.read(&mut chunk).await.map(|read| {
+            chunk.truncate(read);
+            Bytes::from(chunk)
+        });
+        let last = read.as_ref().map_or(true, Bytes::is_empty);
+        let empty = read.as_ref().is_ok_and(Bytes::is_empty);
+        if empty || !matches!(timeout(SILENCE, chunks.send(read)).await, Ok(Ok(()))) || last {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse;
+
+    #[test]
+    fn paths_that_lead_to_a_repository() {
+        let name = |path| parse(path).map(|(name, service)| format!("{name} {service}"));
+        assert_eq!(name("/team/project.git/info/refs").as_deref(), Some("team/project info/refs"));
+        assert_eq!(name("/project/git-upload-pack").as_deref(), Some("project git-upload-pack"));
+        for bad in
+            ["/", "/info/refs", "/project.git/git-receive-pack", "/../x/info/refs", "/project.git/config"]
+        {
+            assert_eq!(name(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Handlers for imports of content by URL.
+
+use std::sync::atomic::Ordering;
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+
+use super::api::{Answer, Body};
+use super::error::code;
+use super::transfers::refuse_drained;
+use super::{ApiError, App};
+use crate::imports::hub::Upstream;
+use crate::imports::{Import, ImportError, Source};
+use crate::remote::{RemoteError, shown};
+use velo_api::{ErrorView, ImportRequest, ImportView, SnapshotView};
+
+fn view(import: &Import) -> ImportView {
+    // Both lists may be long, so they are sent once.
+    let (mut left_out, mut notes) = Default::default();
+    let (state, id, error) = match import.ended() {
+        None => ("running", None, None),
+        Some(Ok(id)) => {
+            (left_out, notes) = (import.left_out(), import.notes());
+            ("complete", Some(id.to_string()), None)
+        }
+        Some(Err(error)) => {
+            let error = ApiError::from(error);
+            ("failed", None, Some(ErrorView { code: error.code.to_owned(), message: error.message }))
+        }
+    };
+    let [files, files_done] = [0, 1].map(|at: usize| import.files[at].load(Ordering::Relaxed));
+    ImportView {
+        import: import.number,
+        url: shown(&import.url),
+        state: state.to_owned(),
+        id,
+        error,
+        files,
+        files_done,
+        total_bytes: import.total_bytes.load(Ordering::Relaxed),
+        done_bytes: import.done_bytes(),
+        waiting: import.waiting().filter(|_| state == "running"),
+        left_out,
+        notes,
+    }
+}
+
+pub(super) async fn begin(State(app): State<App>, Body(request): Body<ImportRequest>) -> Answer<ImportView> {
+    refuse_drained(&app)?;
+    if request.url.len() > velo_proto::messages::MAX_URL_BYTES {
+        return Err(ApiError::invalid("the URL is too long"));
+    }
+    let hub = hub(&request, &app.services.imports.hub, std::env::var("HF_TOKEN").ok());
+    Ok(Json(view(&app.services.imports.import(Source { url: request.url, hub, filter: request.filter }))))
+}
+
+/// The hub that a request means, and the token for it.
+fn hub(request: &ImportRequest, configured: &str, own: Option<String>) -> Upstream {
+    Upstream::meant(&request.url, request.hub.as_deref(), request.token.clone(), configured, own)
+}
+
+fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Import>, ApiError> {
+    let Path(number) = path?;
+    let import = app.services.imports.find(number);
+    import.ok_or_else(|| ApiError::not_found(format!("there is no import {number}")))
+}
+
+pub(super) async fn look(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> Answer<ImportView> {
+    Ok(Json(view(&*find(&app, path)?)))
+}
+
+pub(super) async fn snapshot(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> Answer<SnapshotView> {
+    let import = find(&app, path)?;
+    let absent = || {
+        let url = shown(&import.url);
+        ApiError::not_found(format!("{url} is not a repository of the hub, or has not been listed yet"))
+    };
+    import.snapshot().map(Json).ok_or_else(absent)
+}
+
+pub(super) async fn give_up(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> Answer<ImportView> {
+    let import = find(&app, path)?;
+    app.services.imports.give_up(&import);
+    Ok(Json(view(&import)))
+}
+
+impl From<RemoteError> for ApiError {
+    fn from(error: RemoteError) -> Self {
+        let (status, code) = code(error.code());
+        Self::new(status, code, error)
+    }
+}
+
+impl From<ImportError> for ApiError {
+    fn from(error: ImportError) -> Self {
+        match error {
+            ImportError::Remote(error) => error.into(),
+            ImportError::Velod(error) => error.into(),
+            error => {
+                let (status, code) = code(error.code());
+                Self::new(status, code, error)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nodes_own_token_goes_to_the_configured_hub_alone() {
+        let configured = "https://hub.example/hf";
+        let token = |url: &str, named: Option<&str>, given: Option<&str>| {
+            let (hub_url, token) = (named.map(str::to_owned), given.map(str::to_owned));
+            let request =
+                ImportRequest { url: url.to_owned(), hub: hub_url, token, filter: Default::default() };
+            hub(&request, configured, Some("own".to_owned())).token
+        };
+        let own = Some("own".to_owned());
+        assert_eq!(token("hf://org/model", None, None), own);
+        assert_eq!(token("hf://org/model", Some("https://HUB.example:443/hf/"), None), own);
+        assert_eq!(token("https://hub.example/hf/file", None, None), None);
+        for other in [
+            "https://evil.example",
+            "https://hub.example.evil.example/hf",
+            "https://hub.example@evil.example/hf",
+            "http://hub.example/hf",
+            "https://hub.example/other",
+            "",
+        ] {
+            assert_eq!(token("hf://org/model", Some(other), None), None, "{other}");
+            assert_eq!(token("hf://org/model", Some(other), Some("given")), Some("given".to_owned()));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! The live page: three files that are part of the program, and the stream of events that they display.
+//!
+//! The files contain nothing about the node, so they need no token. The page sends the token with its request for the stream.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::header::{self, HeaderName};
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+
+use super::transfers::stream_turn;
+use super::{ApiError, App};
+use crate::services::Services;
+use velo_api::{MemberNow, Moment};
+
+/// Nothing is loaded from elsewhere, and nobody may frame the page.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
+                      form-action 'none'; frame-ancestors 'none'";
+
+/// Where the files are.
+pub(super) const PATHS: [&str; 3] = ["/", "/page.css", "/page.js"];
+
+fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
+    let headers: [(HeaderName, &str); 5] = [
+        (header::CONTENT_TYPE, kind),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
+    (headers, text)
+}
+
+pub(super) async fn html() -> impl IntoResponse {
+    file("text/html; charset=utf-8", include_str!("page/index.html"))
+}
+
+pub(super) async fn css() -> impl IntoResponse {
+    file("text/css; charset=utf-8", include_str!("page/page.css"))
+}
+
+pub(super) async fn script() -> impl IntoResponse {
+    file("text/javascript; charset=utf-8", include_str!("page/page.js"))
+}
+
+/// One who looks.
+struct Follower {
+    services: Arc<Services>,
+    moments: watch::Receiver<Arc<Moment>>,
+    members: Vec<MemberNow>,
+    ready: VecDeque<Event>,
+    _turn: OwnedSemaphorePermit,
+}
+
+impl Follower {
+    fn push(&mut self, name: &str, data: &impl Serialize) {
+        let text = serde_json::to_string(data).unwrap_or_default();
+        self.ready.push_back(Event::default().event(name).data(text));
+    }
+
+    fn push_moment(&mut self) {
+        let members = self.services.live.members_now();
+        if members != self.members {
+            self.push("members", &members);
+            self.members = members;
+        }
+        let moment = self.moments.borrow_and_update().clone();
+        self.push("now", &*moment);
+    }
+
+    async fn next(mut self) -> Option<(Result<Event, Infallible>, Self)> {
+        if self.ready.is_empty() {
+            self.moments.changed().await.ok()?;
+            self.push_moment();
+        }
+        let event = self.ready.pop_front()?;
+        Some((Ok(event), self))
+    }
+}
+
+pub(super) async fn live(State(app): State<App>) -> Result<Response, ApiError> {
+    let turn = stream_turn(&app)?;
+    let services = app.services;
+    let (moments, history) = (services.live.follow(), services.live.history());
+    let mut follower =
+        Follower { services, moments, members: Vec::new(), ready: VecDeque::new(), _turn: turn };
+    follower.push("history", &history);
+    follower.push_moment();
+    let stream = futures_util::stream::unfold(follower, Follower::next);
+    Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(Duration::from_secs(15))).into_response())
+}

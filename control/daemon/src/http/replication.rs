@@ -1,0 +1,89 @@
+//! The handlers for policies.
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use velo_object::ObjectId;
+use velo_proto::replication::{Report, Wanted};
+
+use super::api::{Answer, Body, Query, meaning};
+use super::{ApiError, App};
+use crate::replication::PolicyError;
+use velo_api::*;
+
+impl From<PolicyError> for ApiError {
+    fn from(error: PolicyError) -> Self {
+        match error {
+            PolicyError::Absent(_) => Self::not_found(error),
+            PolicyError::Refused(_) => Self::new(StatusCode::CONFLICT, "limit", error),
+            PolicyError::Velod(error) => error.into(),
+        }
+    }
+}
+
+fn view((id, wanted, report): (ObjectId, Wanted, Option<Report>)) -> ReplicationView {
+    let present = report.as_ref().map(|report| report.present);
+    let report =
+        report.unwrap_or(Report { present: 0, moving: 0, deficit: Vec::new(), left_bytes: 0, left_ms: None });
+    ReplicationView {
+        id: id.to_string(),
+        desired: wanted.copies,
+        zones: wanted.zones,
+        present,
+        moving: report.moving,
+        deficit: report.deficit,
+        left_bytes: report.left_bytes,
+        left_ms: report.left_ms,
+    }
+}
+
+async fn one(app: &App, id: ObjectId) -> Result<ReplicationView, ApiError> {
+    let found = app.services.replication.replication_status(Some(id)).await.into_iter().next();
+    found.map(view).ok_or_else(|| PolicyError::Absent(id).into())
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Only {
+    id: Option<String>,
+}
+
+async fn what(app: &App, text: &str) -> Result<ObjectId, ApiError> {
+    meaning(app, text).await?.id.parse().map_err(ApiError::invalid)
+}
+
+pub(super) async fn status(
+    State(app): State<App>,
+    Query(query): Query<Only>,
+) -> Answer<Vec<ReplicationView>> {
+    if let Some(text) = query.id {
+        let id = what(&app, &text).await?;
+        return Ok(Json(vec![one(&app, id).await?]));
+    }
+    Ok(Json(app.services.replication.replication_status(None).await.into_iter().map(view).collect()))
+}
+
+pub(super) async fn set(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+    Body(put): Body<ReplicationPut>,
+) -> Answer<ReplicationView> {
+    let Path(text) = path?;
+    let wanted = Wanted::new(put.copies, put.zones).map_err(ApiError::invalid)?;
+    let id = what(&app, &text).await?;
+    app.services.replication.set_policy(id, Some(wanted)).await?;
+    one(&app, id).await.map(Json)
+}
+
+pub(super) async fn remove(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> Answer<ReplicationView> {
+    let Path(text) = path?;
+    let id = what(&app, &text).await?;
+    let before = one(&app, id).await?;
+    app.services.replication.set_policy(id, None).await?;
+    Ok(Json(before))
+}

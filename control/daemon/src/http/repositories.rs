@@ -1,0 +1,160 @@
+//! The handlers for Git repositories.
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use velo_git::RepositoryName;
+use velo_object::NodeId;
+use velo_proto::questions::Copy;
+
+use super::api::{Answer, Body};
+use super::{ApiError, App};
+use crate::repositories::{Manner, RepositoryError, Transaction};
+use crate::services::Services;
+use velo_api::*;
+
+impl From<RepositoryError> for ApiError {
+    fn from(error: RepositoryError) -> Self {
+        let (status, code) = match error {
+            RepositoryError::Velod(error) => return error.into(),
+            RepositoryError::Change(error) => return error.into(),
+            RepositoryError::Read(error) => return error.into(),
+            RepositoryError::Absent(_) | RepositoryError::NotHere(_) => (StatusCode::NOT_FOUND, "not_found"),
+            RepositoryError::Taken { .. }
+            | RepositoryError::Elsewhere { .. }
+            | RepositoryError::Moving(_)
+            | RepositoryError::Busy(_) => (StatusCode::CONFLICT, "conflict"),
+            RepositoryError::Silent { .. } | RepositoryError::Missing { .. } | RepositoryError::Etcd(_) => {
+                (StatusCode::BAD_GATEWAY, "unreachable")
+            }
+            RepositoryError::Unacknowledged { .. } => (StatusCode::GATEWAY_TIMEOUT, "unacknowledged"),
+            RepositoryError::Update { .. } | RepositoryError::Chain { .. } => {
+                (StatusCode::UNPROCESSABLE_ENTITY, "mismatch")
+            }
+            RepositoryError::Refused(_) | RepositoryError::Git(_) => (StatusCode::CONFLICT, "refused"),
+        };
+        Self::new(status, code, error)
+    }
+}
+
+fn name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
+    let Path(text) = path?;
+    text.parse().map_err(ApiError::invalid)
+}
+
+fn copy_view(
+    services: &Services,
+    primary: NodeId,
+    node: NodeId,
+    copy: Result<Copy, String>,
+) -> RepositoryCopyView {
+    let zone = services
+        .cluster
+        .roster()
+        .get(&node)
+        .map(|entry| entry.member.record.zone.clone())
+        .unwrap_or_default();
+    let copy = copy.unwrap_or_else(|why| Copy { problem: Some(why), ..Copy::default() });
+    RepositoryCopyView {
+        node: node.to_hex(),
+        name: services.cluster.name_of(&node),
+        zone,
+        primary: node == primary,
+        sequence: copy.sequence,
+        behind_updates: copy.behind_updates,
+        behind_ms: copy.behind_ms,
+        problem: copy.problem,
+    }
+}
+
+fn view(
+    services: &Services,
+    name: &RepositoryName,
+    primary: NodeId,
+    copies: Vec<(NodeId, Result<Copy, String>)>,
+) -> RepositoryView {
+    let path = services.repositories.repository_path(name);
+    let mut conflicts: Vec<String> = copies
+        .iter()
+        .filter_map(|(_, copy)| copy.as_ref().ok())
+        .flat_map(|copy| copy.conflicts.clone())
+        .collect();
+    conflicts.sort();
+    conflicts.dedup();
+    // The primary comes first.
+    let acknowledgement =
+        copies.iter().find_map(|(_, copy)| copy.as_ref().ok()).map(|copy| copy.acknowledgement);
+    RepositoryView {
+        name: name.to_string(),
+        primary: primary.to_hex(),
+        primary_name: services.cluster.name_of(&primary),
+        path: path.is_dir().then(|| path.to_string_lossy().into_owned()),
+        acknowledgement,
+        conflicts,
+        copies: copies.into_iter().map(|(node, copy)| copy_view(services, primary, node, copy)).collect(),
+    }
+}
+
+pub(super) async fn list(State(app): State<App>) -> Json<Vec<RepositoryView>> {
+    let services = &app.services;
+    let known = services.repositories.repositories_known().into_iter();
+    let views = known.map(|(name, primary, copy)| {
+        let copies = copy.map(|copy| (services.node, Ok(copy))).into_iter().collect();
+        view(services, &name, primary, copies)
+    });
+    Json(views.collect())
+}
+
+pub(super) async fn status(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> Answer<RepositoryView> {
+    let name = name(path)?;
+    let found = app.services.repositories.repository_status(&name).await?;
+    Ok(Json(view(&app.services, &name, found.primary, found.copies)))
+}
+
+pub(super) async fn add(
+    state: State<App>,
+    path: Result<Path<String>, PathRejection>,
+    Body(put): Body<RepositoryPut>,
+) -> Answer<RepositoryView> {
+    let name = name(path)?;
+    state.services.repositories.add_repository(&name, put.zones, put.acknowledgement).await?;
+    status(state, Ok(Path(name.to_string()))).await
+}
+
+pub(super) async fn remove(
+    state: State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> Answer<RepositoryView> {
+    let name = name(path)?;
+    let before = status(State(state.0.clone()), Ok(Path(name.to_string()))).await?;
+    state.services.repositories.remove_repository(&name).await?;
+    Ok(before)
+}
+
+pub(super) async fn act(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+    Body(action): Body<RepositoryAction>,
+) -> Answer<RepositoryDone> {
+    let (name, services) = (name(path)?, &app.services);
+    let mut done = RepositoryDone { problems: Vec::new(), objects: 0 };
+    match action {
+        RepositoryAction::Change { phase, process, changes } => {
+            services.repositories.note_transaction(&name, Transaction { phase, process, changes }).await?;
+        }
+        RepositoryAction::Promote { force } => {
+            let manner = if force { Manner::Forced } else { Manner::Asked };
+            services.repositories.promote_repository(&name, manner).await?;
+        }
+        RepositoryAction::Acknowledge { level } => {
+            services.repositories.set_acknowledgement(&name, level).await?
+        }
+        RepositoryAction::Index {} => done.objects = services.repositories.index_repository(&name).await?,
+        RepositoryAction::Verify {} => done.problems = services.repositories.verify_repository(&name).await?,
+    }
+    Ok(Json(done))
+}

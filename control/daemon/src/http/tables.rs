@@ -1,0 +1,201 @@
+//! The checked tables of the trees that clients are reading.
+//!
+//! Checking a table takes time in proportion to its size. Without this cache, the time to read all files of a tree would grow with the square of their number.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use lru::LruCache;
+use tokio::time::Instant;
+use velo_object::{BlobId, Lookup, ObjectId};
+
+use super::reading::{NEXT_PIECE, open};
+use super::{ApiError, App};
+use crate::keyed_lock::KeyedLock;
+use crate::lock;
+use crate::transfers::origin::{MAX_TABLE_BYTES, read};
+
+/// The largest tree that is listed or looked into, in bytes of its table.
+const MAX_LISTED_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
+/// The memory for all tables. The one that was added last stays even if it needs more.
+const MOST_BYTES: usize = 256 << 20;
+/// What a table costs besides its bytes and indexes.
+const OVERHEAD_BYTES: usize = 512;
+/// A table that nobody uses is dropped after this time.
+const IDLE: Duration = Duration::from_secs(30);
+
+/// The cache.
+#[derive(Debug)]
+pub(super) struct Tables {
+    kept: Arc<Mutex<Kept>>,
+    loading: KeyedLock,
+}
+
+#[derive(Debug)]
+struct Kept {
+    /// Each with the time of its last use.
+    tables: LruCache<BlobId, (Arc<Lookup>, Instant)>,
+    bytes: usize,
+    most_bytes: usize,
+}
+
+impl Kept {
+    fn drop_oldest(&mut self) {
+        if let Some((_, (table, _))) = self.tables.pop_lru() {
+            self.bytes -= cost(&table);
+        }
+    }
+
+    /// Returns when the next table becomes idle.
+    fn drop_idle(&mut self) -> Option<Instant> {
+        loop {
+            let idle = self.tables.peek_lru()?.1.1 + IDLE;
+            if idle > Instant::now() {
+                return Some(idle);
+            }
+            self.drop_oldest();
+        }
+    }
+}
+
+fn cost(table: &Lookup) -> usize {
+    table.memory_bytes() + OVERHEAD_BYTES
+}
+
+impl Default for Tables {
+    fn default() -> Self {
+        Self::new(MOST_BYTES)
+    }
+}
+
+impl Tables {
+    fn new(most_bytes: usize) -> Self {
+        let kept = Kept { tables: LruCache::unbounded(), bytes: 0, most_bytes };
+        Self { kept: Arc::new(Mutex::new(kept)), loading: KeyedLock::default() }
+    }
+
+    fn get(&self, id: &BlobId) -> Option<Arc<Lookup>> {
+        let mut kept = lock(&self.kept);
+        let (table, used) = kept.tables.get_mut(id)?;
+        *used = Instant::now();
+        Some(Arc::clone(table))
+    }
+
+    fn insert(&self, id: BlobId, table: Arc<Lookup>) {
+        let mut kept = lock(&self.kept);
+        // That task runs for as long as there are tables.
+        if kept.tables.is_empty() {
+            tokio::spawn(expire(Arc::downgrade(&self.kept)));
+        }
+        kept.bytes += cost(&table);
+        if let Some((replaced, _)) = kept.tables.put(id, (table, Instant::now())) {
+            kept.bytes -= cost(&replaced);
+        }
+        while kept.bytes > kept.most_bytes && kept.tables.len() > 1 {
+            kept.drop_oldest();
+        }
+    }
+}
+
+async fn expire(kept: Weak<Mutex<Kept>>) {
+    while let Some(next) = kept.upgrade().and_then(|kept| lock(&kept).drop_idle()) {
+        tokio::time::sleep_until(next).await;
+    }
+}
+
+/// The table of a tree, which is pulled if it is not here.
+pub(super) async fn table(app: &App, id: ObjectId) -> Result<Arc<Lookup>, ApiError> {
+    // Also if the table is cached: velod evicts what nobody opens.
+    let opened = open(app, id, None).await?;
+    if let Some(table) = app.tables.get(&id.blob) {
+        return Ok(table);
+    }
+    if opened.size > MAX_LISTED_BYTES {
+        return Err(ApiError::invalid(format!(
+            "the table of {id} has {} bytes: read it as a blob",
+            opened.size
+        )));
+    }
+    if !opened.complete {
+        opened.wait(0..opened.size).await?;
+        // The last piece is verified before the blob is complete as a whole.
+        let until = Instant::now() + NEXT_PIECE;
+        while !app.services.velod.open(id.blob, true).await?.3 && Instant::now() < until {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+    let _turn = app.tables.loading.turn(&id.blob.to_hex()).await;
+    if let Some(table) = app.tables.get(&id.blob) {
+        return Ok(table);
+    }
+    let bytes = read(&app.services.velod, id.blob, MAX_LISTED_BYTES).await?;
+    let checked = tokio::task::spawn_blocking(move || check(id, bytes)).await;
+    let table = checked.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
+    app.tables.insert(id.blob, Arc::clone(&table));
+    Ok(table)
+}
+
+fn check(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
+    // A damaged table could name other content, and would stay in the cache after its repair.
+    if BlobId::of(&bytes) != id.blob {
+        let why = format!("the stored table of {id} is damaged: run `velo verify`, then try again");
+        return Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", why));
+    }
+    Lookup::parse(bytes)
+        .map(Arc::new)
+        .map_err(|error| ApiError::invalid(format!("{id} is not a tree: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_object::{EntryKind, Named, ObjectKind, TreeBuilder};
+
+    use super::*;
+
+    fn tree(path: &str) -> (ObjectId, Vec<u8>) {
+        let mut builder = TreeBuilder::new();
+        let content = Named { blob: BlobId::of(b"large"), size_bytes: 1 << 20 };
+        builder.content(path.as_bytes(), EntryKind::File, content, 0).expect("an entry");
+        let tree = builder.finish(&[]).expect("a tree");
+        (ObjectId { kind: ObjectKind::Tree, blob: tree.id() }, tree.into_bytes())
+    }
+
+    fn add(tables: &Tables, path: &str) -> BlobId {
+        let (id, bytes) = tree(path);
+        tables.insert(id.blob, check(id, bytes).expect("a table"));
+        id.blob
+    }
+
+    #[tokio::test]
+    async fn the_table_that_was_unused_longest_makes_room() {
+        let tables = Tables::new(2 * cost(&Lookup::parse(tree("a").1).expect("a table")));
+        let [a, _, b] = ["a", "a", "b"].map(|path| add(&tables, path));
+        assert!(tables.get(&a).is_some());
+        let c = add(&tables, "c");
+        assert_eq!([a, b, c].map(|id| tables.get(&id).is_some()), [true, false, true]);
+        let large = add(&tables, &["long"; 400].join("/"));
+        assert_eq!([a, c, large].map(|id| tables.get(&id).is_some()), [false, false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_tables_free_their_memory() {
+        let tables = Tables::default();
+        for _ in 0..2 {
+            let [used, idle] = ["a", "b"].map(|path| add(&tables, path));
+            for _ in 0..3 {
+                tokio::time::sleep(IDLE / 2).await;
+                assert!(tables.get(&used).is_some());
+            }
+            assert!(tables.get(&idle).is_none());
+            tokio::time::sleep(IDLE * 2).await;
+            assert_eq!(lock(&tables.kept).bytes, 0);
+        }
+    }
+
+    #[test]
+    fn a_valid_table_with_another_hash_is_refused() {
+        let error = check(tree("a").0, tree("b").1).expect_err("damaged");
+        assert_eq!(error.status, StatusCode::UNPROCESSABLE_ENTITY);
+    }
+}

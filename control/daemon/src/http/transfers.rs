@@ -1,0 +1,279 @@
+//! Handlers for transfers: holders, jobs and their events, and the origin.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse as _, Response};
+use serde::Deserialize;
+use tokio::sync::OwnedSemaphorePermit;
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_socket::{JobState, JobStatus};
+
+use super::api::{Answer, Body, Query, What, meaning};
+use super::{ApiError, App};
+use crate::directory::Purpose;
+use crate::services::Services;
+use crate::transfers::Parts;
+use velo_api::*;
+
+/// Things that one pull or one question may name.
+const MAX_ROOTS: usize = 1024;
+
+pub(super) async fn whereabouts(
+    State(app): State<App>,
+    Query(query): Query<Vec<(String, String)>>,
+) -> Answer<Vec<Holders>> {
+    let asked = 1..=MAX_ROOTS;
+    if !asked.contains(&query.len()) || query.iter().any(|(key, _)| key != "id") {
+        return Err(ApiError::invalid("ask with `?id=ID[&id=ID…]`, 1024 at most"));
+    }
+    let mut ids: Vec<ObjectId> = Vec::with_capacity(query.len());
+    for (_, text) in &query {
+        ids.push(meaning(&app, text).await?.id.parse().map_err(ApiError::invalid)?);
+    }
+    let services = &app.services;
+    let blobs: Vec<BlobId> = ids.iter().map(|id| id.blob).collect();
+    let mut answers = vec![(services.node, Some(services.transfers.holdings(&blobs).await?))];
+    let mut asked = services.directory.search(&blobs, Purpose::Show);
+    while let Some(answer) = asked.recv().await {
+        answers.push(answer);
+    }
+    let silent: Vec<String> =
+        answers.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| node.to_hex()).collect();
+    let trees: Vec<BlobId> = ids.iter().filter(|id| id.kind == ObjectKind::Tree).map(|id| id.blob).collect();
+    let mut have_some = BTreeSet::new();
+    for (node, holdings) in &answers {
+        if holdings.iter().flatten().any(Option::is_some) {
+            have_some.insert(*node);
+        }
+    }
+    let trees = services.transfers.ask_trees(&trees, &have_some).await;
+    let mut found = Vec::with_capacity(ids.len());
+    for (at, id) in ids.iter().enumerate() {
+        let holders = answers.iter().filter_map(|(node, holdings)| {
+            let holding = holdings.as_ref()?.get(at)?.as_ref()?;
+            let zone = services.cluster.roster().get(node).map(|entry| entry.member.record.zone.clone());
+            let parts = trees.get(&(*node, id.blob));
+            // A tree is more than its table.
+            let whole =
+                id.kind == ObjectKind::Blob || parts.is_some_and(|parts| parts.complete == parts.total);
+            Some(Holder {
+                node: node.to_hex(),
+                name: services.cluster.name_of(node),
+                zone: zone.unwrap_or_default(),
+                complete: holding.complete && whole,
+                pulling: holding.pulling,
+                pieces: holding.pieces,
+                size_bytes: holding.size_bytes,
+                blobs_complete: parts.map(|parts| parts.complete),
+                blobs_total: parts.map(|parts| parts.total),
+            })
+        });
+        let holders = holders.collect();
+        let origin = match &services.transfers.origin {
+            // Members may have it whatever is wrong there.
+            Some(origin) => match origin.has(&id.blob).await {
+                Ok(has) => Some(has),
+                Err(error) => {
+                    tracing::warn!(%error, %id, "cannot check whether the origin has the content");
+                    None
+                }
+            },
+            None => None,
+        };
+        found.push(Holders { id: id.to_string(), holders, silent: silent.clone(), origin });
+    }
+    Ok(Json(found))
+}
+
+pub(super) async fn tiers(State(app): State<App>, Query(query): Query<What>) -> Answer<TiersView> {
+    let id: ObjectId = meaning(&app, &query.what).await?.id.parse().map_err(ApiError::invalid)?;
+    Ok(Json(TiersView { id: id.to_string(), tiers: app.services.transfers.tiers(id).await }))
+}
+
+/// A node that is to be stopped begins nothing.
+pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
+    if !app.services.cluster.drained.load(Ordering::Relaxed) {
+        return Ok(());
+    }
+    let why = "this node is drained and starts no transfers: run `velo drain --undo`";
+    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", why))
+}
+
+/// What a transfer is to get.
+async fn roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiError> {
+    refuse_drained(app)?;
+    if request.what.is_empty() || request.what.len() > MAX_ROOTS {
+        return Err(ApiError::invalid("give 1 to 1024 ids or names"));
+    }
+    let mut roots: Vec<ObjectId> = Vec::with_capacity(request.what.len());
+    for what in &request.what {
+        roots.push(meaning(app, what).await?.id.parse().map_err(ApiError::invalid)?);
+    }
+    Ok(roots)
+}
+
+pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<PullReply> {
+    let roots = roots(&app, &request).await?;
+    let ids = roots.iter().map(ToString::to_string).collect();
+    let job = app.services.transfers.pull(roots, request.tables_only, request.priority).await?;
+    Ok(Json(PullReply { job, ids }))
+}
+
+pub(super) async fn look_up(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<LookupReply> {
+    let roots: Vec<_> = roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
+    let parts = if request.tables_only { Parts::Tables } else { Parts::Small };
+    let (round, _) = app.services.transfers.look_up(&roots, parts).await?;
+    app.services.metrics.pulls.inc();
+    let sources = round.sources().iter().map(NodeId::to_hex).collect();
+    Ok(Json(LookupReply { sources, size_bytes: round.first_size_bytes() }))
+}
+
+#[derive(Deserialize)]
+pub(super) struct SourcesQuery {
+    #[serde(default)]
+    new: bool,
+}
+
+pub(super) async fn sources(
+    State(app): State<App>,
+    Query(query): Query<SourcesQuery>,
+    Body(request): Body<SourcesRequest>,
+) -> Answer<SourcesReply> {
+    // Also on a drained node: the transfer runs already, and a reader of a mount may wait for it.
+    let transfers = &app.services.transfers;
+    let sources = match query.new {
+        true => transfers.feed_new_job(request.job).await.map(|()| Vec::new())?,
+        false => transfers.feed_job(request.job).await?,
+    };
+    Ok(Json(SourcesReply { sources: sources.iter().map(NodeId::to_hex).collect() }))
+}
+
+fn job_view(services: &Services, status: JobStatus) -> JobView {
+    let state = status.state.name();
+    let error = match status.state {
+        JobState::Failed(error) => {
+            let code = super::error::code(error.code).1.to_owned();
+            Some(ErrorView { code, message: error.message })
+        }
+        _ => None,
+    };
+    let sources = status.sources.iter().map(|(node, bytes)| JobSource {
+        node: node.to_hex(),
+        name: services.cluster.name_of(node),
+        bytes: *bytes,
+    });
+    let tried = status.tried.into_iter().map(|tried| JobTried {
+        node: tried.node.to_hex(),
+        name: services.cluster.name_of(&tried.node),
+        outcome: tried.outcome,
+    });
+    JobView {
+        job: status.job,
+        roots: status.roots.iter().map(ToString::to_string).collect(),
+        state: state.to_owned(),
+        error,
+        total_bytes: status.total_bytes,
+        done_bytes: status.done_bytes,
+        received_bytes: status.received_bytes,
+        bad_pieces: status.bad_pieces,
+        duplicate_pieces: status.duplicate_pieces,
+        elapsed_ms: status.elapsed_ms,
+        sources: sources.collect(),
+        missing: status.missing.iter().map(ToString::to_string).collect(),
+        tried: tried.collect(),
+    }
+}
+
+pub(super) async fn jobs(State(app): State<App>) -> Answer<Vec<JobView>> {
+    let jobs = app.services.velod.jobs().await?;
+    Ok(Json(jobs.into_iter().map(|status| job_view(&app.services, status)).collect()))
+}
+
+pub(super) async fn job(State(app): State<App>, path: Result<Path<u64>, PathRejection>) -> Answer<JobView> {
+    let Path(job) = path?;
+    app.services.transfers.pulls.touch(job);
+    Ok(Json(job_view(&app.services, app.services.transfers.job(job).await?)))
+}
+
+pub(super) async fn cancel(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> Answer<JobView> {
+    let Path(job) = path?;
+    app.services.velod.cancel(job).await?;
+    Ok(Json(job_view(&app.services, app.services.transfers.job(job).await?)))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Every {
+    every_ms: Option<u32>,
+}
+
+/// The right to one more stream of events.
+pub(super) fn stream_turn(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
+    Arc::clone(&app.streams).try_acquire_owned().map_err(|_| {
+        let why = "too many event streams are open: close one";
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", why)
+    })
+}
+
+pub(super) async fn events(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+    Query(query): Query<Every>,
+) -> Result<Response, ApiError> {
+    let Path(job) = path?;
+    let turn = stream_turn(&app)?;
+    let every_ms = query.every_ms.unwrap_or(250).clamp(50, 60_000);
+    let statuses = app.services.velod.watch(job, every_ms).await?;
+    let services = app.services.clone();
+    let stream =
+        futures_util::stream::unfold((statuses, services, turn), |(mut statuses, services, turn)| async {
+            let status = statuses.recv().await?;
+            services.transfers.pulls.touch(status.job);
+            let event = Event::default().event("progress");
+            let event = match serde_json::to_string(&job_view(&services, status)) {
+                Ok(text) => event.data(text),
+                Err(error) => event.comment(error.to_string()),
+            };
+            Some((Ok::<_, Infallible>(event), (statuses, services, turn)))
+        });
+    Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(Duration::from_secs(15))).into_response())
+}
+
+pub(super) async fn origin_put(
+    State(app): State<App>,
+    Body(request): Body<OriginPut>,
+) -> Answer<OriginPutReply> {
+    let services = &app.services;
+    let origin = services.transfers.origin.as_ref().ok_or_else(|| {
+        ApiError::new(
+            StatusCode::CONFLICT,
+            "invalid",
+            "no origin is configured: set `origin.url` to s3://BUCKET/PREFIX or file:///… on this node",
+        )
+    })?;
+    let id: ObjectId = meaning(&app, &request.id).await?.id.parse().map_err(ApiError::invalid)?;
+    let moved = origin.put(&services.velod, id).await?;
+    services.metrics.origin_written_bytes.inc_by(moved.bytes);
+    // The origin has it durably: what was put here is cache from now on.
+    if services.velod.pins().await?.contains(&id) {
+        services.velod.pin(id, false).await?;
+    }
+    Ok(Json(OriginPutReply {
+        id: id.to_string(),
+        written: moved.blobs,
+        bytes: moved.bytes,
+        present: moved.present,
+    }))
+}

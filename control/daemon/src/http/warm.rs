@@ -1,0 +1,85 @@
+//! The handlers for content that is brought to nodes ahead of time.
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use velo_object::NodeId;
+use velo_proto::warming::{WarmContent, WarmEnd};
+
+use super::api::{Answer, Body, meaning};
+use super::error::code;
+use super::{ApiError, App};
+use crate::remote::shown;
+use crate::warming::{Chosen, Warm, WarmError};
+use velo_api::{ErrorView, WarmNode, WarmRequest, WarmView};
+
+impl From<WarmError> for ApiError {
+    fn from(error: WarmError) -> Self {
+        Self::invalid(error)
+    }
+}
+
+fn view(app: &App, warm: &Warm) -> WarmView {
+    let name = |node: &NodeId| app.services.cluster.name_of(node);
+    let node = |chosen: Chosen| {
+        let Chosen { node, zone, state, .. } = chosen;
+        let error = |code_of, message| Some(ErrorView { code: code(code_of).1.to_owned(), message });
+        let (state_name, id, error) = match state.ended {
+            None => ("running", None, None),
+            Some(WarmEnd::Complete { id, left_out: 0 }) => ("complete", Some(id.to_string()), None),
+            Some(WarmEnd::Complete { id, left_out }) => {
+                let why = format!("{left_out} of its files could not be read: `velo get` names them");
+                ("failed", Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, why))
+            }
+            Some(WarmEnd::Failed { code, why }) => ("failed", None, error(code, why)),
+        };
+        WarmNode {
+            node: node.to_hex(),
+            name: name(&node),
+            zone,
+            state: state_name.to_owned(),
+            id,
+            error,
+            total_bytes: state.total_bytes,
+            done_bytes: state.done_bytes,
+            waiting: state.waiting.filter(|_| state_name == "running"),
+        }
+    };
+    WarmView {
+        warm: warm.number,
+        what: shown(&warm.what),
+        nodes: warm.nodes().into_iter().map(node).collect(),
+        down: warm.down.iter().map(name).collect(),
+    }
+}
+
+pub(super) async fn begin(State(app): State<App>, Body(request): Body<WarmRequest>) -> Answer<WarmView> {
+    if request.what.len() > velo_proto::messages::MAX_URL_BYTES {
+        return Err(ApiError::invalid("the URL is too long"));
+    }
+    let content = if request.what.contains("://") {
+        WarmContent::Url { url: request.what.clone(), hub: request.hub, token: request.token }
+    } else {
+        WarmContent::Id(meaning(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?)
+    };
+    let warm = app.services.warming.warm(request.what, content, &request.nodes).await?;
+    Ok(Json(view(&app, &warm)))
+}
+
+fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Warm>, ApiError> {
+    let Path(number) = path?;
+    let warm = app.services.warming.find(number);
+    warm.ok_or_else(|| ApiError::not_found(format!("there is no warm request with the number {number}")))
+}
+
+pub(super) async fn look(State(app): State<App>, path: Result<Path<u64>, PathRejection>) -> Answer<WarmView> {
+    let warm = find(&app, path)?;
+    app.services.warming.ask_nodes(&warm).await;
+    Ok(Json(view(&app, &warm)))
+}
+
+pub(super) async fn stop(State(app): State<App>, path: Result<Path<u64>, PathRejection>) -> Answer<WarmView> {
+    let warm = find(&app, path)?;
+    app.services.warming.stop(&warm).await;
+    Ok(Json(view(&app, &warm)))
+}

@@ -1,0 +1,188 @@
+//! The client for the Hugging Face hub. `http/hub/` answers requests like the hub.
+//!
+//! [`HubClient`] looks up revisions (`revisions.rs`), listings (`listings.rs`) and files (`files.rs`). It
+//! stores the responses (`known.rs`) and the callers that received them (`access.rs`) for offline use.
+//!
+//! **Architecture invariant:** a caller gets a file only if the hub gave that caller this very file, or
+//! showed it the repository and described it as not gated. Access to one file says nothing about another.
+
+mod access;
+mod endpoint;
+mod files;
+mod head;
+mod known;
+mod listings;
+mod namespace;
+mod refusal;
+mod repo;
+mod revisions;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod turns;
+mod upstream;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+
+pub(crate) use endpoint::leads_to;
+pub(crate) use known::Known;
+pub(crate) use listings::{ListRequest, PAGE_ENTRIES, Selection};
+pub(crate) use refusal::{HubError, NO_ENTRY, NO_REVISION, SAID};
+pub(crate) use repo::{Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, within};
+pub(crate) use tree::HubTree;
+pub(crate) use turns::HubTurns;
+pub(crate) use upstream::{Found, HUB, HubFile, Page, Revision, Upstream};
+
+use self::namespace::Namespace;
+use crate::bounded::Bounded;
+use crate::keyed_lock::KeyedLock;
+use crate::lock;
+
+/// Time for which stored responses are preferred after the hub has failed.
+const DOWN: Duration = Duration::from_secs(15);
+/// Time after which a stored response replaces a pending one. Clients wait for 10 s.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a permission counts without a new request.
+const ACCESS_VALID: Duration = Duration::from_secs(60);
+
+/// A commit of a repository, as one caller sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(crate) hub: &'a Upstream,
+    pub(crate) repo: &'a Repo,
+    pub(crate) commit: &'a str,
+}
+
+impl View<'_> {
+    /// The key of an item in a memory cache. Callers share no entries.
+    fn cache_key(&self, item: &str) -> blake3::Hash {
+        cache_key(self.hub, self.repo, &format!("{} {item}", self.commit))
+    }
+}
+
+fn cache_key(hub: &Upstream, repo: &Repo, item: &str) -> blake3::Hash {
+    known::key(hub, repo, &format!("{} {item}", hub.caller())).into()
+}
+
+/// A memory cache that knows the age of its entries.
+struct Cache<V, const MAX: usize>(Mutex<Bounded<blake3::Hash, (Instant, V), MAX>>);
+
+impl<V: Clone, const MAX: usize> Cache<V, MAX> {
+    fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    fn get(&self, key: blake3::Hash, max_age: Duration) -> Option<V> {
+        lock(&self.0).get(&key).filter(|(since, _)| since.elapsed() < max_age).map(|(_, value)| value.clone())
+    }
+
+    fn insert(&self, key: blake3::Hash, value: V) {
+        lock(&self.0).insert(key, (Instant::now(), value));
+    }
+}
+
+/// A caching client of the hub, shared by all callers.
+pub(crate) struct HubClient {
+    pub(crate) known: Arc<Known>,
+    pub(crate) namespace: Namespace,
+    /// Time for which the commit of a branch counts as current.
+    revalidate: Duration,
+    /// Hubs that did not answer, and when.
+    down: Mutex<HashMap<String, Instant>>,
+    /// Descriptions of revisions, by name and query.
+    descriptions: Cache<Revision, 16>,
+    /// The commits of branches and tags.
+    commits: Cache<String, 4096>,
+    /// For each commit, whether the caller may read all its files.
+    open: Cache<bool, 4096>,
+    /// Repositories that are too large to list for the sake of one file or folder.
+    large: Cache<(), 4096>,
+    /// Complete listings, by folder.
+    trees: Cache<Arc<HubTree>, 64>,
+    /// Commits whose listing was masked, refused or late.
+    unlisted: Cache<(), 4096>,
+    /// Files that the caller has seen, by path and by Xet hash. They imply no permission.
+    seen: Cache<Arc<HubFile>, 200_000>,
+    /// Results of access checks, by path. `None` is a missing file.
+    checked: Cache<Option<HubFile>, 4096>,
+    /// Combines equal requests.
+    requests: KeyedLock,
+}
+
+impl HubClient {
+    pub(crate) fn new(known: Known, config: &velo_config::Hub) -> Self {
+        Self {
+            known: Arc::new(known),
+            namespace: Namespace::new(config),
+            revalidate: Duration::from_secs(config.revalidate_s),
+            down: Mutex::default(),
+            descriptions: Cache::new(),
+            commits: Cache::new(),
+            open: Cache::new(),
+            large: Cache::new(),
+            trees: Cache::new(),
+            unlisted: Cache::new(),
+            seen: Cache::new(),
+            checked: Cache::new(),
+            requests: KeyedLock::default(),
+        }
+    }
+
+    fn is_down(&self, hub: &Upstream) -> bool {
+        lock(&self.down).get(&hub.endpoint).is_some_and(|since| since.elapsed() < DOWN)
+    }
+
+    fn set_down(&self, hub: &Upstream) {
+        lock(&self.down).insert(hub.endpoint.clone(), Instant::now());
+    }
+
+    fn is_large(&self, hub: &Upstream, repo: &Repo) -> bool {
+        self.large.get(cache_key(hub, repo, ""), Duration::MAX).is_some()
+    }
+
+    fn set_large(&self, hub: &Upstream, repo: &Repo) {
+        self.large.insert(cache_key(hub, repo, ""), ());
+    }
+
+    /// Runs a request, and falls back to the stored response if the hub fails or is late. A rate limit has the
+    /// same effect, unless the request is about a branch, which may have moved.
+    async fn or_stored<T>(
+        &self,
+        (hub, repo): (&Upstream, &Repo),
+        revision: &str,
+        mut request: BoxFuture<'_, Result<T, HubError>>,
+        stored: BoxFuture<'_, Option<T>>,
+    ) -> Result<T, HubError> {
+        let was_down = self.is_down(hub);
+        let early = if was_down { None } else { tokio::time::timeout(TIMEOUT, &mut request).await.ok() };
+        let result = match early {
+            Some(Err(error)) if error.is_put_off() && !is_commit(revision) => Err(error),
+            Some(Err(error)) if error.is_silence() => {
+                if !error.is_put_off() {
+                    self.set_down(hub);
+                }
+                return stored.await.ok_or(error);
+            }
+            Some(result) => result,
+            None => match stored.await {
+                Some(response) => {
+                    if !was_down {
+                        self.set_down(hub);
+                    }
+                    return Ok(response);
+                }
+                None => request.await,
+            },
+        };
+        match &result {
+            Ok(_) => _ = lock(&self.down).remove(&hub.endpoint),
+            Err(error) if error.is_denial() => self.known.revoke(hub, repo, error.is_gate()).await,
+            Err(_) => {}
+        }
+        result
+    }
+}

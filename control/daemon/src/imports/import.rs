@@ -1,0 +1,400 @@
+//! Imports: somebody on this node requests a URL and waits for the id of its content.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use tokio::time::Instant;
+use velo_object::{BlobId, Named, ObjectId, ObjectKind};
+use velo_proto::questions::SourceFile;
+use velo_proto::readers::LOOK_AGAIN;
+use velo_socket::Priority;
+
+use super::list::{Directory, Listing, Source};
+use super::mapping::Mapping;
+use super::{ImportError, Imports, caught, version};
+use crate::lock;
+use crate::remote::{Edition, Expected, server, shown, waiting_for};
+use crate::transfers::progress::Ended;
+use crate::velod::VelodError;
+use velo_api::{LeftOut, SnapshotView};
+
+/// Files of one import that are read or fetched at once. All who import the same do so in one order, so that what has been read is
+/// spread while the next is read.
+const AT_ONCE: usize = 8;
+/// An import about which nobody asks for so long is given up.
+const UNWANTED: Duration = Duration::from_secs(60);
+/// How long a part may wait for a member that gives it.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Imports that are remembered after their end.
+const MOST: usize = 256;
+/// How often a file is read again that was lost before it came here.
+const TRIES: usize = 4;
+/// The time between two looks at a job.
+const LOOK: Duration = Duration::from_millis(50);
+/// What a node says of a file whose answers belong to several versions: part of the message of
+/// [`RemoteError::Changed`](crate::remote::RemoteError), which older nodes send, too.
+const CHANGED: &str = "was changed while it was read";
+/// How often a file is begun again that changes while it is read.
+const MOST_CHANGES: u32 = 4;
+/// How long whoever writes to it is given the first time; then twice as long each time.
+const CHANGE_PAUSE: Duration = Duration::from_millis(250);
+/// So many files in a row whose server does not answer stand for all that follow.
+const MOST_UNANSWERED: usize = 8;
+/// So many at the beginning that may not be read, likewise.
+const MOST_REFUSED: usize = 64;
+
+/// A file that was brought here.
+struct Brought {
+    content: Named,
+    /// Whether it is the version that was listed.
+    as_listed: bool,
+}
+
+/// One of them.
+#[derive(Debug)]
+pub(crate) struct Import {
+    /// Its number.
+    pub(crate) number: u64,
+    /// What it brings.
+    pub(crate) url: String,
+    /// Files in all, and of them those that are here.
+    pub(crate) files: [AtomicU64; 2],
+    /// Bytes of all files.
+    pub(crate) total_bytes: AtomicU64,
+    /// Whose answers it waits for.
+    server: String,
+    left_out: Mutex<Vec<LeftOut>>,
+    notes: Mutex<Vec<String>>,
+    snapshot: Mutex<Option<SnapshotView>>,
+    parts: Mutex<Vec<Arc<AtomicU64>>>,
+    ended: Mutex<Option<Result<ObjectId, ImportError>>>,
+    asked: Mutex<Instant>,
+}
+
+impl Import {
+    /// One that has brought nothing yet.
+    pub(crate) fn new(number: u64, source: &Source) -> Self {
+        let of_the_hub = source.url.starts_with("hf://");
+        Self {
+            number,
+            url: source.url.clone(),
+            server: server(if of_the_hub { &source.hub.endpoint } else { &source.url }),
+            left_out: Mutex::default(),
+            notes: Mutex::default(),
+            snapshot: Mutex::default(),
+            files: Default::default(),
+            total_bytes: AtomicU64::new(0),
+            parts: Mutex::default(),
+            ended: Mutex::default(),
+            asked: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// It ends so, unless it has ended before.
+    pub(crate) fn end(&self, how: Result<ObjectId, ImportError>) {
+        lock(&self.ended).get_or_insert(how);
+    }
+
+    /// Bytes that have been read or have come, each once.
+    pub(crate) fn done_bytes(&self) -> u64 {
+        lock(&self.parts).iter().map(|part| part.load(Ordering::Relaxed)).sum()
+    }
+
+    /// How it ended, if it has.
+    pub(crate) fn ended(&self) -> Option<Result<ObjectId, ImportError>> {
+        *lock(&self.asked) = Instant::now();
+        lock(&self.ended).clone()
+    }
+
+    /// What its origin lets it wait for now, for people.
+    pub(crate) fn waiting(&self) -> Option<String> {
+        let (why, left) = waiting_for(&self.server)?;
+        Some(format!("waiting for {}: {why}; next try in {} s", self.server, left.as_secs() + 1))
+    }
+
+    /// What it has left out, and why.
+    pub(crate) fn left_out(&self) -> Vec<LeftOut> {
+        lock(&self.left_out).clone()
+    }
+
+    /// What people should know about how it was read.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        lock(&self.notes).clone()
+    }
+
+    /// What clients of the hub call its files, if they come from there and have been listed.
+    pub(crate) fn snapshot(&self) -> Option<SnapshotView> {
+        lock(&self.snapshot).clone()
+    }
+
+    fn note_unknown_version(&self) {
+        let why = "its server reports no version or no size, so it was read in one piece";
+        lock(&self.notes).push(format!("{}: {why}", shown(&self.url)));
+    }
+
+    fn leave_out(&self, url: &str, why: &str) {
+        let name = shown(url);
+        let why = why.strip_prefix(&name).unwrap_or(why).trim_start_matches([':', ' ']).to_owned();
+        lock(&self.left_out).push(LeftOut { name, why });
+    }
+
+    fn is_unwanted(&self) -> bool {
+        lock(&self.asked).elapsed() >= UNWANTED
+    }
+
+    fn part(&self) -> Arc<AtomicU64> {
+        let part = Arc::new(AtomicU64::new(0));
+        lock(&self.parts).push(Arc::clone(&part));
+        part
+    }
+}
+
+impl Imports {
+    /// An import by its number.
+    pub(crate) fn find(&self, number: u64) -> Option<Arc<Import>> {
+        lock(&self.imports).get(&number).cloned()
+    }
+
+    /// Gives an import up: what has come stays.
+    pub(crate) fn give_up(&self, import: &Import) {
+        import.end(Err(ImportError::Unwanted(import.url.clone())));
+    }
+
+    /// Begins to bring what a URL names into the store of this node.
+    pub(crate) fn import(self: &Arc<Self>, mut source: Source) -> Arc<Import> {
+        source.hub.token.take_if(|token| self.hub_client.namespace.is_key(Some(token)));
+        let mut imports = lock(&self.imports);
+        let number = imports.last_key_value().map_or(1, |(last, _)| last + 1);
+        let import = Arc::new(Import::new(number, &source));
+        if imports.len() >= MOST {
+            let ended =
+                imports.iter().find(|(_, import)| lock(&import.ended).is_some()).map(|(number, _)| *number);
+            ended.map(|number| imports.remove(&number));
+        }
+        imports.insert(number, Arc::clone(&import));
+        drop(imports);
+        let (this, running) = (Arc::clone(self), Arc::clone(&import));
+        tokio::spawn(async move {
+            let given_up = async {
+                while !running.is_unwanted() && lock(&running.ended).is_none() {
+                    tokio::time::sleep(LOOK * 4).await;
+                }
+            };
+            tokio::select! {
+                ended = caught(&source.url, this.run_import(&source, &running)) => running.end(ended),
+                () = given_up => this.give_up(&running),
+            }
+        });
+        import
+    }
+
+    async fn run_import(self: &Arc<Self>, source: &Source, import: &Import) -> Result<ObjectId, ImportError> {
+        let token = source.hub.token.as_deref();
+        let (listing, snapshot) = self.list(source).await?;
+        *lock(&import.snapshot) = snapshot;
+        let content = match listing {
+            Listing::Many(directory) => return self.bring_all(directory, token, import).await,
+            Listing::One(file) => {
+                import.files[0].store(1, Ordering::Relaxed);
+                import.total_bytes.store(file.size_bytes.unwrap_or(0), Ordering::Relaxed);
+                if version::expected(&file.version) == Expected::Nothing {
+                    import.note_unknown_version();
+                }
+                self.part(&file, token, import).await?.content
+            }
+            Listing::Content(content) => {
+                import.files[0].store(1, Ordering::Relaxed);
+                import.note_unknown_version();
+                let content = self.take(content).await?;
+                import.part().store(content.size_bytes, Ordering::Relaxed);
+                import.files[1].store(1, Ordering::Relaxed);
+                content
+            }
+        };
+        import.total_bytes.store(content.size_bytes, Ordering::Relaxed);
+        Ok(ObjectId { kind: ObjectKind::Blob, blob: content.blob })
+    }
+
+    /// Brings all files of a directory that can be read, and makes their tree.
+    async fn bring_all(
+        self: &Arc<Self>,
+        directory: Directory,
+        token: Option<&str>,
+        import: &Import,
+    ) -> Result<ObjectId, ImportError> {
+        let Directory { mut files, left_out } = directory;
+        lock(&import.left_out).extend(left_out);
+        files.sort_by(|(a, _), (b, _)| a.cmp(b));
+        import.files[0].store(files.len() as u64, Ordering::Relaxed);
+        let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
+        import.total_bytes.store(total, Ordering::Relaxed);
+        let listing = self.listing_key(&files);
+        // What it names may have gone since; whoever gets it finds that out, and asks for the files.
+        if let Some(tree) = self.known_tree(&listing).await
+            && self.tree_is_here(tree).await
+        {
+            return Ok(tree);
+        }
+        let mut parts = futures_util::stream::iter(files)
+            .map(|(path, file)| async move {
+                let brought = self.part(&file, token, import).await;
+                (path, file.url, brought)
+            })
+            .buffered(AT_ONCE);
+        let (mut read, mut as_listed, mut first, mut in_vain) = (Vec::new(), true, None, 0);
+        while let Some((path, url, brought)) = parts.next().await {
+            match brought {
+                Ok(brought) => {
+                    as_listed &= brought.as_listed;
+                    in_vain = 0;
+                    read.push((path, brought.content));
+                }
+                Err(error) => {
+                    in_vain += usize::from(!error.is_about_one_file());
+                    let is_hopeless = match &error {
+                        ImportError::Velod(_) | ImportError::Unwanted(_) => true,
+                        error if error.is_passing() => in_vain >= MOST_UNANSWERED,
+                        _ => read.is_empty() && in_vain >= MOST_REFUSED,
+                    };
+                    if is_hopeless {
+                        return Err(error);
+                    }
+                    as_listed = false;
+                    import.leave_out(&url, &error.to_string());
+                    first.get_or_insert(error);
+                }
+            }
+        }
+        if let Some(error) = first.filter(|_| read.is_empty()) {
+            return Err(error);
+        }
+        let tree = Imports::tree(&self.velod, &import.url, read).await?;
+        if as_listed {
+            self.keep_tree(&listing, tree.blob).await?;
+        }
+        Ok(tree)
+    }
+
+    async fn tree_is_here(&self, tree: ObjectId) -> bool {
+        let holding = self.transfers.tree_holdings(&[tree.blob]).await;
+        holding.iter().flatten().any(|holding| holding.complete == holding.total)
+    }
+
+    /// Has one file brought into the cluster, and then here. One that changes meanwhile is begun again.
+    async fn part(
+        self: &Arc<Self>,
+        file: &SourceFile,
+        token: Option<&str>,
+        import: &Import,
+    ) -> Result<Brought, ImportError> {
+        let (done, mut file, mut changes) = (import.part(), file.clone(), 0);
+        let mut seen = vec![file.version.clone()];
+        let brought = loop {
+            let error = match self.bring_here(&file, token, &done).await {
+                Ok(content) => break Brought { content, as_listed: changes == 0 },
+                Err(error @ (ImportError::Velod(_) | ImportError::Unwanted(_))) => return Err(error),
+                Err(error) => error,
+            };
+            // The content of a digest does not change.
+            if file.version.tells_digest() {
+                return Err(error);
+            }
+            if changes == MOST_CHANGES {
+                // Servers behind one name may give one file different tags. One answer is one version all the same.
+                let remote = self.remote(&file, token.map(str::to_owned))?;
+                let content = remote.content().await?.ok_or(error)?;
+                break Brought { content: self.take(content).await?, as_listed: false };
+            }
+            // Another node may have read it, and said in its words what is wrong: the origin says best whether there is another version.
+            match self.look(&file.url, token.map(str::to_owned)).await? {
+                Listing::One(now) if !seen.contains(&now.version) => {
+                    seen.push(now.version.clone());
+                    file = now;
+                }
+                // A version that comes back is that of another server behind the same name. One answer comes from one of them.
+                Listing::One(now) if error.to_string().contains(CHANGED) => {
+                    file =
+                        SourceFile { version: version::described(&Edition::default()), ranges: false, ..now };
+                }
+                Listing::Content(content) => {
+                    break Brought { content: self.take(content).await?, as_listed: false };
+                }
+                Listing::One(_) | Listing::Many(_) => return Err(error),
+            }
+            tracing::info!(
+                url = shown(&file.url),
+                "a file changed during its download; restarting the download"
+            );
+            tokio::time::sleep(CHANGE_PAUSE * 2u32.pow(changes)).await;
+            changes += 1;
+        };
+        done.store(brought.content.size_bytes, Ordering::Relaxed);
+        import.files[1].fetch_add(1, Ordering::Relaxed);
+        Ok(brought)
+    }
+
+    async fn bring_here(
+        self: &Arc<Self>,
+        file: &SourceFile,
+        token: Option<&str>,
+        done: &AtomicU64,
+    ) -> Result<Named, ImportError> {
+        for _ in 0..TRIES {
+            let mapping = self.obtain(file, token, done).await?;
+            if self.have_here(&mapping, done).await? {
+                return Ok(Named { blob: mapping.blob, size_bytes: mapping.size_bytes });
+            }
+        }
+        Err(ImportError::Lost(file.url.clone()))
+    }
+
+    /// Stores a small file that came with the look at it.
+    async fn take(&self, content: Bytes) -> Result<Named, VelodError> {
+        let ingested = self.velod.ingest_bytes(BlobId::of(&content), content.to_vec()).await?;
+        Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })
+    }
+
+    /// Gets a content from the members that have it. False where nobody has all of it any more: its reader may have died.
+    pub(super) async fn have_here(
+        self: &Arc<Self>,
+        mapping: &Mapping,
+        done: &AtomicU64,
+    ) -> Result<bool, VelodError> {
+        let here = self.velod.stat(vec![mapping.blob]).await?;
+        if here.iter().flatten().any(|stat| stat.complete) {
+            return Ok(true);
+        }
+        let root = ObjectId { kind: ObjectKind::Blob, blob: mapping.blob };
+        let job = self.transfers.bring(root, Some(mapping.size_bytes), Priority::Normal).await?;
+        let mut progress = self.transfers.follow(job, LOOK).await?;
+        let (mut looked, mut misses) = (Instant::now(), 0);
+        loop {
+            match progress.goes_on().await {
+                Ok(true) => {}
+                Ok(false) => return Ok(true),
+                Err(Ended::Failed(error)) => return Err(error.into()),
+                Err(Ended::Cancelled) => return Ok(false),
+                Err(Ended::Velod(error)) => return Err(error),
+            }
+            done.fetch_max(progress.done_bytes(), Ordering::Relaxed);
+            // Those who have some of it do not help where none of them has the rest.
+            if progress.idle().min(looked.elapsed()) >= LOOK_AGAIN {
+                // Who is busy does not answer: once says nothing.
+                misses = if self.is_somewhere(mapping).await { 0 } else { misses + 1 };
+                if misses >= 2 {
+                    progress.cancel().await;
+                    return Ok(false);
+                }
+                looked = Instant::now();
+            }
+            if progress.waited() >= PATIENCE {
+                progress.cancel().await;
+                let message = format!("no member serves {} any more: try again", mapping.blob);
+                return Err(velo_socket::Error { code: velo_socket::ErrorCode::TimedOut, message }.into());
+            }
+        }
+    }
+}

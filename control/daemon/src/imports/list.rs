@@ -1,0 +1,330 @@
+//! Finds out what a URL names without reading it: one file, or the files of a directory, each with its version.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use reqwest::header::HeaderMap;
+use velo_object::path_order;
+use velo_object::tree::{check_path, is_under};
+use velo_proto::questions::{SourceFile, Version};
+
+use super::{Imports, version};
+use crate::imports::hub::{Found, HubFile, Repo, Upstream, View, within};
+use crate::remote::{Edition, Looked, Object, Remote, RemoteError, explained, patiently, shown};
+use velo_api::{LeftOut, PathFilter, SnapshotFile, SnapshotView};
+
+/// The most files that one URL may name.
+const MOST_FILES: usize = 100_000;
+
+/// A URL, and with what it is read.
+#[derive(Debug, Clone)]
+pub(crate) struct Source {
+    /// `s3://BUCKET/KEY`, `gs://BUCKET/KEY`, `az://CONTAINER/KEY`, `http(s)://…`, `hf://ORG/MODEL[@REVISION][/PATH]`.
+    pub(crate) url: String,
+    /// The hub behind `hf://`.
+    pub(crate) hub: Upstream,
+    /// The files of a directory to read.
+    pub(crate) filter: PathFilter,
+}
+
+/// The files that a URL names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Listing {
+    /// It is one file.
+    One(SourceFile),
+    /// It is one small file, which had to be read to know what it is.
+    Content(Bytes),
+    /// It is a directory.
+    Many(Directory),
+}
+
+/// The files of a directory elsewhere.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Directory {
+    /// By their paths in it, in no order.
+    pub(crate) files: Vec<(String, SourceFile)>,
+    /// What cannot be a file in it.
+    pub(crate) left_out: Vec<LeftOut>,
+}
+
+fn no_match(url: &str) -> RemoteError {
+    RemoteError::Url(format!("no file of {} matches the path and the patterns", shown(url)))
+}
+
+impl Imports {
+    /// Asks the origin what the URL names now. Of a repository of the hub also what its clients call the files.
+    pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
+        let (url, mut snapshot) = (source.url.as_str(), None);
+        let mut listing = match url.split_once("://") {
+            Some(("s3" | "gs" | "az", _)) => self.bucket(url).await?,
+            Some(("hf", rest)) => {
+                let (listing, named) = self.repository(&source.hub, url, rest, &source.filter).await?;
+                snapshot = Some(named);
+                listing
+            }
+            Some(("http" | "https", _)) => self.look(url, source.hub.token.clone()).await?,
+            _ => {
+                let why = "write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
+                return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {why}")));
+            }
+        };
+        if let Listing::Many(Directory { files, .. }) = &mut listing
+            && !files.is_empty()
+        {
+            files.retain(|(path, _)| source.filter.selects(path.as_bytes(), false));
+            if files.is_empty() {
+                return Err(no_match(url));
+            }
+        }
+        match &listing {
+            Listing::Many(found) if found.files.len() > MOST_FILES => Err(too_many_files(url)),
+            Listing::Many(found) if found.files.is_empty() => Err(match found.left_out.first() {
+                Some(first) => RemoteError::Failed { url: first.name.clone(), why: first.why.clone() },
+                None => RemoteError::Absent(url.to_owned()),
+            }),
+            _ => Ok((listing, snapshot)),
+        }
+    }
+
+    /// An object of S3, of which a question has told this; none where that does not say which version it is.
+    pub(crate) fn object(&self, url: String, headers: &HeaderMap) -> Option<SourceFile> {
+        let said = Edition::of(headers);
+        let edition = Edition { modified: None, ..said };
+        edition.strong()?;
+        let version = version::described(&edition);
+        Some(SourceFile { url, version, size_bytes: Some(edition.size_bytes?), ranges: true, part: None })
+    }
+
+    /// Looks at one file over HTTP or in a bucket.
+    pub(super) async fn look(&self, url: &str, token: Option<String>) -> Result<Listing, RemoteError> {
+        let remote = Remote { place: self.places.place(url, token)?, limit: Arc::clone(&self.places.limit) };
+        Ok(match patiently(|| remote.look()).await? {
+            Looked::Content(content) => Listing::Content(content),
+            Looked::File { edition, ranges } => Listing::One(SourceFile {
+                url: url.to_owned(),
+                version: version::described(&edition),
+                size_bytes: edition.size_bytes,
+                ranges,
+                part: None,
+            }),
+        })
+    }
+
+    async fn bucket(&self, url: &str) -> Result<Listing, RemoteError> {
+        let bucket = url.split('/').take(3).collect::<Vec<_>>().join("/");
+        let key = url.strip_prefix(&bucket).and_then(|key| key.strip_prefix('/')).unwrap_or_default();
+        let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
+        if folder == key {
+            return Ok(Listing::Many(directory(
+                &bucket,
+                &folder,
+                self.objects(url, &folder, MOST_FILES).await?,
+            )));
+        }
+        let one = match self.look(url, None).await {
+            // Some programs mark a folder by an empty object with its name.
+            Ok(Listing::One(file)) if file.size_bytes == Some(0) => Some(Listing::One(file)),
+            Err(RemoteError::Absent(_)) => None,
+            looked => return looked,
+        };
+        let found = directory(&bucket, &folder, self.objects(url, &folder, MOST_FILES).await?);
+        Ok(one.filter(|_| found.files.is_empty()).unwrap_or(Listing::Many(found)))
+    }
+
+    /// The objects under a prefix.
+    async fn objects(&self, url: &str, prefix: &str, most: usize) -> Result<Vec<Object>, RemoteError> {
+        if let (Some(bucket), _) = self.places.bucket(url)? {
+            return bucket.list(prefix, most).await;
+        }
+        let (store, path) = self.places.open(url)?;
+        let (mut objects, mut found) = (Vec::new(), store.list(Some(&path)));
+        while let Some(meta) = found.try_next().await.map_err(|error| explained(url, &error))? {
+            if objects.len() > most {
+                break;
+            }
+            objects.push(Object {
+                key: meta.location.to_string(),
+                size_bytes: meta.size,
+                etag: meta.e_tag,
+                modified: meta.last_modified.to_rfc3339(),
+            });
+        }
+        Ok(objects)
+    }
+}
+
+/// The directory that objects under a prefix make. What cannot be a file in it is left out by name, so that it does not stand in the way of the
+/// others.
+fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
+    let mut found = Directory::default();
+    let mut leave_out = |key: &str, why: String| {
+        found.left_out.push(LeftOut { name: shown(&format!("{bucket}/{key}")), why });
+    };
+    let mut named = Vec::new();
+    for object in objects {
+        let Some(path) = object.key.strip_prefix(prefix) else { continue };
+        // Consoles mark folders by empty objects.
+        if path.is_empty() || (path.ends_with('/') && object.size_bytes == 0) {
+            continue;
+        }
+        match unusable(path) {
+            None => named.push((path.to_owned(), object)),
+            Some(why) => leave_out(&object.key, why),
+        }
+    }
+    named.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
+    for (at, (path, object)) in named.iter().enumerate() {
+        // What lies under a name follows it at once.
+        if named.get(at + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
+            // Other programs mark a folder by an empty object without the slash.
+            if object.size_bytes > 0 {
+                leave_out(
+                    &object.key,
+                    "other objects have this name as their prefix: a directory cannot be a file, too"
+                        .to_owned(),
+                );
+            }
+            continue;
+        }
+        let version = match &object.etag {
+            Some(tag) => Version::Tag(tag.clone()),
+            None => Version::Seen(object.modified.clone()),
+        };
+        found.files.push((
+            path.clone(),
+            SourceFile {
+                url: format!("{bucket}/{}", object.key),
+                version,
+                size_bytes: Some(object.size_bytes),
+                // Where no tag holds the parts together, it comes in one answer.
+                ranges: object.etag.is_some(),
+                part: None,
+            },
+        ));
+    }
+    found
+}
+
+fn too_many_files(url: &str) -> RemoteError {
+    RemoteError::Url(format!("{url} has more than {MOST_FILES} files: name a part of it"))
+}
+
+/// Why no file of a directory can have this path, if that is so.
+fn unusable(path: &str) -> Option<String> {
+    check_path(path.as_bytes()).err().map(|why| format!("the file name is not valid: {why}"))
+}
+
+impl Imports {
+    /// What a URL names in a repository of the hub, and what clients of the hub call the files.
+    async fn repository(
+        &self,
+        upstream: &Upstream,
+        url: &str,
+        rest: &str,
+        filter: &PathFilter,
+    ) -> Result<(Listing, SnapshotView), RemoteError> {
+        let bad = || {
+            RemoteError::Url(format!("`{url}` names no repository: write hf://ORG/MODEL[@REVISION][/PATH]"))
+        };
+        let (repo, place) = Repo::parse(rest).ok_or_else(bad)?;
+        let client = &self.hub_client;
+        // The real hub may have a stranger's repository with the same id.
+        if let Some(name) = client.namespace.name(&repo) {
+            let reason = format!(
+                "`{url}` is under hub.names_prefix: use the name `{name}` with its tag instead of a URL"
+            );
+            return Err(RemoteError::Url(reason));
+        }
+        let found = patiently(async || Ok(client.find(upstream, &repo, &place).await?)).await?;
+        let Found { revision, commit, path } = found;
+        let view = View { hub: upstream, repo: &repo, commit: &commit };
+        let mut snapshot = SnapshotView {
+            kind: repo.kind.to_owned(),
+            name: repo.name.clone(),
+            revision,
+            commit: commit.clone(),
+            files: Vec::new(),
+        };
+        let named = |path: &str, file: &HubFile| SnapshotFile {
+            path: path.to_owned(),
+            repository_path: file.path.clone(),
+            tag: file.tag.clone(),
+        };
+        if !path.is_empty()
+            && let Some(file) = patiently(async || Ok(client.file(view, &path).await?)).await?
+        {
+            client.prepare_offline(view, false).await;
+            snapshot.files.push(named("", &file));
+            return Ok((Listing::One(upstream.source(&repo, &commit, &file)), snapshot));
+        }
+        let tree = patiently(async || Ok(client.tree(view, &path).await?)).await?;
+        let mut selected: Vec<_> =
+            tree.files.iter().filter_map(|file| Some((within(&path, &file.path)?, file))).collect();
+        let listed = selected.len();
+        selected.retain(|(path, _)| filter.selects(path.as_bytes(), false));
+        if selected.is_empty() && listed > 0 {
+            return Err(no_match(url));
+        }
+        // Access to some files must not vouch for the others.
+        let is_whole = path.is_empty() && selected.len() == listed;
+        let paths: Vec<String> = selected.iter().map(|(_, file)| file.path.clone()).collect();
+        if paths.len() > MOST_FILES {
+            return Err(too_many_files(url));
+        }
+        let mut unreadable = client.check_all(view, paths, is_whole).await?;
+        client.prepare_offline(view, is_whole).await;
+        let mut found = Directory::default();
+        for (path, file) in selected {
+            let source = upstream.source(&repo, &commit, file);
+            match unusable(path).or_else(|| unreadable.remove(&file.path)) {
+                None => {
+                    snapshot.files.push(named(path, file));
+                    found.files.push((path.to_owned(), source));
+                }
+                Some(why) => found.left_out.push(LeftOut { name: shown(&source.url), why }),
+            }
+        }
+        Ok((Listing::Many(found), snapshot))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unusual_object_does_not_stand_in_the_way_of_its_neighbours() {
+        let object = |(key, size_bytes): (&str, u64)| Object {
+            key: key.to_owned(),
+            size_bytes,
+            etag: Some("\"a\"".to_owned()),
+            modified: String::new(),
+        };
+        let long = format!("m/{}", "x".repeat(300));
+        let objects = [
+            ("m/", 0),
+            ("m/sub/", 0),
+            ("m/sub/config.json", 2),
+            ("m/hadoop", 0),
+            ("m/hadoop/part", 1),
+            ("m/both", 5),
+            ("m/both/x", 1),
+            ("m//twice", 1),
+            ("m/../up", 1),
+            ("m/full/", 3),
+            (&long, 1),
+            ("m/\u{1}odd name?", 1),
+            ("m/empty", 0),
+        ];
+        let found = directory("s3://b", "m/", objects.map(object).into());
+        let mut paths: Vec<_> = found.files.iter().map(|(path, _)| path.as_str()).collect();
+        paths.sort_unstable();
+        assert_eq!(paths, ["\u{1}odd name?", "both/x", "empty", "hadoop/part", "sub/config.json"]);
+        let mut left_out: Vec<_> = found.left_out.iter().map(|left| left.name.as_str()).collect();
+        left_out.sort_unstable();
+        let long = format!("s3://b/{long}");
+        assert_eq!(left_out, ["s3://b/m/../up", "s3://b/m//twice", "s3://b/m/both", "s3://b/m/full/", &long]);
+        assert!(found.left_out.iter().all(|left| !left.why.is_empty()), "{:?}", found.left_out);
+    }
+}

@@ -1,0 +1,46 @@
+//! The control plane of Velo: who is in the cluster, what names mean, who has what, and the HTTP that people and programs use.
+//!
+//! velo-control moves no content: it speaks to velod over its local socket, and with the control services of other nodes by
+//! calls that velod carries over its sessions. What decides (refs, membership records, tokens) has neither socket nor clock.
+#![forbid(unsafe_code)]
+
+mod bounded;
+mod cluster;
+mod daemon;
+mod directory;
+mod http;
+mod imports;
+mod keyed_lock;
+mod metadata;
+mod metrics;
+mod names;
+mod observe;
+mod peer_requests;
+mod peers;
+mod remote;
+mod replication;
+mod repositories;
+mod resolve;
+mod services;
+mod sync;
+#[cfg(test)]
+mod tests;
+mod transfers;
+mod velod;
+mod warming;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use cluster::{authority, identity};
+pub use daemon::run;
+
+/// Locks what no panic leaves half changed.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Milliseconds since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}

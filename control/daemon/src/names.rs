@@ -1,0 +1,343 @@
+//! The names of the cluster. The writer of a name makes each change, stores it, and sends it to all members.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock};
+use velo_object::{NodeId, ObjectId};
+use velo_proto::messages::{Ask, News, Reply};
+use velo_proto::refs::{Change, CheckedRef, Held, Merged, REPOSITORIES, RefError, RefName, Refs, Step};
+use velo_proto::signed::Signed;
+
+use crate::cluster::Cluster;
+use crate::metadata::REFS;
+use crate::metrics::Metrics;
+use crate::peers::{CALL_TIMEOUT, Peers};
+use crate::velod::{Velod, VelodError};
+use crate::{lock, now_ms};
+
+/// How long a change waits for the members to confirm it.
+const TELL_PATIENCE: Duration = Duration::from_millis(500);
+
+/// Why a name was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    /// The rules say no.
+    #[error(transparent)]
+    Ref(#[from] RefError),
+    /// The book could not be written.
+    #[error(transparent)]
+    Velod(#[from] VelodError),
+    /// The writer answered with something that is not believed.
+    #[error("{0}")]
+    Record(String),
+}
+
+/// The names of the cluster.
+pub(crate) struct Names {
+    node: NodeId,
+    velod: Velod,
+    peers: Peers,
+    metrics: Arc<Metrics>,
+    cluster: Arc<Cluster>,
+    refs: Arc<Mutex<Refs>>,
+    /// Changes, one at a time.
+    writes: tokio::sync::Mutex<()>,
+    /// Locked for writing while changes are held back.
+    open: Arc<RwLock<()>>,
+    /// A name means something else.
+    pub(crate) changed: Arc<Notify>,
+}
+
+impl Names {
+    /// With those that the book has kept.
+    pub(crate) fn new(cluster: Arc<Cluster>, refs: Refs) -> Self {
+        let (peers, refs) = (cluster.peers(), Arc::new(Mutex::new(refs)));
+        let kept = Arc::clone(&refs);
+        cluster.keep_signers(move |signers| signers.extend(lock(&kept).writers()));
+        Self {
+            node: cluster.node,
+            velod: peers.velod.clone(),
+            metrics: Arc::clone(&peers.metrics),
+            peers,
+            cluster,
+            refs,
+            writes: tokio::sync::Mutex::new(()),
+            open: Arc::default(),
+            changed: Arc::new(Notify::new()),
+        }
+    }
+
+    /// Holds back the changes that this node writes until the guard is dropped. Records of other nodes are still merged.
+    pub(crate) async fn hold_changes(&self) -> OwnedRwLockWriteGuard<()> {
+        Arc::clone(&self.open).write_owned().await
+    }
+
+    /// Changes a name, here or at its writer. What it was and what it is.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub(crate) async fn change_ref(self: &Arc<Self>, change: Change) -> Result<Held, ChangeError> {
+        let writer = match self.write_ref(&change).await? {
+            Ok(held) => return Ok(held),
+            Err(writer) => writer,
+        };
+        let refused =
+            |why: String| RefError::Writer { name: change.name.to_string(), writer: writer.to_hex(), why };
+        let reply = self.peers.ask(writer, &Ask::ChangeRef(change.clone()), CALL_TIMEOUT).await;
+        match reply.map_err(|error| refused(error.to_string()))? {
+            Reply::Changed(Ok(signed)) => {
+                let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
+                if record.record.name != change.name || record.id() != change.id {
+                    return Err(ChangeError::Record(format!(
+                        "node {writer} wrote a record that does not match the request"
+                    )));
+                }
+                self.take_refs(std::slice::from_ref(&record)).await.pop().transpose()?;
+                Ok(Held { current: record, lost: None })
+            }
+            Reply::Changed(Err(error)) => Err(error.into()),
+            _ => Err(refused("it sent an unexpected answer".to_owned()).into()),
+        }
+    }
+
+    /// The change as the writer makes it; the writer's node where that is another.
+    pub(crate) async fn write_ref(
+        self: &Arc<Self>,
+        change: &Change,
+    ) -> Result<Result<Held, velo_object::NodeId>, ChangeError> {
+        self.write_ref_where(change, |node| self.cluster.revoked(node)).await
+    }
+
+    /// Makes this node the writer of a name, whoever was it before: that one cannot write it any more, as soon as it hears of this.
+    pub(crate) async fn take_over_ref(self: &Arc<Self>, change: &Change) -> Result<(), ChangeError> {
+        self.write_ref_where(change, |_| true).await.map(drop)
+    }
+
+    async fn write_ref_where(
+        self: &Arc<Self>,
+        change: &Change,
+        writes_no_more: impl Fn(&NodeId) -> bool,
+    ) -> Result<Result<Held, NodeId>, ChangeError> {
+        drop(self.open.read().await);
+        let one = self.writes.lock().await;
+        let signing = self.cluster.identity.load_full();
+        let step = self.refs().change(change, &signing.signer, now_ms(), writes_no_more)?;
+        let record = match step {
+            Step::Write(record) => record,
+            Step::Forward(writer) => return Ok(Err(writer)),
+        };
+        let (_, held) = self.refs().preview(&record, now_ms());
+        let held = held.ok_or(RefError::Full)?;
+        let key = change.name.as_str().as_bytes();
+        self.velod.book_put(REFS, key, Some(self.cluster.seal.close(REFS, held.encode()))).await?;
+        self.refs().restore(held.clone());
+        drop(one);
+        let (this, news) = (Arc::clone(self), News::Ref(record.signed.clone()));
+        let telling = tokio::spawn(async move {
+            let (_, silent) = this.cluster.tell_all(vec![news]).await;
+            if !silent.is_empty() {
+                tracing::debug!(
+                    silent = silent.len(),
+                    "members will receive the name at the next synchronisation"
+                );
+            }
+        });
+        // Whoever asks another member next should find it there; but a member that is silent holds nobody up.
+        let _ = tokio::time::timeout(TELL_PATIENCE, telling).await;
+        Ok(Ok(held))
+    }
+
+    /// Names that a member has sent. Whether each was news, or why it is not believed or could not be kept.
+    pub(crate) async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
+        let (cluster, count) = (self.cluster.id, signed.len());
+        // A thousand signatures take longer than a thread may be kept from others.
+        let checked = tokio::task::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
+        let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
+        let (mut heard, mut believed, mut places) = (Vec::with_capacity(count), Vec::new(), Vec::new());
+        for record in checked {
+            match record.and_then(|record| self.believe_ref(from, record)) {
+                Ok(record) => {
+                    places.push(heard.len());
+                    believed.push(record);
+                    heard.push(Ok(false));
+                }
+                Err(error) => heard.push(Err(error)),
+            }
+        }
+        for (place, taken) in places.into_iter().zip(self.take_refs(&believed).await) {
+            heard[place] = taken.map_err(|error| error.to_string());
+        }
+        heard
+    }
+
+    fn believe_ref(&self, from: NodeId, record: CheckedRef) -> Result<CheckedRef, String> {
+        let writer = record.writer();
+        // Whoever has a session is a member, also where its record has not come yet.
+        if writer != from && !self.cluster.was_member(&writer) {
+            return Err(format!(
+                "`{}` is signed by {}, which was never a member as far as this node knows",
+                record.record.name,
+                writer.short()
+            ));
+        }
+        Ok(record)
+    }
+
+    /// Merges records of another node; the book has each before this node shows it. Whether each was news.
+    async fn take_refs(&self, records: &[CheckedRef]) -> Vec<Result<bool, ChangeError>> {
+        let _one = self.writes.lock().await;
+        let (mut taken, mut rest) = (Vec::with_capacity(records.len()), records);
+        while !rest.is_empty() {
+            let (some, others) = rest.split_at(self.mergeable_together(rest));
+            taken.extend(self.merge_refs(some).await);
+            rest = others;
+        }
+        if taken.iter().any(|taken| matches!(taken, Ok(true))) {
+            self.changed.notify_one();
+        }
+        taken
+    }
+
+    /// How many of the first of these can be merged without a look at each other: no name twice, and room for all.
+    fn mergeable_together(&self, records: &[CheckedRef]) -> usize {
+        if self.refs().room() < records.len() {
+            return 1;
+        }
+        let mut names = HashSet::new();
+        records.iter().take_while(|record| names.insert(&record.record.name)).count()
+    }
+
+    async fn merge_refs(&self, records: &[CheckedRef]) -> Vec<Result<bool, ChangeError>> {
+        let (mut merges, mut entries) = (Vec::with_capacity(records.len()), Vec::new());
+        for record in records {
+            let merged =
+                record.check_numbers(now_ms()).map_err(ChangeError::Record).and_then(|()| {
+                    match self.refs().preview(record, now_ms()) {
+                        (Merged::Full, _) => Err(RefError::Full.into()),
+                        merged => Ok(merged),
+                    }
+                });
+            if let Ok((_, Some(held))) = &merged {
+                let key = record.record.name.as_str().as_bytes().to_vec();
+                entries.push((key, Some(self.cluster.seal.close(REFS, held.encode()))));
+            }
+            merges.push(merged);
+        }
+        let mut kept = self.velod.book_put_all(REFS, entries).await.into_iter();
+        let show = |(record, merged): (&CheckedRef, Result<(Merged, Option<Held>), ChangeError>)| {
+            let (merged, Some(held)) = merged? else { return Ok(false) };
+            kept.next().unwrap_or(Err(VelodError::Unexpected("book")))?;
+            self.show_ref(record, merged, held);
+            Ok(true)
+        };
+        records.iter().zip(merges).map(show).collect()
+    }
+
+    /// What the book has of a name is shown from now on; `record` has brought it about.
+    fn show_ref(&self, record: &CheckedRef, merged: Merged, held: Held) {
+        let displaced = {
+            let mut refs = self.refs();
+            let own = refs.live(&record.record.name).filter(|known| known.current.writer() == self.node);
+            let displaced = own.is_some_and(|known| {
+                held.current.writer() != self.node && held.current.record.life > known.current.record.life
+            });
+            refs.restore(held);
+            displaced
+        };
+        // Of a repository's log that is how another node becomes the primary.
+        let displaced = displaced && !record.record.name.as_str().starts_with(REPOSITORIES);
+        if displaced {
+            self.metrics.ref_conflicts.inc();
+            tracing::warn!(
+                name = %record.record.name,
+                writer = %record.writer(),
+                "another node took over a name that this node writes and has not deleted"
+            );
+        }
+        if let Merged::Lost(lost) = merged {
+            self.metrics.ref_conflicts.inc();
+            tracing::warn!(
+                name = %record.record.name,
+                writer = %lost.writer,
+                "two nodes created this name; the older one is kept"
+            );
+        }
+    }
+
+    /// Forgets names that were deleted long ago.
+    pub(crate) async fn forget_names(&self) {
+        let _one = self.writes.lock().await;
+        let forgettable = self.refs().forgettable(self.node, now_ms());
+        let entries = forgettable.iter().map(|name| (name.as_str().as_bytes().to_vec(), None)).collect();
+        for (name, kept) in forgettable.iter().zip(self.velod.book_put_all(REFS, entries).await) {
+            match kept {
+                Ok(()) => self.refs().forget(name),
+                // What the book still has comes back with a restart and is forgotten then.
+                Err(error) => tracing::debug!(%error, %name, "cannot purge a deleted name; retrying later"),
+            }
+        }
+    }
+
+    /// What a name means.
+    pub(crate) fn resolve_name(&self, name: &RefName) -> Option<(ObjectId, u64)> {
+        let refs = self.refs();
+        let held = refs.live(name)?;
+        held.current.id().map(|id| (id, held.current.value().version))
+    }
+}
+
+impl Names {
+    pub(crate) fn refs(&self) -> MutexGuard<'_, Refs> {
+        lock(&self.refs)
+    }
+
+    /// What this node knows of all names. Only this service may change it, because the book has each change first.
+    pub(crate) fn table(&self) -> Arc<Mutex<Refs>> {
+        Arc::clone(&self.refs)
+    }
+}
+
+/// What services ask that change names.
+#[async_trait]
+pub(crate) trait WriteNames: Send + Sync {
+    /// [`Names::refs`].
+    fn refs(&self) -> MutexGuard<'_, Refs>;
+
+    /// [`Names::changed`].
+    fn changed(&self) -> Arc<Notify>;
+
+    /// [`Names::change_ref`].
+    async fn change_ref(&self, change: Change) -> Result<Held, ChangeError>;
+
+    /// [`Names::write_ref`].
+    async fn write_ref(&self, change: &Change) -> Result<Result<Held, NodeId>, ChangeError>;
+
+    /// [`Names::take_over_ref`].
+    async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError>;
+}
+
+#[async_trait]
+impl WriteNames for Arc<Names> {
+    fn refs(&self) -> MutexGuard<'_, Refs> {
+        Names::refs(self)
+    }
+
+    fn changed(&self) -> Arc<Notify> {
+        Arc::clone(&self.changed)
+    }
+
+    async fn change_ref(&self, change: Change) -> Result<Held, ChangeError> {
+        Names::change_ref(self, change).await
+    }
+
+    async fn write_ref(&self, change: &Change) -> Result<Result<Held, NodeId>, ChangeError> {
+        Names::write_ref(self, change).await
+    }
+
+    async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError> {
+        Names::take_over_ref(self, change).await
+    }
+}

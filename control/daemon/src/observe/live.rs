@@ -1,0 +1,385 @@
+//! Samples the state of the node every two seconds and keeps one hour of history.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+use velo_object::{NodeId, ObjectId};
+use velo_proto::refs::{Held, Refs, is_internal};
+use velo_socket::{JobId, JobState, JobStatus, Moved, Status};
+
+use crate::cluster::Cluster;
+use crate::imports::Urls;
+use crate::metrics::{Lookups, Metrics};
+use crate::observe::paces::Paces;
+use crate::observe::problems::{self, Watched};
+use crate::observe::reports::Reports;
+use crate::velod::{self, Velod, gauge};
+use crate::{lock, now_ms};
+use velo_api::{Link, MemberNow, Moment, Sample, TierNow, Transfer};
+
+const EVERY: Duration = Duration::from_secs(2);
+/// Samples of an hour.
+const SAMPLES: usize = 60 * 60 / EVERY.as_secs() as usize;
+/// Samples of 15 minutes, over which lookups are counted.
+const LOOKUPS: usize = SAMPLES / 4;
+/// How long trouble counts as present after it was last seen.
+const TROUBLE: Duration = Duration::from_secs(120);
+/// Transfers that have ended and are still shown, and for how long.
+const ENDED: usize = 50;
+const ENDED_FOR: Duration = Duration::from_secs(300);
+/// Sources of a transfer that are named.
+const NAMED: usize = 8;
+/// The weight of the newest sample in the pace of a transfer: some ten seconds decide.
+const NEWEST: f64 = 0.25;
+
+/// What was sampled, and whom to ask for more.
+pub(crate) struct Live {
+    node: NodeId,
+    velod: Velod,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) cluster: Arc<Cluster>,
+    names: Arc<Mutex<Refs>>,
+    urls: Arc<Urls>,
+    pub(super) services: Vec<Arc<dyn Reports>>,
+    history: Mutex<VecDeque<Sample>>,
+    /// What had been looked up in the tiers at each of these samples.
+    lookups: Mutex<VecDeque<Lookups>>,
+    troubles: Mutex<VecDeque<(Instant, Watched)>>,
+    /// Peers that give far less than others do, and when that was last seen: it is seen only while much is read.
+    slow: Mutex<BTreeMap<String, Instant>>,
+    now: watch::Sender<Arc<Moment>>,
+}
+
+impl Live {
+    /// Nothing yet. These services are asked what is wrong with them.
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        names: Arc<Mutex<Refs>>,
+        urls: Arc<Urls>,
+        services: Vec<Arc<dyn Reports>>,
+    ) -> Self {
+        let peers = cluster.peers();
+        Self {
+            node: cluster.node,
+            velod: peers.velod,
+            metrics: peers.metrics,
+            cluster,
+            names,
+            urls,
+            services,
+            history: Mutex::default(),
+            lookups: Mutex::default(),
+            troubles: Mutex::default(),
+            slow: Mutex::default(),
+            now: watch::channel(Arc::default()).0,
+        }
+    }
+
+    /// The last hour, oldest first.
+    pub(crate) fn history(&self) -> Vec<Sample> {
+        lock(&self.history).iter().cloned().collect()
+    }
+
+    /// The present moment, and those to come.
+    pub(crate) fn follow(&self) -> watch::Receiver<Arc<Moment>> {
+        self.now.subscribe()
+    }
+
+    /// The counters that stand for trouble as they were some minutes ago.
+    pub(crate) fn before(&self) -> Option<Watched> {
+        lock(&self.troubles).front().map(|(_, watched)| *watched)
+    }
+
+    /// Peers that give far less than others do while much is read, by their ids.
+    pub(crate) fn slow(&self) -> Vec<String> {
+        lock(&self.slow).keys().cloned().collect()
+    }
+
+    fn note_slow(&self, seen: Vec<String>) {
+        let (mut slow, now) = (lock(&self.slow), Instant::now());
+        slow.extend(seen.into_iter().map(|node| (node, now)));
+        slow.retain(|_, seen| now.duration_since(*seen) < TROUBLE);
+    }
+
+    /// What came of the lookups of the last 15 minutes.
+    fn tiers(&self, now: Lookups) -> Vec<TierNow> {
+        let mut lookups = lock(&self.lookups);
+        if lookups.len() >= LOOKUPS {
+            lookups.pop_front();
+        }
+        lookups.push_back(now);
+        let before = lookups.front().copied().unwrap_or(now);
+        let tiers = now.iter().zip(before).map(|(&(tier, hits, misses), (_, old_hits, old_misses))| {
+            TierNow { tier: tier.to_owned(), hits: hits - old_hits, misses: misses - old_misses }
+        });
+        tiers.collect()
+    }
+
+    fn remember(&self, sample: Sample, status: Option<&Status>) {
+        let mut history = lock(&self.history);
+        if history.len() >= SAMPLES {
+            history.pop_front();
+        }
+        history.push_back(sample);
+        if let Some(status) = status {
+            let (mut troubles, now) = (lock(&self.troubles), Instant::now());
+            let watched = problems::watched(status);
+            // velod counts from nothing when it begins anew.
+            if troubles
+                .back()
+                .is_some_and(|(_, last)| last.iter().zip(&watched).any(|(last, new)| new < last))
+            {
+                troubles.clear();
+            }
+            while troubles.front().is_some_and(|(at, _)| now.duration_since(*at) > TROUBLE) {
+                troubles.pop_front();
+            }
+            troubles.push_back((now, watched));
+        }
+    }
+}
+
+/// What the sampler compares with.
+#[derive(Default)]
+struct Before {
+    counters: HashMap<String, u64>,
+    peers: HashMap<NodeId, (u64, u64)>,
+    /// Bytes that were moved, and the pace in bytes per second.
+    jobs: HashMap<JobId, (Moved, f64)>,
+    /// What jobs are called: names are looked up once for each.
+    names: HashMap<JobId, String>,
+    cache: u64,
+    origin: u64,
+}
+
+impl Live {
+    /// Samples for as long as the node runs.
+    pub(crate) async fn live_loop(self: Arc<Self>) {
+        let mut every = tokio::time::interval(EVERY);
+        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut before, mut paces, mut last) = (None, Paces::default(), Instant::now());
+        loop {
+            every.tick().await;
+            let status = self.velod.status().await;
+            let jobs = if status.is_ok() { self.velod.jobs().await.unwrap_or_default() } else { Vec::new() };
+            let took = last.elapsed().as_secs_f64().max(0.001);
+            last = Instant::now();
+            let moment = self.moment(status.as_ref().ok(), jobs, &mut before, took);
+            let received: Vec<_> =
+                moment.links.iter().map(|link| (link.node.clone(), link.received)).collect();
+            self.note_slow(paces.sample(&received));
+            self.metrics.slow_sources.set(self.slow().len() as i64);
+            let problems = problems::find(&self, &status, self.before());
+            let status = status.ok();
+            self.remember(moment.rates.clone(), status.as_ref());
+            self.now.send_replace(Arc::new(Moment { problems, ..moment }));
+        }
+    }
+
+    /// The members in short.
+    pub(crate) fn members_now(&self) -> Vec<MemberNow> {
+        let roster = self.cluster.roster();
+        let members = roster.iter().map(|entry| MemberNow {
+            node: entry.member.node().to_hex(),
+            name: entry.member.record.name.clone(),
+            zone: entry.member.record.zone.clone(),
+            state: entry.state().to_owned(),
+            this: entry.member.node() == self.node,
+        });
+        members.collect()
+    }
+
+    fn moment(
+        &self,
+        velod: Option<&Status>,
+        jobs: Vec<JobStatus>,
+        before: &mut Option<Before>,
+        took: f64,
+    ) -> Moment {
+        let none = Status::default();
+        let status = velod.unwrap_or(&none);
+        let (cache, origin) = (self.metrics.cache_bytes(), self.metrics.origin_read_bytes.get());
+        let mut next = Before { cache, origin, ..Before::default() };
+        let known = before.take();
+        // The first sample of a velod that has run for long is no rate.
+        let rate = |new: u64, old: Option<u64>| {
+            old.filter(|old| *old <= new).map_or(0, |old| ((new - old) as f64 / took) as u64)
+        };
+        let by_fabric = |name: &str, next: &mut Before| {
+            let mut rates = BTreeMap::new();
+            for (key, value) in &status.counters {
+                let Some(fabric) = key.strip_prefix(name).and_then(|rest| rest.strip_prefix("{fabric=\""))
+                else {
+                    continue;
+                };
+                let old = known.as_ref().and_then(|known| known.counters.get(key).copied());
+                let now = rate(*value, old);
+                if now > 0 {
+                    rates.insert(fabric.trim_end_matches("\"}").to_owned(), now);
+                }
+                next.counters.insert(key.clone(), *value);
+            }
+            rates
+        };
+        let received = by_fabric("fabric_received_bytes_total", &mut next);
+        let sent = by_fabric("fabric_sent_bytes_total", &mut next);
+        let total = |name: &str| {
+            next.counters.iter().filter(|(key, _)| key.starts_with(name)).map(|(_, value)| value).sum()
+        };
+        let (received_bytes, sent_bytes) =
+            (total("fabric_received_bytes_total"), total("fabric_sent_bytes_total"));
+        let cache = rate(next.cache, known.as_ref().map(|known| known.cache));
+        let origin = rate(next.origin, known.as_ref().map(|known| known.origin));
+        let links = status.sessions.iter().map(|session| {
+            let old = known.as_ref().and_then(|known| known.peers.get(&session.node).copied());
+            next.peers.insert(session.node, (session.received_bytes, session.sent_bytes));
+            Link {
+                node: session.node.to_hex(),
+                fabric: session.fabric.clone(),
+                received: rate(session.received_bytes, old.map(|old| old.0)),
+                sent: rate(session.sent_bytes, old.map(|old| old.1)),
+                rtt_us: session.rtt_us,
+                loss_ppm: session.loss_ppm,
+            }
+        });
+        let links = links.collect();
+        let transfers = self.transfers(jobs, known.as_ref(), &mut next, took);
+        *before = velod.map(|_| next);
+        let measured = velod.is_some() && known.is_some();
+        let (mut members_up, mut members) = (0, 0);
+        for entry in self.cluster.roster().iter().filter(|entry| entry.state() != "left") {
+            members += 1;
+            members_up += u64::from(entry.state() == "alive");
+        }
+        Moment {
+            measured,
+            rates: Sample { at_ms: now_ms(), received, sent, cache, origin },
+            received_bytes,
+            sent_bytes,
+            node: self.node.to_hex(),
+            name: self.cluster.profile.name.clone(),
+            zone: self.cluster.profile.zone.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            tiers: self.tiers(self.metrics.lookups()),
+            members_up,
+            members,
+            store_used_bytes: gauge(status, "store_used_bytes"),
+            store_free_bytes: velod::store_free_bytes(status),
+            transfers,
+            links,
+            problems: Vec::new(),
+        }
+    }
+
+    /// Those that go on, and the last that ended, newest first.
+    fn transfers(
+        &self,
+        jobs: Vec<JobStatus>,
+        known: Option<&Before>,
+        next: &mut Before,
+        took: f64,
+    ) -> Vec<Transfer> {
+        let goes_on = |job: &JobStatus| matches!(job.state, JobState::Running | JobState::Waiting);
+        let (mut shown, mut ended): (Vec<_>, Vec<_>) = jobs.into_iter().partition(goes_on);
+        // Their numbers begin at the time.
+        let since = now_ms().saturating_sub(ENDED_FOR.as_millis() as u64);
+        ended.retain(|job| job.job + job.elapsed_ms >= since);
+        shown.extend(last_ended(ended, |job| job.total_bytes));
+        shown.reverse();
+        shown.sort_by_key(|job| !goes_on(job));
+        let transfer = |job: JobStatus| {
+            let old = known.and_then(|known| known.jobs.get(&job.job).copied());
+            let mut moved = old.map(|old| old.0).unwrap_or_default();
+            let before = moved.done_bytes();
+            moved.update(&job);
+            let newest = moved.done_bytes().saturating_sub(before) as f64;
+            let pace = match old {
+                Some((_, pace)) if pace > 0.0 => pace + NEWEST * (newest / took - pace),
+                Some(_) => newest / took,
+                None => first_pace(newest, job.elapsed_ms),
+            };
+            next.jobs.insert(job.job, (moved, pace));
+            let name = known.and_then(|known| known.names.get(&job.job).cloned());
+            let what = name.unwrap_or_else(|| self.called(&job.roots));
+            next.names.insert(job.job, what.clone());
+            let rest = job.total_bytes.saturating_sub(job.done_bytes) as f64;
+            let running = job.state == JobState::Running;
+            let mut sources = job.sources.clone();
+            sources.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+            let given = sources.iter().filter(|(_, bytes)| *bytes > 0);
+            Transfer {
+                job: job.job,
+                what,
+                state: job.state.name().to_owned(),
+                error: if let JobState::Failed(error) = &job.state {
+                    Some(error.message.clone())
+                } else {
+                    None
+                },
+                total_bytes: job.total_bytes,
+                done_bytes: job.done_bytes,
+                bytes_per_s: if running { pace as u64 } else { 0 },
+                left_s: (running && pace >= 1.0 && job.total_bytes > 0).then(|| (rest / pace).ceil() as u64),
+                elapsed_ms: job.elapsed_ms,
+                sources: job.sources.len() as u64,
+                received_bytes: job.received_bytes,
+                from: given.take(NAMED).map(|(node, _)| self.cluster.name_of(node)).collect(),
+            }
+        };
+        shown.into_iter().map(transfer).collect()
+    }
+
+    /// A name that means one of these now, else the URL or the id of the first.
+    fn called(&self, roots: &[ObjectId]) -> String {
+        let refs = lock(&self.names);
+        let means = |held: &&Held| held.current.value().id.is_some_and(|id| roots.contains(&id));
+        // Names of deltas and repositories are for programs.
+        let for_programs = |held: &&Held| is_internal(held.current.record.name.as_str());
+        let named = refs.iter_live().filter(means).min_by_key(for_programs);
+        match (named, roots) {
+            (Some(held), _) => held.current.record.name.to_string(),
+            (None, [first, ..]) => self.urls.of(&first.blob).unwrap_or_else(|| first.to_string()),
+            (None, []) => String::new(),
+        }
+    }
+}
+
+/// The last small transfers and the last large ones, in their order. Many small ones must not displace a model that has just arrived.
+fn last_ended<T>(mut ended: Vec<T>, bytes: impl Fn(&T) -> u64) -> Vec<T> {
+    const LARGE_BYTES: u64 = 1_000_000;
+    let (mut small, mut large) = (0, 0);
+    ended.reverse();
+    ended.retain(|job| {
+        let seen = if bytes(job) < LARGE_BYTES { &mut small } else { &mut large };
+        *seen += 1;
+        *seen <= ENDED
+    });
+    ended.reverse();
+    ended
+}
+
+/// The first estimate of a transfer's bytes per second. A burst in its first milliseconds would distort the average for a long time.
+fn first_pace(bytes: f64, elapsed_ms: u64) -> f64 {
+    bytes / Duration::from_millis(elapsed_ms).max(EVERY).as_secs_f64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_transfers_do_not_displace_a_large_one() {
+        let sizes: Vec<u64> = [126_000_000].into_iter().chain(1..=200).collect();
+        let kept = last_ended(sizes, |bytes| *bytes);
+        assert_eq!((kept.len(), kept[0], kept[ENDED]), (ENDED + 1, 126_000_000, 200));
+    }
+
+    #[test]
+    fn a_first_burst_is_not_taken_for_the_pace() {
+        assert!(first_pace(2e6, 10) <= 1e6);
+        assert!((first_pace(8e6, 4_000) - 2e6).abs() < 1.0);
+    }
+}

@@ -1,0 +1,185 @@
+//! Detects problems and describes them with their remedy, for `velo status` and the live page.
+
+use std::sync::atomic::Ordering;
+
+use velo_object::NodeId;
+use velo_proto::membership::{Liveness, Roster, RosterEntry};
+use velo_socket::Status;
+
+use crate::lock;
+use crate::observe::live::Live;
+use crate::velod::{VelodError, gauge};
+use velo_api::{Problem, Severity};
+
+/// What a store needs to take anything at all.
+const ROOM_BYTES: u64 = 64 << 20;
+/// Members that are named, where several are meant.
+const NAMED: usize = 5;
+
+/// Counters of velod whose growth means trouble, and what it means then.
+const GROWING: [(&str, Severity, &str); 4] = [
+    (
+        "store_full_total",
+        Severity::Error,
+        "the store has no room, so transfers fail: free disk space, run `velo prune`, or raise `store.capacity`",
+    ),
+    (
+        "pieces_bad_total",
+        Severity::Warning,
+        "damaged pieces arrived and were rejected: `velo status --json` shows which sessions they came from; run `velo verify` on those nodes",
+    ),
+    (
+        "session_refused_total",
+        Severity::Warning,
+        "nodes were rejected because of their certificate (expired, revoked, or from another cluster): the log of velod lists their addresses",
+    ),
+    (
+        "jobs_failed_total",
+        Severity::Warning,
+        "transfers have failed: the log of velod gives the reason for each",
+    ),
+];
+
+/// The counters of [`GROWING`], to be remembered for a while.
+pub(crate) type Watched = [u64; GROWING.len()];
+
+/// Picks them out.
+pub(crate) fn watched(status: &Status) -> Watched {
+    GROWING
+        .map(|(name, ..)| status.counters.iter().find(|(own, _)| own == name).map_or(0, |(_, value)| *value))
+}
+
+/// Everything that is wrong now, the worst first. `before` is what [`watched`] gave a while ago.
+pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Option<Watched>) -> Vec<Problem> {
+    let mut found = Vec::new();
+    let mut say = |severity, text: String| found.push(Problem { severity, text });
+    if lock(&live.cluster.keyring).epoch().is_none() {
+        say(
+            Severity::Warning,
+            "this node has no gossip key yet: it has not reached another member since it joined".to_owned(),
+        );
+    }
+    if let Some(text) = live.cluster.doubles.problem() {
+        say(Severity::Error, text);
+    }
+    if live.cluster.drained.load(Ordering::Relaxed) {
+        say(
+            Severity::Note,
+            "this node is drained: it starts no transfers and accepts no new readers (`velo drain --undo` ends this)"
+                .to_owned(),
+        );
+    }
+    if let Some(text) = silent_members(&live.cluster.roster()) {
+        say(Severity::Warning, text);
+    }
+    if let Some(text) = lost_authority(&live.cluster.roster()) {
+        say(Severity::Warning, text);
+    }
+    for (severity, text) in live.services.iter().flat_map(|service| service.problems()) {
+        say(severity, text);
+    }
+    let slow = live.slow();
+    if !slow.is_empty() {
+        let names: Vec<String> = slow
+            .iter()
+            .filter_map(|id| NodeId::from_hex(id).ok())
+            .map(|node| live.cluster.name_of(&node))
+            .collect();
+        say(
+            Severity::Warning,
+            format!(
+                "{} is much slower than its peers, so other nodes are used instead: check its network link and its load",
+                names.join(", ")
+            ),
+        );
+    }
+    match velod {
+        Err(error) => say(
+            Severity::Error,
+            format!("{error}; no transfer runs until velod is back, and its log says why it stopped"),
+        ),
+        Ok(status) => {
+            if status.sessions.is_empty() && !live.cluster.reachable().is_empty() {
+                say(Severity::Error, "no other member can be reached: the network is down, or this node is revoked (run `velo peers` on another node)".to_owned());
+            }
+            let disks = status.gauges.iter().filter(|(name, _)| name.starts_with("store_dir_failed{"));
+            let (all, failed) = disks.fold((0, 0), |(all, failed), (_, value)| (all + 1, failed + value));
+            if failed > 0 {
+                say(
+                    Severity::Error,
+                    format!(
+                        "disks of `store.dirs` have failed ({failed} of {all}): repair or replace them, and restart the node"
+                    ),
+                );
+            }
+            let incomplete = gauge(status, "store_incomplete_pins");
+            if incomplete > 0 {
+                say(
+                    Severity::Warning,
+                    format!(
+                        "pinned items have lost content ({incomplete}), and the node tries to fetch it again: \
+                         `velo verify` names them; if no other node has them, restore their files, put them \
+                         again, or remove them with `velo rm`"
+                    ),
+                );
+            }
+            let free = gauge(status, "store_disk_free_bytes");
+            if free < ROOM_BYTES
+                && (failed == 0 || failed < all)
+                && gauge(status, "store_blobs") + gauge(status, "store_partial") > 0
+            {
+                say(
+                    Severity::Error,
+                    format!(
+                        "the disk of the store is full ({} MB are free): free disk space, or set `store.capacity` so that old content is evicted in time",
+                        free / 1_000_000
+                    ),
+                );
+            }
+            let now = watched(status);
+            for (at, (_, severity, text)) in GROWING.iter().enumerate() {
+                if before.is_some_and(|before| now[at] > before[at]) {
+                    say(*severity, (*text).to_owned());
+                }
+            }
+            status.notes.iter().for_each(|note| say(Severity::Note, note.clone()));
+        }
+    }
+    found.sort_by_key(|problem| problem.severity);
+    found
+}
+
+/// The holders of the cluster's authority that are down, in words.
+fn lost_authority(roster: &Roster) -> Option<String> {
+    let gone = |entry: &RosterEntry| entry.liveness == Liveness::Down || entry.member.record.left;
+    let named = |entry: &RosterEntry| entry.member.record.name.clone();
+    let (down, up): (Vec<_>, Vec<_>) = roster.holders().partition(|entry| gone(entry));
+    let down = (!down.is_empty()).then(|| down.into_iter().map(named).collect::<Vec<_>>().join(", "))?;
+    Some(match up.first().copied().map(named) {
+        Some(up) => format!(
+            "{down} holds the cluster's authority and does not answer: if it is gone for good, run `velo cluster authority add NODE` on {up}, so that \
+             enough nodes hold it"
+        ),
+        None => format!(
+            "no node that holds the cluster's authority answers ({down}): nodes cannot join, be revoked or renew their certificates. Start one of them, or \
+             restore a backup with `velo cluster import`"
+        ),
+    })
+}
+
+/// The members that are down, in words.
+fn silent_members(roster: &Roster) -> Option<String> {
+    let down = roster.iter().filter(|entry| entry.liveness == Liveness::Down && !entry.member.record.left);
+    let names: Vec<&str> = down.map(|entry| entry.member.record.name.as_str()).collect();
+    let listed = names[..names.len().min(NAMED)].join(", ");
+    match names.len() {
+        0 => None,
+        1 => Some(format!(
+            "{listed} does not answer: its host or the network to it is down; `velo cluster revoke` removes a member that is gone for good"
+        )),
+        count => {
+            let more = if count > NAMED { " and others" } else { "" };
+            Some(format!("{count} members do not answer: {listed}{more}; `velo peers` shows them"))
+        }
+    }
+}

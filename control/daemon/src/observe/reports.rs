@@ -1,0 +1,65 @@
+//! What services say of their own problems.
+
+use crate::cluster::admission::Admission;
+use crate::replication::Replication;
+use crate::repositories::Repositories;
+use crate::transfers::cache::Cache;
+use crate::{lock, now_ms};
+use velo_api::Severity;
+
+/// A certificate that has not renewed itself by then will not do so by itself.
+const CERTIFICATE_LEFT_MS: u64 = 7 * 24 * 3_600_000;
+
+/// A service that knows what is wrong with it.
+pub(crate) trait Reports: Send + Sync {
+    /// In sentences that say what to do.
+    fn problems(&self) -> Vec<(Severity, String)>;
+}
+
+impl Reports for Admission {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let left_ms = self.cluster.identity.load().expires_ms.saturating_sub(now_ms());
+        if left_ms == 0 {
+            let why = lock(&self.renewal_failure).as_ref().map(|why| format!(" ({why})"));
+            let text = format!(
+                "the certificate of this node has expired, so other members refuse its connections: check that a node that holds the cluster's authority runs and can be reached{}",
+                why.unwrap_or_default()
+            );
+            return vec![(Severity::Error, text)];
+        }
+        if !self.cluster.identity.load().is_valid(now_ms()) {
+            let text = "the certificate of this node begins in the future, so a clock is or was wrong: `velo doctor` compares the clocks";
+            return vec![(Severity::Error, text.to_owned())];
+        }
+        if left_ms >= CERTIFICATE_LEFT_MS {
+            return Vec::new();
+        }
+        let text = format!(
+            "the certificate of this node expires in {} h and could not be renewed: check that a node that holds the cluster's authority runs and can be reached",
+            left_ms / 3_600_000
+        );
+        vec![(Severity::Warning, text)]
+    }
+}
+
+impl Reports for Replication {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let lacking = self.replication_deficit();
+        let text = format!(
+            "the cluster has fewer copies than requested for {lacking} of its replication policies: `velo replicate status` gives the reasons"
+        );
+        (lacking > 0).then_some((Severity::Warning, text)).into_iter().collect()
+    }
+}
+
+impl Reports for Cache {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        self.trouble().map(|text| (Severity::Warning, text)).into_iter().collect()
+    }
+}
+
+impl Reports for Repositories {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        self.repository_problems()
+    }
+}

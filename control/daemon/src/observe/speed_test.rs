@@ -1,0 +1,131 @@
+//! Speed tests: a member creates content that nobody else has, so that the caller can measure how fast it arrives.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use velo_object::{BlobId, NodeId};
+use velo_proto::messages::{Ask, Reply};
+
+use crate::cluster::Cluster;
+use crate::now_ms;
+use crate::peers::{ASK_TIMEOUT, PeerError, Peers};
+use crate::velod::Velod;
+use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
+
+/// How long it may take to make them.
+const MAKING: Duration = Duration::from_secs(60);
+/// How long they stay. They are cache, and give way earlier where room is needed.
+const KEPT: Duration = Duration::from_secs(120);
+const CHUNK: usize = 1 << 20;
+
+/// Bytes that follow from a seed alone and that nothing compresses.
+fn content(
+    seed: &[u8; 32],
+    size_bytes: u64,
+    mut each: impl FnMut(&[u8]) -> std::io::Result<()>,
+) -> std::io::Result<()> {
+    let mut bytes = blake3::Hasher::new_keyed(seed).finalize_xof();
+    let (mut chunk, mut left) = (vec![0; CHUNK], size_bytes);
+    while left > 0 {
+        let part = &mut chunk[..left.min(CHUNK as u64) as usize];
+        bytes.fill(part);
+        each(part)?;
+        left -= part.len() as u64;
+    }
+    Ok(())
+}
+
+/// Measurements between this node and others.
+pub(crate) struct SpeedTests {
+    velod: Velod,
+    peers: Peers,
+    cluster: Arc<Cluster>,
+    /// Contents are made for one at a time.
+    one_at_a_time: tokio::sync::Mutex<()>,
+}
+
+impl SpeedTests {
+    /// Of the members of this cluster.
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        let peers = cluster.peers();
+        Self { velod: peers.velod.clone(), peers, cluster, one_at_a_time: tokio::sync::Mutex::new(()) }
+    }
+
+    /// Makes the contents of a speed test for another node, one test at a time.
+    pub(crate) async fn make_test_content(
+        self: &Arc<Self>,
+        count: u32,
+        size_bytes: u64,
+    ) -> Result<Vec<BlobId>, String> {
+        let _one =
+            self.one_at_a_time.try_lock().map_err(|_| "another node is measuring: try again in a moment")?;
+        let mut blobs = Vec::with_capacity(count as usize);
+        for _ in 0..count {
+            let mut seed = [0; 32];
+            getrandom::fill(&mut seed).map_err(|error| error.to_string())?;
+            let (from, into) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
+                .map_err(|error| error.to_string())?;
+            let (say, said) = tokio::sync::oneshot::channel();
+            let writes = tokio::task::spawn_blocking(move || {
+                write(&seed, size_bytes, into, |blob| _ = say.send(blob))
+            });
+            let blob = said.await.map_err(|error| error.to_string())?;
+            let ingested = self.velod.ingest(blob, from).await;
+            writes.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            ingested.map_err(|error| error.to_string())?;
+            blobs.push(blob);
+        }
+        let (this, made) = (Arc::clone(self), blobs.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(KEPT).await;
+            let _ = this.velod.forget(made).await;
+        });
+        Ok(blobs)
+    }
+
+    /// Has a member make content to be measured with.
+    pub(crate) async fn ask_for_test_content(
+        &self,
+        node: NodeId,
+        request: &SpeedTestRequest,
+    ) -> Result<SpeedTestReply, PeerError> {
+        let ask = Ask::TestContent { count: request.count, size_bytes: request.size_bytes };
+        match self.peers.ask(node, &ask, MAKING).await? {
+            Reply::TestContent(blobs) => Ok(SpeedTestReply {
+                node: node.to_hex(),
+                blobs: blobs.iter().map(ToString::to_string).collect(),
+            }),
+            _ => Err(PeerError::Unexpected(node)),
+        }
+    }
+
+    /// How far the clocks of the members are ahead of this one, as far as a round trip can tell.
+    pub(crate) async fn clocks(&self) -> ClocksView {
+        let asks = self.cluster.reachable().into_iter().map(|node| async move {
+            let asked = now_ms();
+            let Ok(Reply::Clock(theirs)) = self.peers.ask(node, &Ask::Clock, ASK_TIMEOUT).await else {
+                return None;
+            };
+            let middle = asked + (now_ms().saturating_sub(asked)) / 2;
+            let ahead_ms = i64::try_from(theirs).ok()? - i64::try_from(middle).ok()?;
+            Some(ClockView { node: node.to_hex(), name: self.cluster.name_of(&node), ahead_ms })
+        });
+        ClocksView { clocks: join_all(asks).await.into_iter().flatten().collect() }
+    }
+}
+
+/// Says what the content is called, and writes it into a pipe.
+fn write(seed: &[u8; 32], size_bytes: u64, into: OwnedFd, say: impl FnOnce(BlobId)) -> std::io::Result<()> {
+    let mut hasher = blake3::Hasher::new();
+    content(seed, size_bytes, |part| {
+        hasher.update(part);
+        Ok(())
+    })?;
+    say(BlobId::from_bytes(*hasher.finalize().as_bytes()));
+    let mut into = File::from(into);
+    content(seed, size_bytes, |part| into.write_all(part))
+}

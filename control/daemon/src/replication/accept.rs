@@ -1,0 +1,72 @@
+//! Verifies policies of other members and stores new ones.
+
+use std::collections::HashSet;
+
+use velo_proto::replication::Policy;
+use velo_proto::signed::Signed;
+
+use super::Replication;
+use super::service::key;
+use crate::metadata::POLICIES;
+use crate::velod::VelodError;
+use crate::{lock, now_ms};
+
+impl Replication {
+    /// Policies that a member has sent. Whether each was news, or why it is not believed or could not be kept.
+    pub(crate) async fn apply_policies(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
+        let mut heard: Vec<Result<bool, String>> = vec![Ok(false); signed.len()];
+        // A member sends all policies of a part in which something differs: most are known.
+        let (places, unknown): (Vec<usize>, Vec<Signed>) = {
+            let policies = lock(&self.policies);
+            signed.into_iter().enumerate().filter(|(_, signed)| !policies.has(signed)).unzip()
+        };
+        let (cluster, count) = (self.cluster.id, unknown.len());
+        let checked = tokio::task::spawn_blocking(move || Policy::check_all(unknown, &cluster)).await;
+        let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
+        let (mut believed, mut believed_places) = (Vec::new(), Vec::new());
+        for (place, policy) in places.into_iter().zip(checked) {
+            match policy {
+                Ok(policy) if !self.cluster.was_member(&policy.writer()) => {
+                    heard[place] =
+                        Err(format!("the policy for {} is signed by an unknown node", policy.record.id));
+                }
+                Ok(policy) => {
+                    believed_places.push(place);
+                    believed.push(policy);
+                }
+                Err(error) => heard[place] = Err(error),
+            }
+        }
+        for (place, taken) in believed_places.into_iter().zip(self.take_policies(believed).await) {
+            heard[place] = taken.map_err(|error| error.to_string());
+        }
+        heard
+    }
+
+    /// Takes policies over that are news; the book has each before this node shows it. Whether each was.
+    pub(super) async fn take_policies(&self, policies: Vec<Policy>) -> Vec<Result<bool, VelodError>> {
+        let _one = self.policy_writes.lock().await;
+        // One for each id: of two the other comes again.
+        let mut ids = HashSet::new();
+        let mut is_news =
+            |policy: &Policy| lock(&self.policies).is_news(policy, now_ms()) && ids.insert(policy.record.id);
+        let news: Vec<bool> = policies.iter().map(&mut is_news).collect();
+        let entry = |(policy, _): (&Policy, _)| {
+            let value = postcard::to_stdvec(&policy.signed).unwrap_or_default();
+            (key(&policy.record.id), Some(self.cluster.seal.close(POLICIES, value)))
+        };
+        let entries = policies.iter().zip(&news).filter(|(_, news)| **news).map(entry).collect();
+        let mut kept = self.velod.book_put_all(POLICIES, entries).await.into_iter();
+        let merge = |(policy, news): (Policy, bool)| {
+            if !news {
+                return Ok(false);
+            }
+            kept.next().unwrap_or(Err(VelodError::Unexpected("book")))?;
+            lock(&self.policies).merge(policy);
+            Ok(true)
+        };
+        let taken = policies.into_iter().zip(news).map(merge).collect();
+        self.news.notify_one();
+        taken
+    }
+}

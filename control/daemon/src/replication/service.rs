@@ -1,0 +1,505 @@
+//! Distributes policies, carries out the decisions of the reconciler, and fetches and pins the copies that belong on this node.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
+use velo_proto::directory::Key;
+use velo_proto::membership::MemberRecord;
+use velo_proto::messages::{Ask, MAX_IDS, MAX_POLICY_IDS, News, Reply};
+use velo_proto::replication::{
+    Candidate, Keeper, Members, Policies, Reconciler, Report, Seen, Step, Wanted, Whole, named,
+};
+use velo_socket::{BlobStat, ChainPin, Priority};
+
+use crate::cluster::Cluster;
+use crate::directory::Holders;
+use crate::metadata::POLICIES;
+use crate::names::WriteNames;
+use crate::peers::{CALL_TIMEOUT, Peers};
+use crate::transfers::Jobs;
+use crate::transfers::origin::{self, MAX_TABLE_BYTES};
+use crate::velod::{Velod, VelodError};
+use crate::{lock, now_ms};
+
+/// How often members, policies and what is kept are looked at.
+const LOOK: Duration = Duration::from_secs(1);
+/// How long a member may take to say how far its copies are: it reads the tables of trees.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a fetch waits for somebody who has it, before others have their turn.
+const WITHOUT_SOURCES: Duration = Duration::from_secs(30);
+
+/// Why a policy is not set.
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyError {
+    /// There are too many, or there is none to be removed.
+    #[error("{0}")]
+    Refused(String),
+    /// There is none.
+    #[error("there is no policy for {0}: `velo replicate status` lists them")]
+    Absent(ObjectId),
+    /// It could not be kept.
+    #[error(transparent)]
+    Velod(#[from] VelodError),
+}
+
+/// Its key in the book.
+pub(super) fn key(id: &ObjectId) -> Vec<u8> {
+    id.to_string().into_bytes()
+}
+
+/// The policies of the cluster, and the copies that this node sees to or keeps.
+pub(crate) struct Replication {
+    pub(super) node: NodeId,
+    pub(super) velod: Velod,
+    pub(super) peers: Peers,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) directory: Box<dyn Holders>,
+    pub(super) names: Box<dyn WriteNames>,
+    transfers: Box<dyn Jobs>,
+    pub(crate) policies: Arc<Mutex<Policies>>,
+    reconciler: Mutex<Reconciler>,
+    pub(crate) keeper: Mutex<Keeper>,
+    pub(super) news: Notify,
+    /// Policies are taken over one at a time: so the book never ends with an older one than this node shows.
+    pub(super) policy_writes: tokio::sync::Mutex<()>,
+}
+
+impl Replication {
+    /// With the policies that the book has kept. A member that is down is waited for this long before its copies are made elsewhere.
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        directory: impl Holders + 'static,
+        transfers: impl Jobs + 'static,
+        names: impl WriteNames + 'static,
+        policies: Policies,
+        repair_after: Duration,
+    ) -> Self {
+        let (peers, policies) = (cluster.peers(), Arc::new(Mutex::new(policies)));
+        let kept = Arc::clone(&policies);
+        cluster.keep_signers(move |signers| signers.extend(lock(&kept).writers()));
+        Self {
+            node: cluster.node,
+            velod: peers.velod.clone(),
+            peers,
+            reconciler: Mutex::new(Reconciler::new(Instant::now(), now_ms(), cluster.node, repair_after)),
+            cluster,
+            directory: Box::new(directory),
+            transfers: Box::new(transfers),
+            names: Box::new(names),
+            policies,
+            keeper: Mutex::default(),
+            news: Notify::new(),
+            policy_writes: tokio::sync::Mutex::new(()),
+        }
+    }
+
+    /// Sets a policy, or removes it: durable here and told to all when this returns.
+    ///
+    /// # Errors
+    /// [`PolicyError`].
+    pub(crate) async fn set_policy(
+        self: &Arc<Self>,
+        id: ObjectId,
+        wanted: Option<Wanted>,
+    ) -> Result<(), PolicyError> {
+        let policy = {
+            let policies = lock(&self.policies);
+            if wanted.is_none() && policies.get(&id).is_none() {
+                return Err(PolicyError::Absent(id));
+            }
+            let signer = &self.cluster.identity.load().signer;
+            policies.set(self.cluster.id, id, wanted, signer, now_ms()).map_err(PolicyError::Refused)?
+        };
+        let news = News::Policy(policy.signed.clone());
+        self.take_policies(vec![policy]).await.pop().transpose()?;
+        // Who does not hear it now hears it by anti-entropy.
+        let this = Arc::clone(self);
+        let telling = tokio::spawn(async move { this.cluster.tell_all(vec![news]).await });
+        let _ = tokio::time::timeout(LOOK, telling).await;
+        Ok(())
+    }
+
+    /// Forgets policies that were removed long ago.
+    pub(crate) async fn forget_policies(&self) {
+        let forgotten = lock(&self.policies).forget(now_ms());
+        // What the book still has comes back with a restart and is forgotten then.
+        self.velod.book_put_all(POLICIES, forgotten.iter().map(|id| (key(id), None)).collect()).await;
+    }
+
+    /// Sees to policies for as long as the node runs.
+    pub(crate) async fn replication_loop(self: Arc<Self>) {
+        while let Err(error) = self.remember_kept().await {
+            tracing::debug!(%error, "cannot list the copies that policies keep on this node yet");
+            tokio::time::sleep(LOOK).await;
+        }
+        loop {
+            let this = Arc::clone(&self);
+            // Where members change, many policies are weighed against many members.
+            let steps = tokio::task::spawn_blocking(move || {
+                let (places, gone_for) = (this.places(), this.shortest_absence());
+                let mut reconciler = lock(&this.reconciler);
+                reconciler.handle_absent(Instant::now(), gone_for);
+                reconciler.handle_members(Instant::now(), now_ms(), places, &lock(&this.policies));
+                reconciler.handle_timeout(Instant::now());
+                std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
+            });
+            for step in steps.await.unwrap_or_default() {
+                tokio::spawn(Arc::clone(&self).carry_out(step));
+            }
+            self.keep_what_is_due().await;
+            tokio::select! {
+                () = tokio::time::sleep(LOOK) => {}
+                () = self.news.notified() => {}
+            }
+        }
+    }
+
+    /// The members that live, this one among them.
+    pub(super) fn places(&self) -> Vec<Candidate> {
+        let roster = self.cluster.roster();
+        let lives = roster.iter().filter(|entry| self.cluster.takes_part(entry));
+        lives
+            .map(|entry| Candidate {
+                node: entry.member.node(),
+                zone: entry.member.record.zone.clone(),
+                free_bytes: entry.member.record.room_bytes,
+            })
+            .collect()
+    }
+
+    /// The shortest time for which an absent member may have been gone. Only one that stopped cleanly has said when.
+    fn shortest_absence(&self) -> Option<Duration> {
+        let (roster, now_ms) = (self.cluster.roster(), now_ms());
+        let absent = roster.iter().filter(|entry| !self.cluster.takes_part(entry));
+        let gone_ms =
+            |record: &MemberRecord| if record.left { now_ms.saturating_sub(record.version) } else { 0 };
+        absent.map(|entry| gone_ms(&entry.member.record)).min().map(Duration::from_millis)
+    }
+
+    async fn carry_out(self: Arc<Self>, step: Step) {
+        match step {
+            Step::Find(ids) => {
+                // The directory lists the holder of a chain under its last delta.
+                let keys = self.directory_keys(&ids);
+                let named = self.directory.named_by_all(&keys.concat()).await;
+                let holders = |keys: &Vec<Key>| {
+                    keys.iter().filter_map(|key| named.get(key)).flatten().copied().collect()
+                };
+                let found: BTreeMap<ObjectId, Vec<NodeId>> =
+                    ids.into_iter().zip(keys.iter().map(holders)).collect();
+                lock(&self.reconciler).handle_found(Instant::now(), &found);
+            }
+            Step::Look(node, ids) => {
+                let mut seen = Vec::with_capacity(ids.len());
+                for some in ids.chunks(MAX_POLICY_IDS) {
+                    if node == self.node {
+                        seen.extend(self.copies(some).await.unwrap_or_default());
+                        continue;
+                    }
+                    match self.peers.ask(node, &Ask::Copies(some.to_vec()), LOOK_TIMEOUT).await {
+                        Ok(Reply::Copies(copies)) if copies.len() == some.len() => seen.extend(copies),
+                        _ => break,
+                    }
+                }
+                let seen = (seen.len() == ids.len()).then_some(seen);
+                lock(&self.reconciler).handle_seen(Instant::now(), node, seen.as_deref());
+            }
+            Step::Order { node, keep, release } => {
+                let keeps = keep.chunks(MAX_POLICY_IDS).map(|some| (some.to_vec(), Vec::new()));
+                let releases = release.chunks(MAX_POLICY_IDS).map(|some| (Vec::new(), some.to_vec()));
+                for (keep, release) in keeps.chain(releases) {
+                    if node == self.node {
+                        self.take_order(self.node, &keep, &release).await;
+                    } else if let Err(error) =
+                        self.peers.ask(node, &Ask::Keep { keep, release }, CALL_TIMEOUT).await
+                    {
+                        // Who does not hear it is told again in the next round.
+                        tracing::debug!(%error, node = %node.short(), "cannot request a copy");
+                    }
+                }
+            }
+        }
+        self.news.notify_one();
+    }
+
+    /// How far this node's copies are.
+    pub(crate) async fn copies(&self, ids: &[ObjectId]) -> Result<Vec<Option<Seen>>, VelodError> {
+        let pinned: HashSet<ObjectId> = self.velod.kept().await?.into_iter().collect();
+        let losses = self.losses().await?;
+        let mut copies = Vec::with_capacity(ids.len());
+        for id in ids {
+            // What was whole, and has been pinned since, still is: tables need not be read again in every round.
+            let known =
+                lock(&self.keeper).whole(id).filter(|whole| whole.losses == losses && pinned.contains(id));
+            let held = match known {
+                Some(Whole { bytes, .. }) => {
+                    Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })
+                }
+                None => self.extent(*id).await?,
+            };
+            let whole = held.filter(|held| held.complete && pinned.contains(id));
+            let whole = whole.map(|held| Whole { losses, bytes: held.total_bytes });
+            let (kept, failed) = {
+                let mut keeper = lock(&self.keeper);
+                keeper.set_whole(*id, whole);
+                (keeper.is_kept(id), keeper.is_failing(id))
+            };
+            let complete = held.is_some_and(|held| held.complete);
+            if kept == Some(true) && !(complete && pinned.contains(id)) {
+                lock(&self.keeper).lost(Instant::now(), id);
+            }
+            copies.push((held.is_some() || kept.is_some()).then(|| {
+                let held = held.unwrap_or_default();
+                Seen {
+                    complete,
+                    kept: complete && kept == Some(true) && pinned.contains(id),
+                    moving: kept.is_some() && !complete && !failed,
+                    failed,
+                    done_bytes: held.done_bytes,
+                    total_bytes: held.total_bytes,
+                }
+            }));
+        }
+        Ok(copies)
+    }
+
+    /// Another node says what this one is to keep. It has its way only where it has a say, as far as is known here.
+    pub(crate) async fn take_order(&self, from: NodeId, keep: &[ObjectId], release: &[ObjectId]) {
+        let members: Members = self.places().into_iter().map(|place| place.node).collect();
+        let mut released = Vec::new();
+        {
+            let policies = lock(&self.policies);
+            let mut keeper = lock(&self.keeper);
+            for id in keep.iter().filter(|id| policies.get(id).is_some()) {
+                keeper.keep(Instant::now(), *id);
+            }
+            // Of the others, whoever sees to them says so again when all see the same members.
+            for id in release.iter().filter(|id| named(id, &members) == Some(from)) {
+                if keeper.release(id) {
+                    released.push(*id);
+                }
+            }
+        }
+        for id in released {
+            match self.velod.keep(&id, false).await {
+                Ok(()) => {
+                    tracing::info!(%id, "enough other nodes have the content: this copy can be evicted")
+                }
+                Err(error) => {
+                    tracing::debug!(%error, %id, "cannot release a copy; retrying later");
+                    lock(&self.keeper).restore(id);
+                }
+            }
+        }
+        self.news.notify_one();
+    }
+
+    /// What was kept before this control plane began.
+    async fn remember_kept(&self) -> Result<(), VelodError> {
+        let kept = self.velod.kept().await?;
+        let mut keeper = lock(&self.keeper);
+        kept.into_iter().for_each(|id| keeper.restore(id));
+        Ok(())
+    }
+
+    /// Begins to fetch what is to be kept, and lets go of what no policy asks for any more.
+    async fn keep_what_is_due(self: &Arc<Self>) {
+        let idle: Vec<ObjectId> = {
+            let policies = lock(&self.policies);
+            lock(&self.keeper).release_unwanted(&policies)
+        };
+        for id in idle {
+            if let Err(error) = self.velod.keep(&id, false).await {
+                tracing::debug!(%error, %id, "cannot release a copy; retrying later");
+                lock(&self.keeper).restore(id);
+            }
+        }
+        loop {
+            let Some(id) = lock(&self.keeper).poll_fetch(Instant::now()) else { return };
+            let this = Arc::clone(self);
+            tokio::spawn(async move {
+                let fetched = this.fetch_kept(id).await;
+                if let Err(error) = &fetched {
+                    tracing::warn!(%id, error, "cannot fetch a copy that a policy requires; retrying");
+                }
+                let wanted = lock(&this.keeper).handle_done(Instant::now(), &id, fetched.is_ok());
+                if !wanted && let Err(error) = this.velod.keep(&id, false).await {
+                    tracing::debug!(%error, %id, "the copy will be released after the next start");
+                }
+                this.news.notify_one();
+            });
+        }
+    }
+
+    /// Pins it first: so nothing of it is evicted between its coming and its being kept.
+    async fn fetch_kept(self: &Arc<Self>, id: ObjectId) -> Result<(), String> {
+        let text = |error: VelodError| error.to_string();
+        // What is here already is pinned; the rest is for others to keep.
+        if self.cluster.drained.load(Ordering::Relaxed) && !self.is_complete(id).await.map_err(text)? {
+            return Err("this node is drained and fetches nothing (`velo drain --undo`)".to_owned());
+        }
+        self.velod.keep(&id, true).await.map_err(text)?;
+        self.fetch(id, || lock(&self.keeper).is_kept(&id).is_some()).await
+    }
+
+    /// Fetches something in the background, as long as it is `needed`.
+    pub(super) async fn fetch(&self, id: ObjectId, needed: impl Fn() -> bool + Sync) -> Result<(), String> {
+        let text = |error: VelodError| error.to_string();
+        let Some((chain, missing)) = self.chain_to_fetch(id).await.map_err(text)? else {
+            return self.fetch_root(id, &needed).await;
+        };
+        for part in missing {
+            self.fetch_root(part, &needed).await?;
+        }
+        self.velod.pin_chain(&chain, ChainPin::Existing).await.map_err(text)?;
+        self.publish(chain.links).await;
+        Ok(())
+    }
+
+    async fn fetch_root(&self, id: ObjectId, needed: &(dyn Fn() -> bool + Sync)) -> Result<(), String> {
+        let text = |error: VelodError| error.to_string();
+        let job = self.transfers.bring(id, None, Priority::Background).await.map_err(text)?;
+        let mut progress = self.transfers.follow(job, LOOK / 4).await.map_err(text)?;
+        while progress.goes_on().await.map_err(|ended| ended.to_string())? {
+            if progress.waited() >= WITHOUT_SOURCES {
+                progress.cancel().await;
+                return Err("no reachable member serves it".to_owned());
+            }
+            if !needed() {
+                progress.cancel().await;
+                return Err("it is not needed any more".to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// How all policies stand (or that of one id), as the nodes that see to them know.
+    pub(crate) async fn replication_status(
+        &self,
+        only: Option<ObjectId>,
+    ) -> Vec<(ObjectId, Wanted, Option<Report>)> {
+        let wanted: BTreeMap<ObjectId, Wanted> = {
+            let policies = lock(&self.policies);
+            let asked = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
+            asked.map(|(id, wanted, _)| (id, wanted.clone())).collect()
+        };
+        let members: Members = self.places().into_iter().map(|place| place.node).collect();
+        let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();
+        for id in wanted.keys() {
+            if let Some(node) = named(id, &members) {
+                by_node.entry(node).or_default().push(*id);
+            }
+        }
+        let mut reports: HashMap<ObjectId, Report> = HashMap::new();
+        for (node, ids) in by_node {
+            for some in ids.chunks(MAX_POLICY_IDS) {
+                let found = if node == self.node {
+                    self.reports(some)
+                } else {
+                    match self.peers.ask(node, &Ask::Reports(some.to_vec()), CALL_TIMEOUT).await {
+                        Ok(Reply::Reports(found)) => found,
+                        _ => Vec::new(),
+                    }
+                };
+                reports.extend(some.iter().zip(found).filter_map(|(id, report)| Some((*id, report?))));
+            }
+        }
+        wanted.into_iter().map(|(id, wanted)| (id, wanted, reports.remove(&id))).collect()
+    }
+
+    /// How many of the contents that this node looks after lack copies.
+    pub(crate) fn replication_deficit(&self) -> i64 {
+        i64::try_from(lock(&self.reconciler).lacking()).unwrap_or(i64::MAX)
+    }
+
+    /// How the policies that this node sees to stand.
+    pub(crate) fn reports(&self, ids: &[ObjectId]) -> Vec<Option<Report>> {
+        let reconciler = lock(&self.reconciler);
+        ids.iter().map(|id| reconciler.report(id).cloned()).collect()
+    }
+}
+
+/// How much of something is here.
+#[derive(Debug, Clone, Copy, Default)]
+struct Extent {
+    /// Whether that is all.
+    complete: bool,
+    done_bytes: u64,
+    /// Bytes in all, as far as is known.
+    total_bytes: u64,
+}
+
+impl Extent {
+    fn of(stat: &BlobStat) -> Self {
+        let total_bytes = stat.size_bytes.unwrap_or_default();
+        let there = (stat.have.count() * PIECE_BYTES).min(total_bytes);
+        Self {
+            complete: stat.complete,
+            done_bytes: if stat.complete { total_bytes } else { there },
+            total_bytes,
+        }
+    }
+}
+
+impl Replication {
+    /// Whether all of it is here.
+    pub(super) async fn is_complete(&self, id: ObjectId) -> Result<bool, VelodError> {
+        Ok(self.extent(id).await?.is_some_and(|held| held.complete))
+    }
+
+    /// None where nothing of it is here.
+    async fn extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
+        let stored = self.stored_extent(id).await?;
+        if stored.is_some_and(|stored| stored.complete) {
+            return Ok(stored);
+        }
+        let Some(chain) = self.recorded_chain(id).await? else { return Ok(stored) };
+        let mut all = Extent { complete: true, ..Extent::default() };
+        for stat in self.velod.stat(chain.blobs().collect()).await? {
+            let part = stat.as_ref().map(Extent::of).unwrap_or_default();
+            all.complete &= part.complete;
+            all.done_bytes += part.done_bytes;
+            all.total_bytes += part.total_bytes;
+        }
+        Ok(Some(all))
+    }
+
+    /// The same without regard to deltas.
+    async fn stored_extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
+        let stats = self.velod.stat(vec![id.blob]).await?;
+        let Some(stat) = stats.into_iter().flatten().next() else { return Ok(None) };
+        let mut all = Extent::of(&stat);
+        if id.kind == ObjectKind::Blob || !stat.complete {
+            return Ok(Some(all));
+        }
+        // A tree is more than its table.
+        let parts = match origin::read(&self.velod, id.blob, MAX_TABLE_BYTES).await {
+            Ok(table) => {
+                Tree::parse(table).ok().map(|tree| tree.packs().chain(tree.blobs()).collect::<Vec<_>>())
+            }
+            Err(_) => None,
+        };
+        let Some(parts) = parts else { return Ok(Some(Extent { complete: false, ..all })) };
+        for some in parts.chunks(MAX_IDS) {
+            let stats = self.velod.stat(some.iter().map(|named| named.blob).collect()).await?;
+            for (named, stat) in some.iter().zip(stats) {
+                let part = stat.as_ref().map(Extent::of).unwrap_or_default();
+                all.complete &= part.complete;
+                all.done_bytes += part.done_bytes;
+                all.total_bytes += named.size_bytes;
+            }
+        }
+        Ok(Some(all))
+    }
+
+    /// How many blobs were found damaged or were lost with a disk so far: what was whole before need not be so after.
+    async fn losses(&self) -> Result<u64, VelodError> {
+        let status = self.velod.status().await?;
+        let is_loss = |name: &str| matches!(name, "store_quarantined_total" | "store_lost_total");
+        Ok(status.counters.iter().filter(|(name, _)| is_loss(name)).map(|(_, count)| count).sum())
+    }
+}

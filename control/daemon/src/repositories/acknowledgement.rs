@@ -1,0 +1,274 @@
+//! Pushes that are complete only when other nodes have them. The log receives the push before Git changes a ref, and the other nodes report when
+//! they have applied it. If too few report in time, the push is refused and removed from the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use velo_git::{Acknowledgement, Link, Oid, Position, RefChange, RepositoryName, Update};
+use velo_object::{BlobId, NodeId};
+use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
+
+use super::log::Log;
+use super::primary::Next;
+use super::takeover::HAND_OVER;
+use super::{Hosted, Repositories, RepositoryError};
+use crate::lock;
+
+/// How long a replica waits for an update before it says that it lacks it; it is asked again then.
+const WAIT: Duration = Duration::from_secs(4);
+/// A node that fails is asked again after this.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// The newest updates that a repository has; who waits for one is woken.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Reached {
+    sequence: u64,
+    /// The newest first.
+    ids: Vec<BlobId>,
+}
+
+impl Reached {
+    pub(super) fn of(log: &Log) -> Self {
+        Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.earlier() }
+    }
+
+    /// Whether an update is among those. One that has long been passed is.
+    fn has(&self, update: Position) -> bool {
+        self.ids.contains(&update.id) || self.sequence >= update.sequence + self.ids.len().max(1) as u64
+    }
+}
+
+/// The other nodes that may acknowledge an update, and in how many of the groups one must.
+#[derive(Debug, PartialEq, Eq)]
+struct Electorate {
+    /// By zone.
+    groups: BTreeMap<String, Vec<NodeId>>,
+    needed: usize,
+}
+
+impl Electorate {
+    /// `members` are the other nodes and their zones, whether they answer or not.
+    fn of(update: &Update, own_zone: &str, members: impl Iterator<Item = (NodeId, String)>) -> Self {
+        let mut groups: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
+        for (node, zone) in members {
+            if zone == own_zone || update.zones.is_empty() || update.zones.contains(&zone) {
+                groups.entry(zone).or_default().push(node);
+            }
+        }
+        let own = groups.remove(own_zone).unwrap_or_default();
+        match update.acknowledgement {
+            Acknowledgement::Local => Self { groups, needed: 0 },
+            Acknowledgement::Zone => Self { groups: BTreeMap::from([(own_zone.to_owned(), own)]), needed: 1 },
+            // The primary's own zone has it.
+            Acknowledgement::Quorum => Self { needed: groups.len().div_ceil(2), groups },
+        }
+    }
+}
+
+impl Repositories {
+    /// Whether pushes are logged before git makes them.
+    pub(super) async fn logs_ahead(self: &Arc<Self>, hosted: &Hosted) -> Result<bool, RepositoryError> {
+        if self.etcd.is_some() {
+            return Ok(true);
+        }
+        let known = lock(&hosted.shown).acknowledgement;
+        let level = match known {
+            Some(level) => level,
+            None => {
+                let head = self.own_head(&hosted.name)?;
+                let mut log = hosted.log.lock().await;
+                self.recall(hosted, &mut log, head).await?;
+                log.last.as_ref().expect("recalled").update.acknowledgement
+            }
+        };
+        Ok(level != Acknowledgement::Local)
+    }
+
+    /// Logs changes that git is about to make, and returns when all have them that must. A replica that hands in a push has them.
+    pub(super) async fn log_ahead(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        changes: &[(String, Option<Oid>, Option<Oid>)],
+        from: Option<NodeId>,
+    ) -> Result<(), RepositoryError> {
+        let link = {
+            let mut log = hosted.log.lock().await;
+            let head = self.own_head(&hosted.name)?;
+            self.recall(hosted, &mut log, head).await?;
+            let change = |(name, _, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
+                name: name.clone(),
+                old: log.refs.get(name).copied(),
+                new: *new,
+            };
+            let mut changes: Vec<RefChange> =
+                changes.iter().map(change).filter(|change| change.old != change.new).collect();
+            changes.sort_by(|one, other| one.name.cmp(&other.name));
+            if !changes.is_empty() {
+                let points_to = log.last.as_ref().expect("recalled").update.head.clone();
+                self.log_these(hosted, &mut log, changes, points_to).await?;
+            }
+            log.last.clone().expect("recalled")
+        };
+        self.wait_for_acknowledgement(&hosted.name, &link, from).await
+    }
+
+    async fn wait_for_acknowledgement(
+        self: &Arc<Self>,
+        name: &RepositoryName,
+        link: &Link,
+        from: Option<NodeId>,
+    ) -> Result<(), RepositoryError> {
+        let electorate = {
+            let roster = self.cluster.roster();
+            let others =
+                roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
+            let others = others.map(|entry| (entry.member.node(), entry.member.record.zone.clone()));
+            Electorate::of(&link.update, &self.cluster.profile.zone, others)
+        };
+        let patience = Duration::from_secs(self.settings.ack_timeout_s);
+        let deadline = Instant::now() + patience;
+        let mut silent = electorate.groups.clone();
+        // Who hands in a push has it, and follows the log only when that is done.
+        silent.retain(|_, nodes| !nodes.iter().any(|node| Some(*node) == from));
+        let asked =
+            electorate.groups.iter().flat_map(|(zone, nodes)| nodes.iter().map(move |node| (zone, *node)));
+        let mut asked: FuturesUnordered<_> = asked
+            .map(|(zone, node)| async move {
+                self.until_reached(node, name, link.position()).await;
+                zone
+            })
+            .collect();
+        while electorate.groups.len() - silent.len() < electorate.needed {
+            match timeout_at(deadline, asked.next()).await {
+                Ok(Some(zone)) => _ = silent.remove(zone),
+                Ok(None) | Err(_) => {
+                    return Err(RepositoryError::Unacknowledged {
+                        name: name.clone(),
+                        level: link.update.acknowledgement,
+                        silent: silent.into_keys().collect::<Vec<_>>().join(", "),
+                        patience,
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks a node until it has an update.
+    async fn until_reached(&self, node: NodeId, name: &RepositoryName, update: Position) {
+        loop {
+            let question = RepositoryQuestion::Reached(name.clone(), update);
+            match self.ask_repository(node, question, WAIT * 2).await {
+                Ok(RepositoryAnswer::Last(_)) => return,
+                // It is behind, or starts again.
+                _ => sleep(AGAIN).await,
+            }
+        }
+    }
+
+    /// Answers as soon as this node has an update.
+    pub(super) async fn reach(
+        &self,
+        name: &RepositoryName,
+        update: Position,
+    ) -> Result<BlobId, RepositoryError> {
+        self.repository_head(name)?;
+        let mut reached = self.hosted(name).reached.subscribe();
+        let there = timeout(WAIT, reached.wait_for(|reached| reached.has(update))).await;
+        match there {
+            Ok(Ok(_)) => Ok(update.id),
+            _ => Err(RepositoryError::Refused(format!("update {} has not arrived yet", update.sequence))),
+        }
+    }
+
+    /// Says who must have a push before it is done; the primary writes it down.
+    ///
+    /// # Errors
+    /// [`RepositoryError`].
+    pub(crate) async fn set_acknowledgement(
+        self: &Arc<Self>,
+        name: &RepositoryName,
+        level: Acknowledgement,
+    ) -> Result<(), RepositoryError> {
+        let head = self.repository_head(name)?;
+        if head.writer != self.node {
+            let question = RepositoryQuestion::Acknowledge(name.clone(), level);
+            let told = self.ask_repository(head.writer, question, HAND_OVER).await;
+            let missing = |why| RepositoryError::Missing {
+                name: name.clone(),
+                what: "the confirmation of the primary".to_owned(),
+                why,
+            };
+            return told.map(drop).map_err(missing);
+        }
+        let hosted = self.hosted(name);
+        let mut log = hosted.log.lock().await;
+        self.recall(&hosted, &mut log, head).await?;
+        let last = &log.last.as_ref().expect("recalled").update;
+        if last.acknowledgement == level {
+            return Ok(());
+        }
+        let (head, next) = (self.own_head(name)?, Next { acknowledgement: level, ..Next::after(last) });
+        self.append(&hosted, &mut log, Some(head), next).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn update(acknowledgement: Acknowledgement, zones: &[&str]) -> Update {
+        Update {
+            version: velo_git::UPDATE_VERSION,
+            cluster: [0; 32],
+            repository: "x".parse().expect("a name"),
+            epoch: 0,
+            sequence: 1,
+            earlier: Vec::new(),
+            written_ms: 0,
+            format: velo_git::ObjectFormat::Sha1,
+            zones: zones.iter().map(|zone| (*zone).to_owned()).collect(),
+            acknowledgement,
+            head: String::new(),
+            pack: None,
+            large: Vec::new(),
+            changes: Vec::new(),
+            snapshot: velo_object::Named { blob: BlobId::of(b""), size_bytes: 0 },
+        }
+    }
+
+    #[test]
+    fn who_must_have_a_push() {
+        use Acknowledgement::{Local, Quorum, Zone};
+        let members = |zones: &[&str]| {
+            let node = |(at, zone): (usize, &&str)| (NodeId::from_bytes([at as u8; 32]), (*zone).to_owned());
+            zones.iter().enumerate().map(node).collect::<Vec<_>>()
+        };
+        let needs = |level, keep: &[&str], others: &[&str]| {
+            let electorate = Electorate::of(&update(level, keep), "eu", members(others).into_iter());
+            (electorate.needed, electorate.groups.into_keys().collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(needs(Local, &[], &["eu", "us"]).0, 0);
+        assert_eq!(needs(Zone, &[], &["eu", "us"]), (1, "eu".to_owned()));
+        // With its own, the primary has 2 of 3, 3 of 4, and 1 of 1.
+        assert_eq!(needs(Quorum, &[], &["eu", "us", "us", "asia"]), (1, "asia us".to_owned()));
+        assert_eq!(needs(Quorum, &[], &["us", "asia", "africa"]).0, 2);
+        assert_eq!(needs(Quorum, &[], &["eu", "eu"]).0, 0);
+        assert_eq!(needs(Quorum, &["us"], &["us", "asia"]), (1, "us".to_owned()), "asia keeps no replica");
+    }
+
+    #[test]
+    fn what_has_long_been_passed_is_there() {
+        let id = |number: u64| BlobId::of(&number.to_le_bytes());
+        let reached = Reached { sequence: 20, ids: (12..=20).rev().map(id).collect() };
+        let at = |sequence| Position { sequence, id: id(sequence) };
+        assert!(reached.has(at(20)) && reached.has(at(12)) && reached.has(at(3)));
+        assert!(!reached.has(at(21)));
+        assert!(!reached.has(Position { id: id(99), ..at(19) }), "another one of that number");
+        assert!(!Reached::default().has(at(1)));
+    }
+}

@@ -1,0 +1,284 @@
+//! If etcd is configured, it decides who the primary of a repository is and what its newest update is. Each update replaces the previous one in a
+//! transaction, so a primary that was replaced while it was disconnected cannot write any more.
+//!
+//! Requests use the JSON gateway of etcd (`/v3/kv/txn` and others), where keys and values are Base64 and numbers are text. The gateway does not
+//! forward names of client certificates. If etcd has users, a certificate opens the connection and the password identifies the user.
+
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use reqwest::header::AUTHORIZATION;
+use reqwest::{Certificate, Client, Identity, StatusCode};
+use serde_json::{Value, json};
+use velo_git::RepositoryName;
+use velo_object::{BlobId, NodeId};
+
+use crate::lock;
+use crate::remote::{client, provide_tls, shown_in};
+
+/// How long one member of etcd may take.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// A node whose control plane has not been heard for so long counts as gone.
+const LEASE_S: u64 = 15;
+
+/// Why etcd was of no help.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error(
+    "etcd (`repositories.etcd`) does not answer: {0}; pushes fail until it does, because it decides which node is the primary"
+)]
+pub(crate) struct EtcdError(String);
+
+/// What etcd says of a repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) primary: NodeId,
+    /// The newest update.
+    pub(super) head: BlobId,
+}
+
+impl Entry {
+    fn encode(&self) -> String {
+        STANDARD.encode(format!("{} {}", self.primary.to_hex(), self.head.to_hex()))
+    }
+
+    fn decode(value: &Value) -> Option<Self> {
+        let text = String::from_utf8(STANDARD.decode(value.as_str()?).ok()?).ok()?;
+        let (primary, head) = text.split_once(' ')?;
+        Some(Self { primary: NodeId::from_hex(primary).ok()?, head: BlobId::from_hex(head).ok()? })
+    }
+}
+
+/// A cluster of etcd.
+pub(crate) struct Etcd {
+    urls: Vec<String>,
+    /// Why there is none: its files cannot be read.
+    client: Result<Client, EtcdError>,
+    /// Name and password.
+    user: Option<(String, String)>,
+    /// What etcd has given this node for them.
+    token: Mutex<Option<String>>,
+    /// Before every key.
+    prefix: String,
+    /// The member that answered last.
+    answers: AtomicUsize,
+}
+
+/// The client for an etcd with certificates of its own.
+fn client_for(config: &velo_config::Repositories) -> Result<Client, EtcdError> {
+    let (identity, authorities) = (&config.etcd_identity, &config.etcd_authorities);
+    if identity.as_os_str().is_empty() && authorities.as_os_str().is_empty() {
+        return Ok(client().clone());
+    }
+    provide_tls();
+    let wrong = |key: &str, path: &Path, error: &dyn std::fmt::Display| {
+        EtcdError(format!("`repositories.{key}`: {} cannot be used: {error}", path.display()))
+    };
+    let mut builder = Client::builder();
+    if !identity.as_os_str().is_empty() {
+        let wrong = |error: &dyn std::fmt::Display| wrong("etcd_identity", identity, error);
+        let pem = std::fs::read(identity).map_err(|error| wrong(&error))?;
+        builder = builder.identity(Identity::from_pem(&pem).map_err(|error| wrong(&error))?);
+    }
+    if !authorities.as_os_str().is_empty() {
+        let wrong = |error: &dyn std::fmt::Display| wrong("etcd_authorities", authorities, error);
+        let pem = std::fs::read(authorities).map_err(|error| wrong(&error))?;
+        let given = Certificate::from_pem_bundle(&pem).map_err(|error| wrong(&error))?;
+        if given.is_empty() {
+            return Err(wrong(&"it has no certificate"));
+        }
+        builder = builder.tls_certs_only(given);
+    }
+    builder.build().map_err(|error| EtcdError(error.to_string()))
+}
+
+/// What etcd says when the token that it gave has ended, or its users have changed since.
+fn is_stale(status: StatusCode, said: &str) -> bool {
+    status == StatusCode::UNAUTHORIZED
+        || ["invalid auth token", "user name is empty", "revision of auth store is old"]
+            .iter()
+            .any(|stale| said.contains(stale))
+}
+
+impl Etcd {
+    pub(super) fn new(config: &velo_config::Repositories, cluster: &[u8; 32]) -> Option<Self> {
+        let urls: Vec<String> = config.etcd.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
+        if urls.is_empty() {
+            return None;
+        }
+        let client = client_for(config);
+        if let Err(error) = &client {
+            tracing::error!("{error}");
+        }
+        let user =
+            (!config.etcd_user.is_empty()).then(|| (config.etcd_user.clone(), config.etcd_password.clone()));
+        let prefix = format!("velo/{}/", hex::encode(cluster));
+        Some(Self { urls, client, user, token: Mutex::default(), prefix, answers: AtomicUsize::new(0) })
+    }
+
+    /// One question to one member: the answer, or why there is none.
+    async fn post(
+        &self,
+        url: &str,
+        body: &Value,
+        token: Option<&str>,
+    ) -> Result<Value, (StatusCode, String)> {
+        let failed = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
+        let client = self.client.as_ref().map_err(|EtcdError(why)| failed(why.clone()))?;
+        let mut request = client.post(url).timeout(PATIENCE).body(body.to_string());
+        if let Some(token) = token {
+            request = request.header(AUTHORIZATION, token);
+        }
+        let answer = async {
+            let answer = request.send().await?;
+            let status = answer.status();
+            Ok::<_, reqwest::Error>((status, answer.bytes().await?))
+        };
+        match answer.await {
+            Ok((status, text)) if status.is_success() => serde_json::from_slice(&text)
+                .map_err(|error| failed(format!("{url} answers something else: {error}"))),
+            Ok((status, text)) => {
+                let said = String::from_utf8_lossy(&text).chars().take(300).collect::<String>();
+                Err((status, format!("{url}: {status}: {}", said.trim())))
+            }
+            Err(error) => Err(failed(error.to_string())),
+        }
+    }
+
+    /// What etcd gives for the user's password; none where it has no users.
+    async fn log_in(&self, url: &str) -> Result<Option<String>, (StatusCode, String)> {
+        let Some((name, password)) = &self.user else { return Ok(None) };
+        if let Some(token) = lock(&self.token).clone() {
+            return Ok(Some(token));
+        }
+        let body = json!({ "name": name, "password": password });
+        match self.post(&format!("{url}/v3/auth/authenticate"), &body, None).await {
+            Ok(given) => {
+                let token = given["token"].as_str().map(str::to_owned);
+                lock(&self.token).clone_from(&token);
+                Ok(token)
+            }
+            Err((_, why)) if why.contains("authentication is not enabled") => Ok(None),
+            Err((status, why)) => {
+                Err((status, format!("{why}; see `repositories.etcd_user` and `etcd_password`")))
+            }
+        }
+    }
+
+    async fn call(&self, path: &str, body: &Value) -> Result<Value, EtcdError> {
+        let (first, mut why) = (self.answers.load(Ordering::Relaxed), String::new());
+        for at in (0..self.urls.len()).map(|turn| (first + turn) % self.urls.len()) {
+            let url = &self.urls[at];
+            // A token may have ended: then there is a second try with a new one.
+            for last in [false, true] {
+                let token = match self.log_in(url).await {
+                    Ok(token) => token,
+                    Err((_, refused)) => {
+                        why = refused;
+                        break;
+                    }
+                };
+                match self.post(&format!("{url}/v3/{path}"), body, token.as_deref()).await {
+                    Ok(answer) => {
+                        self.answers.store(at, Ordering::Relaxed);
+                        return Ok(answer);
+                    }
+                    Err((status, said)) => {
+                        let again = !last && token.is_some() && is_stale(status, &said);
+                        why = said;
+                        if !again {
+                            break;
+                        }
+                        *lock(&self.token) = None;
+                    }
+                }
+            }
+        }
+        Err(EtcdError(shown_in(&why)))
+    }
+
+    fn key(&self, name: &RepositoryName) -> String {
+        STANDARD.encode(format!("{}repositories/{name}", self.prefix))
+    }
+
+    fn node_key(&self, node: &NodeId) -> String {
+        STANDARD.encode(format!("{}nodes/{}", self.prefix, node.to_hex()))
+    }
+
+    /// What stands there.
+    pub(super) async fn read(&self, name: &RepositoryName) -> Result<Option<Entry>, EtcdError> {
+        let found = self.call("kv/range", &json!({ "key": self.key(name) })).await?;
+        Ok(Entry::decode(&found["kvs"][0]["value"]))
+    }
+
+    /// Puts an entry in the place of another; what stands there, if that is neither of them. `absent` is a node that must not be alive.
+    pub(super) async fn change(
+        &self,
+        name: &RepositoryName,
+        from: Option<Entry>,
+        to: Entry,
+        absent: Option<&NodeId>,
+    ) -> Result<Result<(), Option<Entry>>, EtcdError> {
+        let key = self.key(name);
+        let before = match from {
+            Some(from) => json!({ "key": key, "target": "VALUE", "value": from.encode() }),
+            None => json!({ "key": key, "target": "VERSION", "version": "0" }),
+        };
+        let absent =
+            absent.map(|node| json!({ "key": self.node_key(node), "target": "VERSION", "version": "0" }));
+        let body = json!({
+            "compare": std::iter::once(before).chain(absent).collect::<Vec<_>>(),
+            "success": [{ "requestPut": { "key": key, "value": to.encode() } }],
+            "failure": [{ "requestRange": { "key": key } }],
+        });
+        let done = self.call("kv/txn", &body).await?;
+        if done["succeeded"] == true {
+            return Ok(Ok(()));
+        }
+        let found = Entry::decode(&done["responses"][0]["response_range"]["kvs"][0]["value"]);
+        // An answer that was lost: it is done.
+        Ok(if found == Some(to) { Ok(()) } else { Err(found) })
+    }
+
+    /// The log of a repository has ended.
+    pub(super) async fn forget(&self, name: &RepositoryName) -> Result<(), EtcdError> {
+        self.call("kv/deleterange", &json!({ "key": self.key(name) })).await.map(drop)
+    }
+
+    /// Says that a node is alive, for as long as this runs.
+    pub(super) async fn stay_alive(&self, node: NodeId) {
+        let mut lease: Option<String> = None;
+        loop {
+            if let Some(id) = &lease {
+                let kept = self.call("lease/keepalive", &json!({ "ID": id })).await;
+                // One that has ended has no time left.
+                if kept.is_ok_and(|kept| kept["result"]["TTL"].is_null()) {
+                    lease = None;
+                }
+            }
+            if lease.is_none() {
+                match self.begin_lease(&node).await {
+                    Ok(id) => lease = Some(id),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot get the etcd lease that marks this node as alive")
+                    }
+                }
+            }
+            tokio::time::sleep(Duration::from_secs(LEASE_S) / 4).await;
+        }
+    }
+
+    async fn begin_lease(&self, node: &NodeId) -> Result<String, EtcdError> {
+        let granted = self.call("lease/grant", &json!({ "TTL": LEASE_S.to_string() })).await?;
+        let id = granted["ID"].as_str().ok_or_else(|| EtcdError("it granted no lease".to_owned()))?;
+        let put = json!({ "key": self.node_key(node), "value": "", "lease": id });
+        self.call("kv/put", &put).await?;
+        Ok(id.to_owned())
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

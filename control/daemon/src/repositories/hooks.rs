@@ -1,0 +1,70 @@
+//! Installs the hooks of the repositories on this node, and replaces those of another version or location.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use velo_git::{Git, GitError, HookNode, install_hook, remove_hook};
+
+use super::{Hosted, Repositories, blocking};
+use crate::lock;
+
+/// Version 0.1.0 let everybody on this host read a replica, even if the repository was private where it came from.
+fn close(replica: &Path) -> Result<(), GitError> {
+    let closed = || {
+        let mode = std::fs::metadata(replica)?.permissions().mode();
+        std::fs::set_permissions(replica, Permissions::from_mode(mode & 0o7750))
+    };
+    closed().map_err(|source| GitError::Io { path: replica.to_owned(), source })
+}
+
+impl Repositories {
+    /// What hooks need to know of this node.
+    pub(super) fn hook_command(&self) -> HookNode {
+        let own = std::env::current_exe().unwrap_or_default();
+        // After an update the running program has lost its name; the new one has it.
+        let own = PathBuf::from(own.to_string_lossy().trim_end_matches(" (deleted)"));
+        let program = if own.is_file() { own } else { "velo".into() };
+        let data_dir = std::path::absolute(self.cluster.files.data_dir());
+        HookNode { program, data_dir: data_dir.unwrap_or_else(|_| self.cluster.files.data_dir().to_owned()) }
+    }
+
+    /// Makes sure that a repository tells this node of its changes: after an update of Velo, after its folder or the node's has moved, and after somebody has
+    /// changed its configuration. Costs little where all is as it should be.
+    pub(super) async fn renew_hooks(&self, hosted: &Hosted) {
+        let Ok(path) = std::fs::canonicalize(hosted.git.dir()) else { return };
+        let is_replica = !hosted.git.dir().is_symlink();
+        let (git, node, name) = (Git::new(path), self.hook_command(), hosted.name.clone());
+        let renewed = blocking(move || {
+            if is_replica && !git.dir().join("velo").exists() {
+                close(git.dir())?;
+            }
+            install_hook(&git, &node, &name).map(|changed| (changed, git))
+        });
+        let renewed = match renewed.await {
+            // Removed meanwhile: its hooks were taken away before they were installed here.
+            Ok((_, git)) if self.repository_head(&hosted.name).is_err() => {
+                let (data_dir, name) = (self.hook_command().data_dir, hosted.name.clone());
+                blocking(move || remove_hook(&git, &data_dir, &name)).await.map(|()| false)
+            }
+            done => done.map(|(changed, _)| changed),
+        };
+        let failures = {
+            let mut intents = lock(&hosted.intents);
+            intents.hook_failures = if renewed.is_ok() { 0 } else { intents.hook_failures + 1 };
+            intents.hook_failures
+        };
+        match renewed {
+            Ok(true) => tracing::info!(repository = %hosted.name, "installed the hooks of a repository"),
+            // The first time, `velo repo add` may be about to do it with the rights of its user.
+            Err(error) if failures == 2 => {
+                let remedy = format!(
+                    "`velo repo verify {}` updates the hooks with the permissions of the user who runs it",
+                    hosted.name
+                );
+                tracing::warn!(repository = %hosted.name, %error, remedy, "the hooks of a repository are old, and this node may not change them");
+            }
+            _ => {}
+        }
+    }
+}

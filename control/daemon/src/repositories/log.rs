@@ -1,0 +1,235 @@
+//! Reads and writes the entries of a log: signed statements that are stored as blobs.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_git::{
+    EARLIER, LargeFile, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update, UpdateError,
+};
+use velo_object::{BlobId, Named, NodeId};
+use velo_proto::signed::{Signed, Statement};
+use velo_socket::Priority;
+
+use super::{Hosted, Repositories, RepositoryError, blob, blocking};
+use crate::transfers::origin;
+
+/// Why an entry is refused whose signer is not in the table of members.
+pub(super) const UNKNOWN_SIGNER: &str = "it is signed by a node that is not known as a member";
+
+/// The largest update or snapshot: more than a million refs.
+const MAX_BYTES: u64 = 128 << 20;
+/// How long the nodes that should have something are given before others are looked for.
+const NAMED_FIRST: Duration = Duration::from_secs(2);
+/// How soon it is known that something has come: a push waits for it.
+const SOON: Duration = Duration::from_millis(10);
+/// How long nothing may come before it is given up for now.
+const SILENCE: Duration = Duration::from_secs(20);
+/// Nodes that are asked besides the primary.
+const MOST_SOURCES: usize = 8;
+
+/// A log, as far as a repository on this node has it.
+#[derive(Debug, Default)]
+pub(super) struct Log {
+    /// The last update that is in the repository; none: nothing is there yet.
+    pub(super) last: Option<Link>,
+    /// What refs are after it.
+    pub(super) refs: Refs,
+    /// The first update with its newest snapshot, and who wrote it.
+    pub(super) since: u64,
+    pub(super) since_by: Option<NodeId>,
+}
+
+impl Log {
+    pub(super) fn position(&self) -> Option<Position> {
+        self.last.as_ref().map(Link::position)
+    }
+
+    /// What the next update names as those before it.
+    pub(super) fn earlier(&self) -> Vec<BlobId> {
+        let last = self.last.iter();
+        last.flat_map(|last| std::iter::once(last.id).chain(last.update.earlier.iter().copied()))
+            .take(EARLIER)
+            .collect()
+    }
+
+    /// All that replicas have, each once.
+    pub(super) fn tips(&self) -> Vec<Oid> {
+        let mut tips: Vec<Oid> = self.refs.values().copied().collect();
+        tips.sort();
+        tips.dedup();
+        tips
+    }
+
+    /// Goes on by one update.
+    pub(super) fn advance(&mut self, link: Link) {
+        link.update.apply(&mut self.refs);
+        if self.last.as_ref().is_none_or(|last| last.update.snapshot != link.update.snapshot) {
+            (self.since, self.since_by) = (link.update.sequence, Some(link.signer));
+        }
+        self.last = Some(link);
+    }
+}
+
+impl Repositories {
+    /// Signs an entry and puts it into the store; its id.
+    pub(super) async fn write_entry<T: Statement>(&self, entry: &T) -> Result<Named, RepositoryError> {
+        let signed = self.cluster.identity.load().signer.sign(entry);
+        let bytes = postcard::to_stdvec(&signed).expect("plain data");
+        let ingested = self.velod.ingest_bytes(BlobId::of(&bytes), bytes).await?;
+        Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })
+    }
+
+    async fn read_entry<T: Statement>(
+        &self,
+        name: &RepositoryName,
+        id: BlobId,
+    ) -> Result<(NodeId, T), RepositoryError> {
+        let refused = |source| RepositoryError::Update { name: name.clone(), id, source };
+        let bytes = origin::read(&self.velod, id, MAX_BYTES).await?;
+        let Ok((signed, [])) = postcard::take_from_bytes::<Signed>(&bytes) else {
+            return Err(refused(UpdateError::Garbled));
+        };
+        let entry =
+            signed.open::<T>().map_err(|_| refused(UpdateError::Shape("its signature is invalid")))?;
+        if !self.cluster.was_member(&signed.signer) {
+            return Err(refused(UpdateError::Shape(UNKNOWN_SIGNER)));
+        }
+        crate::lock(&self.signers).insert(signed.signer);
+        Ok((signed.signer, entry))
+    }
+
+    /// An update that is in the store.
+    pub(super) async fn read_update(
+        &self,
+        name: &RepositoryName,
+        id: BlobId,
+    ) -> Result<Link, RepositoryError> {
+        let (signer, update) = self.read_entry::<Update>(name, id).await?;
+        update.check().map_err(|source| RepositoryError::Update { name: name.clone(), id, source })?;
+        Ok(Link { id, signer, update })
+    }
+
+    /// A snapshot that is in the store.
+    pub(super) async fn read_snapshot(
+        &self,
+        name: &RepositoryName,
+        id: BlobId,
+    ) -> Result<Snapshot, RepositoryError> {
+        let (_, snapshot) = self.read_entry::<Snapshot>(name, id).await?;
+        let own = snapshot.cluster == self.cluster.id && snapshot.repository == *name;
+        let checked = snapshot.check().and_then(|()| {
+            own.then_some(())
+                .ok_or(UpdateError::Shape("the snapshot belongs to another repository or cluster"))
+        });
+        checked.map_err(|source| RepositoryError::Update { name: name.clone(), id, source })?;
+        Ok(snapshot)
+    }
+
+    /// Who should have what the primary of a repository has written: itself, and the nodes of this zone that follow it, too.
+    pub(super) fn log_sources(&self, primary: NodeId) -> Vec<NodeId> {
+        let zone = &self.cluster.profile.zone;
+        let roster = self.cluster.roster();
+        let near =
+            roster.iter().filter(|entry| entry.member.record.zone == *zone && self.cluster.takes_part(entry));
+        let near = near.map(|entry| entry.member.node()).filter(|node| *node != primary).take(MOST_SOURCES);
+        std::iter::once(primary).chain(near).filter(|node| *node != self.node).collect()
+    }
+
+    /// Brings blobs into the store.
+    pub(super) async fn fetch_blobs(
+        self: &Arc<Self>,
+        name: &RepositoryName,
+        what: &str,
+        blobs: &[(BlobId, Option<u64>)],
+        from: &[NodeId],
+    ) -> Result<(), RepositoryError> {
+        let missing =
+            |why: String| RepositoryError::Missing { name: name.clone(), what: what.to_owned(), why };
+        let stats = self.velod.stat(blobs.iter().map(|(id, _)| *id).collect()).await?;
+        let lacking =
+            blobs.iter().zip(stats).filter(|(_, stat)| !stat.as_ref().is_some_and(|stat| stat.complete));
+        let (roots, sizes): (Vec<_>, Vec<_>) = lacking.map(|((id, size), _)| (blob(*id), *size)).unzip();
+        if roots.is_empty() {
+            return Ok(());
+        }
+        let job = self.velod.pull(roots, sizes, false, from.to_vec(), Priority::Interactive).await?;
+        let mut progress = self.transfers.follow(job, SOON).await?;
+        let mut fed = false;
+        while progress.goes_on().await.map_err(|ended| missing(ended.to_string()))? {
+            if progress.idle() > NAMED_FIRST && !fed {
+                fed = true;
+                let this = Arc::clone(self);
+                tokio::spawn(async move { this.transfers.feed_job(job).await });
+            }
+            if progress.idle() > SILENCE {
+                progress.cancel().await;
+                return Err(missing("no reachable member serves it".to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings what an update or a snapshot names.
+    pub(super) async fn fetch_content(
+        self: &Arc<Self>,
+        name: &RepositoryName,
+        what: &str,
+        content: impl Iterator<Item = Named>,
+        from: &[NodeId],
+    ) -> Result<(), RepositoryError> {
+        let blobs: Vec<(BlobId, Option<u64>)> =
+            content.map(|named| (named.blob, Some(named.size_bytes))).collect();
+        self.fetch_blobs(name, what, &blobs, from).await
+    }
+
+    /// Puts content of Git LFS, which is in the store, beside the objects of a repository.
+    pub(super) async fn put_large(
+        &self,
+        hosted: &Hosted,
+        large: &[LargeFile],
+    ) -> Result<(), RepositoryError> {
+        for LargeFile { oid, content } in large.iter().copied() {
+            let ((file, offset_bytes), git) = (self.open_blob(content.blob).await?, hosted.git.clone());
+            blocking(move || git.take_large_file(oid, &file, offset_bytes, content.size_bytes)).await?;
+        }
+        Ok(())
+    }
+
+    /// Opens a blob that is in the store: the file, and where in it the blob begins.
+    pub(super) async fn open_blob(&self, id: BlobId) -> Result<(std::fs::File, u64), RepositoryError> {
+        let (file, offset_bytes, ..): (OwnedFd, u64, u64, bool) = self.velod.open(id, false).await?;
+        Ok((file.into(), offset_bytes))
+    }
+
+    /// Reads the log of a repository back from its last update to its newest snapshot, to know what its refs were.
+    pub(super) async fn load_log(
+        self: &Arc<Self>,
+        hosted: &Hosted,
+        last: BlobId,
+        from: &[NodeId],
+    ) -> Result<Log, RepositoryError> {
+        let name = &hosted.name;
+        self.fetch_blobs(name, "the last update", &[(last, None)], from).await?;
+        let mut links = vec![self.read_update(name, last).await?];
+        let named = links[0].update.snapshot;
+        self.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], from).await?;
+        let snapshot = self.read_snapshot(name, named.blob).await?;
+        loop {
+            let oldest = links.last().expect("not empty");
+            if oldest.update.sequence <= snapshot.sequence + 1 {
+                break;
+            }
+            let most = usize::try_from(oldest.update.sequence - snapshot.sequence - 1).unwrap_or(EARLIER);
+            let earlier: Vec<BlobId> = oldest.update.earlier.iter().take(most).copied().collect();
+            let wanted: Vec<(BlobId, Option<u64>)> = earlier.iter().map(|id| (*id, None)).collect();
+            self.fetch_blobs(name, "a part of the log", &wanted, from).await?;
+            for id in earlier {
+                links.push(self.read_update(name, id).await?);
+            }
+        }
+        let mut log = Log { refs: snapshot.refs(), ..Log::default() };
+        links.into_iter().rev().for_each(|link| log.advance(link));
+        Ok(log)
+    }
+}

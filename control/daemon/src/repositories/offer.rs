@@ -1,0 +1,288 @@
+//! Changes that another node sends to the primary: forwarded pushes, and refs that it keeps as conflicts.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use velo_git::{
+    CONFLICTS, Link, Oid, Quarantine, RefChange, Refs, RepositoryName, Update, is_reserved, symbolic_refs,
+};
+use velo_object::{BlobId, NodeId};
+use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
+
+use super::log::Log;
+use super::takeover::HAND_OVER;
+use super::transaction::Key;
+use super::{Head, Hosted, Repositories, RepositoryError, blocking};
+use crate::peers::CALL_TIMEOUT;
+use crate::{lock, now_ms};
+
+/// Names that only nodes write.
+pub(super) const OWN: &str = "refs/velo/";
+/// How long the primary may take for a push: its packs have to come there.
+const PUSH: Duration = Duration::from_secs(600);
+
+/// Keeps this replica from following the log while git holds refs for a push that the primary is asked to take.
+struct Hold<'a> {
+    hosted: &'a Hosted,
+    key: Key,
+    git_goes_on: bool,
+}
+
+impl<'a> Hold<'a> {
+    fn new(hosted: &'a Hosted, key: Key, most: Duration) -> Self {
+        lock(&hosted.intents).held.insert(key, Instant::now() + most);
+        Self { hosted, key, git_goes_on: false }
+    }
+
+    /// Git goes on, and says when it is done.
+    fn leave_to_git(mut self, most: Duration) {
+        lock(&self.hosted.intents).held.insert(self.key, Instant::now() + most);
+        self.git_goes_on = true;
+    }
+}
+
+impl Drop for Hold<'_> {
+    /// The push is refused, or whoever made it has gone.
+    fn drop(&mut self) {
+        if !self.git_goes_on {
+            lock(&self.hosted.intents).held.remove(&self.key);
+        }
+    }
+}
+
+/// A change that this node makes for another one. However it ends, its refs are compared with the log then.
+struct Begun<'a> {
+    hosted: &'a Hosted,
+    key: Key,
+}
+
+impl<'a> Begun<'a> {
+    fn new(
+        hosted: &'a Hosted,
+        id: BlobId,
+        changes: &[(String, Option<Oid>, Option<Oid>)],
+    ) -> Result<Self, RepositoryError> {
+        let mut intents = lock(&hosted.intents);
+        if intents.is_closed() {
+            return Err(RepositoryError::Moving(hosted.name.clone()));
+        }
+        Ok(Self { hosted, key: intents.begin_own(id, changes.to_vec()) })
+    }
+}
+
+impl Drop for Begun<'_> {
+    fn drop(&mut self) {
+        lock(&self.hosted.intents).settle(&self.key);
+    }
+}
+
+/// Changes of symbolic refs as changes of their targets. Git tells of both where it knows that a ref is symbolic; nodes of version 0.1.0 have ordinary ones.
+fn through_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> {
+    let targets: HashMap<String, String> = symbolic_refs(refs).collect();
+    let changed: HashSet<String> = changes.iter().map(|change| change.name.clone()).collect();
+    changes.retain(|change| !targets.get(&change.name).is_some_and(|target| changed.contains(target)));
+    for change in changes.iter_mut().filter(|change| change.new.is_some()) {
+        if let Some(target) = targets.get(&change.name) {
+            change.name.clone_from(target);
+        }
+    }
+    changes.sort_by(|one, other| one.name.cmp(&other.name));
+    changes.dedup_by(|one, other| one.name == other.name);
+    changes
+}
+
+impl Repositories {
+    /// An update as the primary could write it next, signed by this node; its id.
+    async fn write_offer(
+        &self,
+        hosted: &Hosted,
+        log: &Log,
+        head: Head,
+        changes: Vec<RefChange>,
+    ) -> Result<BlobId, RepositoryError> {
+        let last = log.last.as_ref().ok_or_else(|| RepositoryError::NotHere(hosted.name.clone()))?;
+        let (pack, large) = self.pack_changes(hosted, log, &changes).await?;
+        let (sequence, earlier) = (last.update.sequence + 1, log.earlier());
+        let update = Update {
+            epoch: head.epoch,
+            sequence,
+            earlier,
+            written_ms: now_ms(),
+            pack,
+            large,
+            changes,
+            ..last.update.clone()
+        };
+        Ok(self.write_entry(&update).await?.blob)
+    }
+
+    /// Hands a push to the primary, before git makes it here. When this returns, the log has it, and this node knows.
+    pub(super) async fn forward_push(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        head: Head,
+        key: Key,
+        changes: &[(String, Option<Oid>, Option<Oid>)],
+    ) -> Result<(), RepositoryError> {
+        let name = &hosted.name;
+        let offer = {
+            let mut log = hosted.log.lock().await;
+            self.recall(hosted, &mut log, head).await?;
+            let change = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
+                name: name.clone(),
+                old: *old,
+                new: *new,
+            };
+            let mut changes: Vec<RefChange> =
+                changes.iter().map(change).filter(|change| change.old != change.new).collect();
+            changes.sort_by(|one, other| one.name.cmp(&other.name));
+            self.write_offer(hosted, &log, head, through_symbolic(&log.refs, changes)).await?
+        };
+        let question = RepositoryQuestion::Push(name.clone(), offer);
+        let hold = Hold::new(hosted, key, PUSH);
+        let taken = self.ask_repository(head.writer, question, PUSH).await;
+        let refused = |why| {
+            RepositoryError::Refused(format!(
+                "{}, the primary of `{name}`, did not accept the push: {why}",
+                self.node_called(&head.writer)
+            ))
+        };
+        let RepositoryAnswer::Last(last) = taken.map_err(refused)? else {
+            return Err(refused("it sent an unexpected answer".to_owned()));
+        };
+        // Else this node would take back what git is about to do.
+        self.wait_for_name(name, last, head.writer).await?;
+        // Git tells soon what came of it; if it is killed, it never does.
+        hold.leave_to_git(CALL_TIMEOUT);
+        Ok(())
+    }
+
+    /// Offers the primary what is kept here and is in no log.
+    pub(super) async fn offer_conflicts(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+    ) -> Result<(), RepositoryError> {
+        let head = self.repository_head(&hosted.name)?;
+        let own = format!("{CONFLICTS}{}/", self.node.short());
+        let offer = {
+            let log = hosted.log.lock().await;
+            let git = hosted.git.clone();
+            let here: Refs = blocking(move || git.refs(None)).await?;
+            let kept: Refs = here.into_iter().filter(|(name, _)| name.starts_with(&own)).collect();
+            let known = log.refs.iter().filter(|(name, _)| name.starts_with(&own));
+            let known: Refs = known.map(|(name, oid)| (name.clone(), *oid)).collect();
+            let mut changes = RefChange::between(&known, &kept);
+            changes.retain(|change| change.new.is_some());
+            if changes.is_empty() {
+                return Ok(());
+            }
+            self.write_offer(hosted, &log, head, changes).await?
+        };
+        let kept = self
+            .ask_repository(head.writer, RepositoryQuestion::Keep(hosted.name.clone(), offer), HAND_OVER)
+            .await;
+        let missing = |why| RepositoryError::Missing {
+            name: hosted.name.clone(),
+            what: "the primary's confirmation that it keeps a conflict".to_owned(),
+            why,
+        };
+        kept.map(drop).map_err(missing)
+    }
+
+    /// Takes what another node hands in: a push, or conflicts under names of its own. The last update then.
+    pub(super) async fn take_offer(
+        self: &Arc<Self>,
+        from: NodeId,
+        name: &RepositoryName,
+        id: BlobId,
+        conflicts: bool,
+    ) -> Result<BlobId, RepositoryError> {
+        let (head, hosted) = (self.repository_head(name)?, self.hosted(name));
+        if head.writer != self.node {
+            return Err(RepositoryError::Elsewhere {
+                name: name.clone(),
+                primary: self.node_called(&head.writer),
+            });
+        }
+        if lock(&hosted.intents).is_closed() {
+            return Err(RepositoryError::Moving(name.clone()));
+        }
+        self.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
+        let Link { signer, update, .. } = self.read_update(name, id).await?;
+        if signer != from || update.cluster != self.cluster.id || update.repository != *name {
+            return Err(RepositoryError::Refused(format!(
+                "update {id} was not written by node {}",
+                from.short()
+            )));
+        }
+        let own = format!("{CONFLICTS}{}/", from.short());
+        let may = |change: &&RefChange| match conflicts {
+            true => change.name.starts_with(&own) && change.new.is_some(),
+            false => !is_reserved(&change.name),
+        };
+        if let Some(change) = update.changes.iter().find(|change| !may(change)) {
+            return Err(RepositoryError::Refused(format!(
+                "node {} may not write `{}`",
+                from.short(),
+                change.name
+            )));
+        }
+        self.fetch_content(name, "a pack", update.content(), &[from]).await?;
+        self.put_large(&hosted, &update.large).await?;
+        let pack = match update.pack {
+            Some(pack) => {
+                let (file, offset_bytes) = self.open_blob(pack.blob).await?;
+                Some((file, offset_bytes, pack.size_bytes))
+            }
+            None => None,
+        };
+        let ahead = !conflicts && self.logs_ahead(&hosted).await?;
+        let mut changes = {
+            let mut log = hosted.log.lock().await;
+            self.recall(&hosted, &mut log, head).await?;
+            through_symbolic(&log.refs, update.changes)
+        };
+        let git = hosted.git.clone();
+        let taken = blocking(move || {
+            let quarantine = Quarantine::new(&git)?;
+            if let Some((file, offset_bytes, size_bytes)) = &pack {
+                quarantine.take(file, *offset_bytes, *size_bytes)?;
+            }
+            quarantine.check(&changes.iter().filter_map(|change| change.new).collect::<Vec<_>>())?;
+            if conflicts {
+                let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
+                let here = git.refs(Some(&names))?;
+                changes.iter_mut().for_each(|change| change.old = here.get(&change.name).copied());
+                changes.retain(|change| change.old != change.new);
+            }
+            let kept = quarantine.admit()?;
+            if ahead {
+                git.try_change(&changes)?;
+            }
+            Ok((kept, changes))
+        });
+        let (kept, changes) = taken.await?;
+        let told: Vec<_> =
+            changes.iter().map(|change| (change.name.clone(), change.old, change.new)).collect();
+        // From here on a handover waits for this change.
+        let begun = Begun::new(&hosted, id, &told)?;
+        self.own_head(name)?;
+        if ahead {
+            self.log_ahead(&hosted, &told, Some(from)).await?;
+        }
+        let git = hosted.git.clone();
+        let changed = blocking(move || git.change(&changes)).await;
+        drop(kept);
+        // What was logged for nothing is taken back there.
+        drop(begun);
+        self.news.notify_one();
+        changed?;
+        if conflicts {
+            tracing::warn!(repository = %name, node = %from.short(), "diverging changes are kept as conflicts");
+        }
+        self.log_changes(&hosted, false).await?;
+        Ok(self.repository_head(name)?.id)
+    }
+}

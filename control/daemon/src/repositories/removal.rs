@@ -1,0 +1,202 @@
+//! Removes repositories, and parts of logs that no node needs any more.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use velo_git::{GitError, RepositoryName, remove_hook};
+use velo_object::{BlobId, NodeId};
+use velo_proto::refs::Change;
+
+use super::log::Log;
+use super::service::STANDINGS;
+use super::{Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
+use crate::lock;
+
+/// The book's table of logs that this node wrote until another became the primary: the repository and the last update → nothing.
+const FORMER: &str = "repositories-written";
+
+fn former_key(name: &RepositoryName, last: &BlobId) -> Vec<u8> {
+    [name.as_str().as_bytes(), &[0], last.as_bytes()].concat()
+}
+
+impl Repositories {
+    /// Ends a log. The repository stays where it is on the primary; replicas are deleted.
+    ///
+    /// # Errors
+    /// [`RepositoryError`].
+    pub(crate) async fn remove_repository(
+        self: &Arc<Self>,
+        name: &RepositoryName,
+    ) -> Result<(), RepositoryError> {
+        self.repository_head(name)?;
+        // What is left there would keep the name from being used again.
+        if let Some(etcd) = &self.etcd {
+            etcd.forget(name).await?;
+        }
+        self.names.change_ref(Change { name: ref_name(name), id: None, expect: None }).await?;
+        if let Some(etcd) = &self.etcd {
+            etcd.forget(name).await?;
+        }
+        self.news.notify_one();
+        Ok(())
+    }
+
+    /// Who ended the log of a repository; none where it goes on, or nobody has heard of it.
+    fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
+        let refs = self.names.refs();
+        let held = refs.get(&ref_name(name))?;
+        held.current.id().is_none().then(|| held.current.writer())
+    }
+
+    pub(super) fn give_up_removed(self: &Arc<Self>) {
+        let Ok(no_additions) = Arc::clone(&self.additions).try_write_owned().map(Arc::new) else { return };
+        let gone: Vec<(NodeId, Arc<Hosted>)> = {
+            let mut here = lock(&self.here);
+            let idle = |hosted: &Hosted| !lock(&hosted.shown).busy;
+            let gone = here.iter().filter(|(_, hosted)| idle(hosted));
+            let gone: Vec<_> =
+                gone.filter_map(|(name, _)| Some((self.removed_by(name)?, name.clone()))).collect();
+            gone.into_iter().filter_map(|(writer, name)| Some((writer, here.remove(&name)?))).collect()
+        };
+        for (writer, hosted) in gone {
+            let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
+            tokio::spawn(async move {
+                let _no_additions = no_additions;
+                if let Err(error) = this.clear_away(writer, &hosted).await {
+                    tracing::warn!(repository = %hosted.name, %error, "cannot clean up a removed repository");
+                }
+            });
+        }
+    }
+
+    /// What its owner has elsewhere, and the primary's, stays and loses its hook. So does what may have a push that is nowhere else; a replica that only
+    /// followed goes.
+    async fn clear_away(self: &Arc<Self>, primary: NodeId, hosted: &Hosted) -> Result<(), RepositoryError> {
+        let mut log = hosted.log.lock().await;
+        if log.last.is_none()
+            && let Ok(Some(last)) = self.standing(&hosted.name).await
+            && let Ok(known) = self.load_log(hosted, last, &[]).await
+        {
+            *log = known;
+        }
+        let followed = log.last.as_ref().is_some_and(|last| last.signer != self.node);
+        let (git, own) = (hosted.git.clone(), primary == self.node || !followed);
+        let (known, name, data_dir) = (log.refs.clone(), hosted.name.clone(), self.hook_command().data_dir);
+        let done = blocking(move || {
+            let path = git.dir();
+            let gone = |done: std::io::Result<()>| match done {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    Err(GitError::Io { path: path.to_owned(), source: error })
+                }
+                _ => Ok(()),
+            };
+            let elsewhere = path.is_symlink();
+            // Anything that the log does not have was written here.
+            let own = own || !elsewhere && path.is_dir() && git.refs(None)? != known;
+            if !own && !elsewhere {
+                return gone(std::fs::remove_dir_all(path));
+            }
+            let removed = if path.is_dir() { remove_hook(&git, &data_dir, &name) } else { Ok(()) };
+            if elsewhere {
+                gone(std::fs::remove_file(path))?;
+            }
+            removed
+        });
+        if let Some(last) = &log.last {
+            self.release_log(&hosted.name, last.id, &HashSet::new()).await;
+        }
+        *log = Log::default();
+        self.velod.book_put(STANDINGS, hosted.name.as_str().as_bytes(), None).await?;
+        done.await
+    }
+
+    /// Lets what came before the newest snapshot become cache, as soon as all members are past it. Who comes later begins with the snapshot.
+    pub(super) async fn release_old(self: &Arc<Self>, hosted: &Hosted) -> Result<(), RepositoryError> {
+        let (since, snapshot) = {
+            let log = hosted.log.lock().await;
+            let Some(last) = &log.last else { return Ok(()) };
+            (log.since, last.update.snapshot.blob)
+        };
+        if lock(&hosted.shown).released >= since {
+            return Ok(());
+        }
+        let copies = self.repository_status(&hosted.name).await?.copies;
+        if copies.iter().any(|(_, copy)| copy.as_ref().map_or(true, |copy| copy.sequence < since)) {
+            return Ok(());
+        }
+        let snapshot = self.read_snapshot(&hosted.name, snapshot).await?;
+        if let Some(last) = snapshot.last {
+            // Packs that have not changed are in both.
+            let kept = snapshot.content().map(|content| content.blob).collect();
+            self.release_log(&hosted.name, last, &kept).await;
+        }
+        lock(&hosted.shown).released = since;
+        Ok(())
+    }
+
+    /// This node was the primary, and wrote this last: it keeps all of that until the new one has a snapshot of its own.
+    pub(super) async fn remember_former(
+        &self,
+        name: &RepositoryName,
+        last: BlobId,
+    ) -> Result<(), RepositoryError> {
+        Ok(self.velod.book_put(FORMER, &former_key(name, &last), Some(Vec::new())).await?)
+    }
+
+    /// Lets what this node had kept as a former primary become cache, as soon as a later snapshot has it all.
+    pub(super) async fn release_former(self: &Arc<Self>, hosted: &Hosted) -> Result<(), RepositoryError> {
+        let name = &hosted.name;
+        let newest = {
+            let log = hosted.log.lock().await;
+            let Some(last) = &log.last else { return Ok(()) };
+            last.update.snapshot.blob
+        };
+        let prefix = former_key(name, &newest)[..name.as_str().len() + 1].to_vec();
+        for (key, _) in self.velod.book_scan(FORMER).await? {
+            let id = key.strip_prefix(prefix.as_slice()).and_then(|id| id.try_into().ok());
+            let Some(last) = id.map(BlobId::from_bytes) else { continue };
+            let own = self.read_update(name, last).await;
+            if own.as_ref().is_ok_and(|own| own.update.snapshot.blob == newest) {
+                continue;
+            }
+            let kept = match self.read_snapshot(name, newest).await {
+                Ok(snapshot) if self.own_head(name).is_ok() => {
+                    snapshot.content().map(|content| content.blob).collect()
+                }
+                _ => HashSet::new(),
+            };
+            self.release_log(name, last, &kept).await;
+            self.velod.book_put(FORMER, &key, None).await?;
+            tracing::info!(repository = %name, "content that this node kept as the former primary can now be evicted");
+        }
+        Ok(())
+    }
+
+    /// Lets a log's blobs become cache, but for those that are `kept`: from this update back to where somebody has done so before.
+    async fn release_log(self: &Arc<Self>, name: &RepositoryName, last: BlobId, kept: &HashSet<BlobId>) {
+        let mut next = Some(last);
+        let mut snapshot = None;
+        while let Some(id) = next {
+            let stat = self.velod.stat(vec![id]).await.unwrap_or_default();
+            if !stat.iter().flatten().any(|stat| stat.complete && stat.pinned) {
+                break;
+            }
+            let Ok(link) = self.read_update(name, id).await else { break };
+            let mut free = vec![id];
+            // Not content of Git LFS: a user or another repository may have pinned the same file.
+            free.extend(link.update.pack.map(|pack| pack.blob));
+            if snapshot != Some(link.update.snapshot.blob) {
+                let named = link.update.snapshot.blob;
+                snapshot = Some(named);
+                free.push(named);
+                let files = self.read_snapshot(name, named).await;
+                free.extend(files.iter().flat_map(|snapshot| &snapshot.files).map(|file| file.content.blob));
+            }
+            for id in free.into_iter().filter(|id| !kept.contains(id)) {
+                // What stays pinned after all costs room, and nothing else.
+                let _ = self.velod.pin(blob(id), false).await;
+            }
+            next = link.before().map(|before| before.id);
+        }
+    }
+}

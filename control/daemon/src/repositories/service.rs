@@ -1,0 +1,261 @@
+//! Coordinates the repositories of this node: reads the names of all logs, and publishes, follows or removes each repository.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use velo_git::{CONFLICTS, RepositoryName};
+use velo_object::BlobId;
+use velo_proto::backoff::Backoff;
+use velo_proto::refs::REPOSITORIES;
+
+use super::acknowledgement::Reached;
+use super::log::Log;
+use super::{Head, Hosted, Repositories, RepositoryError, blocking};
+use crate::lock;
+
+/// The book's table of how far replicas are.
+pub(super) const STANDINGS: &str = "repositories";
+/// How often all is looked at, though nobody says that something has changed.
+const LOOK: Duration = Duration::from_secs(1);
+/// How often all refs are compared with the log, for changes that no hook told of.
+const SCAN: Duration = Duration::from_secs(30);
+/// The first and the longest pause after something went wrong.
+const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+
+/// How far a repository on this node is, in the book.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Standing {
+    /// The last update that it has.
+    last: BlobId,
+}
+
+impl Hosted {
+    /// Shows how far the repository is.
+    pub(super) fn show(&self, log: &Log) {
+        let Some(last) = &log.last else { return };
+        self.reached.send_replace(Reached::of(log));
+        let mut shown = lock(&self.shown);
+        (shown.sequence, shown.newest) = (last.update.sequence, last.update.sequence);
+        shown.acknowledgement = Some(last.update.acknowledgement);
+        let from = log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
+        shown.conflicts = from.map(|(name, _)| name.clone()).collect();
+    }
+}
+
+impl Repositories {
+    pub(super) async fn standing(&self, name: &RepositoryName) -> Result<Option<BlobId>, RepositoryError> {
+        let value = self.velod.book_get(STANDINGS, name.as_str().as_bytes()).await?;
+        Ok(value
+            .and_then(|value| postcard::from_bytes::<Standing>(&value).ok())
+            .map(|standing| standing.last))
+    }
+
+    /// Keeps how far a repository is, and shows it.
+    pub(super) async fn remember_standing(&self, hosted: &Hosted, log: &Log) -> Result<(), RepositoryError> {
+        let Some(last) = &log.last else { return Ok(()) };
+        let value = postcard::to_stdvec(&Standing { last: last.id }).expect("plain data");
+        self.velod.book_put(STANDINGS, hosted.name.as_str().as_bytes(), Some(value)).await?;
+        hosted.show(log);
+        Ok(())
+    }
+
+    /// What was here before this control plane began, also of logs that have ended since.
+    pub(super) async fn recall_hosted(self: &Arc<Self>) -> Result<(), RepositoryError> {
+        for (name, _) in self.velod.book_scan(STANDINGS).await? {
+            let Ok(name) = String::from_utf8_lossy(&name).parse() else { continue };
+            let hosted = self.hosted(&name);
+            // Its status is asked for before there is anything to do. All else is known when the log has been read.
+            if let Ok(Some(last)) = self.standing(&name).await
+                && let Ok(last) = self.read_update(&name, last).await
+            {
+                let mut shown = lock(&hosted.shown);
+                (shown.sequence, shown.newest) = (last.update.sequence, last.update.sequence);
+            }
+        }
+        self.recall_intents().await?;
+        self.recall_soundness().await
+    }
+
+    /// Sees to repositories for as long as the node runs.
+    pub(crate) async fn repositories_loop(self: Arc<Self>) {
+        while let Err(error) = self.recall_hosted().await {
+            tracing::debug!(%error, "the repositories of this node are not known yet");
+            tokio::time::sleep(LOOK).await;
+        }
+        velo_git::remove_unfinished(&self.cluster.files.repositories_dir());
+        if let Err(error) = std::fs::create_dir_all(self.cluster.files.repositories_dir()) {
+            tracing::warn!(%error, "there is no folder for repositories");
+        }
+        if self.etcd.is_some() {
+            let this = Arc::clone(&self);
+            tokio::spawn(async move {
+                if let Some(etcd) = &this.etcd {
+                    etcd.stay_alive(this.node).await;
+                }
+            });
+        }
+        loop {
+            for (name, head) in self.repository_heads() {
+                let hosted = self.hosted(&name);
+                self.look_after_primary(&hosted, head);
+                if self.is_due(&hosted, head) {
+                    let this = Arc::clone(&self);
+                    tokio::spawn(async move { this.work_on(hosted, head).await });
+                }
+            }
+            self.give_up_removed();
+            tokio::select! {
+                () = tokio::time::sleep(LOOK) => {}
+                () = self.news.notified() => {}
+            }
+        }
+    }
+
+    pub(super) fn repository_heads(&self) -> Vec<(RepositoryName, Head)> {
+        let refs = self.names.refs();
+        let held = refs.beginning_with(REPOSITORIES).filter_map(|held| {
+            let name = held.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
+            Some((name, Head::of(&held.current)?))
+        });
+        held.collect()
+    }
+
+    /// Whether there is something to do; whoever hears yes does it.
+    fn is_due(&self, hosted: &Hosted, head: Head) -> bool {
+        let primary = head.writer == self.node;
+        let (told, held) = {
+            let intents = lock(&hosted.intents);
+            let told = !intents.committed().is_empty() || primary && intents.is_abandoned();
+            // While another node takes over, nothing is added to the log.
+            (told, intents.is_held() || primary && intents.is_closed())
+        };
+        let mut shown = lock(&hosted.shown);
+        let now = Instant::now();
+        let behind = !primary && shown.seen != Some(head.id);
+        if behind {
+            shown.behind_since.get_or_insert(now);
+        }
+        let scan = shown.scanned.is_none_or(|at| at.elapsed() >= SCAN);
+        let waits = held || shown.busy || shown.again.is_some_and(|again| now < again);
+        let due = (behind || told || scan) && !waits;
+        shown.busy |= due;
+        due
+    }
+
+    async fn work_on(self: Arc<Self>, hosted: Arc<Hosted>, head: Head) {
+        let scan = lock(&hosted.shown).scanned.is_none_or(|at| at.elapsed() >= SCAN);
+        let done = if head.writer == self.node {
+            self.serve_primary(&hosted, scan).await
+        } else {
+            self.serve_replica(&hosted, scan).await
+        };
+        // Else another node became the primary meanwhile, or this one did: all is to be looked at again.
+        let same_primary = self.repository_head(&hosted.name).is_ok_and(|now| now.writer == head.writer);
+        let mut shown = lock(&hosted.shown);
+        shown.busy = false;
+        match done {
+            Ok(()) => {
+                (shown.problem, shown.failing_since) = (None, None);
+                (shown.again, shown.pauses) = (None, None);
+                (shown.seen, shown.behind_since) = (Some(head.id), None);
+                if scan && same_primary {
+                    shown.scanned = Some(Instant::now());
+                }
+            }
+            Err(error) => {
+                shown.failing_since.get_or_insert_with(Instant::now);
+                let text = error.to_string();
+                if shown.problem.as_ref() != Some(&text) {
+                    tracing::warn!(repository = %hosted.name, error = text, "cannot synchronise a repository; retrying");
+                }
+                shown.problem = Some(text);
+                let pauses = shown.pauses.get_or_insert(Backoff::new(PAUSES[0], PAUSES[1]));
+                let pause = pauses.pause();
+                shown.again = Some(Instant::now() + pause);
+            }
+        }
+        drop(shown);
+        self.news.notify_one();
+    }
+
+    async fn serve_primary(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        scan: bool,
+    ) -> Result<(), RepositoryError> {
+        if !hosted.git.dir().is_dir() {
+            return Err(RepositoryError::NotHere(hosted.name.clone()));
+        }
+        let finished = self.finish_intents(hosted).await?;
+        self.log_changes(hosted, scan || finished).await?;
+        if scan {
+            self.renew_hooks(hosted).await;
+            self.release_old(hosted).await?;
+            self.release_former(hosted).await?;
+            let git = hosted.git.clone();
+            let removed = blocking(move || git.renew_index().map(|_| git.unlock_abandoned())).await?;
+            if removed > 0 {
+                tracing::info!(repository = %hosted.name, removed, "removed locks that killed processes had left");
+            }
+        }
+        Ok(())
+    }
+
+    async fn serve_replica(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        scan: bool,
+    ) -> Result<(), RepositoryError> {
+        let new = !hosted.git.dir().exists();
+        if new && !self.is_wanted_here(hosted, scan).await? {
+            return Ok(());
+        }
+        // A primary that hears of another one follows it only if etcd says the same.
+        let own = !new && self.was_primary(hosted).await;
+        if own || !new && scan {
+            match self.reclaim(hosted).await {
+                Ok(true) => return Ok(()),
+                Err(error) if own => return Err(error),
+                _ => {}
+            }
+        }
+        let kept = self.follow_log(hosted, scan).await?;
+        // It may have waited for a takeover of this node.
+        if self.repository_head(&hosted.name)?.writer == self.node {
+            return Ok(());
+        }
+        if new {
+            tokio::spawn(Arc::clone(self).check_behind(Arc::clone(hosted)));
+        }
+        if scan || kept {
+            self.offer_conflicts(hosted).await?;
+        }
+        if scan {
+            self.renew_hooks(hosted).await;
+            self.release_former(hosted).await?;
+            let git = hosted.git.clone();
+            blocking(move || git.tidy().and_then(|()| git.renew_index())).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether this node wrote the last update that it has.
+    async fn was_primary(&self, hosted: &Hosted) -> bool {
+        hosted.log.lock().await.last.as_ref().is_some_and(|last| last.signer == self.node)
+    }
+
+    /// Whether this node's zone keeps replicas. Only its newest update says so, which is not fetched for every push where the answer was no.
+    async fn is_wanted_here(self: &Arc<Self>, hosted: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
+        if lock(&hosted.shown).elsewhere && !scan {
+            return Ok(false);
+        }
+        let head = self.repository_head(&hosted.name)?;
+        let from = self.log_sources(head.writer);
+        self.fetch_blobs(&hosted.name, "the newest update", &[(head.id, None)], &from).await?;
+        let zones = self.read_update(&hosted.name, head.id).await?.update.zones;
+        let wanted = zones.is_empty() || zones.contains(&self.cluster.profile.zone);
+        lock(&hosted.shown).elsewhere = !wanted;
+        Ok(wanted)
+    }
+}

@@ -1,0 +1,153 @@
+//! Complete copies of a repository in the store, for nodes that have nothing yet.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use velo_git::{
+    FileBlob, LargeFile, LargeOid, ObjectFile, ObjectFormat, Oid, Position, Refs, RepositoryName, Snapshot,
+    StoredFile,
+};
+use velo_object::Named;
+
+use super::log::Log;
+use super::primary::Next;
+use super::{Hosted, Repositories, RepositoryError, blob, blocking};
+
+/// Files that go into the store at once.
+const AT_ONCE: usize = 8;
+
+impl Repositories {
+    /// Writes an update that names a new snapshot.
+    pub(super) async fn renew_snapshot(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        log: &mut Log,
+    ) -> Result<(), RepositoryError> {
+        let head = self.own_head(&hosted.name)?;
+        let last = log.last.clone().expect("recalled");
+        let known = self.read_snapshot(&hosted.name, last.update.snapshot.blob).await.ok();
+        let (format, points_to) = (last.update.format, &last.update.head);
+        let snapshot = self
+            .write_snapshot(hosted, Some(last.position()), format, points_to, &log.refs, known.as_ref())
+            .await?;
+        self.append(hosted, log, Some(head), Next { snapshot, ..Next::after(&last.update) }).await
+    }
+
+    /// Puts the whole repository into the store, but for files that are there from the snapshot before.
+    pub(super) async fn write_snapshot(
+        &self,
+        hosted: &Hosted,
+        last: Option<Position>,
+        format: ObjectFormat,
+        head: &str,
+        refs: &Refs,
+        known: Option<&Snapshot>,
+    ) -> Result<Named, RepositoryError> {
+        let (git, tips) = (hosted.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
+        let found =
+            move || Ok((git.object_files(&tips.into_iter().collect::<Vec<_>>())?, git.large_files()?));
+        let (found, large) = blocking(found).await?;
+        // A pack's name is the hash of its content.
+        let named = known.map(|known| known.files.as_slice()).unwrap_or_default();
+        let packs: HashMap<&str, Named> =
+            named.iter().map(|file| (file.path.as_str(), file.content)).collect();
+        // Side by side: the small ones are there before the large pack is, and the disk flushes several at once.
+        let files = futures_util::stream::iter(found).map(|file| self.keep_file(file, &packs));
+        let files: Vec<FileBlob> = files.buffered(AT_ONCE).try_collect().await?;
+        let large = self.snapshot_large(hosted, large, known).await?;
+        let snapshot = Snapshot {
+            version: velo_git::SNAPSHOT_VERSION,
+            cluster: self.cluster.id,
+            repository: hosted.name.clone(),
+            sequence: last.map_or(0, |last| last.sequence),
+            last: last.map(|last| last.id),
+            format,
+            head: head.to_owned(),
+            refs: refs.clone().into_iter().collect(),
+            files,
+            large,
+        };
+        snapshot.check().map_err(|error| {
+            RepositoryError::Refused(format!("`{}` cannot be replicated: {error}", hosted.name))
+        })?;
+        let entry = self.write_entry(&snapshot).await?;
+        self.velod.pin(blob(entry.blob), true).await?;
+        Ok(entry)
+    }
+
+    /// Puts a file of Git's into the store, and keeps it there.
+    async fn keep_file(
+        &self,
+        file: ObjectFile,
+        known: &HashMap<&str, Named>,
+    ) -> Result<FileBlob, RepositoryError> {
+        let same = known
+            .get(file.path.as_str())
+            .filter(|known| known.size_bytes == file.size_bytes && file.path.starts_with("pack/"));
+        let content = match self.still_there(same).await? {
+            Some(content) => content,
+            None => {
+                let ingested = self.velod.adopt(file.size_bytes, file.file.into()).await?;
+                Named { blob: ingested.blob, size_bytes: ingested.size_bytes }
+            }
+        };
+        self.velod.pin(blob(content.blob), true).await?;
+        Ok(FileBlob { path: file.path, content })
+    }
+
+    /// What the snapshot before names, if it is in this store: a new primary may never have had the former one's files.
+    async fn still_there(&self, known: Option<&Named>) -> Result<Option<Named>, RepositoryError> {
+        let Some(known) = known else { return Ok(None) };
+        let stats = self.velod.stat(vec![known.blob]).await?;
+        Ok(stats.iter().flatten().any(|stat| stat.complete).then_some(*known))
+    }
+
+    async fn snapshot_large(
+        &self,
+        hosted: &Hosted,
+        there: Vec<LargeOid>,
+        known: Option<&Snapshot>,
+    ) -> Result<Vec<LargeFile>, RepositoryError> {
+        let named = known.map(|known| known.large.as_slice()).unwrap_or_default();
+        let named: HashMap<LargeOid, Named> = named.iter().map(|large| (large.oid, large.content)).collect();
+        let mut all = Vec::with_capacity(there.len());
+        for oid in there {
+            if let Some(content) = self.still_there(named.get(&oid)).await? {
+                all.push(LargeFile { oid, content });
+                continue;
+            }
+            let git = hosted.git.clone();
+            let found = blocking(move || git.large_file(oid)).await?;
+            all.extend(self.take_in_large(&hosted.name, found.into_iter().collect()).await?);
+        }
+        for large in &all {
+            self.velod.pin(blob(large.content.blob), true).await?;
+        }
+        Ok(all)
+    }
+
+    /// Puts content of Git LFS into the store. What is damaged is left out: no replica would take it.
+    pub(super) async fn take_in_large(
+        &self,
+        name: &RepositoryName,
+        found: Vec<StoredFile>,
+    ) -> Result<Vec<LargeFile>, RepositoryError> {
+        let mut large = Vec::with_capacity(found.len());
+        for stored in found {
+            let (stored, whole) = blocking(move || {
+                let whole = stored.is_whole().unwrap_or(false);
+                Ok((stored, whole))
+            })
+            .await?;
+            if !whole {
+                tracing::error!(repository = %name, oid = %stored.oid, "a file of Git LFS is damaged and is not replicated: push it again (`git lfs push --object-id`)");
+                continue;
+            }
+            let ingested = self.velod.adopt(stored.size_bytes, stored.file.into()).await?;
+            let content = Named { blob: ingested.blob, size_bytes: ingested.size_bytes };
+            large.push(LargeFile { oid: stored.oid, content });
+        }
+        Ok(large)
+    }
+}

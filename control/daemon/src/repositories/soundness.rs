@@ -1,0 +1,201 @@
+//! Checks the repositories of this node. `git fsck` reads every object of a first copy, and refs that disappear without a push are not deleted on
+//! replicas.
+//!
+//! A copy that has not passed `git fsck` does not become the primary. The result is stored, so that it survives a restart.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_git::{GitError, RefChange, Refs, RepositoryName, is_reserved};
+
+use super::{Hosted, Repositories, RepositoryError, blocking};
+use crate::lock;
+use velo_api::Severity;
+
+/// The book's table of copies that have not passed `git fsck`: the repository → what is wrong; empty where git has not looked yet.
+const UNSOUND: &str = "repositories-unsound";
+/// A new replica is left alone for so long before all its objects are checked.
+const SETTLED: Duration = Duration::from_secs(10);
+/// Git may be killed, or may stumble over packs that are replaced while it looks. What it finds twice is damage.
+const AGAIN: Duration = Duration::from_secs(1);
+/// What does not go well for this long is shown in the status of the node. Most of it mends itself sooner.
+const LASTING: Duration = Duration::from_secs(10);
+/// Nobody deletes so many refs at once without a push.
+const MANY: usize = 10;
+
+/// Whether so many refs of all are more likely lost than deleted. Programs that do not run Git's hooks delete single ones without telling.
+fn is_loss(gone: usize, all: usize) -> bool {
+    gone == all || gone >= MANY || gone > 1 && gone * 4 >= all
+}
+
+/// Takes deletions out of changes that no push has `told` of, if many refs are gone: a damaged `packed-refs` looks the same as a repository without them.
+/// How many refs are missing, of how many.
+pub(super) fn keep_lost(
+    known: &Refs,
+    told: &BTreeSet<String>,
+    changes: &mut Vec<RefChange>,
+) -> Option<(usize, usize)> {
+    let all = known.keys().filter(|name| !is_reserved(name)).count();
+    let lost = |change: &RefChange| change.new.is_none() && !told.contains(&change.name);
+    let gone = changes.iter().filter(|change| lost(change) && !is_reserved(&change.name)).count();
+    if gone == 0 || !is_loss(gone, all) {
+        return None;
+    }
+    changes.retain(|change| !lost(change));
+    Some((gone, all))
+}
+
+impl Hosted {
+    fn show_soundness(&self, found: Option<&str>) {
+        let mut shown = lock(&self.shown);
+        shown.unchecked = found.is_some_and(str::is_empty);
+        shown.damage = found.filter(|found| !found.is_empty()).map(str::to_owned);
+    }
+}
+
+impl Repositories {
+    /// Remembers that git has not looked at a copy yet (an empty text), what it has found, or that all is well.
+    pub(super) async fn note_soundness(
+        &self,
+        hosted: &Hosted,
+        found: Option<&str>,
+    ) -> Result<(), RepositoryError> {
+        let value = found.map(|found| found.as_bytes().to_vec());
+        self.velod.book_put(UNSOUND, hosted.name.as_str().as_bytes(), value).await?;
+        hosted.show_soundness(found);
+        Ok(())
+    }
+
+    /// What was known before this control plane began.
+    pub(super) async fn recall_soundness(self: &Arc<Self>) -> Result<(), RepositoryError> {
+        for (name, found) in self.velod.book_scan(UNSOUND).await? {
+            let Ok(name) = String::from_utf8_lossy(&name).parse::<RepositoryName>() else { continue };
+            let hosted = self.hosted(&name);
+            let found = String::from_utf8_lossy(&found).into_owned();
+            hosted.show_soundness(Some(&found));
+            if found.is_empty() {
+                tokio::spawn(Arc::clone(self).check_behind(hosted));
+            }
+        }
+        Ok(())
+    }
+
+    /// A new replica serves at once, because its packs are what the primary signed; every object is checked meanwhile.
+    pub(super) async fn check_behind(self: Arc<Self>, hosted: Arc<Hosted>) {
+        // Others may be getting their first copy, from here as well.
+        tokio::time::sleep(SETTLED).await;
+        if !hosted.git.dir().is_dir() {
+            return;
+        }
+        if let Err(error) = self.make_sure_it_is_sound(&hosted).await {
+            tracing::error!(repository = %hosted.name, %error, "a replica is damaged or cannot be checked");
+        }
+    }
+
+    /// Has git look at every object, and remembers what it finds.
+    pub(super) async fn check_objects(&self, hosted: &Hosted) -> Result<Option<String>, RepositoryError> {
+        let mut found = None;
+        for turn in 0..2 {
+            let git = hosted.git.clone();
+            found = match blocking(move || git.check()).await {
+                Ok(()) => None,
+                Err(RepositoryError::Git(GitError::Refused { said, .. })) => Some(said),
+                Err(error) => return Err(error),
+            };
+            if found.is_none() {
+                break;
+            }
+            if turn == 0 {
+                tokio::time::sleep(AGAIN).await;
+            }
+        }
+        self.note_soundness(hosted, found.as_deref()).await?;
+        Ok(found)
+    }
+
+    /// Refuses a copy that git has found damaged. One that it has not looked at yet is checked now.
+    pub(super) async fn make_sure_it_is_sound(&self, hosted: &Hosted) -> Result<(), RepositoryError> {
+        let (damage, unchecked) = {
+            let shown = lock(&hosted.shown);
+            (shown.damage.clone(), shown.unchecked)
+        };
+        let damage = if unchecked { self.check_objects(hosted).await? } else { damage };
+        let Some(damage) = damage else { return Ok(()) };
+        Err(RepositoryError::Refused(format!(
+            "the copy of `{name}` on this node is damaged and does not become the primary ({damage}): repair it and run `velo repo verify {name}` here, or delete {path} to have it copied again",
+            name = hosted.name,
+            path = hosted.git.dir().display(),
+        )))
+    }
+
+    /// What is wrong with the repositories of this node, in sentences that say what to do.
+    pub(crate) fn repository_problems(&self) -> Vec<(Severity, String)> {
+        let mut found = Vec::new();
+        for (name, head) in self.repository_heads() {
+            let Some(hosted) = lock(&self.here).get(&name).cloned() else { continue };
+            let (path, primary) = (hosted.git.dir(), head.writer == self.node);
+            if primary && !path.is_dir() {
+                let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
+                found.push((
+                    Severity::Error,
+                    format!(
+                        "the repository `{name}`, whose primary is this node, is gone from {}: restore it (check that its disk is mounted), or run `velo repo promote --force {name}` on a node that has a replica; the replicas keep what they have",
+                        target.display()
+                    ),
+                ));
+                continue;
+            }
+            let shown = lock(&hosted.shown);
+            if let Some((gone, all)) = shown.lost.filter(|_| primary) {
+                found.push((
+                    Severity::Error,
+                    format!(
+                        "{gone} of {all} refs of the repository `{name}` have disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
+                        path.display()
+                    ),
+                ));
+            }
+            let lasts = shown.failing_since.is_some_and(|since| since.elapsed() >= LASTING);
+            if let Some(damage) = &shown.damage {
+                let text = format!(
+                    "the repository `{name}` is damaged on this node ({damage}): repair it, then run `velo repo verify {name}`"
+                );
+                found.push((Severity::Error, text));
+            } else if let Some(problem) = shown.problem.as_ref().filter(|_| lasts) {
+                let severity = if primary { Severity::Error } else { Severity::Warning };
+                found.push((severity, format!("the repository `{name}`: {problem}")));
+            }
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_git::Oid;
+
+    use super::*;
+
+    #[test]
+    fn many_refs_go_only_with_a_push() {
+        let refs = |names: std::ops::Range<usize>| -> Refs {
+            names.map(|name| (format!("refs/heads/{name}"), Oid::Sha1([1; 20]))).collect()
+        };
+        let left = |known: usize, gone: usize, told: usize| {
+            let (known, now) = (refs(0..known), refs(gone..known));
+            let told = refs(0..told).into_keys().collect();
+            let mut changes = RefChange::between(&known, &now);
+            (keep_lost(&known, &told, &mut changes), changes.len())
+        };
+        assert_eq!(left(1, 1, 0), (Some((1, 1)), 0));
+        assert_eq!(left(1, 1, 1), (None, 1), "a push deleted it");
+        assert_eq!(left(2, 1, 0), (None, 1));
+        assert_eq!(left(3, 2, 0), (Some((2, 3)), 0));
+        assert_eq!(left(8, 4, 0), (Some((4, 8)), 0), "those in packed-refs; the others are files");
+        assert_eq!(left(100, 9, 0), (None, 9));
+        assert_eq!(left(100, 10, 0), (Some((10, 100)), 0));
+        assert_eq!(left(100, 100, 60), (Some((40, 100)), 60), "what a push deleted is logged all the same");
+        assert_eq!(left(5, 0, 0), (None, 0));
+    }
+}

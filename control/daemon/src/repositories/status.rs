@@ -1,0 +1,133 @@
+//! The status of repositories: where they are, how up to date each node is, and whether they are sound.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use velo_git::{CONFLICTS, Oid, RefChange, RepositoryName};
+use velo_object::NodeId;
+use velo_proto::questions::{Copy, RepositoryAnswer, RepositoryQuestion};
+
+use super::{Repositories, RepositoryError, blocking};
+use crate::lock;
+use crate::peers::CALL_TIMEOUT;
+
+/// Nodes that are asked at once how far they are.
+const AT_ONCE: usize = 16;
+/// Conflicts that are named.
+const MOST_CONFLICTS: usize = 100;
+
+/// Who has a repository.
+pub(crate) struct Whereabouts {
+    pub(crate) primary: NodeId,
+    /// The primary first; or why a node said nothing.
+    pub(crate) copies: Vec<(NodeId, Result<Copy, String>)>,
+}
+
+impl Repositories {
+    /// How far this node is with a repository; none where it has none.
+    pub(super) fn repository_copy(&self, name: &RepositoryName) -> Option<Copy> {
+        let hosted = lock(&self.here).get(name).cloned()?;
+        let shown = lock(&hosted.shown);
+        if !hosted.git.dir().is_dir() && shown.problem.is_none() {
+            return None;
+        }
+        // A damaged copy has no update whole. Whoever looks for the next primary passes it over, also on nodes of version 0.1.0.
+        let sequence = if shown.damage.is_some() { 0 } else { shown.sequence };
+        let lost = || {
+            let (gone, all) = shown.lost?;
+            Some(format!("{gone} of {all} refs have disappeared here without a push; the replicas keep them"))
+        };
+        Some(Copy {
+            sequence,
+            behind_updates: shown.newest.saturating_sub(sequence),
+            behind_ms: shown
+                .behind_since
+                .map_or(0, |since| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)),
+            acknowledgement: shown.acknowledgement.unwrap_or_default(),
+            problem: shown.damage.clone().or_else(lost).or_else(|| shown.problem.clone()),
+            conflicts: shown.conflicts.iter().take(MOST_CONFLICTS).cloned().collect(),
+        })
+    }
+
+    /// All repositories, as far as this node knows them.
+    pub(crate) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
+        let heads = self.repository_heads().into_iter();
+        heads.map(|(name, head)| (name.clone(), head.writer, self.repository_copy(&name))).collect()
+    }
+
+    /// Where a repository is, and how far each node is with it.
+    ///
+    /// # Errors
+    /// [`RepositoryError::Absent`].
+    pub(crate) async fn repository_status(
+        self: &Arc<Self>,
+        name: &RepositoryName,
+    ) -> Result<Whereabouts, RepositoryError> {
+        let primary = self.repository_head(name)?.writer;
+        let others = self.cluster.reachable();
+        let asked = others.into_iter().map(|node| async move {
+            let copy = self.ask_repository(node, RepositoryQuestion::Copy(name.clone()), CALL_TIMEOUT).await;
+            match copy {
+                Ok(RepositoryAnswer::Copy(copy)) => Some((node, Ok(copy?))),
+                Ok(_) => None,
+                Err(why) => Some((node, Err(why))),
+            }
+        });
+        let asked: Vec<_> = stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
+        let own = self.repository_copy(name).map(|copy| (self.node, Ok(copy)));
+        let mut copies: Vec<_> = own.into_iter().chain(asked.into_iter().flatten()).collect();
+        copies.sort_by_key(|(node, _)| (*node != primary, *node));
+        Ok(Whereabouts { primary, copies })
+    }
+
+    /// Keeps an index of all objects of the repository on this node; how many there are.
+    ///
+    /// # Errors
+    /// [`RepositoryError`].
+    pub(crate) async fn index_repository(&self, name: &RepositoryName) -> Result<u64, RepositoryError> {
+        self.repository_head(name)?;
+        let git = self.hosted(name).git.clone();
+        if !git.dir().is_dir() {
+            return Err(RepositoryError::NotHere(name.clone()));
+        }
+        blocking(move || git.index()).await
+    }
+
+    /// Compares all refs of the repository on this node with the log, and has git check every object. What is wrong, in words.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] where it could not be looked at.
+    pub(crate) async fn verify_repository(
+        self: &Arc<Self>,
+        name: &RepositoryName,
+    ) -> Result<Vec<String>, RepositoryError> {
+        let head = self.repository_head(name)?;
+        let hosted = self.hosted(name);
+        if !hosted.git.dir().is_dir() {
+            return Err(RepositoryError::NotHere(name.clone()));
+        }
+        if head.writer == self.node {
+            self.log_changes(&hosted, true).await?;
+        }
+        let mut log = hosted.log.lock().await;
+        self.recall(&hosted, &mut log, head).await?;
+        // What somebody changes just now is not wrong.
+        let mut changing = lock(&hosted.intents).pending();
+        let (git, known, own) =
+            (hosted.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
+        let differing = blocking(move || Ok(RefChange::between(&known, &git.refs(None)?))).await?;
+        drop(log);
+        changing.extend(lock(&hosted.intents).pending());
+        let value = |oid: Option<Oid>| oid.map_or("gone".to_owned(), |oid| oid.to_string());
+        let differing = differing
+            .into_iter()
+            .filter(|change| !change.name.starts_with(&own) && !changing.contains(&change.name));
+        let mut wrong: Vec<String> = differing
+            .map(|change| {
+                format!("{} is {} here, and {} in the log", change.name, value(change.new), value(change.old))
+            })
+            .collect();
+        wrong.extend(self.check_objects(&hosted).await?);
+        Ok(wrong)
+    }
+}

@@ -1,0 +1,253 @@
+//! What a member writes that wants to do harm: refused by name, and nothing changes.
+
+mod takeovers;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use velo_git::{Acknowledgement, Oid, RefChange, Update};
+use velo_object::{BlobId, Named};
+use velo_proto::refs::Change;
+
+use super::etcd::Entry;
+use super::etcd::tests::Server as Etcd;
+use super::{Manner, RepositoryError, blob, ref_name};
+use crate::lock;
+use crate::services::Services;
+use crate::tests::{Node, cluster, cluster_of, until};
+
+fn git(dir: &Path, arguments: &[&str]) -> String {
+    let mut command = Command::new("git");
+    for who in ["AUTHOR", "COMMITTER"] {
+        command.env(format!("GIT_{who}_NAME"), "A").env(format!("GIT_{who}_EMAIL"), "a@b");
+    }
+    let output = command.arg("-C").arg(dir).args(arguments).output().expect("git is installed");
+    assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("UTF-8").trim().to_owned()
+}
+
+fn commit(repository: &Path, message: &str) -> Oid {
+    let tree = git(repository, &["write-tree"]);
+    let commit = git(repository, &["commit-tree", "-m", message, &tree]);
+    // Past the hook: there is no program `velo` here that it could ask.
+    git(repository, &["-c", "core.hooksPath=/dev/null", "update-ref", "refs/heads/main", &commit]);
+    commit.parse().expect("a commit")
+}
+
+/// What one node has, the other could fetch; these have no wires between them.
+fn share(from: &Node, to: &Node) {
+    let blobs: Vec<Vec<u8>> = lock(&from.velod.state).blobs.values().cloned().collect();
+    blobs.iter().for_each(|content| _ = lock(&to.velod.state).store(content));
+}
+
+struct Pair {
+    nodes: Vec<Node>,
+    origin: PathBuf,
+    copy: PathBuf,
+}
+
+/// A primary with one commit, and a replica that has it.
+async fn pair() -> Pair {
+    pair_of(cluster(2, None).await.0).await
+}
+
+async fn pair_of(nodes: Vec<Node>) -> Pair {
+    let name = "x".parse().expect("a name");
+    let (origin, copy) = (
+        nodes[0].services.repositories.repository_path(&name),
+        nodes[1].services.repositories.repository_path(&name),
+    );
+    std::fs::create_dir_all(&origin).expect("a folder");
+    git(&origin, &["init", "-q", "--bare", "-b", "main", "."]);
+    commit(&origin, "one");
+    nodes[0]
+        .services
+        .repositories
+        .add_repository(&name, Vec::new(), Acknowledgement::Local)
+        .await
+        .expect("added");
+    let pair = Pair { nodes, origin, copy };
+    pair.follow().await.expect("followed");
+    assert_eq!(git(&pair.origin, &["for-each-ref"]), git(&pair.copy, &["for-each-ref"]));
+    pair
+}
+
+impl Pair {
+    async fn follow(&self) -> Result<bool, RepositoryError> {
+        self.follow_from(0, 1).await
+    }
+
+    /// One follows what the other has logged.
+    async fn follow_from(&self, primary: usize, replica: usize) -> Result<bool, RepositoryError> {
+        let name = "x".parse().expect("a name");
+        let [one, other] = [primary, replica].map(|at| &self.nodes[at].services);
+        until("the replica hears of the update", || {
+            one.repositories.repository_head(&name).expect("there").id
+                == other.repositories.repository_head(&name).map_or(BlobId::of(b""), |head| head.id)
+        })
+        .await;
+        share(&self.nodes[primary], &self.nodes[replica]);
+        other.repositories.follow_log(&other.repositories.hosted(&name), false).await
+    }
+
+    /// The primary logs something that no honest one would; what the replica says to that.
+    async fn refuse(&self, harm: impl FnOnce(&mut Update)) -> String {
+        let (name, before) = ("x".parse().expect("a name"), git(&self.copy, &["for-each-ref"]));
+        let primary: &Arc<Services> = &self.nodes[0].services;
+        let last = primary.repositories.hosted(&name).log.lock().await.last.clone().expect("there is one");
+        let good = primary.repositories.repository_head(&name).expect("there").id;
+        let mut update = last.update.clone();
+        update.sequence += 1;
+        update.earlier.insert(0, last.id);
+        update.pack = None;
+        harm(&mut update);
+        let entry = primary.repositories.write_entry(&update).await.expect("written");
+        self.point(entry.blob).await;
+        let error = self.follow().await.expect_err("it does harm").to_string();
+        assert_eq!(git(&self.copy, &["for-each-ref"]), before, "nothing changes");
+        self.point(good).await;
+        error
+    }
+
+    async fn point(&self, id: BlobId) {
+        let change =
+            Change { name: ref_name(&"x".parse().expect("a name")), id: Some(blob(id)), expect: None };
+        self.nodes[0].services.names.write_ref(&change).await.expect("written").expect("its own");
+    }
+}
+
+#[tokio::test]
+async fn what_does_harm_is_refused_by_name_and_changes_nothing() {
+    let pair = pair().await;
+    let next = commit(&pair.origin, "two");
+    let main = |update: &mut Update, name: &str, oid| {
+        update.changes = vec![RefChange { name: name.to_owned(), old: None, new: Some(oid) }];
+    };
+    for name in ["../../x", "refs/heads/a b"] {
+        let said = pair.refuse(|update| main(update, name, next)).await;
+        assert!(said.contains(name), "{said}");
+    }
+    let said = pair.refuse(|update| main(update, "refs/heads/next", next)).await;
+    assert!(said.contains("git"), "its objects are nowhere: {said}");
+    let said = pair.refuse(|update| update.sequence += 5).await;
+    assert!(said.contains("does not name the updates before it"), "{said}");
+    let said = pair.refuse(|update| update.cluster = [0; 32]).await;
+    assert!(said.contains("another repository or cluster"), "{said}");
+    let garbage = lock(&pair.nodes[0].velod.state).store(b"PACK, or not");
+    let said = pair
+        .refuse(|update| {
+            main(update, "refs/heads/next", next);
+            update.pack = Some(Named { blob: garbage, size_bytes: 12 });
+        })
+        .await;
+    assert!(said.contains("index-pack"), "{said}");
+
+    // An honest update, and then the one before it again.
+    let name = "x".parse().expect("a name");
+    let primary = &pair.nodes[0].services;
+    let old = primary.repositories.repository_head(&name).expect("there").id;
+    primary.repositories.log_changes(&primary.repositories.hosted(&name), true).await.expect("published");
+    pair.follow().await.expect("followed");
+    assert_eq!(git(&pair.copy, &["rev-parse", "main"]), next.to_string());
+    pair.point(old).await;
+    let said = pair.follow().await.expect_err("replayed").to_string();
+    assert!(said.contains("replayed"), "{said}");
+    assert_eq!(git(&pair.copy, &["rev-parse", "main"]), next.to_string());
+}
+
+#[tokio::test]
+async fn a_former_primary_keeps_nothing_that_the_next_one_has() {
+    let pair = pair().await;
+    let name = "x".parse().expect("a name");
+    let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at]);
+    let pins = |node: &Node| lock(&node.velod.state).pins.clone();
+    assert!(!pins(one).is_empty(), "a primary keeps its log");
+    other.services.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
+    let hosted = one.services.repositories.hosted(&name);
+    one.services.repositories.release_former(&hosted).await.expect("looked");
+    assert!(!pins(one).is_empty(), "the next one may not have it yet");
+    pair.follow_from(1, 0).await.expect("followed");
+    one.services.repositories.release_former(&hosted).await.expect("released");
+    assert_eq!(pins(one).len(), 0);
+    let last = other.services.repositories.hosted(&name).log.lock().await.last.clone().expect("there is one");
+    let snapshot = other
+        .services
+        .repositories
+        .read_snapshot(&name, last.update.snapshot.blob)
+        .await
+        .expect("a snapshot");
+    assert!(snapshot.content().count() > 0);
+    assert!(snapshot.content().all(|content| pins(other).contains(&blob(content.blob))));
+}
+
+#[tokio::test]
+async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_more() {
+    let Some(etcd) = Etcd::start() else {
+        return println!("SKIP: etcd is missing (the Debian package etcd-server)");
+    };
+    let (nodes, net) =
+        cluster_of(2, |_| None, |setup| setup.repositories.etcd = vec![etcd.url.clone()]).await;
+    let pair = pair_of(nodes).await;
+    let name = "x".parse().expect("a name");
+    let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
+    commit(&pair.origin, "two");
+    one.repositories.log_changes(&one.repositories.hosted(&name), true).await.expect("it is the primary");
+    pair.follow().await.expect("followed");
+
+    // It hears nothing of the others, but etcd does.
+    net.cut(pair.nodes[0].id(), true);
+    other.repositories.promote_repository(&name, Manner::Forced).await.expect("promoted");
+    assert_eq!(one.repositories.repository_head(&name).expect("there").writer, one.node, "it does not know");
+    commit(&pair.origin, "three");
+    let refused = one
+        .repositories
+        .log_changes(&one.repositories.hosted(&name), true)
+        .await
+        .expect_err("it was replaced");
+    assert!(
+        matches!(&refused, RepositoryError::Elsewhere { primary, .. } if primary.contains(&other.node.short())),
+        "{refused}"
+    );
+    commit(&pair.copy, "another three");
+    other
+        .repositories
+        .log_changes(&other.repositories.hosted(&name), true)
+        .await
+        .expect("it is the primary now");
+
+    // It asks etcd, and not itself, whether it is the primary.
+    let silent =
+        one.repositories.promote_repository(&name, Manner::Asked).await.expect_err("the other one is");
+    assert!(
+        matches!(&silent, RepositoryError::Silent { primary, .. } if primary.contains(&other.node.short())),
+        "{silent}"
+    );
+    net.cut(pair.nodes[0].id(), false);
+    share(&pair.nodes[1], &pair.nodes[0]);
+    let three = git(&pair.origin, &["rev-parse", "main"]);
+    one.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
+    assert_eq!(one.repositories.repository_head(&name).expect("there").writer, one.node);
+    assert_eq!(git(&pair.origin, &["rev-parse", "main"]), git(&pair.copy, &["rev-parse", "main"]));
+    let kept = format!("refs/velo/conflict/{}/heads/main-{three}", one.node.short());
+    assert_eq!(git(&pair.origin, &["rev-parse", &kept]), three, "nothing is lost");
+    one.repositories.log_changes(&one.repositories.hosted(&name), true).await.expect("it is the primary");
+    pair.follow().await.expect("followed");
+
+    // Killed between etcd and the name: whoever etcd names goes on.
+    let service = other.repositories.etcd.as_ref().expect("configured");
+    let found = service.read(&name).await.expect("it answers").expect("an entry");
+    let next = Entry { primary: other.node, head: found.head };
+    service.change(&name, Some(found), next, None).await.expect("it answers").expect("changed");
+    other.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
+    assert_eq!(other.repositories.repository_head(&name).expect("there").writer, other.node);
+
+    drop(etcd);
+    commit(&pair.copy, "four");
+    let refused = other
+        .repositories
+        .log_changes(&other.repositories.hosted(&name), true)
+        .await
+        .expect_err("nobody knows who may write");
+    assert!(refused.to_string().contains("etcd"), "{refused}");
+}

@@ -1,0 +1,151 @@
+//! Takeovers, and repositories that are not sound: what was confirmed stays, and replicas do not follow a loss.
+
+use std::fs;
+
+use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
+
+use super::*;
+use crate::repositories::Transaction;
+use velo_api::ChangePhase;
+
+fn name() -> velo_git::RepositoryName {
+    "x".parse().expect("a name")
+}
+
+/// A push to a node, as the hook tells of it: git changes the branch between two calls.
+async fn push(node: &Arc<Services>, repository: &Path, branch: &str, message: &str) -> Oid {
+    let reference = format!("refs/heads/{branch}");
+    let old = git(repository, &["rev-parse", &reference]);
+    let tree = git(repository, &["write-tree"]);
+    let new = git(repository, &["commit-tree", "-m", message, "-p", &old, &tree]);
+    let name = name();
+    let tell = |phase| {
+        let changes = format!("{old} {new} {reference}\n");
+        node.repositories.note_transaction(&name, Transaction { phase, process: std::process::id(), changes })
+    };
+    tell(ChangePhase::Prepared).await.expect("taken");
+    git(repository, &["-c", "core.hooksPath=/dev/null", "update-ref", &reference, &new]);
+    tell(ChangePhase::Committed).await.expect("noted");
+    new.parse().expect("a commit")
+}
+
+fn refs(repository: &Path) -> String {
+    git(repository, &["for-each-ref", "--format=%(objectname) %(refname) %(symref)"])
+}
+
+#[tokio::test]
+async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
+    let pair = pair().await;
+    let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
+    other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
+    let pushed = push(other, &pair.copy, "main", "two").await;
+    // What it began as a replica, and what waited for the takeover to end.
+    let hosted = other.repositories.hosted(&name());
+    assert!(!other.repositories.follow_log(&hosted, true).await.expect("there is nothing to follow"));
+    assert_eq!(git(&pair.copy, &["rev-parse", "main"]), pushed.to_string());
+    other.repositories.log_changes(&hosted, false).await.expect("the change is still known");
+    pair.follow_from(1, 0).await.expect("followed");
+    assert_eq!(refs(&pair.origin), refs(&pair.copy));
+
+    // The former primary takes pushes as soon as it is the primary again.
+    one.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted again");
+    let pushed = push(one, &pair.origin, "main", "three").await;
+    one.repositories.log_changes(&one.repositories.hosted(&name()), false).await.expect("logged");
+    pair.follow().await.expect("followed");
+    assert_eq!(git(&pair.copy, &["rev-parse", "main"]), pushed.to_string());
+}
+
+#[tokio::test]
+async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
+    let pair = pair().await;
+    let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
+    let ask = |from| one.repositories.answer_repository(from, RepositoryQuestion::HandOver(name()));
+    let last = one.repositories.repository_head(&name()).expect("there").id;
+    assert!(matches!(ask(other.node).await, RepositoryAnswer::Last(id) if id == last));
+    commit(&pair.origin, "past the hook");
+    let refused = one
+        .repositories
+        .log_changes(&one.repositories.hosted(&name()), true)
+        .await
+        .expect_err("it would be lost");
+    assert!(matches!(refused, RepositoryError::Moving(_)), "{refused}");
+    assert!(matches!(ask(one.node).await, RepositoryAnswer::Refused(_)), "one takes over at a time");
+    // Who asks again gets all that has come since.
+    assert!(matches!(ask(other.node).await, RepositoryAnswer::Last(id) if id != last));
+}
+
+#[tokio::test]
+async fn refs_that_disappear_without_a_push_stay_on_replicas() {
+    let pair = pair().await;
+    let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
+    let hosted = one.repositories.hosted(&name());
+    for branch in ["a", "b", "c"] {
+        git(&pair.origin, &["branch", branch, "main"]);
+    }
+    git(&pair.origin, &["symbolic-ref", "refs/heads/master", "refs/heads/main"]);
+    one.repositories.log_changes(&hosted, true).await.expect("logged");
+    pair.follow().await.expect("followed");
+    let before = refs(&pair.copy);
+    assert_eq!(refs(&pair.origin), before);
+    assert!(before.contains("refs/heads/master refs/heads/main"), "{before}");
+
+    // Git tells of the target alone.
+    push(one, &pair.origin, "main", "two").await;
+    one.repositories.log_changes(&hosted, false).await.expect("logged");
+    pair.follow().await.expect("followed");
+    let before = refs(&pair.copy);
+    assert_eq!(refs(&pair.origin), before);
+
+    git(&pair.origin, &["pack-refs", "--all"]);
+    fs::write(pair.origin.join("packed-refs"), "").expect("emptied");
+    assert_eq!(one.repositories.repository_problems().len(), 0);
+    one.repositories.log_changes(&hosted, true).await.expect("there is nothing to log");
+    pair.follow().await.expect("followed");
+    assert_eq!(refs(&pair.copy), before);
+    let [(severity, said)] = &one.repositories.repository_problems()[..] else { panic!("one problem") };
+    assert!(said.contains("`x` have disappeared") && said.contains("packed-refs"), "{severity:?} {said}");
+    let copy = one.repositories.repository_copy(&name()).expect("it is here");
+    assert!(copy.problem.is_some_and(|problem| problem.starts_with("5 of 5 refs have disappeared")));
+    assert!(!one.repositories.verify_repository(&name()).await.expect("looked").is_empty());
+
+    // As the text says: another primary brings them back.
+    other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
+    pair.follow_from(1, 0).await.expect("followed");
+    assert_eq!(refs(&pair.origin), before);
+    assert_eq!(one.repositories.repository_problems().len(), 0);
+
+    // Gone as a whole.
+    fs::rename(&pair.copy, pair.copy.with_extension("elsewhere")).expect("moved");
+    let [(_, said)] = &other.repositories.repository_problems()[..] else { panic!("one problem") };
+    assert!(said.contains("`x`") && said.contains("is gone from"), "{said}");
+}
+
+#[tokio::test]
+async fn a_damaged_copy_does_not_become_the_primary_and_a_restart_knows_how_far_it_is() {
+    let mut pair = pair().await;
+    let other = Arc::clone(&pair.nodes[1].services);
+    let copy = |services: &Services| services.repositories.repository_copy(&name()).expect("it is here");
+    assert_eq!(copy(&other).sequence, 1);
+    let packs = pair.copy.join("objects/pack");
+    let aside = pair.copy.join("aside");
+    fs::rename(&packs, &aside).expect("moved");
+    fs::create_dir(&packs).expect("made");
+    let refused = other.repositories.promote_repository(&name(), Manner::Forced).await.expect_err("damaged");
+    assert!(refused.to_string().contains("is damaged"), "{refused}");
+    assert_eq!(copy(&other).sequence, 0, "no other node waits for it to take over");
+
+    pair.nodes[1].restart().await;
+    let other = Arc::clone(&pair.nodes[1].services);
+    other.repositories.recall_hosted().await.expect("read");
+    assert!(copy(&other).problem.is_some(), "it is still damaged");
+    fs::remove_dir(&packs).expect("empty");
+    fs::rename(&aside, &packs).expect("moved back");
+    assert_eq!(other.repositories.verify_repository(&name()).await.expect("looked"), Vec::<String>::new());
+    assert_eq!((copy(&other).sequence, copy(&other).problem), (1, None));
+    other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
+
+    pair.nodes[1].restart().await;
+    let other = &pair.nodes[1].services;
+    other.repositories.recall_hosted().await.expect("read");
+    assert_eq!(copy(other).sequence, 2, "before there is anything to do");
+}

@@ -1,0 +1,199 @@
+//! Services that answer what a test says, for the services that use them.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::sync::{Notify, mpsc};
+use velo_object::{BlobId, NodeId, ObjectId};
+use velo_proto::directory::Key;
+use velo_proto::messages::{Holding, Named, TreeHolding};
+use velo_proto::refs::{Change, Held, Refs, Step};
+use velo_proto::signed::Signed;
+use velo_socket::{JobId, JobStatus, Priority};
+
+use crate::cluster::identity::Identity;
+use crate::directory::{Answered, Holders, Purpose};
+use crate::imports::{Import, Source};
+use crate::names::{ChangeError, WriteNames};
+use crate::observe::reports::Reports;
+use crate::peers::PeerError;
+use crate::repositories::Compare;
+use crate::sync::TakeRecords;
+use crate::transfers::Jobs;
+use crate::transfers::progress::Progress;
+use crate::velod::fake::Fake;
+use crate::velod::{Velod, VelodError};
+use crate::warming::BringUrls;
+use crate::{lock, now_ms};
+use velo_api::Severity;
+
+/// What a member says of a content that it has.
+pub(super) const WHOLE: Holding =
+    Holding { size_bytes: Some(1), complete: true, pieces: 1, pulling: false, origin_bytes: None };
+
+/// A directory in which one member has everything.
+pub(super) struct OneHolder(pub(super) NodeId);
+
+#[async_trait]
+impl Holders for OneHolder {
+    fn search(&self, ids: &[BlobId], _: Purpose) -> mpsc::Receiver<Answered> {
+        let (answers, receiver) = mpsc::channel(1);
+        answers.try_send((self.0, Some(vec![Some(WHOLE); ids.len()]))).expect("room");
+        receiver
+    }
+
+    async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
+        keys.iter().map(|key| (*key, vec![self.0])).collect()
+    }
+
+    fn named(&self, _: NodeId, keys: &[Key], _: bool, _: usize) -> Named {
+        let mut named = Named::default();
+        keys.iter().for_each(|_| named.push(&[self.0]));
+        named
+    }
+
+    fn begin_with(&self, _: u32) -> Vec<NodeId> {
+        vec![self.0]
+    }
+
+    fn indexers(&self, _: Key) -> Vec<NodeId> {
+        Vec::new()
+    }
+
+    fn disprove(&self, node: NodeId, keys: &[Key]) {
+        panic!("{} was said not to have {keys:?}", node.short());
+    }
+}
+
+/// Jobs that bring the contents of a list.
+pub(super) struct Deliveries {
+    pub(super) velod: Fake,
+    pub(super) contents: Vec<&'static [u8]>,
+}
+
+#[async_trait]
+impl Jobs for Deliveries {
+    async fn bring(
+        &self,
+        root: ObjectId,
+        size: Option<u64>,
+        priority: Priority,
+    ) -> Result<JobId, VelodError> {
+        let velod = Velod::new(self.velod.clone());
+        let job = velod.pull(vec![root], vec![size], false, Vec::new(), priority).await?;
+        let content = self.contents.iter().find(|content| BlobId::of(content) == root.blob);
+        content.map(|content| lock(&self.velod.state).store(content));
+        Ok(job)
+    }
+
+    async fn feed_job(&self, job: JobId) -> Result<(), VelodError> {
+        self.status(job).await.map(drop)
+    }
+
+    async fn follow(&self, job: JobId, every: Duration) -> Result<Progress, VelodError> {
+        Progress::begin(Velod::new(self.velod.clone()), Arc::default(), job, every).await
+    }
+
+    async fn status(&self, job: JobId) -> Result<JobStatus, VelodError> {
+        lock(&self.velod.state).jobs.get(&job).cloned().ok_or(VelodError::Unexpected("job"))
+    }
+
+    async fn holdings(&self, ids: &[BlobId]) -> Result<Vec<Option<Holding>>, VelodError> {
+        Ok(vec![None; ids.len()])
+    }
+
+    async fn tree_holdings(&self, trees: &[BlobId]) -> Vec<Option<TreeHolding>> {
+        vec![None; trees.len()]
+    }
+
+    async fn ask_trees(&self, _: &[BlobId], _: &BTreeSet<NodeId>) -> HashMap<(NodeId, BlobId), TreeHolding> {
+        HashMap::new()
+    }
+}
+
+/// Names that only this node knows.
+pub(super) struct OwnNames {
+    pub(super) identity: Arc<Identity>,
+    pub(super) refs: Arc<Mutex<Refs>>,
+}
+
+#[async_trait]
+impl WriteNames for OwnNames {
+    fn refs(&self) -> MutexGuard<'_, Refs> {
+        lock(&self.refs)
+    }
+
+    fn changed(&self) -> Arc<Notify> {
+        Arc::default()
+    }
+
+    async fn change_ref(&self, change: Change) -> Result<Held, ChangeError> {
+        Ok(self.write_ref(&change).await?.expect("nobody else writes it"))
+    }
+
+    async fn write_ref(&self, change: &Change) -> Result<Result<Held, NodeId>, ChangeError> {
+        let step = self.refs().change(change, &self.identity.signer, now_ms(), |_| false)?;
+        let Step::Write(record) = step else { panic!("another node writes {}", change.name) };
+        let (_, held) = self.refs().preview(&record, now_ms());
+        let held = held.expect("there is room");
+        self.refs().restore(held.clone());
+        Ok(Ok(held))
+    }
+
+    async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError> {
+        self.write_ref(change).await.map(drop)
+    }
+}
+
+/// Keeps all records that it is given.
+#[derive(Clone, Default)]
+pub(super) struct Drawer(pub(super) Arc<Mutex<Vec<Signed>>>);
+
+#[async_trait]
+impl TakeRecords for Drawer {
+    async fn take(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
+        let taken = vec![Ok(true); records.len()];
+        lock(&self.0).extend(records);
+        taken
+    }
+}
+
+/// What all URLs name is this.
+pub(super) struct OneContent(pub(super) ObjectId);
+
+impl BringUrls for OneContent {
+    fn hub(&self) -> &str {
+        ""
+    }
+
+    fn import(&self, source: Source) -> Arc<Import> {
+        let import = Import::new(1, &source);
+        import.end(Ok(self.0));
+        Arc::new(import)
+    }
+
+    fn give_up(&self, import: &Import) {
+        panic!("{} was here already", import.url);
+    }
+}
+
+/// Members know what this node knows.
+pub(super) struct Same;
+
+#[async_trait]
+impl Compare for Same {
+    async fn sync_with(&self, _: NodeId) -> Result<(), PeerError> {
+        Ok(())
+    }
+}
+
+/// A service with this problem.
+pub(super) struct Trouble(pub(super) &'static str);
+
+impl Reports for Trouble {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        vec![(Severity::Warning, self.0.to_owned())]
+    }
+}

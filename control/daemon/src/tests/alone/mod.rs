@@ -1,0 +1,398 @@
+//! Each service by itself. Its velod is a map, the one other member is a script that answers what the test says, and so are the services that it uses
+//! (`fakes.rs`).
+
+mod fakes;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tempfile::TempDir;
+use velo_config::Paths;
+use velo_git::Acknowledgement;
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_proto::membership::MemberRecord;
+use velo_proto::messages::{self, Ask, Named, News, Reply};
+use velo_proto::refs::{Change, Refs, Step};
+use velo_proto::replication::{Policies, Wanted};
+use velo_proto::signed::Signer;
+use velo_proto::warming::{WarmContent, WarmEnd, WarmQuestion, WarmState};
+use velo_socket::{Member, Priority};
+
+use self::fakes::{Deliveries, Drawer, OneContent, OneHolder, OwnNames, Same, Trouble, WHOLE};
+use super::{profile, signer, until};
+use crate::cluster::Cluster;
+use crate::cluster::admission::Admission;
+use crate::cluster::authority::{self, Authority, Tokens};
+use crate::directory::{DirectoryService, Purpose};
+use crate::imports::hub::Upstream;
+use crate::imports::{Imports, Source};
+use crate::metrics::Metrics;
+use crate::names::Names;
+use crate::observe::live::Live;
+use crate::observe::speed_test::SpeedTests;
+use crate::peers::{ASK_TIMEOUT, PeerError};
+use crate::remote::{Places, mock};
+use crate::replication::Replication;
+use crate::repositories::Repositories;
+use crate::resolve::Resolver;
+use crate::sync::{AntiEntropy, Shared};
+use crate::transfers::Transfers;
+use crate::velod::Velod;
+use crate::velod::fake::{Fake, Net};
+use crate::warming::Warming;
+use crate::{lock, now_ms};
+use velo_api::SpeedTestRequest;
+
+/// What a service stands on: a cluster of which this node knows one other member.
+struct Ground {
+    dir: TempDir,
+    velod: Fake,
+    cluster: Arc<Cluster>,
+    refs: Option<Refs>,
+    policies: Option<Policies>,
+    peer: NodeId,
+    /// What the other member was asked.
+    asked: Arc<Mutex<Vec<Ask>>>,
+}
+
+impl Ground {
+    /// The other member answers this.
+    async fn new(answer: impl Fn(&Ask) -> Reply + Send + 'static) -> Self {
+        Self::with(&signer(), answer).await
+    }
+
+    async fn with(peer: &Signer, answer: impl Fn(&Ask) -> Reply + Send + 'static) -> Self {
+        let (dir, net) = (tempfile::tempdir().expect("a directory"), Arc::new(Net::default()));
+        let node = authority::init(dir.path(), "test").expect("a cluster").node;
+        let (velod, peer, asked) = (Fake::new(node, &net), peer.public(), Arc::new(Mutex::new(Vec::new())));
+        let mut calls = Velod::new(Fake::new(peer, &net)).serve().await.expect("it serves");
+        let heard = Arc::clone(&asked);
+        tokio::spawn(async move {
+            while let Some(call) = calls.recv().await {
+                let ask: Ask = messages::decode(&call.payload).expect("a question");
+                let reply = messages::encode(&answer(&ask));
+                lock(&heard).push(ask);
+                call.answer(Ok(reply)).await;
+            }
+        });
+        let mut profile = profile("alone", 7000);
+        profile.seeds =
+            vec![Member { node: peer, name: "other".to_owned(), addresses: vec![], zone: "z".to_owned() }];
+        let authority = Authority::open(dir.path()).expect("it is here");
+        let files = Paths::new(dir.path().to_owned());
+        let opened = Cluster::open(
+            files,
+            profile,
+            Some(&authority),
+            Velod::new(velod.clone()),
+            Arc::new(Metrics::new()),
+        );
+        let (cluster, refs, policies) = opened.await.expect("it opens");
+        cluster.publish(false, true).await;
+        Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, asked }
+    }
+
+    fn admission(&self) -> Arc<Admission> {
+        let files = Paths::new(self.dir.path().to_owned());
+        let authority = Authority::open(self.dir.path()).expect("it is here");
+        let tokens = Tokens::open(&files).expect("tokens");
+        Arc::new(Admission::new(Arc::clone(&self.cluster), Some((authority, tokens))))
+    }
+
+    fn names(&mut self) -> Arc<Names> {
+        Arc::new(Names::new(Arc::clone(&self.cluster), self.refs.take().expect("once")))
+    }
+
+    fn cluster(&self) -> Arc<Cluster> {
+        Arc::clone(&self.cluster)
+    }
+
+    /// The other member has everything.
+    fn holder(&self) -> OneHolder {
+        OneHolder(self.peer)
+    }
+
+    /// Jobs that bring these.
+    fn deliveries(&self, contents: &[&'static [u8]]) -> Deliveries {
+        Deliveries { velod: self.velod.clone(), contents: contents.to_vec() }
+    }
+
+    fn was_asked(&self, what: impl Fn(&Ask) -> bool) -> bool {
+        lock(&self.asked).iter().any(what)
+    }
+}
+
+fn blob(content: &[u8]) -> ObjectId {
+    ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(content) }
+}
+
+/// A member that has everything that it is asked for, and knows nobody else.
+fn has_all(ask: &Ask) -> Reply {
+    match ask {
+        Ask::Have { ids, .. } => Reply::Have(vec![Some(WHOLE); ids.len()]),
+        Ask::Find { .. } | Ask::FindPrefix(_) => Reply::Named(Named::default()),
+        _ => Reply::Done,
+    }
+}
+
+#[tokio::test]
+async fn a_member_is_asked_and_told_apart_from_one_that_does_not_answer() {
+    let ground = Ground::new(|ask| match ask {
+        Ask::Clock => Reply::Clock(7),
+        ask => has_all(ask),
+    })
+    .await;
+    let peers = ground.cluster.peers();
+    assert!(matches!(peers.ask(ground.peer, &Ask::Clock, ASK_TIMEOUT).await, Ok(Reply::Clock(7))));
+    let nobody = signer().public();
+    let silent = peers.ask(nobody, &Ask::Clock, ASK_TIMEOUT).await;
+    assert!(matches!(silent, Err(PeerError::Unreachable(node, _)) if node == nobody), "{silent:?}");
+    peers.expires_ms.store(1, Ordering::Relaxed);
+    let expired = peers.ask(ground.peer, &Ask::Clock, ASK_TIMEOUT).await;
+    assert!(matches!(expired, Err(PeerError::Expired(_))), "{expired:?}");
+}
+
+#[tokio::test]
+async fn the_cluster_keeps_its_own_record_and_who_has_signed_something() {
+    let ground = Ground::new(has_all).await;
+    let cluster = &ground.cluster;
+    assert_eq!(cluster.reachable(), [ground.peer]);
+    assert!(cluster.own_record().is_some());
+    let kept = ("members".to_owned(), cluster.node.as_bytes().to_vec());
+    assert!(lock(&ground.velod.state).book.contains_key(&kept));
+    let (told, silent) = cluster.tell_all(Vec::new()).await;
+    assert_eq!((told, silent), (vec![ground.peer], vec![]));
+}
+
+#[tokio::test]
+async fn admission_gives_tokens_and_tells_of_revocations() {
+    let ground = Ground::new(has_all).await;
+    let admission = ground.admission();
+    assert!(admission.make_token(1, Duration::from_secs(60)).is_ok());
+    let why = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
+    assert!(why.contains("at most a year"), "{why}");
+    let out = signer().public();
+    let revoking = admission.revoke(out).await.expect("revoked");
+    assert_eq!(revoking.told, [ground.peer]);
+    assert!(ground.cluster.revoked(&out));
+    let elsewhere = Admission::new(ground.cluster(), None);
+    assert!(elsewhere.make_token(1, Duration::from_secs(60)).is_err(), "the authority is not here");
+}
+
+#[tokio::test]
+async fn a_name_that_is_set_is_kept_told_and_announced_to_other_services() {
+    let peer = signer();
+    let mut ground = Ground::with(&peer, has_all).await;
+    let names = ground.names();
+    let change =
+        |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
+    let held = names.change_ref(change("models/a:1")).await.expect("set");
+    assert_eq!(held.current.id(), Some(blob(b"x")));
+    assert!(ground.was_asked(|ask| matches!(ask, Ask::Push(news) if matches!(news[..], [News::Ref(_)]))));
+    assert!(names.change_ref(change("models/a:1")).await.is_err(), "it exists now");
+
+    // A name of another member wakes whoever follows names.
+    let theirs = Refs::new(ground.cluster.id).change(&change("models/b:1"), &peer, now_ms(), |_| false);
+    let Ok(Step::Write(theirs)) = theirs else { panic!("nobody else writes it: {theirs:?}") };
+    assert_eq!(names.apply_refs(ground.peer, vec![theirs.signed]).await, [Ok(true)]);
+    let woken = tokio::time::timeout(Duration::from_secs(10), names.changed.notified());
+    woken.await.expect("other services were woken");
+    let known = names.resolve_name(&"models/b:1".parse().expect("a name"));
+    assert_eq!(known.map(|(id, _)| id), Some(blob(b"x")));
+}
+
+#[tokio::test]
+async fn the_directory_finds_who_has_something() {
+    let ground = Ground::new(has_all).await;
+    let directory = Arc::new(DirectoryService::new(ground.cluster()).expect("randomness"));
+    let mut answers = directory.search(&[BlobId::of(b"x")], Purpose::Show);
+    let (node, holdings) = answers.recv().await.expect("an answer");
+    assert_eq!(node, ground.peer);
+    assert!(holdings.expect("it answers")[0].as_ref().is_some_and(|holding| holding.complete));
+}
+
+#[tokio::test]
+async fn a_short_id_is_resolved_by_who_knows_it() {
+    let (known, other) = (blob(b"x"), blob(b"y"));
+    let ground = Ground::new(move |ask| match ask {
+        Ask::Resolve(_) => Reply::Ids(vec![(known.blob, Some(known)), (other.blob, None)]),
+        ask => has_all(ask),
+    })
+    .await;
+    let names = Arc::new(Mutex::new(Refs::new(ground.cluster.id)));
+    let resolver = Resolver::new(ground.cluster(), names, ground.holder());
+    let prefix = known.blob.to_hex()[..12].parse().expect("a prefix");
+    assert_eq!(resolver.resolve_prefix(&prefix).await.expect("found"), known);
+}
+
+#[tokio::test]
+async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
+    let ground = Ground::new(has_all).await;
+    let transfers = Arc::new(Transfers::new(ground.cluster(), ground.holder(), None, None));
+    let job = transfers.pull(vec![blob(b"x")], false, Priority::Normal).await.expect("a job");
+    let sources = || lock(&ground.velod.state).sources.get(&job).cloned();
+    until("it is a source", || sources() == Some(BTreeSet::from([ground.peer]))).await;
+}
+
+#[tokio::test]
+async fn an_import_brings_a_file_by_its_url() {
+    // Nobody else reads it, so that this node does.
+    let ground = Ground::new(|_| Reply::Later(0)).await;
+    let url = mock::serve(|asked| mock::file(&asked, b"weights", &[])).await;
+    let hub = Upstream { endpoint: String::new(), token: None };
+    let (places, jobs) = (Places::default(), ground.deliveries(&[]));
+    let imports =
+        Imports::new(ground.cluster(), ground.holder(), jobs, places, String::new(), &Default::default());
+    let import =
+        Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
+    until("it has ended", || import.ended().is_some()).await;
+    assert_eq!(import.ended().expect("it has").expect("it came"), blob(b"weights"));
+    assert!(lock(&ground.velod.state).blobs.contains_key(&BlobId::of(b"weights")));
+}
+
+#[tokio::test]
+async fn warming_brings_content_and_asks_the_other_member() {
+    // The other member says that it has begun.
+    let peer = signer();
+    let ground = Ground::with(&peer, |ask| match ask {
+        Ask::Warm(_) => Reply::Warm(Some(WarmState {
+            number: 7,
+            done_bytes: 0,
+            total_bytes: 7,
+            waiting: None,
+            ended: None,
+        })),
+        _ => Reply::Later(0),
+    })
+    .await;
+    let own = ground.cluster.own_record().expect("it is published");
+    let own: MemberRecord = own.open().expect("a record");
+    let record = peer.sign(&MemberRecord { name: "other".to_owned(), ..own });
+    assert_eq!(ground.cluster.apply_members(vec![record]).await, [Ok(true)]);
+    let (here, elsewhere) = (blob(b"weights"), OneContent(blob(b"from a URL")));
+    let jobs = ground.deliveries(&[b"weights"]);
+    let warming = Warming::new(ground.cluster(), ground.holder(), jobs, elsewhere);
+    let content = WarmContent::Url { url: "http://origin/file".to_owned(), hub: None, token: None };
+    for (content, id) in [(WarmContent::Id(here), here), (content.clone(), blob(b"from a URL"))] {
+        let state = warming.answer(WarmQuestion::Begin(content)).await.expect("it begins");
+        assert_eq!(state.expect("a state").ended, Some(WarmEnd::Complete { id, left_out: 0 }));
+    }
+    assert!(lock(&ground.velod.state).blobs.contains_key(&here.blob));
+
+    let warm = warming.warm("file".to_owned(), content.clone(), "all").await.expect("a node is up");
+    assert!(warm.nodes().iter().any(|chosen| chosen.node == ground.cluster.node));
+    assert!(ground.was_asked(|ask| matches!(ask, Ask::Warm(WarmQuestion::Begin(_)))));
+    let refused = warming.warm("file".to_owned(), content, "9").await.expect_err("there are not so many");
+    assert!(refused.to_string().contains("9 nodes were requested"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_policy_keeps_what_is_here() {
+    let mut ground = Ground::new(has_all).await;
+    let (policies, jobs) = (ground.policies.take().expect("once"), ground.deliveries(&[]));
+    let (holder, second) = (OneHolder(ground.cluster.node), Duration::from_secs(1));
+    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
+    let names = OwnNames { identity: ground.cluster.identity.load_full(), refs };
+    let replication = Arc::new(Replication::new(ground.cluster(), holder, jobs, names, policies, second));
+    let root = blob(b"x");
+    lock(&ground.velod.state).store(b"x");
+    let wanted = Wanted::new(1, Default::default()).expect("good");
+    replication.set_policy(root, Some(wanted)).await.expect("set");
+    assert!(ground.was_asked(|ask| matches!(ask, Ask::Push(_))));
+    tokio::spawn(Arc::clone(&replication).replication_loop());
+    until("it is kept", || lock(&ground.velod.state).kept.contains(&root)).await;
+    assert_eq!(replication.replication_status(None).await.len(), 1);
+}
+
+#[tokio::test]
+async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
+    let (peer, cluster) = (signer(), [7; 32]);
+    let change =
+        Change { name: "models/b:1".parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
+    let theirs = Refs::new(cluster).change(&change, &peer, now_ms(), |_| false);
+    let Ok(Step::Write(name)) = theirs else { panic!("nobody else writes it: {theirs:?}") };
+    let mut theirs = Policies::default();
+    let wanted = Wanted::new(2, Default::default()).expect("good");
+    let policy = theirs.set(cluster, blob(b"x"), Some(wanted), &peer, now_ms()).expect("there is room");
+    let signed = (name.signed.clone(), policy.signed.clone());
+    theirs.merge(policy);
+    let mut ground = Ground::with(&peer, move |ask| match ask {
+        Ask::Sync(knowledge) => Reply::Sync {
+            news: Vec::new(),
+            want_members: true,
+            revoked_serial: knowledge.revoked_serial,
+            gossip_epoch: None,
+            // They differ from those of this node.
+            refs: [1; 32],
+            policies: [1; 32],
+        },
+        Ask::Names { .. } => Reply::Names { records: vec![name.signed.clone()], want: Vec::new() },
+        Ask::Policies(known) => Reply::Policies {
+            policies: theirs.differing(known, 10, now_ms()),
+            digests: theirs.digests(now_ms()),
+        },
+        ask => has_all(ask),
+    })
+    .await;
+    let (names, policies) = (Drawer::default(), Drawer::default());
+    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
+    let known = Arc::new(Mutex::new(ground.policies.take().expect("once")));
+    let (shared, kept) = (Shared::new(refs, names.clone()), Shared::new(known, policies.clone()));
+    let sync = AntiEntropy::new(ground.cluster(), shared, kept);
+    sync.sync_with(ground.peer).await.expect("they compare");
+    let key_and_member = |ask: &Ask| matches!(ask, Ask::Push(news) if matches!(news[..], [News::GossipKey(_), News::Member(_)]));
+    assert!(ground.was_asked(key_and_member));
+    assert_eq!((lock(&names.0).clone(), lock(&policies.0).clone()), (vec![signed.0], vec![signed.1]));
+}
+
+#[tokio::test]
+async fn a_repository_gets_a_log_with_a_name() {
+    let mut ground = Ground::new(has_all).await;
+    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
+    let names = OwnNames { identity: ground.cluster.identity.load_full(), refs: Arc::clone(&refs) };
+    let (settings, jobs) = (velo_config::Repositories::default(), ground.deliveries(&[]));
+    let repositories = Arc::new(Repositories::new(settings, ground.cluster(), jobs, names, Same));
+    let name = "x".parse().expect("a name");
+    let path: PathBuf = repositories.repository_path(&name);
+    let made = Command::new("git").args(["init", "-q", "--bare"]).arg(&path).status().expect("git runs");
+    assert!(made.success());
+    repositories.add_repository(&name, Vec::new(), Acknowledgement::Local).await.expect("added");
+    assert!(lock(&refs).live(&"repositories/x".parse().expect("a name")).is_some());
+    assert!(repositories.add_repository(&name, Vec::new(), Acknowledgement::Local).await.is_err(), "twice");
+}
+
+#[tokio::test]
+async fn the_live_view_shows_members_and_problems() {
+    let mut ground = Ground::new(has_all).await;
+    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
+    let live =
+        Live::new(ground.cluster(), refs, Arc::default(), vec![Arc::new(Trouble("a service is tired"))]);
+    let mut moments = live.follow();
+    tokio::spawn(Arc::new(live).live_loop());
+    moments.changed().await.expect("a moment");
+    let moment = Arc::clone(&moments.borrow());
+    assert_eq!((moment.members, moment.members_up, moment.name.as_str()), (1, 1, "alone"));
+    let told = |text: &str| moment.problems.iter().any(|problem| problem.text.contains(text));
+    assert!(told("can be reached"), "no session is open: {:?}", moment.problems);
+    assert!(told("a service is tired"), "{:?}", moment.problems);
+}
+
+#[tokio::test]
+async fn a_trial_is_made_here_and_asked_for_elsewhere() {
+    let made = BlobId::of(b"made there");
+    let ground = Ground::new(move |ask| match ask {
+        Ask::TestContent { .. } => Reply::TestContent(vec![made]),
+        ask => has_all(ask),
+    })
+    .await;
+    let trials = Arc::new(SpeedTests::new(ground.cluster()));
+    let blobs = trials.make_test_content(2, 1000).await.expect("made");
+    assert!(blobs.iter().all(|blob| lock(&ground.velod.state).blobs[blob].len() == 1000));
+    let request = SpeedTestRequest { node: ground.peer.to_hex(), count: 1, size_bytes: 10 };
+    let reply = trials.ask_for_test_content(ground.peer, &request).await.expect("an answer");
+    assert_eq!(reply.blobs, [made.to_string()]);
+}

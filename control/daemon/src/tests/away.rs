@@ -1,0 +1,312 @@
+//! Members that were away for long, or whose clock or identity is not what it was.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use tokio::net::UdpSocket;
+use velo_config::Paths;
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_proto::membership::{CheckedMember, KEPT_ABSENT, MAX_MEMBERS, MemberRecord};
+use velo_proto::messages::{Ask, News};
+use velo_proto::refs::{CheckedRef, Held, RefRecord, Value};
+use velo_proto::replication::{Policies, Seen, Wanted};
+
+use super::{Node, cluster, until};
+use crate::cluster::authority;
+use crate::cluster::finder::Duplicates;
+use crate::cluster::identity::Identity;
+use crate::peers::PeerError;
+use crate::services::Services;
+use crate::{lock, now_ms};
+
+fn id(kind: ObjectKind, n: u32) -> ObjectId {
+    ObjectId { kind, blob: BlobId::of(&n.to_le_bytes()) }
+}
+
+/// Sets policies as if this node had done so while the others listened.
+fn know(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Option<u16>) {
+    for n in 0..count {
+        let wanted = copies.map(|copies| Wanted::new(copies, Default::default()).expect("good"));
+        let signer = &by.cluster.identity.load().signer;
+        let policy = lock(&by.replication.policies).set(by.cluster.id, id(kind, n), wanted, signer, now_ms());
+        let policy = policy.expect("room");
+        all.iter().for_each(|node| lock(&node.services.replication.policies).merge(policy.clone()));
+    }
+}
+
+#[tokio::test]
+async fn policies_and_removals_come_through_whatever_else_there_is() {
+    let (nodes, _net) = cluster(2, None).await;
+    let (first, second) = (&nodes[0], &nodes[1]);
+    // More than a message has room for, and more behind them in the order of ids.
+    know(&first.services, &[first, second], ObjectKind::Blob, 1500, Some(2));
+    know(&first.services, &[first], ObjectKind::Tree, 1200, Some(2));
+    know(&first.services, &[first], ObjectKind::Blob, 700, None);
+    second.services.sync.sync_with(first.id()).await.expect("synced");
+    let count = |node: &Node| lock(&node.services.replication.policies).iter().count();
+    assert_eq!((count(first), count(second)), (2000, 2000));
+    know(&second.services, &[second], ObjectKind::Tree, 1200, None);
+    second.services.sync.sync_with(first.id()).await.expect("synced");
+    let digest = |policies: &Policies| policies.digest(now_ms());
+    assert_eq!(
+        digest(&lock(&first.services.replication.policies)),
+        digest(&lock(&second.services.replication.policies))
+    );
+    assert_eq!(count(first), 800, "those that were removed are removed");
+}
+
+#[tokio::test]
+async fn a_member_learns_thousands_of_names_in_one_exchange() {
+    let (mut nodes, _net) = cluster(2, None).await;
+    let signing = nodes[0].services.cluster.identity.load_full();
+    let names = 2 * velo_proto::messages::MAX_RECORDS + 500;
+    for n in 0..names {
+        let record = RefRecord {
+            cluster: nodes[0].services.cluster.id,
+            name: format!("many/{n:05}").parse().expect("a name"),
+            life: 1,
+            created_ms: 1,
+            values: vec![Value { id: Some(id(ObjectKind::Blob, 1)), version: 1, written_ms: 1 }],
+        };
+        let current = CheckedRef { signed: signing.signer.sign(&record), record };
+        nodes[0].services.names.refs().restore(Held { current, lost: None });
+    }
+    let known = |node: &Node| node.services.names.refs().iter_live().count();
+    nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
+    assert_eq!(known(&nodes[1]), names);
+    nodes[1].restart().await;
+    assert_eq!(known(&nodes[1]), names, "from the book");
+    // What the book has is believed for its seal, and without one only for its signature.
+    let entries = nodes[1].services.velod.book_scan(crate::metadata::REFS).await.expect("read");
+    let damaged = |at: usize, change: fn(&mut Vec<u8>)| {
+        let (key, mut value) = entries[at].clone();
+        change(&mut value);
+        (key, Some(value))
+    };
+    let changes = vec![
+        damaged(0, |value| value.truncate(value.len() - 16)),
+        damaged(1, |value| *value.last_mut().expect("bytes") ^= 1),
+        damaged(2, |value| value[100] ^= 1),
+    ];
+    nodes[1].services.velod.book_put_all(crate::metadata::REFS, changes).await;
+    nodes[1].restart().await;
+    assert_eq!(known(&nodes[1]), names - 1, "only the record that was changed is left out");
+}
+
+/// Gives a node a certificate that has ended.
+async fn expire(nodes: &mut [Node], at: usize) {
+    let files = Paths::new(nodes[at].dir.path().to_owned());
+    let key = std::fs::read_to_string(files.node_key()).expect("a key");
+    let request = authority::request(&key).expect("a request");
+    let held = nodes[0].services.admission.authority().expect("the authority");
+    let (_, ended) = held.0.issue(&request, Duration::ZERO).expect("a certificate");
+    std::fs::write(files.node_certificate(), authority::pem(&ended)).expect("written");
+    nodes[at].restart().await;
+    lock(&nodes[at].velod.state).expired = true;
+}
+
+#[tokio::test]
+async fn a_node_whose_certificate_has_ended_gets_a_new_one_with_its_old_key() {
+    let (mut nodes, _net) = cluster(4, None).await;
+    for at in 1..4 {
+        expire(&mut nodes, at).await;
+    }
+    let (authority, away) = (nodes[0].id(), &nodes[1]);
+    let asked = away.services.cluster.peers().ask(authority, &Ask::Clock, Duration::from_secs(1)).await;
+    assert!(matches!(asked, Err(PeerError::Expired(_))), "{asked:?}");
+    away.services.admission.renew().await.expect("renewed");
+    assert!(away.services.cluster.identity.load().expires_ms > now_ms() + 29 * 24 * 3_600_000);
+    assert_eq!(Identity::load(away.dir.path()).expect("good").node, away.id());
+    lock(&away.velod.state).expired = false;
+    away.services.sync.sync_with(authority).await.expect("it takes part again");
+
+    nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
+    let refused = nodes[2].services.admission.renew().await.expect_err("a revoked one gets none");
+    assert!(refused.contains("revoked"), "{refused}");
+
+    // The certificate of one node and the key of another are no proof.
+    let certificate = |at: usize| Paths::new(nodes[at].dir.path().to_owned()).node_certificate();
+    std::fs::copy(certificate(1), certificate(3)).expect("copied");
+    let refused = nodes[3].services.admission.renew().await.expect_err("never certified");
+    assert!(refused.contains("never certified"), "{refused}");
+}
+
+#[tokio::test]
+async fn every_start_counts_as_later_than_the_one_before_whatever_the_clock_says() {
+    let (mut nodes, _net) = cluster(1, None).await;
+    let ahead = now_ms() + 3_600_000;
+    crate::cluster::stamp::keep(&nodes[0].services.velod, ahead).await.expect("kept");
+    let mut last = ahead;
+    for _ in 0..3 {
+        nodes[0].restart().await;
+        let (started_ms, said_ms) =
+            (nodes[0].services.cluster.started_ms, nodes[0].services.directory.index().last_ms());
+        assert!(started_ms > last && said_ms >= started_ms, "{last}, {started_ms}, {said_ms}");
+        last = started_ms;
+    }
+}
+
+#[tokio::test]
+async fn members_that_are_long_gone_make_room_for_new_ones() {
+    let (nodes, _net) = cluster(2, None).await;
+    let services = &nodes[0].services;
+    let newcomer = nodes[1].services.cluster.own_record().expect("its record");
+    services.cluster.roster().remove(&nodes[1].id());
+    let own = services.cluster.roster().get(&services.node).expect("there").member.clone();
+    let gone = |n: usize| {
+        let mut member = own.clone();
+        member.signed.signer = NodeId::from_bytes(*BlobId::of(&n.to_le_bytes()).as_bytes());
+        member.record = MemberRecord { version: 1 + n as u64, left: true, authority: false, ..member.record };
+        member
+    };
+    for n in 0..MAX_MEMBERS {
+        services.cluster.roster().merge(&gone(n));
+    }
+    // The oldest has signed a name, which newcomers believe only of a member.
+    let writer = gone(0).node();
+    let mut signed = own.signed.clone();
+    signed.signer = writer;
+    let record = RefRecord {
+        cluster: services.cluster.id,
+        name: "x".parse().expect("a name"),
+        life: 1,
+        created_ms: 1,
+        values: vec![Value { id: Some(id(ObjectKind::Blob, 1)), version: 1, written_ms: 1 }],
+    };
+    services.names.refs().restore(Held { current: CheckedRef { record, signed }, lost: None });
+    assert!(!services.cluster.roster().has_room_for(&nodes[1].id()));
+    assert_eq!(services.sync.hear(nodes[1].id(), News::Member(newcomer)).await, Ok(true));
+    let roster = services.cluster.roster();
+    assert!(roster.get(&nodes[1].id()).is_some() && roster.get(&services.node).is_some());
+    assert!(roster.get(&writer).is_some() && roster.get(&gone(1).node()).is_none());
+    assert!(CheckedMember::has_ended(&gone(1), now_ms()) && !own.has_ended(now_ms()));
+}
+
+#[tokio::test]
+async fn long_absent_members_leave_the_book_and_do_not_come_back_from_others() {
+    let (mut nodes, _net) = cluster(2, None).await;
+    let own = lock(&nodes[1].services.cluster.own).clone().expect("its record").record;
+    let absent: Vec<_> = (0..KEPT_ABSENT + 3).map(|_| super::signer()).collect();
+    let records = absent
+        .iter()
+        .zip(1..)
+        .map(|(signer, version)| signer.sign(&MemberRecord { version, left: true, ..own.clone() }));
+    nodes[0].services.cluster.apply_members(records.collect()).await;
+    // The oldest has signed a policy.
+    let wanted = Some(Wanted::new(1, Default::default()).expect("good"));
+    let policy = Policies::default().set(own.cluster, id(ObjectKind::Blob, 1), wanted, &absent[0], 1);
+    lock(&nodes[0].services.replication.policies).merge(policy.expect("room"));
+    let known = |node: &Node| node.services.cluster.roster().len() - 2;
+    nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
+    assert_eq!(known(&nodes[1]), KEPT_ABSENT + 3);
+
+    nodes[0].services.cluster.forget_absent_members().await;
+    assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1);
+    nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
+    assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1, "they are not asked for");
+    // A node that has not forgotten them sends them with its answer.
+    nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
+    for node in &nodes {
+        node.services.cluster.forget_absent_members().await;
+    }
+    nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
+    nodes[0].restart().await;
+    assert_eq!((known(&nodes[0]), known(&nodes[1])), (KEPT_ABSENT + 1, KEPT_ABSENT + 1));
+    assert!(nodes[1].services.cluster.was_member(&absent[0].public()));
+}
+
+#[tokio::test]
+async fn a_member_signs_its_record_again_after_a_week() {
+    let (nodes, _net) = cluster(1, None).await;
+    let cluster = &nodes[0].services.cluster;
+    let first = cluster.own_record();
+    for (days, again) in [(6, false), (2, true)] {
+        lock(&cluster.own).as_mut().expect("its record").record.version -= days * 24 * 3_600_000;
+        cluster.publish(false, false).await;
+        assert_eq!(cluster.own_record() != first, again);
+    }
+}
+
+#[tokio::test]
+async fn a_drained_member_says_that_its_copies_do_not_come() {
+    let (nodes, _net) = cluster(2, None).await;
+    let (drained, wanted) = (&nodes[1].services, id(ObjectKind::Blob, 1));
+    let here = ObjectId { kind: ObjectKind::Blob, blob: lock(&nodes[1].velod.state).store(b"here") };
+    for id in [wanted, here] {
+        let copies = Some(Wanted::new(2, Default::default()).expect("good"));
+        nodes[0].services.replication.set_policy(id, copies).await.expect("set");
+    }
+    until("it knows the policies", || lock(&drained.replication.policies).iter().count() == 2).await;
+    drained.cluster.drained.store(true, Ordering::Relaxed);
+    tokio::spawn(Arc::clone(&drained.replication).replication_loop());
+    drained.replication.take_order(nodes[0].id(), &[wanted, here], &[]).await;
+    until("both were looked at", || {
+        let keeper = lock(&drained.replication.keeper);
+        keeper.is_failing(&wanted) && keeper.is_kept(&here) == Some(true)
+    })
+    .await;
+    let copies = drained.replication.copies(&[wanted, here]).await.expect("asked");
+    assert!(
+        matches!(copies[0], Some(Seen { moving: false, failed: true, complete: false, .. })),
+        "{copies:?}"
+    );
+    assert!(matches!(copies[1], Some(Seen { complete: true, failed: false, .. })), "{copies:?}");
+}
+
+/// Another process with the identity of a node, which has run for so long.
+async fn double(of: &Node, ran: Duration) -> Arc<Duplicates> {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+    let gossip = socket.local_addr().expect("its address");
+    let double = Duplicates::new(of.services.cluster.identity.load_full(), gossip, Instant::now() - ran);
+    let double = Arc::new(double.expect("randomness"));
+    let answering = Arc::clone(&double);
+    tokio::spawn(async move {
+        let mut buffer = [0; 2048];
+        while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
+            if let Some((answer, _)) = answering.answer(&buffer[..len]) {
+                socket.send_to(&answer, from).await.expect("sent");
+            }
+        }
+    });
+    double
+}
+
+#[tokio::test]
+async fn the_copy_of_a_node_gives_way_and_the_original_goes_on() {
+    let (mut nodes, _net) = cluster(2, None).await;
+    // A record of this node that another process has signed, later than its own.
+    let strange = |node: &Node, gossip| {
+        let own = lock(&node.services.cluster.own).clone().expect("its record").record;
+        let started_ms = own.started_ms + 1;
+        let record = MemberRecord { version: own.version + 1000, started_ms, gossip, ..own };
+        News::Member(node.services.cluster.identity.load().signer.sign(&record))
+    };
+    let finder = |node: &Node| {
+        let services = &node.services;
+        let started = Instant::now() - Duration::from_secs(10);
+        let found =
+            Duplicates::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
+        Arc::new(found.expect("randomness"))
+    };
+
+    let newer = double(&nodes[1], Duration::ZERO).await;
+    let original = &nodes[1];
+    original.services.cluster.look_for_older(finder(original)).await.expect("nobody is older");
+    let heard = original.services.sync.hear(nodes[0].id(), strange(original, newer.gossip())).await;
+    assert_eq!(heard, Ok(true));
+    assert!(original.services.cluster.doubles.is_suspicious());
+    Arc::clone(&original.services.cluster).look_into_strange_record().await;
+    let problem = original.services.cluster.doubles.problem().expect("people are told");
+    assert!(problem.contains(&newer.gossip().to_string()), "{problem}");
+
+    let older = double(&nodes[1], Duration::from_secs(60)).await;
+    original.services.sync.hear(nodes[0].id(), strange(original, older.gossip())).await.expect("heard");
+    Arc::clone(&original.services.cluster).look_into_strange_record().await;
+    let displaced = original.services.cluster.displaced().await.to_string();
+    assert!(displaced.contains(&older.gossip().to_string()), "{displaced}");
+    assert_eq!(lock(&original.velod.state).revoked, [nodes[0].id()], "its sessions end");
+    // It does not begin again while the other one runs.
+    nodes[1].restart().await;
+    assert!(nodes[1].services.cluster.look_for_older(finder(&nodes[1])).await.is_err());
+}

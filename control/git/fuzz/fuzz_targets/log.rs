@@ -1,0 +1,23 @@
+//! Any bytes: what is read as an update or a snapshot holds together, is written with the same bytes again, and can be taken back.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use velo_git::{Refs, Snapshot, Update};
+
+fuzz_target!(|bytes: &[u8]| {
+    if let Ok(update) = Update::decode(bytes) {
+        assert_eq!(Update::decode(&update.encode()).as_ref(), Ok(&update));
+        let mut refs = Refs::new();
+        let old = update.changes.iter().filter_map(|change| Some((change.name.clone(), change.old?)));
+        refs.extend(old);
+        let before = refs.clone();
+        update.apply(&mut refs);
+        update.undo(&mut refs);
+        assert_eq!(refs, before);
+    }
+    if let Ok(snapshot) = Snapshot::decode(bytes) {
+        assert_eq!(Snapshot::decode(&snapshot.encode()).as_ref(), Ok(&snapshot));
+        assert_eq!(snapshot.refs().len(), snapshot.refs.len());
+        assert!(snapshot.files.iter().all(|file| !file.path.contains("..")));
+    }
+});
