@@ -15,9 +15,9 @@ fn main() {
     let dpdk = pkg_config::Config::new().atleast_version("22.11").cargo_metadata(false).probe("libdpdk");
     let dpdk = match dpdk {
         Ok(dpdk) => dpdk,
-        Err(why) => {
+        Err(reason) => {
             println!(
-                "cargo::error=the feature libdpdk needs DPDK 22.11 or later (Debian: libdpdk-dev): {why}"
+                "cargo::error=the feature libdpdk needs DPDK 22.11 or later (Debian: libdpdk-dev): {reason}"
             );
             return;
         }

@@ -34,12 +34,12 @@ pub fn full() -> bool {
 }
 
 /// Says aloud that something was not tested, where `tests/run` finds it.
-pub fn skip(why: &str) {
-    eprintln!("SKIP: {why}");
+pub fn skip(reason: &str) {
+    eprintln!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
         && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
     {
-        let _ = writeln!(file, "SKIP: {why}");
+        let _ = writeln!(file, "SKIP: {reason}");
     }
 }
 

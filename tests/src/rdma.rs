@@ -11,13 +11,13 @@ use crate::{Cluster, Node, PATIENCE, Settings, skip};
 
 /// Whether there is a device and the plugin for it; says so where not. A guest that was made for it must have both.
 pub fn ready() -> bool {
-    let why = match Plugin::open(None) {
+    let reason = match Plugin::open(None) {
         _ if addresses().is_empty() => "this host has no RDMA device".to_owned(),
         Ok(_) => return true,
         Err(error) => error.to_string(),
     };
-    assert!(std::env::var_os("VELO_RDMA_REQUIRED").is_none(), "{why}");
-    skip(&format!("velod over RDMA: {why}"));
+    assert!(std::env::var_os("VELO_RDMA_REQUIRED").is_none(), "{reason}");
+    skip(&format!("velod over RDMA: {reason}"));
     false
 }
 

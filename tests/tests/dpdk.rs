@@ -14,8 +14,8 @@ fn settings(role: &str, socket: &str, host: u8) -> Settings {
 
 #[test]
 fn content_goes_over_shared_memory() {
-    if let Err(why) = Dpdk::probe(None) {
-        return skip(&format!("velod over DPDK: {why}"));
+    if let Err(reason) = Dpdk::probe(None) {
+        return skip(&format!("velod over DPDK: {reason}"));
     }
     let scratch = tempfile::tempdir().expect("a folder");
     let socket = scratch.path().join("memif");

@@ -89,8 +89,8 @@ fn a_drained_node_receives_nothing_into_the_destination() {
     cluster.nodes[1].ok(&["drain"]);
     for option in ["--in-place", "--no-keep", "--keep-copy", "--force"] {
         let got = cluster.nodes[1].run(&["get", option, put["id"].as_str().expect("an id"), text(&dest)]);
-        let why = String::from_utf8_lossy(&got.stderr);
-        assert!(why.contains("drain --undo") && !dest.exists(), "{option}: {why}");
+        let reason = String::from_utf8_lossy(&got.stderr);
+        assert!(reason.contains("drain --undo") && !dest.exists(), "{option}: {reason}");
     }
 }
 

@@ -48,10 +48,10 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let missing: Vec<_> =
         NEEDED.iter().filter(|(file, _)| !is_there(file)).map(|(_, package)| *package).collect();
     if !missing.is_empty() {
-        let why =
+        let reason =
             format!("nothing was measured: the Debian packages {} are not installed", missing.join(", "));
-        velo_tests::skip(&format!("RDMA: {why}"));
-        report.note(why);
+        velo_tests::skip(&format!("RDMA: {reason}"));
+        report.note(reason);
         return Ok(());
     }
     build_plugin()?;

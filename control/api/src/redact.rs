@@ -1,13 +1,13 @@
 //! URLs as people, logs and other machines may see them.
 //!
 //! A URL can carry secrets: a user name and password, the signature of a presigned request, a token. Whatever is logged, shown or reported
-//! passes through [`shown`] or [`shown_in`]; only the request itself uses the full URL.
+//! passes through [`redact_url`] or [`redact_urls_in`]; only the request itself uses the full URL.
 
 /// Schemes under which `?` and `#` are ordinary characters of a name.
 const NAMES: [&str; 3] = ["s3", "file", "hf"];
 
 /// A URL without its user name, password, query and fragment. `?…` marks what was removed.
-pub fn shown(url: &str) -> String {
+pub fn redact_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     let rest = without_user(scheme, rest);
     let query = rest.find(['?', '#']).filter(|at| !NAMES.contains(&scheme) || rest[*at..].contains('='));
@@ -27,8 +27,8 @@ pub fn shown(url: &str) -> String {
     clean
 }
 
-/// A text, such as an error of a library or of a server, with every URL in it as [`shown`] gives it.
-pub fn shown_in(text: &str) -> String {
+/// A text, such as an error of a library or of a server, with every URL in it as [`redact_url`] gives it.
+pub fn redact_urls_in(text: &str) -> String {
     let ends = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | '<' | '>');
     let mut clean = String::with_capacity(text.len());
     for word in text.split_inclusive(ends) {
@@ -40,7 +40,7 @@ pub fn shown_in(text: &str) -> String {
         let start = word[..colon].trim_end_matches(letters).len();
         let url = word[start..].trim_end_matches(ends);
         let url = url.trim_end_matches([')', ']', '}', ',', ';', ':', '.']);
-        clean.extend([&word[..start], &shown(url), &word[start + url.len()..]]);
+        clean.extend([&word[..start], &redact_url(url), &word[start + url.len()..]]);
     }
     clean
 }
@@ -93,7 +93,7 @@ mod tests {
             ("no URL?secret", "no URL?secret"),
             ("", ""),
         ] {
-            assert_eq!(shown(url), expected, "{url}");
+            assert_eq!(redact_url(url), expected, "{url}");
         }
     }
 
@@ -116,7 +116,7 @@ mod tests {
             ("a://", "a://"),
             ("no URL", "no URL"),
         ] {
-            assert_eq!(shown_in(text), expected, "{text}");
+            assert_eq!(redact_urls_in(text), expected, "{text}");
         }
     }
 }

@@ -11,17 +11,17 @@ const PAGE: u32 = 1000;
 
 /// Remembers where content came from. What has gone since is forgotten.
 pub fn remember(velod: &mut Client, id: ObjectId, url: &str) -> anyhow::Result<()> {
-    let url = velo_api::shown(url).into_bytes();
+    let url = velo_api::redact_url(url).into_bytes();
     let key = id.to_string().into_bytes();
-    if velod.book_get(TABLE, &key)?.as_ref() == Some(&url) {
+    if velod.metadata_get(TABLE, &key)?.as_ref() == Some(&url) {
         return Ok(());
     }
     let known: Vec<ObjectId> = all(velod)?.into_keys().collect();
     let stats = velod.stat(known.iter().map(|id| id.blob).collect())?;
     for (gone, _) in known.iter().zip(stats).filter(|(_, stat)| stat.is_none()) {
-        velod.book_put(TABLE, gone.to_string().as_bytes(), None, None)?;
+        velod.metadata_put(TABLE, gone.to_string().as_bytes(), None, None)?;
     }
-    Ok(velod.book_put(TABLE, &key, Some(url), None)?)
+    Ok(velod.metadata_put(TABLE, &key, Some(url), None)?)
 }
 
 /// The URLs of everything that was imported on this node. Some of it may have gone.
@@ -29,7 +29,7 @@ pub fn all(velod: &mut Client) -> anyhow::Result<BTreeMap<ObjectId, String>> {
     let mut urls = BTreeMap::new();
     let mut after = None;
     loop {
-        let page = velod.book_scan(TABLE, after, PAGE)?;
+        let page = velod.metadata_scan(TABLE, after, PAGE)?;
         after = page.last().map(|(key, _)| key.clone());
         let more = page.len() == PAGE as usize;
         for (key, url) in page {

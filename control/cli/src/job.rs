@@ -34,7 +34,7 @@ pub fn follow(
     limits: Limits<'_>,
     mut step: impl FnMut(&JobStatus),
 ) -> anyhow::Result<JobStatus> {
-    let Limits { interrupt, patience, .. } = limits;
+    let Limits { interrupt, patience: timeout, .. } = limits;
     let mut client = Client::connect(socket)?;
     let mut moved = Instant::now();
     for answer in client.watch(job, PROGRESS_EVERY)? {
@@ -52,7 +52,7 @@ pub fn follow(
             JobState::Running => moved = Instant::now(),
             JobState::Waiting => {}
         }
-        if moved.elapsed() >= patience {
+        if moved.elapsed() >= timeout {
             Client::connect(socket)?.cancel(job)?;
             let missing = status.missing.first().map_or_else(String::new, |blob| format!(" ({blob})"));
             return Err(Failure::unreachable(format!(

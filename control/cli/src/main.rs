@@ -61,8 +61,8 @@ fn main() -> ExitCode {
     let arguments = match mount::fstab::translate(std::env::args_os().collect()) {
         Ok(Some(arguments)) => arguments,
         Ok(None) => return ExitCode::from(exit::DONE),
-        Err(why) => {
-            eprintln!("error: {why}");
+        Err(reason) => {
+            eprintln!("error: {reason}");
             return ExitCode::from(exit::USAGE);
         }
     };

@@ -72,9 +72,9 @@ impl Output {
     ) -> anyhow::Result<()> {
         let mut value = serde_json::to_value(value)?;
         value["ok"] = Value::Bool(failed.is_none());
-        let Some((status, why)) = failed else { return self.answer(&value, text) };
+        let Some((status, reason)) = failed else { return self.answer(&value, text) };
         value["status"] = status.into();
-        value["error"] = why.into();
+        value["error"] = reason.into();
         self.answer(&value, text)?;
         Err(Said(status).into())
     }

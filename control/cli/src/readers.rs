@@ -35,15 +35,15 @@ pub fn remember(velod: &mut Client, id: ObjectId, readers: Readers) -> anyhow::R
         Readers::Everybody => None,
     };
     // Reading costs nothing, and writing a flush.
-    if velod.book_get(TABLE, key.as_bytes())? != value {
-        velod.book_put(TABLE, key.as_bytes(), value, None)?;
+    if velod.metadata_get(TABLE, key.as_bytes())? != value {
+        velod.metadata_put(TABLE, key.as_bytes(), value, None)?;
     }
     Ok(())
 }
 
 /// Who may read it, as far as this node knows.
 pub fn recall(velod: &mut Client, id: ObjectId) -> anyhow::Result<Readers> {
-    Ok(match velod.book_get(TABLE, id.to_string().as_bytes())?.as_deref() {
+    Ok(match velod.metadata_get(TABLE, id.to_string().as_bytes())?.as_deref() {
         None => Readers::Everybody,
         Some(b"group") => Readers::Group,
         Some(_) => Readers::Owner,

@@ -71,9 +71,9 @@ impl<V: Volumes> Driver<V> {
                 Vec::new()
             }
             other => {
-                let why =
+                let reason =
                     format!("{NAME} supports only inline volumes and does not implement the call {other}");
-                return Err(Refusal::new(Code::Unimplemented, why));
+                return Err(Refusal::new(Code::Unimplemented, reason));
             }
         })
     }
@@ -99,8 +99,8 @@ struct Turn<'a> {
 impl<'a> Turn<'a> {
     fn take(busy: &'a Busy, target: &'a Path) -> Result<Self, Refusal> {
         if !busy.lock().unwrap_or_else(PoisonError::into_inner).insert(target.to_owned()) {
-            let why = format!("{} is being mounted or unmounted: ask again later", target.display());
-            return Err(Refusal::new(Code::Aborted, why));
+            let reason = format!("{} is being mounted or unmounted: ask again later", target.display());
+            return Err(Refusal::new(Code::Aborted, reason));
         }
         Ok(Self { busy, target })
     }
@@ -112,8 +112,8 @@ impl Drop for Turn<'_> {
     }
 }
 
-fn invalid(why: impl Into<String>) -> Refusal {
-    Refusal::new(Code::InvalidArgument, why)
+fn invalid(reason: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidArgument, reason)
 }
 
 fn target(volume_id: &str, path: &str) -> Result<PathBuf, Refusal> {
@@ -185,8 +185,8 @@ mod tests {
             (&[("content", "a"), ("lazy", "yes")], "write `true` or `false`"),
             (&[("content", "a"), ("Lazy", "true")], "`Lazy` is not a volume attribute"),
         ] {
-            let why = asked(attributes).expect_err("a mistake");
-            assert!(why.contains(said), "{why}");
+            let reason = asked(attributes).expect_err("a mistake");
+            assert!(reason.contains(said), "{reason}");
         }
     }
 

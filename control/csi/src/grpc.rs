@@ -44,14 +44,14 @@ pub struct Refusal {
 
 impl Refusal {
     /// A refusal.
-    pub fn new(code: Code, why: impl Into<String>) -> Self {
-        Self { code, why: why.into() }
+    pub fn new(code: Code, reason: impl Into<String>) -> Self {
+        Self { code, why: reason.into() }
     }
 
     /// The values of `grpc-status` and `grpc-message`, which fit into one frame.
     pub(crate) fn headers(&self) -> (String, String) {
-        let why: String = self.why.chars().take(MOST_CHARS).collect();
-        ((self.code as u32).to_string(), utf8_percent_encode(&why, ENCODED).to_string())
+        let reason: String = self.why.chars().take(MOST_CHARS).collect();
+        ((self.code as u32).to_string(), utf8_percent_encode(&reason, ENCODED).to_string())
     }
 }
 
@@ -63,7 +63,7 @@ impl fmt::Display for Refusal {
 
 /// The message in the body of a call.
 pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Refusal> {
-    let invalid = |why| Refusal::new(Code::InvalidArgument, format!("the call cannot be read: {why}"));
+    let invalid = |reason| Refusal::new(Code::InvalidArgument, format!("the call cannot be read: {reason}"));
     let (head, message) = body.split_at_checked(HEAD_BYTES).ok_or_else(|| invalid("it is too short"))?;
     if head[0] != 0 {
         return Err(invalid("it is compressed, which was not offered"));
@@ -100,8 +100,8 @@ mod tests {
     #[test]
     fn a_refusal_travels_in_headers() {
         let refusal = Refusal::new(Code::NotFound, "there is no `größe`: 100 % sure\n");
-        let why = "there is no `gr%C3%B6%C3%9Fe`: 100 %25 sure%0A";
-        assert_eq!(refusal.headers(), ("5".to_owned(), why.to_owned()));
+        let reason = "there is no `gr%C3%B6%C3%9Fe`: 100 %25 sure%0A";
+        assert_eq!(refusal.headers(), ("5".to_owned(), reason.to_owned()));
         let long = Refusal::new(Code::NotFound, "🦀".repeat(100_000)).headers().1;
         assert!(long.starts_with("%F0%9F%A6%80") && long.len() < 16_000);
     }

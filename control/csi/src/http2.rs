@@ -83,8 +83,8 @@ impl Frame {
     }
 }
 
-fn invalid(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 /// The sending side of a connection.
@@ -134,8 +134,8 @@ impl Sender {
         let message = match answer {
             Ok(message) => grpc::framed(&message),
             Err(refusal) => {
-                let (code, why) = refusal.headers();
-                let all = [&head[..], &[("grpc-status", &*code), ("grpc-message", &*why)]].concat();
+                let (code, reason) = refusal.headers();
+                let all = [&head[..], &[("grpc-status", &*code), ("grpc-message", &*reason)]].concat();
                 return self.lock().headers(END_STREAM, stream, &all);
             }
         };

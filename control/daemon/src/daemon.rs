@@ -194,7 +194,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         let listener = listener.with_context(|| format!("hub.listen: cannot listen on {listen}"))?;
         let (address, mut stop) = (listener.local_addr()?, stopped.clone());
         tracing::info!(
-            upstream = crate::remote::shown(&services.imports.hub),
+            upstream = crate::remote::redact_url(&services.imports.hub),
             "HF_ENDPOINT=http://{address} downloads through this node"
         );
         let router = http::hub_router(Arc::clone(&services), names.clone());
@@ -326,12 +326,12 @@ async fn wait_for_velod(socket: &Socket, ready: &Path, own: NodeId) -> anyhow::R
 
 /// Tells systemd, where it waits for that, that this process still works: its tasks run, and its members can be looked up. Never ends.
 async fn feed_watchdog(services: &Services) {
-    let Some(patience) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+    let Some(timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
         drop(services.cluster.roster());
         drop(services.names.refs());
         let _ = sd_notify::notify(&[NotifyState::Watchdog]);
-        tokio::time::sleep(patience / 3).await;
+        tokio::time::sleep(timeout / 3).await;
     }
 }
 

@@ -13,7 +13,7 @@ pub(crate) struct KeyedLock(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>)
 
 impl KeyedLock {
     /// Waits until nobody else works on this. The turn ends with what is returned.
-    pub(crate) async fn turn(&self, name: &str) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let turn = {
             let mut turns = lock(&self.0);
             turns.retain(|_, turn| Arc::strong_count(turn) > 1);
@@ -32,11 +32,11 @@ mod tests {
     #[tokio::test]
     async fn only_the_same_work_waits() {
         let turns = KeyedLock::default();
-        let first = turns.turn("a").await;
-        let _other = turns.turn("b").await;
-        assert!(tokio::time::timeout(Duration::from_millis(20), turns.turn("a")).await.is_err());
+        let first = turns.lock("a").await;
+        let _other = turns.lock("b").await;
+        assert!(tokio::time::timeout(Duration::from_millis(20), turns.lock("a")).await.is_err());
         drop(first);
-        let _second = turns.turn("a").await;
+        let _second = turns.lock("a").await;
         assert_eq!(lock(&turns.0).len(), 2);
     }
 }

@@ -76,7 +76,7 @@ pub(crate) async fn recall(
     revoked: impl Fn(&NodeId) -> bool,
 ) -> Result<Recalled, VelodError> {
     let mut refs = Refs::new(*cluster);
-    let entries = velod.book_scan(REFS).await?;
+    let entries = velod.metadata_scan(REFS).await?;
     let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], seal.holds(REFS, value))).collect();
     for ((key, _), held) in entries.iter().zip(Held::decode_all(&values, cluster)) {
         match held {
@@ -115,7 +115,7 @@ async fn statements<T: Statement, C>(
     of: impl Fn(T, Signed) -> Result<C, String>,
 ) -> Result<Vec<Result<C, String>>, VelodError> {
     let (mut signed, mut found) = (Vec::new(), Vec::new());
-    for (_, value) in velod.book_scan(table).await? {
+    for (_, value) in velod.metadata_scan(table).await? {
         match postcard::from_bytes::<Signed>(&value) {
             Ok(one) => signed.push((one, seal.holds(table, &value))),
             Err(error) => found.push(Err(error.to_string())),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock};
 use velo_object::{NodeId, ObjectId};
-use velo_proto::messages::{Ask, News, Reply};
+use velo_proto::messages::{News, PeerRequest, PeerResponse};
 use velo_proto::refs::{Change, CheckedRef, Held, Merged, REPOSITORIES, RefError, RefName, Refs, Step};
 use velo_proto::signed::Signed;
 
@@ -84,11 +84,14 @@ impl Names {
             Ok(held) => return Ok(held),
             Err(writer) => writer,
         };
-        let refused =
-            |why: String| RefError::Writer { name: change.name.to_string(), writer: writer.to_hex(), why };
-        let reply = self.peers.ask(writer, &Ask::ChangeRef(change.clone()), CALL_TIMEOUT).await;
+        let refused = |reason: String| RefError::Writer {
+            name: change.name.to_string(),
+            writer: writer.to_hex(),
+            why: reason,
+        };
+        let reply = self.peers.ask(writer, &PeerRequest::ChangeRef(change.clone()), CALL_TIMEOUT).await;
         match reply.map_err(|error| refused(error.to_string()))? {
-            Reply::Changed(Ok(signed)) => {
+            PeerResponse::Changed(Ok(signed)) => {
                 let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
                 if record.record.name != change.name || record.id() != change.id {
                     return Err(ChangeError::Record(format!(
@@ -98,7 +101,7 @@ impl Names {
                 self.take_refs(std::slice::from_ref(&record)).await.pop().transpose()?;
                 Ok(Held { current: record, lost: None })
             }
-            Reply::Changed(Err(error)) => Err(error.into()),
+            PeerResponse::Changed(Err(error)) => Err(error.into()),
             _ => Err(refused("it sent an unexpected answer".to_owned()).into()),
         }
     }
@@ -132,7 +135,7 @@ impl Names {
         let (_, held) = self.refs().preview(&record, now_ms());
         let held = held.ok_or(RefError::Full)?;
         let key = change.name.as_str().as_bytes();
-        self.velod.book_put(REFS, key, Some(self.cluster.seal.close(REFS, held.encode()))).await?;
+        self.velod.metadata_put(REFS, key, Some(self.cluster.seal.close(REFS, held.encode()))).await?;
         self.refs().restore(held.clone());
         drop(one);
         let (this, news) = (Arc::clone(self), News::Ref(record.signed.clone()));
@@ -226,7 +229,7 @@ impl Names {
             }
             merges.push(merged);
         }
-        let mut kept = self.velod.book_put_all(REFS, entries).await.into_iter();
+        let mut kept = self.velod.metadata_put_all(REFS, entries).await.into_iter();
         let show = |(record, merged): (&CheckedRef, Result<(Merged, Option<Held>), ChangeError>)| {
             let (merged, Some(held)) = merged? else { return Ok(false) };
             kept.next().unwrap_or(Err(VelodError::Unexpected("book")))?;
@@ -272,7 +275,7 @@ impl Names {
         let _one = self.writes.lock().await;
         let forgettable = self.refs().forgettable(self.node, now_ms());
         let entries = forgettable.iter().map(|name| (name.as_str().as_bytes().to_vec(), None)).collect();
-        for (name, kept) in forgettable.iter().zip(self.velod.book_put_all(REFS, entries).await) {
+        for (name, kept) in forgettable.iter().zip(self.velod.metadata_put_all(REFS, entries).await) {
             match kept {
                 Ok(()) => self.refs().forget(name),
                 // What the book still has comes back with a restart and is forgotten then.

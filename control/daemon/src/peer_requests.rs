@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use velo_object::NodeId;
-use velo_proto::messages::{self, Ask, Reply};
-use velo_proto::warming::WarmQuestion;
+use velo_proto::messages::{self, PeerRequest, PeerResponse};
+use velo_proto::warming::WarmingRequest;
 use velo_socket::Caller;
 
 use crate::cluster::authority::CERTIFICATE_LIFETIME;
@@ -90,24 +90,26 @@ impl Services {
         self: &Arc<Self>,
         node: NodeId,
         payload: &[u8],
-    ) -> Result<Reply, String> {
+    ) -> Result<PeerResponse, String> {
         if self.cluster.revoked(&node) {
             return Err("this node is revoked".to_owned());
         }
-        let ask: Ask = messages::decode(payload).map_err(|error| error.to_string())?;
+        let ask: PeerRequest = messages::decode(payload).map_err(|error| error.to_string())?;
         if !ask.within_limits() {
             return Err("the request exceeds the size limits of this node".to_owned());
         }
         match ask {
-            Ask::Sync(theirs) => {
+            PeerRequest::Sync(theirs) => {
                 let mine = self.sync.knowledge();
                 if theirs.revoked_serial > mine.revoked_serial || theirs.gossip_epoch > mine.gossip_epoch {
                     self.cluster.sync_wanted.notify_one();
                 }
                 Ok(self.sync.answer_sync(&theirs))
             }
-            Ask::Names { .. } => self.sync.answer_names(&ask).ok_or_else(|| "not understood".to_owned()),
-            Ask::Push(news) => {
+            PeerRequest::Names { .. } => {
+                self.sync.answer_names(&ask).ok_or_else(|| "not understood".to_owned())
+            }
+            PeerRequest::Push(news) => {
                 let mut refused = Vec::new();
                 for (number, heard) in (0..).zip(self.sync.apply_news(node, news).await) {
                     if let Err(error) = heard {
@@ -115,9 +117,9 @@ impl Services {
                         refused.push((number, error));
                     }
                 }
-                Ok(if refused.is_empty() { Reply::Done } else { Reply::Refused(refused) })
+                Ok(if refused.is_empty() { PeerResponse::Done } else { PeerResponse::Refused(refused) })
             }
-            Ask::ChangeRef(change) => {
+            PeerRequest::ChangeRef(change) => {
                 let changed = match self.names.write_ref(&change).await {
                     Ok(Ok(held)) => Ok(held.current.signed),
                     Ok(Err(writer)) => Err(velo_proto::refs::RefError::Writer {
@@ -128,76 +130,86 @@ impl Services {
                     Err(crate::names::ChangeError::Ref(error)) => Err(error),
                     Err(error) => return Err(error.to_string()),
                 };
-                Ok(Reply::Changed(changed))
+                Ok(PeerResponse::Changed(changed))
             }
-            Ask::Have { ids, pulling } => {
+            PeerRequest::Have { ids, pulling } => {
                 if pulling {
                     self.transfers.meet_puller(node, &ids).await;
                     let mut directory = self.directory.index();
                     ids.iter().for_each(|id| directory.note_asker(velo_proto::directory::Key::of(id), node));
                 }
                 if self.cluster.drained.load(Ordering::Relaxed) {
-                    return Ok(Reply::Drained);
+                    return Ok(PeerResponse::Drained);
                 }
-                self.transfers.holdings(&ids).await.map(Reply::Have).map_err(|error| error.to_string())
+                self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(|error| error.to_string())
             }
-            Ask::Announce(signed) => self.directory.accept_announcement(node, signed).await,
-            Ask::Find { keys, pulling, most } => {
+            PeerRequest::Announce(signed) => self.directory.accept_announcement(node, signed).await,
+            PeerRequest::Find { keys, pulling, most } => {
                 let most = usize::from(most).min(crate::directory::EVERYBODY);
-                Ok(Reply::Named(self.directory.named(node, &keys, pulling, most)))
+                Ok(PeerResponse::Named(self.directory.named(node, &keys, pulling, most)))
             }
-            Ask::FindPrefix(first) => {
+            PeerRequest::FindPrefix(first) => {
                 let mut named = messages::Named::default();
                 named.push(&self.directory.index().begin_with(std::time::Instant::now(), first));
-                Ok(Reply::Named(named))
+                Ok(PeerResponse::Named(named))
             }
-            Ask::Disprove { node: accused, keys } => {
+            PeerRequest::Disprove { node: accused, keys } => {
                 let mut directory = self.directory.index();
                 keys.iter().for_each(|key| _ = directory.disprove(node, accused, *key));
-                Ok(Reply::Done)
+                Ok(PeerResponse::Done)
             }
-            Ask::Policies(theirs) => {
+            PeerRequest::Policies(theirs) => {
                 let policies = crate::lock(&self.replication.policies);
                 let now_ms = crate::now_ms();
                 let differing = policies.differing(&theirs, messages::MAX_RECORDS, now_ms);
-                Ok(Reply::Policies { policies: differing, digests: policies.digests(now_ms) })
+                Ok(PeerResponse::Policies { policies: differing, digests: policies.digests(now_ms) })
             }
-            Ask::Copies(ids) => {
-                self.replication.copies(&ids).await.map(Reply::Copies).map_err(|error| error.to_string())
-            }
-            Ask::Keep { keep, release } => {
+            PeerRequest::Copies(ids) => self
+                .replication
+                .copies(&ids)
+                .await
+                .map(PeerResponse::Copies)
+                .map_err(|error| error.to_string()),
+            PeerRequest::Keep { keep, release } => {
                 self.replication.take_order(node, &keep, &release).await;
-                Ok(Reply::Done)
+                Ok(PeerResponse::Done)
             }
-            Ask::Reports(ids) => Ok(Reply::Reports(self.replication.reports(&ids))),
-            Ask::Mapped(signed) => self.imports.accept_mapping(&signed).await.map(|()| Reply::Done),
-            Ask::Fetch { file, token } => {
-                Ok(Reply::Fetching(self.imports.fetching(&file, token, false).await))
+            PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
+            PeerRequest::Mapped(signed) => {
+                self.imports.accept_mapping(&signed).await.map(|()| PeerResponse::Done)
             }
-            Ask::Second { file, token, blob, outboard } => {
-                Ok(Reply::Second(self.imports.look_too(&file, token, blob, &outboard).await))
+            PeerRequest::Fetch { file, token } => {
+                Ok(PeerResponse::Fetching(self.imports.fetching(&file, token, false).await))
             }
-            Ask::Warm(WarmQuestion::Begin(_)) if self.warming.is_drained() => Ok(Reply::Drained),
-            Ask::Warm(question) => {
-                self.warming.answer(question).await.map(Reply::Warm).map_err(|error| error.to_string())
+            PeerRequest::Second { file, token, blob, outboard } => {
+                Ok(PeerResponse::Second(self.imports.look_too(&file, token, blob, &outboard).await))
             }
-            Ask::Hub(question) => Ok(Reply::Hub(self.imports.answer_hub(question).await)),
-            Ask::Repository(question) => {
-                Ok(Reply::Repository(self.repositories.answer_repository(node, question).await))
+            PeerRequest::Warm(WarmingRequest::Begin(_)) if self.warming.is_drained() => {
+                Ok(PeerResponse::Drained)
             }
-            Ask::Trees(ids) => Ok(Reply::Trees(self.transfers.tree_holdings(&ids).await)),
-            Ask::Resolve(prefix) => {
-                self.resolver.known_ids(&prefix).await.map(Reply::Ids).map_err(|error| error.to_string())
+            PeerRequest::Warm(question) => {
+                self.warming.answer(question).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
             }
-            Ask::HoldAuthority(copy) => {
+            PeerRequest::Hub(question) => Ok(PeerResponse::Hub(self.imports.answer_hub(question).await)),
+            PeerRequest::Repository(question) => {
+                Ok(PeerResponse::Repository(self.repositories.answer_repository(node, question).await))
+            }
+            PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
+            PeerRequest::Resolve(prefix) => self
+                .resolver
+                .known_ids(&prefix)
+                .await
+                .map(PeerResponse::Ids)
+                .map_err(|error| error.to_string()),
+            PeerRequest::HoldAuthority(copy) => {
                 let held = self.admission.hold_authority(&copy).await;
-                held.map(|()| Reply::Done).map_err(|error| error.to_string())
+                held.map(|()| PeerResponse::Done).map_err(|error| error.to_string())
             }
-            Ask::Clock => Ok(Reply::Clock(now_ms())),
-            Ask::TestContent { count, size_bytes } => {
-                self.speed_tests.make_test_content(count, size_bytes).await.map(Reply::TestContent)
+            PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
+            PeerRequest::TestContent { count, size_bytes } => {
+                self.speed_tests.make_test_content(count, size_bytes).await.map(PeerResponse::TestContent)
             }
-            Ask::Renew { request } => {
+            PeerRequest::Renew { request } => {
                 let held = self.admission.authority().ok_or("the cluster's authority is not on this node")?;
                 let issued = held.0.issue(&request, CERTIFICATE_LIFETIME);
                 let (certified, certificate) = issued.map_err(|error| error.to_string())?;
@@ -205,7 +217,7 @@ impl Services {
                     return Err("a node can renew only its own certificate".to_owned());
                 }
                 tracing::info!(node = %node.short(), "certificate renewed");
-                Ok(Reply::Certificate(certificate.to_vec()))
+                Ok(PeerResponse::Certificate(certificate.to_vec()))
             }
         }
     }

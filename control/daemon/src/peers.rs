@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use velo_object::NodeId;
-use velo_proto::messages::{self, Ask, Reply};
+use velo_proto::messages::{self, PeerRequest, PeerResponse};
 
 use crate::metrics::Metrics;
 use crate::now_ms;
@@ -47,7 +47,12 @@ impl Peers {
     ///
     /// # Errors
     /// [`PeerError`].
-    pub(crate) async fn ask(&self, node: NodeId, ask: &Ask, timeout: Duration) -> Result<Reply, PeerError> {
+    pub(crate) async fn ask(
+        &self,
+        node: NodeId,
+        ask: &PeerRequest,
+        timeout: Duration,
+    ) -> Result<PeerResponse, PeerError> {
         if node != self.node && self.expires_ms.load(Ordering::Relaxed) <= now_ms() {
             return Err(PeerError::Expired(node));
         }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind};
 use velo_proto::directory::Key;
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::Refs;
 
 use crate::cluster::Cluster;
@@ -102,8 +102,9 @@ impl Resolver {
         members: &[NodeId],
         found: &mut BTreeMap<BlobId, Option<ObjectId>>,
     ) {
-        for (_, reply) in self.cluster.ask_each(members.to_vec(), &Ask::Resolve(prefix.clone())).await {
-            if let Ok(Reply::Ids(ids)) = reply {
+        for (_, reply) in self.cluster.ask_each(members.to_vec(), &PeerRequest::Resolve(prefix.clone())).await
+        {
+            if let Ok(PeerResponse::Ids(ids)) = reply {
                 for (id, kind) in ids.into_iter().filter(|(id, _)| prefix.matches(id)).take(64) {
                     let known = found.entry(id).or_default();
                     *known = known.or(kind.filter(|object| object.blob == id));
@@ -117,8 +118,8 @@ impl Resolver {
         let first = Key::of(&prefix.first());
         let mut named = self.directory.begin_with(first.first());
         for indexer in self.directory.indexers(first).into_iter().filter(|node| *node != self.node) {
-            let reply = self.peers.ask(indexer, &Ask::FindPrefix(first.first()), ASK_TIMEOUT).await;
-            if let Ok(Reply::Named(found)) = reply {
+            let reply = self.peers.ask(indexer, &PeerRequest::FindPrefix(first.first()), ASK_TIMEOUT).await;
+            if let Ok(PeerResponse::Named(found)) = reply {
                 named.extend(found.nodes());
                 break;
             }

@@ -122,8 +122,8 @@ impl Git {
         &self.dir
     }
 
-    pub(crate) fn unfit(&self, why: impl Into<String>) -> GitError {
-        GitError::Unfit { dir: self.dir.clone(), why: why.into() }
+    pub(crate) fn unfit(&self, reason: impl Into<String>) -> GitError {
+        GitError::Unfit { dir: self.dir.clone(), why: reason.into() }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {

@@ -191,9 +191,9 @@ impl Push<'_> {
             (transaction.process(), wishes.iter().flat_map(line).collect());
         let refusal = if !self.ask_owner("prepared", &changes) {
             Some(Refusal::Some("error: the hook `reference-transaction` refuses the change".to_owned()))
-        } else if let Err(why) = self.witness.prepared(process, &changes) {
+        } else if let Err(reason) = self.witness.prepared(process, &changes) {
             self.witness.aborted(process, &changes);
-            Some(Refusal::All(why))
+            Some(Refusal::All(reason))
         } else {
             None
         };
@@ -220,12 +220,12 @@ impl Push<'_> {
                 self.change_most(some);
                 return self.change_most(others);
             }
-            Err(Refusal::Some(why)) => {
-                self.say(&why);
+            Err(Refusal::Some(reason)) => {
+                self.say(&reason);
                 Outcome::Refused("failed to update ref".to_owned())
             }
-            Err(Refusal::All(why)) => {
-                self.say(&why);
+            Err(Refusal::All(reason)) => {
+                self.say(&reason);
                 Outcome::Refused("refused by Velo".to_owned())
             }
         };
@@ -235,10 +235,10 @@ impl Push<'_> {
     /// Why a ref may not be changed, whatever becomes of the others.
     fn refuse(&mut self, wish: &Wish) -> Option<String> {
         let name = String::from_utf8_lossy(&wish.name);
-        if let Err(why) = check_ref_name(&name)
+        if let Err(reason) = check_ref_name(&name)
             && !wish.deletes()
         {
-            return Some(format!("cannot be replicated: {why}"));
+            return Some(format!("cannot be replicated: {reason}"));
         }
         let update = owners_hook(self.hooks, "update")?;
         let name = OsStr::from_bytes(&wish.name);
@@ -257,7 +257,7 @@ impl Push<'_> {
         let mut taken = Vec::with_capacity(wishes.len());
         for (at, wish) in wishes.iter_mut().enumerate().filter(|(at, _)| !left[*at]) {
             match self.refuse(wish) {
-                Some(why) => wish.outcome = Outcome::Refused(why),
+                Some(reason) => wish.outcome = Outcome::Refused(reason),
                 None => taken.push((at, wish.clone())),
             }
         }
@@ -360,7 +360,9 @@ pub fn receive(
     }
     for Wish { name, outcome, .. } in &wishes {
         match outcome {
-            Outcome::Refused(why) => reports.push([b"ng ", name.as_slice(), b" ", why.as_bytes()].concat()),
+            Outcome::Refused(reason) => {
+                reports.push([b"ng ", name.as_slice(), b" ", reason.as_bytes()].concat())
+            }
             _ => reports.push([b"ok ", name.as_slice()].concat()),
         }
         if *outcome == Outcome::LeftToGit {

@@ -122,7 +122,7 @@ pub(crate) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
     let mut before = "";
     for name in names {
         check_ref_name(name)
-            .map_err(|why| UpdateError::Name { name: name.chars().take(200).collect(), why })?;
+            .map_err(|reason| UpdateError::Name { name: name.chars().take(200).collect(), why: reason })?;
         if name <= before {
             return Err(UpdateError::Shape("its refs are not in order"));
         }

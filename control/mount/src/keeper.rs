@@ -197,8 +197,8 @@ impl Shared {
             let began = Instant::now();
             match self.transfer() {
                 Ok(End::Done) => return,
-                Ok(End::Again(why)) => {
-                    tracing::warn!(tree = %self.work.tree, "the rest of the content is fetched later: {why}")
+                Ok(End::Again(reason)) => {
+                    tracing::warn!(tree = %self.work.tree, "the rest of the content is fetched later: {reason}")
                 }
                 Err(error) => tracing::debug!(%error, "the transfer of the content was interrupted"),
             }
@@ -214,7 +214,7 @@ impl Shared {
         let job = match self.work.control.fetch(self.work.tree) {
             Ok(job) => job,
             // The node is drained, or its control service is restarting. Reads have their own transfers.
-            Err(why) => return Ok(End::Again(why)),
+            Err(reason) => return Ok(End::Again(reason)),
         };
         *lock(&self.job) = Some(job);
         if *lock(&self.stopping) {

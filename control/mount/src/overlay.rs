@@ -93,8 +93,9 @@ impl Changes {
         match mount_with(&format!("{options},redirect_dir=on")).or_else(|_| mount_with(&options)) {
             Ok(()) => {}
             Err(Errno::EINVAL) => {
-                let why = "its file system cannot keep changes: use a directory on ext4, XFS, Btrfs or tmpfs";
-                return Err(refused(&self.path, why));
+                let reason =
+                    "its file system cannot keep changes: use a directory on ext4, XFS, Btrfs or tmpfs";
+                return Err(refused(&self.path, reason));
             }
             Err(error) => return Err(failed(error.into())),
         }

@@ -162,7 +162,7 @@ impl Reads {
         let mut answer = Some(answer);
         match shared.read_here(inode, &range, &mut answer) {
             Ok(true) => {}
-            Err(Trouble::Final(why)) => shared.fail(inode, &range, &why, answer),
+            Err(Trouble::Final(reason)) => shared.fail(inode, &range, &reason, answer),
             Ok(false) | Err(Trouble::Wait(_) | Trouble::Late) => {
                 let Some(answer) = answer else { return };
                 shared.recorder.note_waiting();
@@ -285,23 +285,23 @@ impl Shared {
         };
         let began = Instant::now();
         let left = deadline.saturating_duration_since(began);
-        let patience = TURNS[usize::from(busy)].min(left);
+        let timeout = TURNS[usize::from(busy)].min(left);
         let mut answer = Some(answer);
         // A read that expired in the queue asks nothing: velod may be standing still.
         let brought =
-            if began < deadline + ANSWER { self.bring(client, inode, &range, patience) } else { Ok(()) };
+            if began < deadline + ANSWER { self.bring(client, inode, &range, timeout) } else { Ok(()) };
         match brought.and_then(|()| self.read_here(inode, &range, &mut answer)) {
             Ok(true) => return,
             Ok(false) | Err(Trouble::Late) => {}
-            Err(Trouble::Wait(why)) => read.obstacle = Some(why),
-            Err(Trouble::Final(why)) => return self.fail(inode, &range, &why, answer),
+            Err(Trouble::Wait(reason)) => read.obstacle = Some(reason),
+            Err(Trouble::Final(reason)) => return self.fail(inode, &range, &reason, answer),
         }
         if Instant::now() >= deadline || self.stopping.load(Ordering::Acquire) {
             if !read.repeats {
                 lock(&self.failures).note(Instant::now(), inode, range.clone());
             }
-            let why = read.obstacle.as_deref().unwrap_or("the content did not arrive in time");
-            return self.fail(inode, &range, why, answer);
+            let reason = read.obstacle.as_deref().unwrap_or("the content did not arrive in time");
+            return self.fail(inode, &range, reason, answer);
         }
         // What fails at once would fail again at once.
         std::thread::sleep(TURNS[1].saturating_sub(began.elapsed()));
@@ -344,7 +344,7 @@ impl Shared {
         client: &mut Option<Client>,
         inode: u64,
         range: &Range<u64>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Trouble> {
         let Some((named, range)) = self.needed(inode, range) else { return Ok(()) };
         let blob = self.blobs.get(named);
@@ -357,7 +357,7 @@ impl Shared {
                 match client.demand(named.blob, range.clone(), Duration::ZERO) {
                     Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
                         self.demands.ensure(client, named)?;
-                        client.demand(named.blob, range.clone(), patience)?;
+                        client.demand(named.blob, range.clone(), timeout)?;
                     }
                     here => here?,
                 }
@@ -368,7 +368,7 @@ impl Shared {
                     && blob.open(client)?
                     && let Some(asked) = blob.file()
                 {
-                    client.demand(named.blob, range.clone(), patience)?;
+                    client.demand(named.blob, range.clone(), timeout)?;
                     blob.arrived(client, &asked, blob.pieces(&range))?;
                 }
             }
@@ -458,7 +458,7 @@ impl Shared {
     }
 
     /// Ends a read without its bytes, and says which content is missing.
-    fn fail(&self, inode: u64, range: &Range<u64>, why: &str, answer: Option<Answer>) {
+    fn fail(&self, inode: u64, range: &Range<u64>, reason: &str, answer: Option<Answer>) {
         if !self.stopping.load(Ordering::Acquire) {
             let path = path_text(self.listing.path(inode));
             let missing = self.needed(inode, range).map(|(named, _)| named.blob.to_string());
@@ -468,7 +468,7 @@ impl Shared {
                 from = range.start,
                 to = range.end,
                 after_s = self.timeout.as_secs(),
-                "a read failed: {why}"
+                "a read failed: {reason}"
             );
         }
         if let Some(answer) = answer {

@@ -22,7 +22,7 @@ const MOST: usize = 4096;
 
 /// What a member says to the keeper of an account.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HubQuestion {
+pub enum HubRequest {
     /// It wants to ask the hub for a file.
     Turn {
         /// The hub and the token.
@@ -62,7 +62,7 @@ pub enum HubLocation {
 
 /// What the keeper answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HubAnswer {
+pub enum HubResponse {
     /// The hub may be asked.
     Go,
     /// Another member is asking for this file: in so many milliseconds.
@@ -111,7 +111,7 @@ pub struct Budget {
 
 impl Budget {
     /// Answers a member.
-    pub fn answer(&mut self, now: Instant, question: HubQuestion) -> HubAnswer {
+    pub fn answer(&mut self, now: Instant, question: HubRequest) -> HubResponse {
         if self.files.len() >= MOST {
             self.files.retain(|_, file| file.is_current(now));
         }
@@ -119,8 +119,8 @@ impl Budget {
             self.accounts.retain(|_, account| account.until > now);
         }
         match question {
-            HubQuestion::Turn { account, file, refused } => self.turn(now, account, file, refused),
-            HubQuestion::Heard { account, file, place, allows } => {
+            HubRequest::Turn { account, file, refused } => self.turn(now, account, file, refused),
+            HubRequest::Heard { account, file, place, allows } => {
                 let heard = match place {
                     HubLocation::Unknown => None,
                     HubLocation::Hub => Some(File::Hub(now)),
@@ -137,27 +137,27 @@ impl Budget {
                     let is_same = known.until > now && known.until + Duration::from_secs(2) > until;
                     *known = Account { left: if is_same { left.min(known.left) } else { left }, until };
                 }
-                HubAnswer::Noted
+                HubResponse::Noted
             }
             // These are no requests to the hub.
-            HubQuestion::Known(_) => HubAnswer::Known(None),
-            HubQuestion::Keep(..) => HubAnswer::Noted,
+            HubRequest::Known(_) => HubResponse::Known(None),
+            HubRequest::Keep(..) => HubResponse::Noted,
         }
     }
 
-    fn turn(&mut self, now: Instant, account: Key, file: Key, refused: Option<Key>) -> HubAnswer {
+    fn turn(&mut self, now: Instant, account: Key, file: Key, refused: Option<Key>) -> HubResponse {
         match self.files.get(&(account, file)).filter(|file| file.is_current(now)) {
             Some(File::At(_, address)) if refused != Some(*blake3::hash(address.as_bytes()).as_bytes()) => {
-                return HubAnswer::At(address.clone());
+                return HubResponse::At(address.clone());
             }
-            Some(File::Asked(_)) => return HubAnswer::Soon(ASK_AGAIN.as_millis() as u64),
+            Some(File::Asked(_)) => return HubResponse::Soon(ASK_AGAIN.as_millis() as u64),
             _ => {}
         }
         if let Some(known) = self.accounts.get_mut(&account).filter(|known| known.until > now) {
             match known.left.checked_sub(1) {
                 Some(left) => known.left = left,
                 None => {
-                    return HubAnswer::Later((known.until.duration_since(now).as_millis() as u64).max(1));
+                    return HubResponse::Later((known.until.duration_since(now).as_millis() as u64).max(1));
                 }
             }
         }
@@ -165,7 +165,7 @@ impl Budget {
         if !is_at_hub && self.files.len() < MOST {
             self.files.insert((account, file), File::Asked(now));
         }
-        HubAnswer::Go
+        HubResponse::Go
     }
 }
 
@@ -175,41 +175,41 @@ mod tests {
 
     const ACCOUNT: Key = [1; 32];
 
-    fn turn(file: u8) -> HubQuestion {
-        HubQuestion::Turn { account: ACCOUNT, file: [file; 32], refused: None }
+    fn turn(file: u8) -> HubRequest {
+        HubRequest::Turn { account: ACCOUNT, file: [file; 32], refused: None }
     }
 
-    fn heard(file: u8, place: HubLocation, allows: Option<(u64, u64)>) -> HubQuestion {
-        HubQuestion::Heard { account: ACCOUNT, file: [file; 32], place, allows }
+    fn heard(file: u8, place: HubLocation, allows: Option<(u64, u64)>) -> HubRequest {
+        HubRequest::Heard { account: ACCOUNT, file: [file; 32], place, allows }
     }
 
     #[test]
     fn one_member_asks_for_a_file_and_the_others_get_its_address() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.answer(now, turn(1)), HubAnswer::Go);
-        assert_eq!(budget.answer(now, turn(1)), HubAnswer::Soon(100));
-        assert_eq!(budget.answer(now + ANSWER_TAKES, turn(1)), HubAnswer::Go, "the first has died");
+        assert_eq!(budget.answer(now, turn(1)), HubResponse::Go);
+        assert_eq!(budget.answer(now, turn(1)), HubResponse::Soon(100));
+        assert_eq!(budget.answer(now + ANSWER_TAKES, turn(1)), HubResponse::Go, "the first has died");
         let at = |url: &str| HubLocation::Elsewhere(url.to_owned());
         budget.answer(now, heard(1, at("a"), None));
-        assert_eq!(budget.answer(now, turn(1)), HubAnswer::At("a".to_owned()));
+        assert_eq!(budget.answer(now, turn(1)), HubResponse::At("a".to_owned()));
         // It has ended: the first who notices gets a new one, the others take that.
         let refused = Some(*blake3::hash(b"a").as_bytes());
-        let again = HubQuestion::Turn { account: ACCOUNT, file: [1; 32], refused };
-        assert_eq!(budget.answer(now, again.clone()), HubAnswer::Go);
+        let again = HubRequest::Turn { account: ACCOUNT, file: [1; 32], refused };
+        assert_eq!(budget.answer(now, again.clone()), HubResponse::Go);
         budget.answer(now, heard(1, at("b"), None));
-        assert_eq!(budget.answer(now, again), HubAnswer::At("b".to_owned()));
-        assert_eq!(budget.answer(now + ADDRESS_LASTS, turn(1)), HubAnswer::Go);
+        assert_eq!(budget.answer(now, again), HubResponse::At("b".to_owned()));
+        assert_eq!(budget.answer(now + ADDRESS_LASTS, turn(1)), HubResponse::Go);
         // Another token may not be used for it.
-        let other = HubQuestion::Turn { account: [2; 32], file: [1; 32], refused: None };
-        assert_eq!(budget.answer(now, other), HubAnswer::Go);
+        let other = HubRequest::Turn { account: [2; 32], file: [1; 32], refused: None };
+        assert_eq!(budget.answer(now, other), HubResponse::Go);
     }
 
     #[test]
     fn a_hub_that_sends_files_itself_is_asked_by_all_at_once() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.answer(now, turn(1)), HubAnswer::Go);
+        assert_eq!(budget.answer(now, turn(1)), HubResponse::Go);
         budget.answer(now, heard(1, HubLocation::Hub, None));
-        assert_eq!([(); 3].map(|()| budget.answer(now, turn(1))), [(); 3].map(|()| HubAnswer::Go));
+        assert_eq!([(); 3].map(|()| budget.answer(now, turn(1))), [(); 3].map(|()| HubResponse::Go));
     }
 
     #[test]
@@ -218,12 +218,12 @@ mod tests {
         budget.answer(now, heard(0, HubLocation::Unknown, Some((2, 5000))));
         budget.answer(now, heard(0, HubLocation::Unknown, Some((9, 5000))));
         let answers = [1, 2, 3].map(|file| budget.answer(now, turn(file)));
-        assert_eq!(answers, [HubAnswer::Go, HubAnswer::Go, HubAnswer::Later(5000)]);
-        assert_eq!(budget.answer(now + Duration::from_secs(5), turn(3)), HubAnswer::Go);
+        assert_eq!(answers, [HubResponse::Go, HubResponse::Go, HubResponse::Later(5000)]);
+        assert_eq!(budget.answer(now + Duration::from_secs(5), turn(3)), HubResponse::Go);
         let later = now + Duration::from_secs(9);
         budget.answer(later, heard(0, HubLocation::Unknown, Some((0, 2000))));
-        assert_eq!(budget.answer(later, turn(4)), HubAnswer::Later(2000));
+        assert_eq!(budget.answer(later, turn(4)), HubResponse::Later(2000));
         budget.answer(later + Duration::from_secs(3), heard(0, HubLocation::Unknown, Some((100, 300_000))));
-        assert_eq!(budget.answer(later + Duration::from_secs(3), turn(4)), HubAnswer::Go);
+        assert_eq!(budget.answer(later + Duration::from_secs(3), turn(4)), HubResponse::Go);
     }
 }

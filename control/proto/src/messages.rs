@@ -1,4 +1,4 @@
-//! The messages between control services: one [`Ask`] is answered by one [`Reply`]. The sessions of velod carry them as calls.
+//! The messages between control services: one [`PeerRequest`] is answered by one [`PeerResponse`]. The sessions of velod carry them as calls.
 //!
 //! A message consists of a version byte and `postcard`. velod limits it to 4 MiB. The certificate of the session identifies the sender. Everything
 //! that must be believed beyond that (records, names, keys, lists) has its own signature.
@@ -9,12 +9,12 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
 
 use crate::authority::AuthorityCopy;
 use crate::directory::Key;
-use crate::hub::{HubAnswer, HubLocation, HubQuestion};
-use crate::questions::{Fetching, RepositoryAnswer, RepositoryQuestion, Second, SourceFile};
+use crate::hub::{HubLocation, HubRequest, HubResponse};
+use crate::questions::{Fetching, RepositoryRequest, RepositoryResponse, Second, SourceFile};
 use crate::refs::{Change, RefDigest, RefError, RefName};
 use crate::replication::{PARTS, Report, Seen};
 use crate::signed::Signed;
-use crate::warming::{WarmContent, WarmQuestion, WarmState};
+use crate::warming::{WarmContent, WarmState, WarmingRequest};
 
 /// Version of these messages.
 const VERSION: u8 = 3;
@@ -42,10 +42,10 @@ pub const MAX_URL_BYTES: usize = 16 << 10;
 
 /// A question.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Ask {
-    /// Anti-entropy: what the caller knows. Answered by [`Reply::Sync`].
+pub enum PeerRequest {
+    /// Anti-entropy: what the caller knows. Answered by [`PeerResponse::Sync`].
     Sync(Box<Knowledge>),
-    /// One page of the names that the caller knows, after `after` (all to the end, if `last`). [`Reply::Names`].
+    /// One page of the names that the caller knows, after `after` (all to the end, if `last`). [`PeerResponse::Names`].
     Names {
         /// Begin after this name.
         after: Option<RefName>,
@@ -54,38 +54,38 @@ pub enum Ask {
         /// Whether the caller knows no names after these.
         last: bool,
     },
-    /// News. [`Reply::Done`], or [`Reply::Refused`].
+    /// News. [`PeerResponse::Done`], or [`PeerResponse::Refused`].
     Push(Vec<News>),
-    /// A change of a name that the callee writes. [`Reply::Changed`].
+    /// A change of a name that the callee writes. [`PeerResponse::Changed`].
     ChangeRef(Change),
-    /// What the callee has of these. [`Reply::Have`].
+    /// What the callee has of these. [`PeerResponse::Have`].
     Have {
         /// Which.
         ids: Vec<BlobId>,
         /// Whether the caller is pulling them now, so that those who pull them too can take it as a source.
         pulling: bool,
     },
-    /// Ids that begin so. [`Reply::Ids`].
+    /// Ids that begin so. [`PeerResponse::Ids`].
     Resolve(IdPrefix),
-    /// A new certificate for the caller, from the authority. [`Reply::Certificate`].
+    /// A new certificate for the caller, from the authority. [`PeerResponse::Certificate`].
     Renew {
         /// A signing request with the caller's key, in DER.
         request: Vec<u8>,
     },
-    /// How much of these trees the callee has. [`Reply::Trees`].
+    /// How much of these trees the callee has. [`PeerResponse::Trees`].
     Trees(Vec<BlobId>),
-    /// What time it is there. [`Reply::Clock`].
+    /// What time it is there. [`PeerResponse::Clock`].
     Clock,
-    /// The callee makes contents that nobody else has, to be measured with. [`Reply::TestContent`].
+    /// The callee makes contents that nobody else has, to be measured with. [`PeerResponse::TestContent`].
     TestContent {
         /// How many.
         count: u32,
         /// The size of each.
         size_bytes: u64,
     },
-    /// An [`Announcement`](crate::directory::Announcement) of what the caller holds. [`Reply::Done`], or [`Reply::Later`].
+    /// An [`Announcement`](crate::directory::Announcement) of what the caller holds. [`PeerResponse::Done`], or [`PeerResponse::Later`].
     Announce(Signed),
-    /// Whom the callee's index names for these. [`Reply::Named`].
+    /// Whom the callee's index names for these. [`PeerResponse::Named`].
     Find {
         /// Which.
         keys: Vec<Key>,
@@ -94,40 +94,40 @@ pub enum Ask {
         /// About how many members are to be named for each.
         most: u16,
     },
-    /// Whom the callee's index names for ids that begin with these 32 bits. [`Reply::Named`], as for one id.
+    /// Whom the callee's index names for ids that begin with these 32 bits. [`PeerResponse::Named`], as for one id.
     FindPrefix(u32),
-    /// A member turned out not to have these. [`Reply::Done`].
+    /// A member turned out not to have these. [`PeerResponse::Done`].
     Disprove {
         /// Who.
         node: NodeId,
         /// What.
         keys: Vec<Key>,
     },
-    /// Anti-entropy of policies: the caller's hashes, one for each part. [`Reply::Policies`].
+    /// Anti-entropy of policies: the caller's hashes, one for each part. [`PeerResponse::Policies`].
     Policies(Vec<[u8; 8]>),
-    /// How far the callee's copies of these are. [`Reply::Copies`].
+    /// How far the callee's copies of these are. [`PeerResponse::Copies`].
     Copies(Vec<ObjectId>),
-    /// From the node that reconciles their policies: what the callee is to keep, and what not any more. [`Reply::Done`].
+    /// From the node that reconciles their policies: what the callee is to keep, and what not any more. [`PeerResponse::Done`].
     Keep {
         /// To be fetched, if need be, and pinned.
         keep: Vec<ObjectId>,
         /// Enough others have these.
         release: Vec<ObjectId>,
     },
-    /// How these policies stand, which the callee reconciles. [`Reply::Reports`].
+    /// How these policies stand, which the callee reconciles. [`PeerResponse::Reports`].
     Reports(Vec<ObjectId>),
-    /// A file elsewhere that the callee is to read for all. [`Reply::Fetching`].
+    /// A file elsewhere that the callee is to read for all. [`PeerResponse::Fetching`].
     Fetch {
         /// Which version of which.
         file: SourceFile,
         /// With what it is read.
         token: Option<String>,
     },
-    /// Which content a file elsewhere has, signed by the caller. [`Reply::Done`].
+    /// Which content a file elsewhere has, signed by the caller. [`PeerResponse::Done`].
     Mapped(Signed),
-    /// About a Git repository. [`Reply::Repository`].
-    Repository(RepositoryQuestion),
-    /// The caller has read a file elsewhere that has no digest: the callee is to look at some of it, too. [`Reply::Second`].
+    /// About a Git repository. [`PeerResponse::Repository`].
+    Repository(RepositoryRequest),
+    /// The caller has read a file elsewhere that has no digest: the callee is to look at some of it, too. [`PeerResponse::Second`].
     Second {
         /// Which version of which.
         file: SourceFile,
@@ -139,11 +139,11 @@ pub enum Ask {
         #[serde(with = "serde_bytes")]
         outboard: Vec<u8>,
     },
-    /// About requests to the Hugging Face hub, whose account the callee keeps. [`Reply::Hub`].
-    Hub(HubQuestion),
-    /// About content that the callee is to have ahead of time. [`Reply::Warm`], or [`Reply::Drained`].
-    Warm(WarmQuestion),
-    /// The callee is to hold the cluster's authority, too. [`Reply::Done`].
+    /// About requests to the Hugging Face hub, whose account the callee keeps. [`PeerResponse::Hub`].
+    Hub(HubRequest),
+    /// About content that the callee is to have ahead of time. [`PeerResponse::Warm`], or [`PeerResponse::Drained`].
+    Warm(WarmingRequest),
+    /// The callee is to hold the cluster's authority, too. [`PeerResponse::Done`].
     HoldAuthority(AuthorityCopy),
 }
 
@@ -240,7 +240,7 @@ pub struct TreeHolding {
 
 /// An answer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Reply {
+pub enum PeerResponse {
     /// What the caller lacks; whether the callee lacks something; whether names differ.
     Sync {
         /// What the caller lacks.
@@ -301,11 +301,11 @@ pub enum Reply {
     /// Where it stands with the file.
     Fetching(Fetching),
     /// About a Git repository.
-    Repository(RepositoryAnswer),
+    Repository(RepositoryResponse),
     /// Whether a second node has read the same.
     Second(Second),
     /// About requests to the Hugging Face hub.
-    Hub(HubAnswer),
+    Hub(HubResponse),
     /// How far the callee is with it; none where it does not know the number.
     Warm(Option<WarmState>),
 }
@@ -342,7 +342,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
     }
 }
 
-impl Ask {
+impl PeerRequest {
     /// Whether it keeps the limits.
     pub fn within_limits(&self) -> bool {
         match self {
@@ -356,8 +356,8 @@ impl Ask {
             Self::Second { file, outboard, .. } => {
                 file.url.len() <= MAX_URL_BYTES && outboard.len() <= MAX_OUTBOARD_BYTES
             }
-            Self::Hub(HubQuestion::Heard { place: HubLocation::Elsewhere(url), .. })
-            | Self::Warm(WarmQuestion::Begin(WarmContent::Url { url, .. })) => url.len() <= MAX_URL_BYTES,
+            Self::Hub(HubRequest::Heard { place: HubLocation::Elsewhere(url), .. })
+            | Self::Warm(WarmingRequest::Begin(WarmContent::Url { url, .. })) => url.len() <= MAX_URL_BYTES,
             Self::TestContent { count, size_bytes } => {
                 (1..=MAX_TEST_BLOBS).contains(count)
                     && size_bytes.checked_mul(u64::from(*count)).is_some_and(|all| all <= MAX_TEST_BYTES)
@@ -386,26 +386,31 @@ mod tests {
 
     #[test]
     fn messages_of_another_version_or_with_more_behind_are_refused() {
-        let ask = Ask::Have { ids: vec![BlobId::of(b"x")], pulling: true };
+        let ask = PeerRequest::Have { ids: vec![BlobId::of(b"x")], pulling: true };
         let bytes = encode(&ask);
-        assert!(matches!(decode::<Ask>(&bytes), Ok(Ask::Have { pulling: true, .. })));
+        assert!(matches!(decode::<PeerRequest>(&bytes), Ok(PeerRequest::Have { pulling: true, .. })));
         let with = |at: usize, value: u8| {
             let mut bytes = bytes.clone();
             bytes[at] = value;
             bytes
         };
-        assert_eq!(decode::<Ask>(&with(0, 1)).err(), Some(MessageError::Version(1)));
-        assert_eq!(decode::<Ask>(&with(1, 99)).err(), Some(MessageError::Format));
-        assert_eq!(decode::<Ask>(&[bytes.clone(), vec![0]].concat()).err(), Some(MessageError::Format));
-        assert_eq!(decode::<Ask>(&[]).err(), Some(MessageError::Format));
+        assert_eq!(decode::<PeerRequest>(&with(0, 1)).err(), Some(MessageError::Version(1)));
+        assert_eq!(decode::<PeerRequest>(&with(1, 99)).err(), Some(MessageError::Format));
+        assert_eq!(
+            decode::<PeerRequest>(&[bytes.clone(), vec![0]].concat()).err(),
+            Some(MessageError::Format)
+        );
+        assert_eq!(decode::<PeerRequest>(&[]).err(), Some(MessageError::Format));
         for cut in 1..bytes.len() {
-            assert!(decode::<Ask>(&bytes[..cut]).is_err());
+            assert!(decode::<PeerRequest>(&bytes[..cut]).is_err());
         }
         // A length that promises more than there is allocates nothing of that size.
         assert_eq!(
-            decode::<Ask>(&[VERSION, 2, 0xff, 0xff, 0xff, 0xff, 0x7f]).err(),
+            decode::<PeerRequest>(&[VERSION, 2, 0xff, 0xff, 0xff, 0xff, 0x7f]).err(),
             Some(MessageError::Format)
         );
-        assert!(!Ask::Have { ids: vec![BlobId::of(b"x"); MAX_IDS + 1], pulling: false }.within_limits());
+        assert!(
+            !PeerRequest::Have { ids: vec![BlobId::of(b"x"); MAX_IDS + 1], pulling: false }.within_limits()
+        );
     }
 }

@@ -98,7 +98,7 @@ pub enum Second {
 
 /// What nodes ask each other about repositories.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum RepositoryQuestion {
+pub enum RepositoryRequest {
     /// How far the callee is with it.
     Copy(RepositoryName),
     /// The caller takes over: the callee is to log all that it has, and to take no pushes for a moment.
@@ -115,7 +115,7 @@ pub enum RepositoryQuestion {
 
 /// The answers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum RepositoryAnswer {
+pub enum RepositoryResponse {
     /// None: it is not there.
     Copy(Option<Copy>),
     /// The last update.

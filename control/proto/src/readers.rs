@@ -80,7 +80,7 @@ pub enum Said {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// Ask [`Following::reader`] after so long.
-    Ask(Duration),
+    PeerRequest(Duration),
     /// Nobody reads it.
     GiveUp,
 }
@@ -162,9 +162,9 @@ impl Following {
             return self.next(now);
         }
         if let Some(left) = self.left(now, said) {
-            return Step::Ask((left / 2).clamp(PAUSES[0], PAUSES[1]));
+            return Step::PeerRequest((left / 2).clamp(PAUSES[0], PAUSES[1]));
         }
-        Step::Ask(self.pauses.pause())
+        Step::PeerRequest(self.pauses.pause())
     }
 
     /// How long the reader will need, if it goes on as it has.
@@ -192,7 +192,7 @@ impl Following {
         self.at += 1;
         (self.silences, self.came, self.since, self.first) = (0, None, now, None);
         self.pauses.reset();
-        Step::Ask(Duration::ZERO)
+        Step::PeerRequest(Duration::ZERO)
     }
 }
 
@@ -253,10 +253,10 @@ mod tests {
             now += Duration::from_secs(seconds);
             (following.heard(now, said), following.reader())
         };
-        assert_eq!(after(0, Said::Nothing), (Step::Ask(PAUSES[0]), order[0]));
+        assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(PAUSES[0]), order[0]));
         assert_eq!(after(0, Said::Busy).1, order[0]);
         assert_eq!(after(0, Said::Nothing).1, order[0], "not one after the other");
-        assert_eq!(after(0, Said::Nothing), (Step::Ask(Duration::ZERO), order[1]));
+        assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(Duration::ZERO), order[1]));
         for bytes in 0..10 {
             assert_eq!(after(TAKE_OVER.as_secs() - 1, Said::Queued(bytes)).1, order[1]);
         }
@@ -286,7 +286,7 @@ mod tests {
         let said = [Said::Refused, Said::Failed, Said::Refused, Said::Failed];
         assert_eq!(
             said.map(|said| following.heard(now, said))[2..],
-            [Step::Ask(Duration::ZERO), Step::GiveUp]
+            [Step::PeerRequest(Duration::ZERO), Step::GiveUp]
         );
     }
 
@@ -297,7 +297,7 @@ mod tests {
         let first = following.reader();
         for _ in 0..10 {
             now += TAKE_OVER - Duration::from_secs(1);
-            assert!(matches!(following.heard(now, Said::Waiting), Step::Ask(_)));
+            assert!(matches!(following.heard(now, Said::Waiting), Step::PeerRequest(_)));
             assert_eq!(following.reader(), first);
         }
     }
@@ -307,9 +307,9 @@ mod tests {
         let now = Instant::now();
         let mut following = Following::new(now, &[7; 32], 1000, nodes());
         let mut after = |ms, bytes| following.heard(now + Duration::from_millis(ms), Said::Reading(bytes));
-        assert_eq!(after(0, 0), Step::Ask(PAUSES[0]));
-        assert_eq!(after(100, 200), Step::Ask(Duration::from_millis(200)), "it needs 400 more");
-        assert_eq!(after(490, 980), Step::Ask(PAUSES[0]));
+        assert_eq!(after(0, 0), Step::PeerRequest(PAUSES[0]));
+        assert_eq!(after(100, 200), Step::PeerRequest(Duration::from_millis(200)), "it needs 400 more");
+        assert_eq!(after(490, 980), Step::PeerRequest(PAUSES[0]));
     }
 
     #[test]

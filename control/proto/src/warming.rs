@@ -22,7 +22,7 @@ pub enum WarmContent {
 
 /// What a member is asked to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WarmQuestion {
+pub enum WarmingRequest {
     /// To bring this into its store.
     Begin(WarmContent),
     /// To say how far it is with what has this number there.

@@ -101,7 +101,7 @@ pub(crate) fn open(choice: &FabricChoice, cores: usize, note: impl Fn(String)) -
                 match open_rdma(choice, &note) {
                     Ok(ports) if ports.is_empty() => {}
                     Ok(ports) => opened.rdma = Some(OpenRdma { rank, ports }),
-                    Err(why) => note(format!("the fabric {fabric} is off: {why}")),
+                    Err(reason) => note(format!("the fabric {fabric} is off: {reason}")),
                 }
                 continue;
             }
@@ -113,7 +113,7 @@ pub(crate) fn open(choice: &FabricChoice, cores: usize, note: impl Fn(String)) -
             Ok((kind, (datagram_max_bytes, ports))) => {
                 opened.packets.push(OpenFabric { kind, rank, datagram_max_bytes, ports });
             }
-            Err(why) => note(format!("the fabric {fabric} is off: {why}")),
+            Err(reason) => note(format!("the fabric {fabric} is off: {reason}")),
         }
     }
     opened
@@ -317,10 +317,12 @@ mod tests {
         assert!(refused.contains("set `fabric.rdma.trusted = true`") && refused.contains("mlx5_0, mlx5_1"));
         assert_eq!(chosen(true, &[]).expect("all").len(), 3);
         assert_eq!(chosen(true, &["mlx5_0:2", "mlx5_1"]).expect("two"), ["mlx5_0 port 2", "mlx5_1 port 1"]);
-        assert!(chosen(true, &["mlx5_7"]).is_err_and(|why| why.contains("names none of mlx5_0, mlx5_1")));
+        assert!(
+            chosen(true, &["mlx5_7"]).is_err_and(|reason| reason.contains("names none of mlx5_0, mlx5_1"))
+        );
         // Where there is none there is nothing to say, unless it is asked for.
         assert_eq!(choose_rdma(&velo_config::Rdma::default(), &[]), Ok(Vec::new()));
         let asked = velo_config::Rdma { trusted: true, ..velo_config::Rdma::default() };
-        assert!(choose_rdma(&asked, &[]).is_err_and(|why| why.contains("no RDMA device")));
+        assert!(choose_rdma(&asked, &[]).is_err_and(|reason| reason.contains("no RDMA device")));
     }
 }

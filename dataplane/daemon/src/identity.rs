@@ -52,12 +52,12 @@ pub enum IdentityError {
         error: std::io::Error,
     },
     /// A file is not what it should be.
-    #[error("{} cannot be used: {why}", path.display())]
+    #[error("{} cannot be used: {reason}", path.display())]
     Malformed {
         /// Which.
         path: PathBuf,
         /// Why not.
-        why: String,
+        reason: String,
     },
 }
 
@@ -167,8 +167,8 @@ fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
     std::fs::read(path).map_err(io)
 }
 
-fn malformed(path: &Path, why: impl ToString) -> IdentityError {
-    IdentityError::Malformed { path: path.to_owned(), why: why.to_string() }
+fn malformed(path: &Path, reason: impl ToString) -> IdentityError {
+    IdentityError::Malformed { path: path.to_owned(), reason: reason.to_string() }
 }
 
 impl Identity {
@@ -192,7 +192,7 @@ impl Identity {
         if !listed.is_empty() {
             revoked.set(revoked.nodes().into_iter().chain(listed));
         }
-        Self::new(facts, own, key, &authority, revoked.clone()).map_err(|why| malformed(&own_path, why))
+        Self::new(facts, own, key, &authority, revoked.clone()).map_err(|reason| malformed(&own_path, reason))
     }
 
     fn new(

@@ -61,20 +61,20 @@ pub enum JoinError {
         error: String,
     },
     /// The cluster said no.
-    #[error("{address}: {why}")]
+    #[error("{address}: {reason}")]
     Refused {
         /// What was given.
         address: String,
         /// Its words.
-        why: String,
+        reason: String,
     },
     /// The answer is not what it should be.
-    #[error("{address} sent an invalid answer: {why}")]
+    #[error("{address} sent an invalid answer: {reason}")]
     Answer {
         /// What was given.
         address: String,
         /// Why not.
-        why: String,
+        reason: String,
     },
     /// A file cannot be written.
     #[error("{}: {error}", path.display())]
@@ -109,8 +109,8 @@ pub fn join(data_dir: &Path, address: &str, token: &Token) -> Result<NodeId, Joi
     let request = params.serialize_request(&key)?.der().to_vec();
     let request = JoinRequest { version: JOIN_VERSION, secret: token.secret, request };
     let joined = ask(address, token, &request)?;
-    let answer = |why: &str| JoinError::Answer { address: address.to_owned(), why: why.to_owned() };
-    let node = check(&joined, token, &key).map_err(|why| answer(&why))?;
+    let answer = |reason: &str| JoinError::Answer { address: address.to_owned(), reason: reason.to_owned() };
+    let node = check(&joined, token, &key).map_err(|reason| answer(&reason))?;
     let members = postcard::to_stdvec(&joined.members).map_err(|_| answer("its list of members"))?;
     write(&paths.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
     write(&paths.ca_certificate(), pem(&joined.authority).as_bytes(), 0o644)?;
@@ -212,7 +212,7 @@ fn connect(address: &str) -> io::Result<TcpStream> {
 
 fn ask(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, JoinError> {
     let unreachable = |error| JoinError::Unreachable { address: address.to_owned(), error };
-    let answer = |why: String| JoinError::Answer { address: address.to_owned(), why };
+    let answer = |reason: String| JoinError::Answer { address: address.to_owned(), reason };
     let stranger = |error: &dyn std::fmt::Display| JoinError::Stranger {
         address: address.to_owned(),
         error: error.to_string(),
@@ -249,7 +249,7 @@ fn ask(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, Jo
     })();
     let reply: Result<Vec<u8>, String> = postcard::from_bytes(&replied.map_err(unreachable)?)
         .map_err(|_| answer("it is malformed".to_owned()))?;
-    let joined = reply.map_err(|why| JoinError::Refused { address: address.to_owned(), why })?;
+    let joined = reply.map_err(|reason| JoinError::Refused { address: address.to_owned(), reason })?;
     postcard::from_bytes(&joined).map_err(|_| answer("it speaks another version".to_owned()))
 }
 

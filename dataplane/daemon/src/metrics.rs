@@ -304,13 +304,13 @@ impl Metrics {
     }
 
     /// A fabric gave way to streams.
-    pub(crate) fn fell_back(&self, fabric: Fabric, why: FallBack) {
-        count(&self.fall_backs, fabric, why);
+    pub(crate) fn fell_back(&self, fabric: Fabric, reason: FallBack) {
+        count(&self.fall_backs, fabric, reason);
     }
 
     /// A path has failed; others of its fabric to that peer carry on.
-    pub(crate) fn path_lost(&self, fabric: Fabric, why: FallBack) {
-        count(&self.paths_lost, fabric, why);
+    pub(crate) fn path_lost(&self, fabric: Fabric, reason: FallBack) {
+        count(&self.paths_lost, fabric, reason);
     }
 
     /// Replaces what is known of fabrics that do not reach peers: the one that should, and the one that carries.
@@ -360,8 +360,8 @@ impl Metrics {
         }
         for (what, of_fabrics) in [("fallbacks", &self.fall_backs), ("paths_lost", &self.paths_lost)] {
             for (fabric, reasons) in BETTER.iter().zip(of_fabrics) {
-                for (why, count) in FallBack::ALL.iter().zip(reasons) {
-                    let labels = format!("{{fabric=\"{fabric}\",reason=\"{}\"}}", why.name());
+                for (reason, count) in FallBack::ALL.iter().zip(reasons) {
+                    let labels = format!("{{fabric=\"{fabric}\",reason=\"{}\"}}", reason.name());
                     counters.push((format!("fabric_{what}_total{labels}"), count.load(Ordering::Relaxed)));
                 }
             }

@@ -134,9 +134,9 @@ impl WorkerNumbers {
     }
 
     /// The worker's device is of no use.
-    pub(crate) fn failed(&self, why: &str) {
+    pub(crate) fn failed(&self, reason: &str) {
         if let Some(port) = &mut *self.port.lock().unwrap_or_else(PoisonError::into_inner) {
-            port.failed = Some(why.to_owned());
+            port.failed = Some(reason.to_owned());
         }
     }
 
@@ -177,8 +177,8 @@ impl WorkerNumbers {
             }
             line += &format!(", {share:.0} % of what {} has {what}", self.fabric);
         }
-        if let Some(why) = &port.failed {
-            line += &format!("; currently unusable: {why}");
+        if let Some(reason) = &port.failed {
+            line += &format!("; currently unusable: {reason}");
         }
         line
     }

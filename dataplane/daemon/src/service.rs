@@ -11,7 +11,7 @@ pub(crate) fn say(state: NotifyState<'_>) {
 
 /// Feeds the watchdog for as long as the engine takes its turns: one that stands still is started again. Never ends.
 pub(crate) async fn feed_watchdog(engine: &EngineHandle) {
-    let Some(patience) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+    let Some(timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     let mut seen = None;
     loop {
         let ticks = engine.ticks();
@@ -21,6 +21,6 @@ pub(crate) async fn feed_watchdog(engine: &EngineHandle) {
             say(NotifyState::Watchdog);
         }
         seen = Some(ticks);
-        tokio::time::sleep(patience / 3).await;
+        tokio::time::sleep(timeout / 3).await;
     }
 }

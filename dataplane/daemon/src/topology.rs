@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn small_machines_are_not_pinned_unless_told_to() {
         let cores: Vec<_> = (0..3).map(|cpu| Core { cpu, numa: 0, sibling: false }).collect();
-        assert!(plan(Pin::Auto, &[None], &cores, 3).is_err_and(|why| why.contains("3 cores")));
+        assert!(plan(Pin::Auto, &[None], &cores, 3).is_err_and(|reason| reason.contains("3 cores")));
         assert_eq!(plan(Pin::On, &[None], &cores, 3).map(|cores| cores.len()), Ok(1));
         assert!(plan(Pin::Off, &[None], &cores, 3).is_err());
         assert!(plan(Pin::On, &[None], &[], 0).is_err());
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn a_container_with_a_quota_is_not_pinned_unless_told_to() {
         let cores: Vec<_> = (0..64).map(|cpu| Core { cpu, numa: 0, sibling: false }).collect();
-        assert!(plan(Pin::Auto, &[None], &cores, 4).is_err_and(|why| why.contains("quota of 4 of 64")));
+        assert!(plan(Pin::Auto, &[None], &cores, 4).is_err_and(|reason| reason.contains("quota of 4 of 64")));
         assert_eq!(plan(Pin::On, &[None], &cores, 4).map(|cores| cores.len()), Ok(1));
         assert_eq!(plan(Pin::Auto, &[None], &cores, 64).map(|cores| cores.len()), Ok(1));
     }

@@ -69,7 +69,7 @@ pub(crate) enum WorkerEvent {
     /// Packets have come through on a path.
     PathProven { path: PathId },
     /// The device of a worker, given by its place in the engine, is of no further use.
-    PortFailed { worker: usize, why: String },
+    PortFailed { worker: usize, reason: String },
     /// And nothing of it is in use any more.
     PortReleased { worker: usize },
     /// A path is gone.
@@ -160,10 +160,10 @@ impl Worker {
 
     /// Says once that the device has failed, and lets go of it when nothing of it is in use. Gives whether it has.
     fn look_at_port(&mut self, known: bool) -> bool {
-        let Some(why) = self.fabric.failure() else { return false };
+        let Some(reason) = self.fabric.failure() else { return false };
         if !known {
-            self.numbers.failed(&why);
-            self.tell(WorkerEvent::PortFailed { worker: self.at, why });
+            self.numbers.failed(&reason);
+            self.tell(WorkerEvent::PortFailed { worker: self.at, reason });
         }
         if self.fabric.is_released() {
             self.fabric = Box::new(FailedFabric::of(&*self.fabric));

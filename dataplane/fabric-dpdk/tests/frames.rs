@@ -202,7 +202,7 @@ fn virtio() {
             &[64, 1_500, 9_000],
             HugePages::Yes,
         ),
-        Err(why) => skip(&format!("frames over virtio_user and vhost: no huge pages: {why}")),
+        Err(reason) => skip(&format!("frames over virtio_user and vhost: no huge pages: {reason}")),
     }
 }
 
@@ -234,7 +234,7 @@ fn af_xdp() {
                 },
             );
         }
-        Err(why) => skip(&format!("frames over af_xdp: no huge pages: {why}")),
+        Err(reason) => skip(&format!("frames over af_xdp: no huge pages: {reason}")),
     }
 }
 

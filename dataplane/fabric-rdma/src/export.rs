@@ -47,8 +47,8 @@ fn code(result: Result<(), c_int>) -> c_int {
 fn handle<T, H>(made: Result<T, c_int>, error: &mut c_int) -> *mut H {
     match made {
         Ok(made) => Box::into_raw(Box::new(made)).cast(),
-        Err(why) => {
-            *error = why;
+        Err(reason) => {
+            *error = reason;
             ptr::null_mut()
         }
     }
@@ -82,8 +82,8 @@ unsafe extern "C" fn register(
     unsafe {
         match (*device.cast::<Device>()).register(address, len, purpose, &mut *keys) {
             Ok(region) => region.as_ptr().cast(),
-            Err(why) => {
-                *error = why;
+            Err(reason) => {
+                *error = reason;
                 ptr::null_mut()
             }
         }

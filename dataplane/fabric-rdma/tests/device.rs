@@ -23,12 +23,12 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The first device and its address, or none and a line that says so.
 fn device() -> Option<(Device, Address)> {
-    let skip = |why: String| {
-        assert!(std::env::var_os("VELO_RDMA_REQUIRED").is_none(), "{why}");
-        println!("SKIP: rdma: {why}");
+    let skip = |reason: String| {
+        assert!(std::env::var_os("VELO_RDMA_REQUIRED").is_none(), "{reason}");
+        println!("SKIP: rdma: {reason}");
         if let Some(skips) = std::env::var_os("VELO_SKIPS") {
             let skips = File::options().append(true).create(true).open(skips);
-            let _ = skips.and_then(|mut skips| writeln!(skips, "SKIP: rdma: {why}"));
+            let _ = skips.and_then(|mut skips| writeln!(skips, "SKIP: rdma: {reason}"));
         }
     };
     let found = addresses();

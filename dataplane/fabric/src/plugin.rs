@@ -90,7 +90,7 @@ pub(crate) unsafe fn open<T>(names: &PluginNames, path: Option<&Path>) -> Result
     // SAFETY: the caller's promise about initialisers.
     let opened = match unsafe { Library::new(&plugin) } {
         Ok(opened) => opened,
-        Err(why) => return Err(PluginError::Library { plugin, why: chain(&why), install }),
+        Err(reason) => return Err(PluginError::Library { plugin, why: chain(&reason), install }),
     };
     // SAFETY: the caller's promise about the symbol.
     let table = match unsafe { opened.get::<*const T>(symbol.as_bytes()) } {

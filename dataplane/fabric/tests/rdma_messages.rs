@@ -53,7 +53,7 @@ fn every_message_has_the_bytes_of_version_1() {
 fn messages() -> impl Strategy<Value = Message> {
     let slot = 0..READS_PER_PATH as u16;
     let what = prop_oneof![Just(What::Blob), Just(What::Outboard), Just(What::Packed)];
-    let why = prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)];
+    let reason = prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)];
     let range = (1..=BUFFER_BYTES).prop_flat_map(|len| (Just(len), 0..=u64::MAX - u64::from(len)));
     let ask = (slot.clone(), any::<u32>(), any::<[u8; 32]>(), what, range.clone()).prop_map(
         |(slot, read, blob, what, (len, offset_bytes))| {
@@ -67,8 +67,11 @@ fn messages() -> impl Strategy<Value = Message> {
             Message::Grant(Grant { slot, read, span, lease_ms, held_us, epoch })
         },
     );
-    let refuse =
-        (slot.clone(), any::<u32>(), why).prop_map(|(slot, read, why)| Message::Refuse { slot, read, why });
+    let refuse = (slot.clone(), any::<u32>(), reason).prop_map(|(slot, read, reason)| Message::Refuse {
+        slot,
+        read,
+        why: reason,
+    });
     let end = (slot, any::<u32>()).prop_map(|(slot, read)| Message::End { slot, read });
     prop_oneof![ask, grant, refuse, end]
 }

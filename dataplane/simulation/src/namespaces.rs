@@ -227,12 +227,12 @@ pub fn link_or_skip(mtu: u32, what: &str) -> Option<Link> {
 }
 
 /// Says aloud that something was not tested, where `tests/run` finds it.
-pub fn skip(why: &str) {
-    println!("SKIP: {why}");
+pub fn skip(reason: &str) {
+    println!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
         && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
     {
-        let _ = writeln!(file, "SKIP: {why}");
+        let _ = writeln!(file, "SKIP: {reason}");
     }
 }
 

@@ -192,8 +192,8 @@ pub enum Request {
         reply: Result<Vec<u8>, String>,
     },
 
-    /// A value of the book. [`Response::BookValue`].
-    BookGet {
+    /// A value of the book. [`Response::MetadataValue`].
+    MetadataGet {
         /// The table: `refs`, `policies`, `cluster`, …
         table: String,
         /// The key.
@@ -201,7 +201,7 @@ pub enum Request {
     },
     /// Writes a value durably (or deletes it), if the present one is what the caller expects. [`Response::Done`] or
     /// [`ErrorCode::Conflict`].
-    BookPut {
+    MetadataPut {
         /// The table.
         table: String,
         /// The key.
@@ -212,8 +212,8 @@ pub enum Request {
         /// What must stand there now; outer none: anything.
         expect: Option<Option<Vec<u8>>>,
     },
-    /// Up to `limit` entries of a table after a key. [`Response::BookEntries`].
-    BookScan {
+    /// Up to `limit` entries of a table after a key. [`Response::MetadataEntries`].
+    MetadataScan {
         /// The table.
         table: String,
         /// Begin after this key.
@@ -422,10 +422,10 @@ pub enum Response {
         #[serde(with = "serde_bytes")]
         payload: Vec<u8>,
     },
-    /// To [`Request::BookGet`].
-    BookValue(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
-    /// To [`Request::BookScan`].
-    BookEntries(#[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
+    /// To [`Request::MetadataGet`].
+    MetadataValue(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
+    /// To [`Request::MetadataScan`].
+    MetadataEntries(#[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
     /// To [`Request::Locations`].
     Locations(Vec<Location>),
 }

@@ -137,8 +137,8 @@ impl BlobReader {
         self.ready(at_bytes..at_bytes + len)?;
         let read = self.file.read_at(&mut buffer[..len as usize], self.offset_bytes + at_bytes)?;
         if read == 0 {
-            let why = format!("{} is truncated: run `velo verify`", self.blob);
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
+            let reason = format!("{} is truncated: run `velo verify`", self.blob);
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
         }
         Ok(read)
     }

@@ -318,32 +318,32 @@ impl Client {
     }
 
     /// A value of the book.
-    pub fn book_get(&mut self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, ClientError> {
-        let request = Request::BookGet { table: table.to_owned(), key: key.to_vec() };
-        expect!(self.call(&request, &[]), Response::BookValue(value) => value)
+    pub fn metadata_get(&mut self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, ClientError> {
+        let request = Request::MetadataGet { table: table.to_owned(), key: key.to_vec() };
+        expect!(self.call(&request, &[]), Response::MetadataValue(value) => value)
     }
 
     /// Writes (or deletes) a value of the book durably; with `expect`, only where that stands there now.
-    pub fn book_put(
+    pub fn metadata_put(
         &mut self,
         table: &str,
         key: &[u8],
         value: Option<Vec<u8>>,
         expect: Option<Option<Vec<u8>>>,
     ) -> Result<(), ClientError> {
-        let request = Request::BookPut { table: table.to_owned(), key: key.to_vec(), value, expect };
+        let request = Request::MetadataPut { table: table.to_owned(), key: key.to_vec(), value, expect };
         expect!(self.call(&request, &[]), Response::Done => ())
     }
 
     /// Up to `limit` entries of a table after a key.
-    pub fn book_scan(
+    pub fn metadata_scan(
         &mut self,
         table: &str,
         after: Option<Vec<u8>>,
         limit: u32,
     ) -> Result<Vec<BookEntry>, ClientError> {
-        let request = Request::BookScan { table: table.to_owned(), after, limit };
-        expect!(self.call(&request, &[]), Response::BookEntries(entries) => entries)
+        let request = Request::MetadataScan { table: table.to_owned(), after, limit };
+        expect!(self.call(&request, &[]), Response::MetadataEntries(entries) => entries)
     }
 
     /// A reader of a blob; with `partial`, reads wait for ranges that are still arriving.

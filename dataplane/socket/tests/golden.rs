@@ -67,9 +67,14 @@ fn requests() -> Vec<Request> {
         Request::Call { node: node(), payload: vec![1, 2, 3], timeout_ms: 5000 },
         Request::Serve,
         Request::Answer { call: 3, reply: Err("no".to_owned()) },
-        Request::BookGet { table: "refs".to_owned(), key: b"k".to_vec() },
-        Request::BookPut { table: "refs".to_owned(), key: b"k".to_vec(), value: None, expect: Some(None) },
-        Request::BookScan { table: "refs".to_owned(), after: Some(b"k".to_vec()), limit: 10 },
+        Request::MetadataGet { table: "refs".to_owned(), key: b"k".to_vec() },
+        Request::MetadataPut {
+            table: "refs".to_owned(),
+            key: b"k".to_vec(),
+            value: None,
+            expect: Some(None),
+        },
+        Request::MetadataScan { table: "refs".to_owned(), after: Some(b"k".to_vec()), limit: 10 },
         Request::Forget { blobs: vec![blob()] },
         Request::Keep { root: root(), kept: true },
         Request::Kept,
@@ -159,8 +164,8 @@ fn responses() -> Vec<Response> {
         })),
         Response::Reply(b"r".to_vec()),
         Response::Incoming { call: 3, from: Caller::Member(node()), payload: b"p".to_vec() },
-        Response::BookValue(Some(b"v".to_vec())),
-        Response::BookEntries(vec![(b"k".to_vec(), b"v".to_vec())]),
+        Response::MetadataValue(Some(b"v".to_vec())),
+        Response::MetadataEntries(vec![(b"k".to_vec(), b"v".to_vec())]),
         Response::Locations(vec![velo_socket::Location { path: "/a".to_owned(), available: true }]),
     ]
 }

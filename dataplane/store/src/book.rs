@@ -29,7 +29,7 @@ type Table = Database<Bytes, Bytes>;
 
 /// Tables of keys and values that files cannot give back; every change is flushed before it is acknowledged.
 #[derive(Debug)]
-pub struct Book {
+pub struct MetadataDb {
     environment: Environment<Table>,
     /// What the next transaction writes.
     waiting: Mutex<Vec<Arc<Change>>>,
@@ -85,7 +85,7 @@ fn whole_key(table: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
     Ok(whole)
 }
 
-impl Book {
+impl MetadataDb {
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
         let environment = Environment::open("book", path, MAP_BYTES, Flush::Always, open_entries)?;
         Ok(Self { environment, waiting: Mutex::default(), writing: Mutex::default() })

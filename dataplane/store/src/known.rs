@@ -18,7 +18,7 @@ use std::time::SystemTime;
 
 use velo_object::BlobId;
 
-use crate::book::Book;
+use crate::book::MetadataDb;
 use crate::dir::{LastRun, boot_id};
 use crate::error::At;
 use crate::flush::flush_folder;
@@ -38,12 +38,12 @@ pub(crate) fn token() -> String {
 }
 
 /// Whether this store has ever had more than its home volume.
-pub(crate) fn has_had_others(book: &Book) -> Result<bool, StoreError> {
+pub(crate) fn has_had_others(book: &MetadataDb) -> Result<bool, StoreError> {
     Ok(!book.scan(DISKS, None, 1)?.is_empty())
 }
 
 /// Notes whether a volume has failed since its files were last hashed.
-pub(crate) fn note_failed(book: &Book, volume: &Volume, failed: bool) -> Result<(), StoreError> {
+pub(crate) fn note_failed(book: &MetadataDb, volume: &Volume, failed: bool) -> Result<(), StoreError> {
     if volume.id.is_empty() {
         return Ok(());
     }
@@ -52,7 +52,7 @@ pub(crate) fn note_failed(book: &Book, volume: &Volume, failed: bool) -> Result<
 
 /// Opens a volume other than the home volume. Only its own directory is created: where the one above is missing, the disk probably is, too.
 pub(crate) fn open_other(
-    book: &Book,
+    book: &MetadataDb,
     number: u8,
     root: &Path,
     durability: Durability,
@@ -92,7 +92,7 @@ pub(crate) fn open_other(
     Ok((volume, last))
 }
 
-fn store_id(book: &Book) -> Result<String, StoreError> {
+fn store_id(book: &MetadataDb) -> Result<String, StoreError> {
     if let Some(id) = book.get(ID, b"id")? {
         return Ok(String::from_utf8_lossy(&id).into_owned());
     }

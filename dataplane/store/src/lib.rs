@@ -61,7 +61,7 @@ mod volume;
 mod volumes;
 mod watcher;
 
-pub use book::{Book, Entries};
+pub use book::{Entries, MetadataDb};
 pub use error::StoreError;
 pub use flush::reports_lost_writes;
 pub use hold::Hold;

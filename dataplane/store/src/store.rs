@@ -9,7 +9,7 @@ use std::time::Instant;
 use velo_object::{BlobId, ObjectId, Tree};
 
 use crate::arrivals::Arrivals;
-use crate::book::Book;
+use crate::book::MetadataDb;
 use crate::copy::Pass;
 use crate::copying::Copies;
 use crate::files::Files;
@@ -71,7 +71,7 @@ pub(crate) struct Inner {
     pub durability: Durability,
     pub direct_io: velo_files::DirectIo,
     pub index: Index,
-    pub book: Book,
+    pub book: MetadataDb,
     pub files: Files,
     pub outboards: Outboards,
     pub references: References,
@@ -120,7 +120,7 @@ impl Store {
         }
         let (home, last) = Volume::open(HOME, &options.dir, options.durability)?;
         let (dir, clean) = (home.dir.clone(), last.clean);
-        let book = Book::open(&dir.folder("book"))?;
+        let book = MetadataDb::open(&dir.folder("book"))?;
         let (volumes, left) = Volumes::open((home, last), &options, &book)?;
         if !left.index_is_valid {
             crate::recover::drop_index(&dir)?;
@@ -225,7 +225,7 @@ impl Store {
     }
 
     /// Refs, pins, policies, jobs: what files cannot give back.
-    pub fn book(&self) -> &Book {
+    pub fn metadata(&self) -> &MetadataDb {
         &self.0.book
     }
 

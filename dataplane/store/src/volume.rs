@@ -64,9 +64,9 @@ impl Volume {
     }
 
     /// A volume that could not be opened.
-    pub fn failed(number: u8, root: &Path, why: String) -> Self {
+    pub fn failed(number: u8, root: &Path, reason: String) -> Self {
         let volume = Self::new(number, root, (0, 0), None);
-        volume.fail(why);
+        volume.fail(reason);
         volume
     }
 
@@ -105,28 +105,33 @@ impl Volume {
     /// Refuses a volume that is known to have failed.
     pub fn usable(&self) -> Result<(), StoreError> {
         match self.failure() {
-            Some(why) => Err(StoreError::DiskFailed { dir: self.dir.root().to_owned(), why: why.to_owned() }),
+            Some(reason) => {
+                Err(StoreError::DiskFailed { dir: self.dir.root().to_owned(), why: reason.to_owned() })
+            }
             None => Ok(()),
         }
     }
 
     /// Takes it out of use. It takes no lock of the store, so it may be called anywhere; [`crate::failure`] does the rest.
-    pub fn fail(&self, why: String) {
-        if self.failure.set(why).is_ok() {
-            let (dir, why) = (self.dir.root().display(), self.failure());
-            tracing::error!(%dir, why, "this disk is out of use until the node restarts");
+    pub fn fail(&self, reason: String) {
+        if self.failure.set(reason).is_ok() {
+            let (dir, reason) = (self.dir.root().display(), self.failure());
+            tracing::error!(%dir, reason, "this disk is out of use until the node restarts");
             self.close();
         }
     }
 
     /// Notes a write that failed. A disk can pass its test and still take nothing new: it may lack inodes, quota or thinly provisioned blocks.
-    pub fn refused(&self, why: &dyn std::fmt::Display) {
-        *lock(&self.refusal) = Some((why.to_string(), Instant::now()));
+    pub fn refused(&self, reason: &dyn std::fmt::Display) {
+        *lock(&self.refusal) = Some((reason.to_string(), Instant::now()));
     }
 
     /// How a write has failed lately.
     pub fn refusal(&self) -> Option<String> {
-        lock(&self.refusal).as_ref().filter(|(_, at)| at.elapsed() < AVOIDED).map(|(why, _)| why.clone())
+        lock(&self.refusal)
+            .as_ref()
+            .filter(|(_, at)| at.elapsed() < AVOIDED)
+            .map(|(reason, _)| reason.clone())
     }
 
     /// Tests the disk, and takes it out of use if it fails twice. An error of one operation does not show this: it may concern one file.

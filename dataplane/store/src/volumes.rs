@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use crate::book::Book;
+use crate::book::MetadataDb;
 use crate::dir::LastRun;
 use crate::known::{open_other, token};
 use crate::space::Space;
@@ -49,7 +49,7 @@ impl Volumes {
     pub fn open(
         (home, last): (Volume, LastRun),
         options: &StoreOptions,
-        book: &Book,
+        book: &MetadataDb,
     ) -> Result<(Self, Left), StoreError> {
         let home = Arc::new(home);
         let (mut all, mut listed, mut lasts) = (vec![home.clone()], Vec::new(), vec![(HOME, last)]);

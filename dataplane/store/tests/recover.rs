@@ -273,7 +273,7 @@ fn prefixes_and_lists() {
 fn the_book_compares_and_sets_and_survives() {
     let dir = tempdir();
     let store = open(&dir);
-    let book = store.book();
+    let book = store.metadata();
     book.put_if("refs", b"a", Some(b"1"), Some(None)).expect("nothing stood there");
     assert!(matches!(book.put_if("refs", b"a", Some(b"2"), Some(None)), Err(StoreError::Conflict { .. })));
     assert!(matches!(book.put_if("refs", b"a", None, Some(Some(b"0"))), Err(StoreError::Conflict { .. })));
@@ -283,7 +283,7 @@ fn the_book_compares_and_sets_and_survives() {
     book.put_if("ref", b"s", Some(b"other"), None).expect("another table");
     drop(store);
     let store = open(&dir);
-    let book = store.book();
+    let book = store.metadata();
     assert_eq!(book.get("refs", b"a").expect("book"), Some(b"2".to_vec()));
     assert_eq!(book.get("refs", b"c").expect("book"), None);
     let all = book.scan("refs", None, 10).expect("book");
@@ -310,7 +310,7 @@ fn the_book_compares_and_sets_and_survives() {
 fn changes_of_the_book_that_share_a_flush_have_each_their_own_answer() {
     let dir = tempdir();
     let store = open(&dir);
-    let book = store.book();
+    let book = store.metadata();
     let results: Vec<Result<(), StoreError>> = std::thread::scope(|scope| {
         let put = |n: u8| {
             let expect = if n == 40 { Some(Some(&b"something else"[..])) } else { None };
@@ -323,7 +323,7 @@ fn changes_of_the_book_that_share_a_flush_have_each_their_own_answer() {
     assert_eq!(refused, [40]);
     assert!(matches!(results[40], Err(StoreError::Conflict { .. })));
     drop(store);
-    let noted = open(&dir).book().scan("many", None, 100).expect("book");
+    let noted = open(&dir).metadata().scan("many", None, 100).expect("book");
     let expected = (0..64).filter(|n| *n != 40).map(|n: u8| (vec![n], vec![n, n]));
     assert!(noted.into_iter().eq(expected));
 }

@@ -492,12 +492,12 @@ fn a_put_is_not_acknowledged_without_what_was_here_when_it_began() {
 }
 
 /// Says that something was not tested where `tests/run` finds it: what a passing test prints is not shown.
-fn skip(why: &str) {
-    eprintln!("SKIP: {why}");
+fn skip(reason: &str) {
+    eprintln!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
         && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
     {
-        let _ = writeln!(file, "SKIP: {why}");
+        let _ = writeln!(file, "SKIP: {reason}");
     }
 }
 

@@ -273,8 +273,8 @@ fn an_unmounted_disk_is_not_mistaken_for_a_new_one() {
 
     assert!(run("umount", &[], &machine.disks[0]), "a closed store holds no descriptor");
     let (store, recovery) = machine.open(&[0, 1]);
-    let why = store.disks().remove(0).failure.expect("it is missing");
-    assert!(why.contains("nothing is mounted at") && !machine.dir(0).exists(), "{why}");
+    let reason = store.disks().remove(0).failure.expect("it is missing");
+    assert!(reason.contains("nothing is mounted at") && !machine.dir(0).exists(), "{reason}");
     assert_eq!((recovery.files, store.usage().expect("figures").incomplete_pins), (2, 2));
     close(store);
 
@@ -308,7 +308,7 @@ fn a_disk_of_another_store_is_used_only_when_the_operator_hands_it_over() {
     let id = put_blob(&store, &noise(MIB, 1));
     close(store);
     let (store, _) = other();
-    assert!(store.disks()[0].failure.as_ref().is_some_and(|why| why.contains("another node")));
+    assert!(store.disks()[0].failure.as_ref().is_some_and(|reason| reason.contains("another node")));
     assert!(!store.has(&id).expect("index"));
     close(store);
     assert!(!machine.open(&[0]).1.rebuilt, "nothing was changed");
@@ -357,7 +357,7 @@ fn a_pinned_tree_stays_protected_while_the_disk_with_its_table_is_missing() {
     let (store, _) = machine.open(&[0, 1]);
     contents.iter().for_each(|content| assert!(read(&store, &BlobId::of(content)) == *content));
     store.remove(root).expect("it is pinned");
-    assert_eq!(store.book().scan("store.named", None, 1).expect("the book"), []);
+    assert_eq!(store.metadata().scan("store.named", None, 1).expect("the book"), []);
 }
 
 #[test]

@@ -397,8 +397,8 @@ impl Planner {
         if gone {
             self.forget_holder(now, flight.slot, flight.source);
             if let Some(blob) = self.blobs.get(flight.slot) {
-                let why = DropReason::Refused;
-                self.out.push_back(Action::Drop { node: flight.node, blob: blob.id, why });
+                let reason = DropReason::Refused;
+                self.out.push_back(Action::Drop { node: flight.node, blob: blob.id, why: reason });
             }
             self.epoch += 1;
         } else if failure == Failure::Refused {

@@ -107,7 +107,7 @@ impl Planner {
     ) -> Option<Blame> {
         let slot = flight.slot;
         let state = self.blobs.get_mut(slot)?;
-        let (offence, why) = match accusation {
+        let (offence, reason) = match accusation {
             Accusation::Piece { index } => (state.doubt(now, node, index), DropReason::BadPiece),
             Accusation::Outboard => (state.doubt(now, node, OUTBOARD), DropReason::BadOutboard),
             // No disk and no network makes a hole of a piece.
@@ -122,7 +122,7 @@ impl Planner {
             }
         }
         match (offence, at) {
-            (Offence::TooMany, Some(at)) => self.ban(now, slot, at, why),
+            (Offence::TooMany, Some(at)) => self.ban(now, slot, at, reason),
             (Offence::TooMany, None) => {
                 // It has left meanwhile; it shall not come back for this blob.
                 if let Some(state) = self.blobs.get_mut(slot)
@@ -130,7 +130,7 @@ impl Planner {
                 {
                     state.banned.push(node);
                 }
-                self.out.push_back(Action::Drop { node, blob, why });
+                self.out.push_back(Action::Drop { node, blob, why: reason });
             }
             (_, Some(at)) => self.rest(now, slot, at),
             (_, None) => {}
@@ -169,15 +169,15 @@ impl Planner {
     }
 
     /// Asks a source for a blob no more, whatever it says.
-    pub(crate) fn ban(&mut self, now: u64, slot: u32, at: u32, why: DropReason) {
+    pub(crate) fn ban(&mut self, now: u64, slot: u32, at: u32, reason: DropReason) {
         let (Some(blob), Some(source)) = (self.blobs.get_mut(slot), self.sources.get(at)) else { return };
         if blob.banned.contains(&source.node) {
             return;
         }
         blob.banned.push(source.node);
         // Who stated the wrong size in an outboard was charged with that.
-        if why != DropReason::WrongSize || !blob.has_sent_damaged(&source.node, OUTBOARD) {
-            self.out.push_back(Action::Drop { node: source.node, blob: blob.id, why });
+        if reason != DropReason::WrongSize || !blob.has_sent_damaged(&source.node, OUTBOARD) {
+            self.out.push_back(Action::Drop { node: source.node, blob: blob.id, why: reason });
         }
         self.take_back(now, slot, at);
         self.forget_holder(now, slot, at);

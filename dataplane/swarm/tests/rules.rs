@@ -114,8 +114,8 @@ fn what_does_not_fit_is_refused_for_good() {
     planner.handle_have(0, &node(1), &id, all_of(4 * PIECE_BYTES));
     planner.handle_have(0, &node(2), &id, Have { have: PieceSet::full(6), ..all_of(5 * PIECE_BYTES) });
     planner.handle_have(0, &node(3), &id, Have { size_bytes: Some(u64::MAX), ..all_of(1) });
-    let why = DropReason::WrongSize;
-    let drops: Vec<_> = (1..=3).map(|at| Action::Drop { node: node(at), blob: id, why }).collect();
+    let reason = DropReason::WrongSize;
+    let drops: Vec<_> = (1..=3).map(|at| Action::Drop { node: node(at), blob: id, why: reason }).collect();
     assert_eq!(drain(&mut planner, 0), drops);
     planner.handle_have(1, &node(1), &id, all_of(5 * PIECE_BYTES));
     assert_eq!(drain(&mut planner, 1), []);

@@ -7,16 +7,16 @@ use std::sync::{Mutex, PoisonError};
 use velo_simd::{Kernels, Level};
 
 /// Says once that something was not tested, where `tests/run` finds it: what a passing test prints is not shown.
-fn skip(why: &str) {
+fn skip(reason: &str) {
     static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if !SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(why.to_owned()) {
+    if !SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(reason.to_owned()) {
         return;
     }
-    eprintln!("SKIP: {why}");
+    eprintln!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
         && let Ok(mut file) = std::fs::OpenOptions::new().append(true).open(path)
     {
-        let _ = writeln!(file, "SKIP: {why}");
+        let _ = writeln!(file, "SKIP: {reason}");
     }
 }
 

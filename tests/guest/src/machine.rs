@@ -112,9 +112,9 @@ impl Life<'_> {
         }
     }
 
-    /// Waits until the disk's cache holds anything, at most for `patience`; whether it does.
-    pub fn wait_for_unflushed(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
+    /// Waits until the disk's cache holds anything, at most for `timeout`; whether it does.
+    pub fn wait_for_unflushed(&self, timeout: Duration) -> bool {
+        let until = Instant::now() + timeout;
         loop {
             if self.machine.disk.lock().unwrap_or_else(PoisonError::into_inner).unflushed_blocks() > 0 {
                 return true;

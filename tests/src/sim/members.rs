@@ -251,11 +251,11 @@ impl World {
         }
     }
 
-    /// Goes on until all agree, `patience` at most. How long that took; none: they do not.
-    pub fn run_until_agreed(&mut self, patience: Duration) -> Option<Duration> {
+    /// Goes on until all agree, `timeout` at most. How long that took; none: they do not.
+    pub fn run_until_agreed(&mut self, timeout: Duration) -> Option<Duration> {
         let (began, step) = (self.queue.now(), Duration::from_millis(50));
         while !self.agrees() {
-            if self.queue.now() - began >= patience {
+            if self.queue.now() - began >= timeout {
                 return None;
             }
             self.run(step);

@@ -50,7 +50,8 @@ fn content_can_be_removed_when_the_book_has_used_its_last_space() {
     let node = &cluster.nodes[1];
     disk.fill();
     let mut socket = node.socket();
-    let mut add = |number: u32| socket.book_put("filler", &number.to_be_bytes(), Some(vec![0; 1000]), None);
+    let mut add =
+        |number: u32| socket.metadata_put("filler", &number.to_be_bytes(), Some(vec![0; 1000]), None);
     assert!((0..10_000).any(|number| add(number).is_err()), "the book cannot grow");
     for tree in trees {
         node.ok(&["rm", &tree.id]);

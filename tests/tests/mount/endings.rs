@@ -49,15 +49,15 @@ fn waiting_readers_end_when_the_holder_or_all_processes_of_the_mount_are_killed(
     signal(cluster.nodes[0].velod_pid(), Signal::STOP);
     let reader = waiting_reader(&cluster.nodes[1], &short.0.join("first"), &source.join("first"));
     cluster.nodes[0].kill();
-    let why = end_of(reader).expect_err("nobody has it");
-    assert!(why.contains("Input/output error"), "{why}");
+    let reason = end_of(reader).expect_err("nobody has it");
+    assert!(reason.contains("Input/output error"), "{reason}");
 
     let reader = waiting_reader(&cluster.nodes[1], &long.0.join("second"), &source.join("second"));
     for process in successor_of(serving).into_iter().chain([serving]) {
         kill_process(process, Signal::KILL).expect("it runs");
     }
-    let why = end_of(reader).expect_err("nobody serves it");
-    assert!(why.contains("connection abort") || why.contains("not connected"), "{why}");
+    let reason = end_of(reader).expect_err("nobody serves it");
+    assert!(reason.contains("connection abort") || reason.contains("not connected"), "{reason}");
     wait_until("its processes have ended", || !long.has_processes());
 
     cluster.nodes[0].up(&[]);
@@ -298,7 +298,7 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
     let second = mount(node, &mount_point, &["--lazy", "tree"]).expect("the dead mount is replaced");
     assert!(same_file(&mount_point.0.join("here"), &source.join("here")));
     let refused = node.run(&["mount", "tree", mount_point.text()]);
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && why.contains("umount"), "{why}");
+    let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && reason.contains("umount"), "{reason}");
     stop(second, &mount_point);
 }

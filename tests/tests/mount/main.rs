@@ -409,11 +409,11 @@ fn mount_finds_the_program_by_its_name() {
         node.dir.join("data").display()
     );
     let output = limited(helper.to_str().expect("a path"), &["tree", mount_point.text(), "-o", &options]);
-    let why = String::from_utf8_lossy(&output.stderr);
-    if why.contains("CAP_SYS_ADMIN") {
+    let reason = String::from_utf8_lossy(&output.stderr);
+    if reason.contains("CAP_SYS_ADMIN") {
         return skip("velo mount: the kernel refuses to mount");
     }
-    assert!(output.status.success() && output.stdout.is_empty(), "{why}");
+    assert!(output.status.success() && output.stdout.is_empty(), "{reason}");
     assert_same(&source, &mount_point.0);
     let table = fs::read_to_string("/proc/self/mounts").expect("the table of mounts");
     assert!(table.contains(&format!("tree {} fuse.velo ro,", mount_point.text())), "{table}");

@@ -40,7 +40,7 @@ fn invent_members(node: &Node) {
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("a key").serialize_pem();
         let signed = Signer::from_pem(key.as_bytes()).expect("a key").sign(&record);
         let value = postcard::to_stdvec(&signed).expect("plain data");
-        velod.book_put("members", signed.signer.as_bytes(), Some(value), None).expect("it is kept");
+        velod.metadata_put("members", signed.signer.as_bytes(), Some(value), None).expect("it is kept");
     }
 }
 

@@ -248,10 +248,10 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let path = |name: &str| text(&cluster.path(name)).to_owned();
-    let refused = |arguments: &[&str], why: &str| {
+    let refused = |arguments: &[&str], reason: &str| {
         let output = node.run(arguments);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(2) && said.contains(why), "{arguments:?}: {said}");
+        assert!(output.status.code() == Some(2) && said.contains(reason), "{arguments:?}: {said}");
     };
     let image = Image::new(cluster.path("image"), 4);
     node.ok(&["vm", "put", image.path(), "--name", "memory"]);

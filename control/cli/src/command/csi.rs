@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use velo_api::shown;
+use velo_api::redact_url;
 use velo_csi::{Code, Driver, Refusal, Volume, Volumes};
 
 use crate::exit::{NOT_FOUND, UNREACHABLE, USAGE};
@@ -95,14 +95,14 @@ impl Mounts {
             return Ok(());
         }
         child.wait().map_err(internal)?;
-        let why = answer["error"].as_str().unwrap_or("the process that serves the mount has ended");
+        let reason = answer["error"].as_str().unwrap_or("the process that serves the mount has ended");
         let code = match answer["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {
             Some(USAGE) => Code::InvalidArgument,
             Some(NOT_FOUND) => Code::NotFound,
             Some(UNREACHABLE) => Code::Unavailable,
             _ => Code::Internal,
         };
-        Err(Refusal::new(code, why))
+        Err(Refusal::new(code, reason))
     }
 }
 
@@ -113,8 +113,8 @@ impl Volumes for Mounts {
 
     fn publish(&self, volume: &Volume) -> Result<(), Refusal> {
         if !self.urls && elsewhere::is_url(&volume.content) {
-            let why = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls`";
-            return Err(Refusal::new(Code::InvalidArgument, why));
+            let reason = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls`";
+            return Err(Refusal::new(Code::InvalidArgument, reason));
         }
         if let Some(folder) = volume.target.parent() {
             std::fs::create_dir_all(folder).map_err(internal)?;
@@ -122,8 +122,8 @@ impl Volumes for Mounts {
         match velo_mount::mounted(&volume.target).map_err(internal)? {
             Some(content) if *content == *volume.content => return Ok(()),
             Some(other) => {
-                let why = format!("{} is mounted there already", shown(&other.to_string_lossy()));
-                return Err(Refusal::new(Code::AlreadyExists, why));
+                let reason = format!("{} is mounted there already", redact_url(&other.to_string_lossy()));
+                return Err(Refusal::new(Code::AlreadyExists, reason));
             }
             None => {}
         }
@@ -131,7 +131,7 @@ impl Volumes for Mounts {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(internal(error)),
             _ => {}
         }
-        let (content, target) = (shown(&volume.content), volume.target.display());
+        let (content, target) = (redact_url(&volume.content), volume.target.display());
         self.mount(volume)
             .inspect_err(|refusal| tracing::warn!(content, %target, error = refusal.why, "not mounted"))?;
         tracing::info!(content, %target, "mounted");

@@ -139,8 +139,8 @@ impl Get {
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let begun = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
-        let patience = self.wait.unwrap_or(job::PATIENCE);
-        let limits = Limits { priority: self.priority, interrupt: &interrupt, patience };
+        let timeout = self.wait.unwrap_or(job::PATIENCE);
+        let limits = Limits { priority: self.priority, interrupt: &interrupt, patience: timeout };
         let (mut known, mut left_out) = (None, Vec::new());
         let mut keep = self.keep(node);
         if elsewhere::is_url(&self.what) {
@@ -232,7 +232,7 @@ impl Get {
         if !self.what.starts_with("hf://") {
             return Err(Failure::usage(format!(
                 "--hf-cache takes a repository of Hugging Face, such as hf://ORG/MODEL, and not {}",
-                velo_api::shown(&self.what)
+                velo_api::redact_url(&self.what)
             )));
         }
         let request = self.request();
@@ -244,8 +244,8 @@ impl Get {
         imported::remember(&mut node.velod()?, imported.id, &self.what)?;
         let snapshot = format!("/v1/imports/{}/snapshot", imported.import);
         let snapshot: SnapshotView = node.control()?.get(&snapshot, &[])?;
-        let patience = self.wait.unwrap_or(job::PATIENCE);
-        let limits = Limits { priority: self.priority, interrupt: &interrupt, patience };
+        let timeout = self.wait.unwrap_or(job::PATIENCE);
+        let limits = Limits { priority: self.priority, interrupt: &interrupt, patience: timeout };
         let options = get::Options { link: true, keep: Keep::Moved, force: self.force };
         let mut done = get::Get { node, options, limits, progress: &mut progress }
             .repairing(&request, |get| {

@@ -95,8 +95,8 @@ impl Replicate {
                 let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones };
                 let view: ReplicationView = control.put(&at(&id), &put)?;
                 let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
-                if let Some(why) = too_few_members(&view, &peers) {
-                    node.output.warn(why);
+                if let Some(reason) = too_few_members(&view, &peers) {
+                    node.output.warn(reason);
                 }
                 note_older_policies(node, &control, &what);
                 node.output.answer(&json!({ "ok": true, "policy": view }), || {

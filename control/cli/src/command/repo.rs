@@ -11,7 +11,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use serde_json::json;
-use velo_api::shown;
+use velo_api::redact_url;
 use velo_api::{RepositoryAction, RepositoryCopyView, RepositoryDone, RepositoryPut, RepositoryView};
 use velo_git::{
     Acknowledgement, Git, HookNode, ObjectLocation, Oid, RepositoryName, Watcher, install_hook, remove_hook,
@@ -358,7 +358,7 @@ fn mirror(node: &Node, url: &str, to: &Path) -> anyhow::Result<()> {
         let _ = fs::remove_dir_all(to);
         return Err(Failure::unreachable(format!(
             "cannot mirror {}: see the message of git above",
-            shown(url)
+            redact_url(url)
         )));
     }
     Ok(())

@@ -58,9 +58,9 @@ impl Status {
         let asked = node.control().and_then(|control| Ok((control.get("/v1/status", &[])?, control)));
         let (status, control): (StatusView, _) = asked.map_err(|error| {
             // velo-control leaves the reason there when it ends by itself.
-            let why = std::fs::read_to_string(node.paths().run_dir().join("control.error"));
-            let error = match why.as_deref().map(str::trim) {
-                Ok(why) if !why.is_empty() => error.context(format!("velo-control stopped: {why}")),
+            let reason = std::fs::read_to_string(node.paths().run_dir().join("control.error"));
+            let error = match reason.as_deref().map(str::trim) {
+                Ok(reason) if !reason.is_empty() => error.context(format!("velo-control stopped: {reason}")),
                 _ => error,
             };
             match node.velod() {

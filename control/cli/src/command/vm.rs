@@ -133,10 +133,10 @@ impl Vm {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
-        let limits = |patience: Option<Duration>| Limits {
+        let limits = |timeout: Option<Duration>| Limits {
             priority: Priority::Normal,
             interrupt: &interrupt,
-            patience: patience.unwrap_or(job::PATIENCE),
+            patience: timeout.unwrap_or(job::PATIENCE),
         };
         match self {
             Self::Put { image, base: Some(base), name, diff, format, manner } => {

@@ -78,7 +78,7 @@ pub fn import(
             view.notes.iter().for_each(|note| node.output.note(note));
             let id = id
                 .parse()
-                .with_context(|| format!("velo-control answered `{id}` for {}", velo_api::shown(url)))?;
+                .with_context(|| format!("velo-control answered `{id}` for {}", velo_api::redact_url(url)))?;
             return Ok(Imported { import: view.import, id, left_out: view.left_out });
         }
         if interrupt.is_set() {
@@ -95,9 +95,9 @@ pub fn report(node: &Node, left_out: &[LeftOut]) -> anyhow::Result<()> {
     if left_out.is_empty() {
         return Ok(());
     }
-    for LeftOut { name, why } in left_out.iter().take(SHOWN) {
-        let [name, why] = [name, why].map(|text| path_text(text.as_bytes()));
-        node.output.warn(format_args!("not fetched: {name}: {why}"));
+    for LeftOut { name, why: reason } in left_out.iter().take(SHOWN) {
+        let [name, reason] = [name, reason].map(|text| path_text(text.as_bytes()));
+        node.output.warn(format_args!("not fetched: {name}: {reason}"));
     }
     if let Some(more) = left_out.len().checked_sub(SHOWN).filter(|more| *more > 0) {
         node.output.warn(format_args!(

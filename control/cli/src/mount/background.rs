@@ -40,8 +40,8 @@ pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<
     if answer["ok"] != true {
         let _ = child.wait();
         let status = answer["status"].as_u64().and_then(|status| status.try_into().ok()).unwrap_or(FAILED);
-        let why = answer["error"].as_str().unwrap_or_default().to_owned();
-        node.output.failure(&anyhow::Error::msg(why), status);
+        let reason = answer["error"].as_str().unwrap_or_default().to_owned();
+        node.output.failure(&anyhow::Error::msg(reason), status);
         return Err(Said(status).into());
     }
     node.output.answer(&answer, || {

@@ -152,10 +152,10 @@ fn check_holes(file: &File, path: &Path) -> anyhow::Result<()> {
     // Some file systems know only then what they have allocated.
     file.sync_all().with_context(context)?;
     let metadata = file.metadata().with_context(context)?;
-    let refused = |why: &str| {
+    let refused = |reason: &str| {
         let path = path.display();
         Err(Failure::usage(format!(
-            "{path}: {why}. Take the snapshot on ext4, XFS, btrfs or tmpfs, or put the whole image without --diff"
+            "{path}: {reason}. Take the snapshot on ext4, XFS, btrfs or tmpfs, or put the whole image without --diff"
         )))
     };
     // A folder that cannot be written to says nothing.

@@ -125,8 +125,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("qmp");
         let told = qemu(&path, running, slow);
-        let patience = if slow { Duration::from_millis(200) } else { TIMEOUT };
-        let mut qmp = Qmp::connect_within(&path, patience).expect("it answers");
+        let timeout = if slow { Duration::from_millis(200) } else { TIMEOUT };
+        let mut qmp = Qmp::connect_within(&path, timeout).expect("it answers");
         let done = qmp.while_paused(|| work);
         drop(qmp);
         (told.iter().skip(2).collect(), done)

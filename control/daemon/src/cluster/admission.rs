@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token};
 
 use crate::cluster::Cluster;
@@ -172,7 +172,7 @@ impl Admission {
     /// Certifies the key of a member whose certificate has ended, so that no session lets it in. The signing request proves that it has the key, the old
     /// certificate that it was a member.
     fn renew_expired(&self, request: &[u8]) -> Result<(NodeId, Vec<u8>), AuthorityError> {
-        let refused = |why: &str| AuthorityError::Refused(why.to_owned());
+        let refused = |reason: &str| AuthorityError::Refused(reason.to_owned());
         let held = self.authority();
         let Some((authority, _)) = held.as_deref() else {
             return Err(refused("the cluster's authority is not on this node"));
@@ -281,9 +281,9 @@ impl Admission {
     }
 
     async fn ask_holder(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
-        let ask = Ask::Renew { request: request.to_vec() };
+        let ask = PeerRequest::Renew { request: request.to_vec() };
         match self.cluster.peers.ask(node, &ask, CALL_TIMEOUT).await {
-            Ok(Reply::Certificate(certificate)) => Ok(certificate),
+            Ok(PeerResponse::Certificate(certificate)) => Ok(certificate),
             Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
             Err(_) if !self.cluster.identity.load().is_valid(now_ms()) => {
                 self.ask_as_stranger(node, request.to_vec()).await
@@ -308,8 +308,9 @@ impl Admission {
     /// A certificate from elsewhere must be of this node, by this cluster's authority, and not expired. Returns when it begins.
     fn check_certificate(&self, der: &[u8]) -> Result<u64, AuthorityError> {
         let identity = self.cluster.identity.load();
-        let refused =
-            |why: &str| AuthorityError::Refused(format!("the received certificate was rejected: {why}"));
+        let refused = |reason: &str| {
+            AuthorityError::Refused(format!("the received certificate was rejected: {reason}"))
+        };
         if authority::public_key(der)? != self.node {
             return Err(refused("it belongs to another key"));
         }

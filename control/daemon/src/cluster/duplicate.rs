@@ -69,7 +69,7 @@ impl Cluster {
     /// # Errors
     /// [`Doubled`].
     pub(crate) async fn look_for_older(&self, finder: Arc<Duplicates>) -> Result<(), Doubled> {
-        let kept = self.velod.book_get(CLUSTER, GAVE_WAY).await.ok().flatten();
+        let kept = self.velod.metadata_get(CLUSTER, GAVE_WAY).await.ok().flatten();
         let gave_way = kept.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
         let recorded = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
         let mut places: Vec<SocketAddr> = gave_way.into_iter().chain(recorded).collect();
@@ -81,7 +81,7 @@ impl Cluster {
             }
         }
         if kept.is_some() {
-            let _ = self.velod.book_put(CLUSTER, GAVE_WAY, None).await;
+            let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, None).await;
         }
         let _ = self.doubles.finder.set(finder);
         Ok(())
@@ -133,7 +133,7 @@ impl Cluster {
         match found {
             Some(Duplicate { older: true, .. }) => {
                 let place = gossip.to_string().into_bytes();
-                let _ = self.velod.book_put(CLUSTER, GAVE_WAY, Some(place)).await;
+                let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, Some(place)).await;
                 self.doubles.older.send_replace(Some(gossip));
                 true
             }

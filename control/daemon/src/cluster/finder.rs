@@ -135,8 +135,8 @@ impl Duplicates {
         for patience_ms in PATIENCE_MS {
             // An error says that nobody listens there.
             socket.send(&self.question(nonce)).await.ok()?;
-            let patience = Duration::from_millis(patience_ms);
-            if let Ok(answered) = tokio::time::timeout(patience, self.answered(&socket, nonce)).await {
+            let timeout = Duration::from_millis(patience_ms);
+            if let Ok(answered) = tokio::time::timeout(timeout, self.answered(&socket, nonce)).await {
                 return self.compare(answered?, address);
             }
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use velo_object::NodeId;
 use velo_proto::authority::AuthorityCopy;
 use velo_proto::membership::Liveness;
-use velo_proto::messages::{Ask, News, Reply};
+use velo_proto::messages::{News, PeerRequest, PeerResponse};
 
 use crate::cluster::admission::Admission;
 use crate::cluster::authority::{self, AuthorityError, Tokens};
@@ -51,7 +51,8 @@ impl Admission {
     async fn sign_revocations(&self, more: Option<NodeId>) -> Result<Revoking, AuthorityError> {
         let held = self.own_authority()?;
         let (authority, _) = &*held;
-        let failed = |why: String| AuthorityError::Malformed { what: "the revocation".to_owned(), why };
+        let failed =
+            |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), why: reason };
         // One at a time, from the number of the list to the key: two lists with one number would leave the members divided for ever.
         let one = self.cluster.revoking.lock().await;
         let list = self.cluster.revocations().next(more, now_ms())?;
@@ -100,10 +101,10 @@ impl Admission {
             return;
         }
         let holders: Vec<NodeId> = self.cluster.roster().holders().map(|entry| entry.member.node()).collect();
-        let ask = Ask::Push(lists.into_iter().map(News::Revoked).collect());
+        let ask = PeerRequest::Push(lists.into_iter().map(News::Revoked).collect());
         for holder in holders {
             match self.cluster.peers.ask(holder, &ask, CALL_TIMEOUT).await {
-                Ok(Reply::Done) => {
+                Ok(PeerResponse::Done) => {
                     self.cluster.sync_wanted.notify_one();
                     return;
                 }
@@ -147,17 +148,17 @@ impl Admission {
         if node == self.node {
             return Ok(());
         }
-        let ask = Ask::HoldAuthority(authority::copy(&self.cluster.files)?);
-        let refused = |why: String| {
+        let ask = PeerRequest::HoldAuthority(authority::copy(&self.cluster.files)?);
+        let refused = |reason: String| {
             let release = self.cluster.roster().get(&node).map(|entry| entry.member.record.software.clone());
             let release = release.unwrap_or_default();
             let name = self.cluster.name_of(&node);
             AuthorityError::Refused(format!(
-                "{name} (release {release}) did not take the authority; it must run, and release 0.1.0 cannot hold a copy: {why}"
+                "{name} (release {release}) did not take the authority; it must run, and release 0.1.0 cannot hold a copy: {reason}"
             ))
         };
         match self.cluster.peers.ask(node, &ask, CALL_TIMEOUT).await {
-            Ok(Reply::Done) => {
+            Ok(PeerResponse::Done) => {
                 self.wait_for_record(node).await;
                 Ok(())
             }

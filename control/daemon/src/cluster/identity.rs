@@ -34,8 +34,8 @@ fn certificate(path: &Path) -> Result<CertificateDer<'static>, AuthorityError> {
         .map_err(|error| malformed(path, error))
 }
 
-fn malformed(path: &Path, why: impl ToString) -> AuthorityError {
-    AuthorityError::Malformed { what: path.display().to_string(), why: why.to_string() }
+fn malformed(path: &Path, reason: impl ToString) -> AuthorityError {
+    AuthorityError::Malformed { what: path.display().to_string(), why: reason.to_string() }
 }
 
 /// This node's certificate, in DER.

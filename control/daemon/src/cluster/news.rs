@@ -87,7 +87,7 @@ impl Cluster {
         };
         let entries = others.iter().map(entry).collect();
         // The book is only where a restart begins: the cluster itself knows better.
-        for kept in self.velod.book_put_all(MEMBERS, entries).await {
+        for kept in self.velod.metadata_put_all(MEMBERS, entries).await {
             if let Err(error) = kept {
                 tracing::debug!(%error, "cannot save a member's record");
             }
@@ -125,7 +125,7 @@ impl Cluster {
     /// Removes forgotten members from the book, from gossip and from velod.
     async fn erase_members(&self, gone: Vec<NodeId>) {
         let entries = gone.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
-        self.velod.book_put_all(MEMBERS, entries).await;
+        self.velod.metadata_put_all(MEMBERS, entries).await;
         if let Some(gossip) = self.gossip.get() {
             gossip.forget(gone).await;
         }
@@ -147,7 +147,7 @@ impl Cluster {
         }
         // The book before the keyring: what could not be kept must be news again when it comes again.
         let value = postcard::to_stdvec(signed).map_err(|error| error.to_string())?;
-        let kept = self.velod.book_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
+        let kept = self.velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
         kept.map_err(|error| error.to_string())?;
         let new = lock(&self.keyring).merge(signed, &self.id, authority, heard, now_ms());
         tracing::info!(epoch = key.epoch, "the gossip key has changed");
@@ -178,7 +178,7 @@ impl Cluster {
         tracing::warn!(serial, revoked = nodes.len(), "the revocation list has changed");
         for node in &nodes {
             self.roster().remove(node);
-            let _ = self.velod.book_put(MEMBERS, node.as_bytes(), None).await;
+            let _ = self.velod.metadata_put(MEMBERS, node.as_bytes(), None).await;
         }
         if let Some(gossip) = self.gossip.get() {
             gossip.block(nodes.clone()).await;

@@ -17,7 +17,7 @@ use velo_proto::directory::Announcement;
 use velo_proto::membership::{
     CheckedMember, GossipEvent, Keyring, Liveness, MAX_ADDRESSES, MemberRecord, Roster, RosterEntry, Seeker,
 };
-use velo_proto::messages::{Ask, News, Reply};
+use velo_proto::messages::{News, PeerRequest, PeerResponse};
 use velo_proto::refs::Refs;
 use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
@@ -153,7 +153,7 @@ impl Cluster {
         let last_ms = roster.get(&node).map_or(0, |own| own.member.record.version);
         let started_ms = stamp::next(&velod, last_ms).await?;
         let mut keyring = Keyring::default();
-        if let Some(value) = velod.book_get(CLUSTER, GOSSIP_KEY).await?
+        if let Some(value) = velod.metadata_get(CLUSTER, GOSSIP_KEY).await?
             && let Ok(signed) = postcard::from_bytes(&value)
         {
             keyring.merge(&signed, &id, authority_key, revocations.serial(), now_ms());
@@ -164,7 +164,9 @@ impl Cluster {
             let epoch = authority::next_epoch(None, now_ms());
             let key = authority.gossip_key(epoch, &revocations.nodes(), revocations.serial());
             let key = authority.signer().sign(&key);
-            velod.book_put(CLUSTER, GOSSIP_KEY, Some(postcard::to_stdvec(&key).unwrap_or_default())).await?;
+            velod
+                .metadata_put(CLUSTER, GOSSIP_KEY, Some(postcard::to_stdvec(&key).unwrap_or_default()))
+                .await?;
             keyring.merge(&key, &id, authority_key, revocations.serial(), now_ms());
         }
         let identity = ArcSwap::from_pointee(identity);
@@ -356,7 +358,7 @@ impl Cluster {
     pub(crate) async fn keep_member(&self, member: &CheckedMember) {
         let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
         // The book is only where a restart begins: the cluster itself knows better.
-        if let Err(error) = self.velod.book_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
+        if let Err(error) = self.velod.metadata_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
             tracing::debug!(%error, "cannot save a member's record");
         }
     }
@@ -377,8 +379,8 @@ impl Cluster {
     pub(crate) async fn ask_each(
         &self,
         members: Vec<NodeId>,
-        ask: &Ask,
-    ) -> Vec<(NodeId, Result<Reply, PeerError>)> {
+        ask: &PeerRequest,
+    ) -> Vec<(NodeId, Result<PeerResponse, PeerError>)> {
         let asks = members
             .into_iter()
             .map(|node| async move { (node, self.peers.ask(node, ask, ASK_TIMEOUT).await) });
@@ -482,15 +484,15 @@ impl Cluster {
 
     /// Tells all reachable members; gives those that took all of it, and those that did not or did not answer.
     pub(crate) async fn tell_all(&self, news: Vec<News>) -> (Vec<NodeId>, Vec<NodeId>) {
-        let ask = Ask::Push(news);
+        let ask = PeerRequest::Push(news);
         let told = self.reachable().into_iter().map(|node| {
             let ask = &ask;
             async move {
                 let reply = self.peers.ask(node, ask, CALL_TIMEOUT).await;
-                if let Ok(Reply::Refused(news)) = &reply {
+                if let Ok(PeerResponse::Refused(news)) = &reply {
                     tracing::warn!(node = %node.short(), ?news, "a member rejected an update from this node");
                 }
-                (node, matches!(reply, Ok(Reply::Done)))
+                (node, matches!(reply, Ok(PeerResponse::Done)))
             }
         });
         let told: Vec<_> = stream::iter(told).buffer_unordered(AT_ONCE).collect().await;

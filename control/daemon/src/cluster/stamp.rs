@@ -15,7 +15,7 @@ pub(crate) const KEEP_EVERY: Duration = Duration::from_secs(600);
 
 /// The number of this start. `known_ms` is another one that this node is known to have used.
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
-    let kept = velod.book_get(CLUSTER, STAMP).await?;
+    let kept = velod.metadata_get(CLUSTER, STAMP).await?;
     let kept = kept.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
     let next = after(kept.unwrap_or(0).max(known_ms), now_ms());
     keep(velod, next).await?;
@@ -24,7 +24,7 @@ pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError
 
 /// Keeps the latest time that was used.
 pub(crate) async fn keep(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError> {
-    velod.book_put(CLUSTER, STAMP, Some(stamp_ms.to_le_bytes().to_vec())).await
+    velod.metadata_put(CLUSTER, STAMP, Some(stamp_ms.to_le_bytes().to_vec())).await
 }
 
 /// The time, if it is later than what was kept. If not, what was used after it was kept is left out as well; but not so much that the others take the clock

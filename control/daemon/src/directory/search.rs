@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, mpsc};
 use velo_object::{BlobId, NodeId};
 use velo_proto::directory::{Key, Lookup, MORE};
-use velo_proto::messages::{Ask, Holding, MAX_IDS, Named, Reply};
+use velo_proto::messages::{Holding, MAX_IDS, Named, PeerRequest, PeerResponse};
 
 use super::DirectoryService;
 use crate::peers::ASK_TIMEOUT;
@@ -86,12 +86,12 @@ impl DirectoryService {
             })
             .collect();
         let asks = questions.into_iter().map(|(node, keys)| async move {
-            let ask = Ask::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
+            let ask = PeerRequest::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
             (keys, self.peers.ask(node, &ask, ASK_TIMEOUT).await)
         });
         let mut replies = futures_util::stream::iter(asks).buffer_unordered(AT_ONCE);
         while let Some((keys, reply)) = replies.next().await {
-            if let Ok(Reply::Named(found)) = reply {
+            if let Ok(PeerResponse::Named(found)) = reply {
                 note(&keys, &found);
             }
         }
@@ -202,10 +202,10 @@ impl Search {
         let (directory, pulling) = (Arc::clone(&self.directory), self.pulling());
         let most = u16::try_from(self.most()).unwrap_or(u16::MAX);
         Box::pin(async move {
-            let ask = Ask::Find { keys: keys.clone(), pulling, most };
+            let ask = PeerRequest::Find { keys: keys.clone(), pulling, most };
             let reply = directory.peers.ask(node, &ask, ASK_TIMEOUT).await;
             let named = match reply {
-                Ok(Reply::Named(named)) => named,
+                Ok(PeerResponse::Named(named)) => named,
                 _ => Named::default(),
             };
             Heard::Named(keys, named)
@@ -234,11 +234,11 @@ impl Search {
         questions.push(Box::pin(async move {
             let _turn = turns.acquire().await;
             let asked = ids.len();
-            let ask = Ask::Have { ids: ids.to_vec(), pulling };
+            let ask = PeerRequest::Have { ids: ids.to_vec(), pulling };
             let reply = directory.peers.ask(node, &ask, ASK_TIMEOUT).await;
             let holdings = match reply {
-                Ok(Reply::Have(holdings)) if holdings.len() == asked => Some(holdings),
-                Ok(Reply::Drained) => return Heard::Drained(node),
+                Ok(PeerResponse::Have(holdings)) if holdings.len() == asked => Some(holdings),
+                Ok(PeerResponse::Drained) => return Heard::Drained(node),
                 Ok(_) => None,
                 Err(error) => {
                     tracing::debug!(%error, "directory");

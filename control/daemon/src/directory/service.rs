@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, oneshot};
 use velo_object::NodeId;
 use velo_proto::directory::{Delivery, Directory, Indexer, Key, Refusal};
-use velo_proto::messages::{Ask, Named, Reply};
+use velo_proto::messages::{Named, PeerRequest, PeerResponse};
 use velo_proto::signed::Signed;
 
 use crate::cluster::service::{HotHoldings, UNHEARD};
@@ -123,10 +123,10 @@ impl DirectoryService {
     }
 
     async fn deliver(self: Arc<Self>, node: NodeId, signed: Signed) {
-        let reply = self.peers.ask(node, &Ask::Announce(signed), CALL_TIMEOUT).await;
+        let reply = self.peers.ask(node, &PeerRequest::Announce(signed), CALL_TIMEOUT).await;
         let delivery = match reply {
-            Ok(Reply::Done) => Delivery::Taken,
-            Ok(Reply::Later(ms)) => Delivery::Later(Duration::from_millis(ms)),
+            Ok(PeerResponse::Done) => Delivery::Taken,
+            Ok(PeerResponse::Later(ms)) => Delivery::Later(Duration::from_millis(ms)),
             Ok(_) | Err(_) => Delivery::Later(Duration::ZERO),
         };
         self.index().handle_delivery(Instant::now(), node, delivery);
@@ -134,22 +134,26 @@ impl DirectoryService {
     }
 
     /// An announcement of another node.
-    pub(crate) async fn accept_announcement(&self, from: NodeId, signed: Signed) -> Result<Reply, String> {
+    pub(crate) async fn accept_announcement(
+        &self,
+        from: NodeId,
+        signed: Signed,
+    ) -> Result<PeerResponse, String> {
         let (verdict, heard) = oneshot::channel();
         let ticket = TICKET.fetch_add(1, Ordering::Relaxed);
         {
             let mut tickets = lock(&self.tickets);
             if tickets.len() >= MAX_RECEIVED {
-                return Ok(Reply::Later(1000));
+                return Ok(PeerResponse::Later(1000));
             }
             tickets.insert(ticket, verdict);
         }
         self.index().receive(Instant::now(), ticket, from, signed);
         self.news.notify_one();
         match heard.await {
-            Ok(Ok(())) => Ok(Reply::Done),
+            Ok(Ok(())) => Ok(PeerResponse::Done),
             Ok(Err(Refusal::TooFast(pause))) => {
-                Ok(Reply::Later(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)))
+                Ok(PeerResponse::Later(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)))
             }
             Ok(Err(refusal)) => {
                 tracing::debug!(%refusal, from = %from.short(), "rejected an announcement");
@@ -224,7 +228,7 @@ impl DirectoryService {
             let this = Arc::clone(self);
             tokio::spawn(async move {
                 // One that is not told finds out by itself.
-                let _ = this.peers.ask(indexer, &Ask::Disprove { node, keys }, CALL_TIMEOUT).await;
+                let _ = this.peers.ask(indexer, &PeerRequest::Disprove { node, keys }, CALL_TIMEOUT).await;
             });
         }
     }

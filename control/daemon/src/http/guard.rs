@@ -136,10 +136,10 @@ async fn guard_open_port(State(port): State<OpenPort>, request: Request, next: N
     // From another machine any name leads here that the operator has given this node; from this one only a page uses a strange name.
     let here = request.extensions().get::<Ends>().is_none_or(|ends| ends.same_machine());
     let strange = (here || port.names.listed) && !port.names.has(host);
-    let why = if strange { Some(STRANGE_HOST) } else { of_a_page(headers, host) };
-    if let Some(why) = why {
+    let reason = if strange { Some(STRANGE_HOST) } else { of_a_page(headers, host) };
+    if let Some(reason) = reason {
         port.refused.inc();
-        return (port.refusal)(ApiError::new(StatusCode::FORBIDDEN, "denied", why));
+        return (port.refusal)(ApiError::new(StatusCode::FORBIDDEN, "denied", reason));
     }
     next.run(request).await
 }
@@ -183,7 +183,7 @@ fn check(
     token: &str,
     names: &HostNames,
 ) -> Option<ApiError> {
-    let denied = |why: &str| Some(ApiError::new(StatusCode::FORBIDDEN, "denied", why));
+    let denied = |reason: &str| Some(ApiError::new(StatusCode::FORBIDDEN, "denied", reason));
     let host = text(headers, header::HOST).or(target).unwrap_or("");
     if !names.has(host) {
         return denied(STRANGE_HOST);
@@ -194,15 +194,15 @@ fn check(
     if open {
         return None;
     }
-    if let Some(why) = of_a_page(headers, host) {
-        return denied(why);
+    if let Some(reason) = of_a_page(headers, host) {
+        return denied(reason);
     }
     let given =
         text(headers, header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")).unwrap_or("");
     // Hashes are compared, so that the time that it takes tells nothing about the token.
     if blake3::hash(given.trim().as_bytes()) != blake3::hash(token.as_bytes()) {
-        let why = "send `Authorization: Bearer` and the token in run/token of the data directory";
-        return Some(ApiError::new(StatusCode::UNAUTHORIZED, "denied", why));
+        let reason = "send `Authorization: Bearer` and the token in run/token of the data directory";
+        return Some(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason));
     }
     None
 }

@@ -12,7 +12,7 @@ use super::transfers::refuse_drained;
 use super::{ApiError, App};
 use crate::imports::hub::Upstream;
 use crate::imports::{Import, ImportError, Source};
-use crate::remote::{RemoteError, shown};
+use crate::remote::{RemoteError, redact_url};
 use velo_api::{ErrorView, ImportRequest, ImportView, SnapshotView};
 
 fn view(import: &Import) -> ImportView {
@@ -32,7 +32,7 @@ fn view(import: &Import) -> ImportView {
     let [files, files_done] = [0, 1].map(|at: usize| import.files[at].load(Ordering::Relaxed));
     ImportView {
         import: import.number,
-        url: shown(&import.url),
+        url: redact_url(&import.url),
         state: state.to_owned(),
         id,
         error,
@@ -79,7 +79,7 @@ pub(super) async fn snapshot(
 ) -> Answer<SnapshotView> {
     let import = find(&app, path)?;
     let absent = || {
-        let url = shown(&import.url);
+        let url = redact_url(&import.url);
         ApiError::not_found(format!("{url} is not a repository of the hub, or has not been listed yet"))
     };
     import.snapshot().map(Json).ok_or_else(absent)

@@ -194,8 +194,8 @@ pub(super) async fn open_at(
             mark = Some(now);
             moved = Instant::now();
         }
-        let patience = if coming { PATIENCE } else { NOBODY };
-        if moved.elapsed() > patience || began.elapsed() > LONGEST {
+        let timeout = if coming { PATIENCE } else { NOBODY };
+        if moved.elapsed() > timeout || began.elapsed() > LONGEST {
             let seconds = began.elapsed().as_secs();
             return Err(ApiError::not_found(format!(
                 "{root}: no member and no origin delivered it within {seconds} s"
@@ -245,8 +245,9 @@ impl Reads {
         }
         arriving.retain(|_, other| other.strong_count() > 0);
         let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
-            let why = "too many objects are being read during their transfer: try again when one is complete";
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", why)
+            let reason =
+                "too many objects are being read during their transfer: try again when one is complete";
+            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
         })?;
         let new = Arriving { services: Arc::clone(services), root, job: Mutex::default(), _place: place };
         let new = Arc::new(new);

@@ -55,7 +55,7 @@ fn copy_view(
         .get(&node)
         .map(|entry| entry.member.record.zone.clone())
         .unwrap_or_default();
-    let copy = copy.unwrap_or_else(|why| Copy { problem: Some(why), ..Copy::default() });
+    let copy = copy.unwrap_or_else(|reason| Copy { problem: Some(reason), ..Copy::default() });
     RepositoryCopyView {
         node: node.to_hex(),
         name: services.cluster.name_of(&node),

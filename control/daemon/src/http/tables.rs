@@ -125,7 +125,7 @@ pub(super) async fn table(app: &App, id: ObjectId) -> Result<Arc<Lookup>, ApiErr
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
-    let _turn = app.tables.loading.turn(&id.blob.to_hex()).await;
+    let _turn = app.tables.loading.lock(&id.blob.to_hex()).await;
     if let Some(table) = app.tables.get(&id.blob) {
         return Ok(table);
     }
@@ -139,8 +139,8 @@ pub(super) async fn table(app: &App, id: ObjectId) -> Result<Arc<Lookup>, ApiErr
 fn check(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
     // A damaged table could name other content, and would stay in the cache after its repair.
     if BlobId::of(&bytes) != id.blob {
-        let why = format!("the stored table of {id} is damaged: run `velo verify`, then try again");
-        return Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", why));
+        let reason = format!("the stored table of {id} is damaged: run `velo verify`, then try again");
+        return Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", reason));
     }
     Lookup::parse(bytes)
         .map(Arc::new)

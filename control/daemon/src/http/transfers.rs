@@ -104,8 +104,8 @@ pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
     if !app.services.cluster.drained.load(Ordering::Relaxed) {
         return Ok(());
     }
-    let why = "this node is drained and starts no transfers: run `velo drain --undo`";
-    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", why))
+    let reason = "this node is drained and starts no transfers: run `velo drain --undo`";
+    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason))
 }
 
 /// What a transfer is to get.
@@ -222,8 +222,8 @@ pub(super) struct Every {
 /// The right to one more stream of events.
 pub(super) fn stream_turn(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
     Arc::clone(&app.streams).try_acquire_owned().map_err(|_| {
-        let why = "too many event streams are open: close one";
-        ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", why)
+        let reason = "too many event streams are open: close one";
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
     })
 }
 

@@ -9,7 +9,7 @@ use velo_proto::warming::{WarmContent, WarmEnd};
 use super::api::{Answer, Body, meaning};
 use super::error::code;
 use super::{ApiError, App};
-use crate::remote::shown;
+use crate::remote::redact_url;
 use crate::warming::{Chosen, Warm, WarmError};
 use velo_api::{ErrorView, WarmNode, WarmRequest, WarmView};
 
@@ -28,10 +28,10 @@ fn view(app: &App, warm: &Warm) -> WarmView {
             None => ("running", None, None),
             Some(WarmEnd::Complete { id, left_out: 0 }) => ("complete", Some(id.to_string()), None),
             Some(WarmEnd::Complete { id, left_out }) => {
-                let why = format!("{left_out} of its files could not be read: `velo get` names them");
-                ("failed", Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, why))
+                let reason = format!("{left_out} of its files could not be read: `velo get` names them");
+                ("failed", Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, reason))
             }
-            Some(WarmEnd::Failed { code, why }) => ("failed", None, error(code, why)),
+            Some(WarmEnd::Failed { code, why: reason }) => ("failed", None, error(code, reason)),
         };
         WarmNode {
             node: node.to_hex(),
@@ -47,7 +47,7 @@ fn view(app: &App, warm: &Warm) -> WarmView {
     };
     WarmView {
         warm: warm.number,
-        what: shown(&warm.what),
+        what: redact_url(&warm.what),
         nodes: warm.nodes().into_iter().map(node).collect(),
         down: warm.down.iter().map(name).collect(),
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use velo_object::NodeId;
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::questions::{Fetching, SourceFile};
 use velo_proto::readers::{ANSWER, Following, Said, Step};
 use velo_socket::ErrorCode;
@@ -17,7 +17,7 @@ use super::sealed::{is_sealed, seal};
 use super::{ImportError, Imports};
 use crate::lock;
 use crate::peers::PeerError;
-use crate::remote::{NO_CONNECTION, note_waiting, server, shown};
+use crate::remote::{NO_CONNECTION, note_waiting, redact_url, server};
 use crate::velod::VelodError;
 
 /// What a node says that may not read a file: part of the message of [`RemoteError::Denied`](crate::remote::RemoteError), which older nodes send, too.
@@ -57,13 +57,13 @@ impl ImportError {
 }
 
 /// Whether a failure is that of a node that may not read something which others may.
-fn is_refusal(why: &str) -> bool {
-    why.contains(REFUSED)
+fn is_refusal(reason: &str) -> bool {
+    reason.contains(REFUSED)
 }
 
 /// Whether a failure is that of the node, and not of the source: others may be able to read it.
-fn is_of_the_node(why: &str) -> bool {
-    is_refusal(why) || why.contains(NO_CONNECTION)
+fn is_of_the_node(reason: &str) -> bool {
+    is_refusal(reason) || reason.contains(NO_CONNECTION)
 }
 
 /// What was said by those who could not read it.
@@ -75,10 +75,10 @@ struct Failures {
 
 impl Failures {
     /// The first reason stands; whoever gives the same kind is named, too.
-    fn add(&mut self, node: String, why: String) {
+    fn add(&mut self, node: String, reason: String) {
         if self.nodes.is_empty() {
-            self.why = why;
-        } else if is_refusal(&self.why) != is_refusal(&why) {
+            self.why = reason;
+        } else if is_refusal(&self.why) != is_refusal(&reason) {
             return;
         }
         self.nodes.push(node);
@@ -121,41 +121,41 @@ impl Imports {
         let (mut failures, mut passed_over) = (Failures::default(), Vec::new());
         loop {
             let node = following.reader();
-            let mut failed = |why: String| {
-                if is_of_the_node(&why) {
+            let mut failed = |reason: String| {
+                if is_of_the_node(&reason) {
                     passed_over.push(node);
                 }
                 // Nodes of 0.1.0 cannot read what is sealed.
-                let others_may = is_of_the_node(&why) || is_sealed(token.as_deref()) && node != self.node;
-                failures.add(self.name_and_id(&node), why);
+                let others_may = is_of_the_node(&reason) || is_sealed(token.as_deref()) && node != self.node;
+                failures.add(self.name_and_id(&node), reason);
                 if others_may { Said::Refused } else { Said::Failed }
             };
             let answer = if node == self.node {
-                Ok(Reply::Fetching(self.fetching(file, token.clone(), true).await))
+                Ok(PeerResponse::Fetching(self.fetching(file, token.clone(), true).await))
             } else {
-                let ask = Ask::Fetch { file: file.clone(), token: token.clone() };
+                let ask = PeerRequest::Fetch { file: file.clone(), token: token.clone() };
                 self.peers.ask(node, &ask, ANSWER).await
             };
             let said = match answer {
-                Ok(Reply::Fetching(Fetching::Done(signed))) => match self.believed(&signed, &key) {
+                Ok(PeerResponse::Fetching(Fetching::Done(signed))) => match self.believed(&signed, &key) {
                     Ok(mapping) => {
                         self.keep_mapping(&key, &signed).await?;
                         passed_over.into_iter().for_each(|node| refused.add(&place, node));
                         return Ok(mapping);
                     }
-                    Err(why) => failed(why),
+                    Err(reason) => failed(reason),
                 },
-                Ok(Reply::Fetching(Fetching::Failed(why))) => {
-                    failed(why.replace(NO_CONNECTION_SENT, NO_CONNECTION))
+                Ok(PeerResponse::Fetching(Fetching::Failed(reason))) => {
+                    failed(reason.replace(NO_CONNECTION_SENT, NO_CONNECTION))
                 }
-                Ok(Reply::Fetching(Fetching::InSegments)) => Said::Declined,
-                Ok(Reply::Fetching(Fetching::Waiting { read_bytes, why, seconds })) => {
+                Ok(PeerResponse::Fetching(Fetching::InSegments)) => Said::Declined,
+                Ok(PeerResponse::Fetching(Fetching::Waiting { read_bytes, why: reason, seconds })) => {
                     read.fetch_max(read_bytes, Ordering::Relaxed);
-                    note_waiting(&file.url, &why, Duration::from_secs(seconds.into()));
+                    note_waiting(&file.url, &reason, Duration::from_secs(seconds.into()));
                     Said::Waiting
                 }
-                Ok(Reply::Fetching(Fetching::Queued(bytes))) => Said::Queued(bytes),
-                Ok(Reply::Fetching(Fetching::Reading(bytes))) => {
+                Ok(PeerResponse::Fetching(Fetching::Queued(bytes))) => Said::Queued(bytes),
+                Ok(PeerResponse::Fetching(Fetching::Reading(bytes))) => {
                     read.fetch_max(bytes, Ordering::Relaxed);
                     Said::Reading(bytes)
                 }
@@ -167,11 +167,11 @@ impl Imports {
                 Ok(_) | Err(_) => Said::Nothing,
             };
             match following.heard(Instant::now().into_std(), said) {
-                Step::Ask(pause) => tokio::time::sleep(pause).await,
+                Step::PeerRequest(pause) => tokio::time::sleep(pause).await,
                 Step::GiveUp => return Err(failures.into_error(file)),
             }
             if following.reader() != node {
-                let url = shown(&file.url);
+                let url = redact_url(&file.url);
                 tracing::info!(node = %node.short(), next = %following.reader().short(), url, "passing the download to the next node");
             }
         }
@@ -261,14 +261,15 @@ mod tests {
 
     #[test]
     fn a_refusal_and_a_missing_way_are_known_by_their_words() {
-        let (url, why) = ("s3://bucket/key".to_owned(), "access is denied".to_owned());
-        let broken = |why: &str| RemoteError::Broken { url: url.clone(), why: why.to_owned() }.to_string();
+        let (url, reason) = ("s3://bucket/key".to_owned(), "access is denied".to_owned());
+        let broken =
+            |reason: &str| RemoteError::Broken { url: url.clone(), why: reason.to_owned() }.to_string();
         let no_way = broken(&format!("{NO_CONNECTION} (refused)"));
         assert!(is_of_the_node(&no_way) && !is_refusal(&no_way));
         assert!(!is_of_the_node(&broken("it ended early")));
-        assert!(is_refusal(&RemoteError::Denied { url: url.clone(), why: why.clone() }.to_string()));
-        assert!(!is_refusal(&RemoteError::Archived { url: url.clone(), why: why.clone() }.to_string()));
-        assert!(!is_refusal(&RemoteError::Failed { url: url.clone(), why }.to_string()));
+        assert!(is_refusal(&RemoteError::Denied { url: url.clone(), why: reason.clone() }.to_string()));
+        assert!(!is_refusal(&RemoteError::Archived { url: url.clone(), why: reason.clone() }.to_string()));
+        assert!(!is_refusal(&RemoteError::Failed { url: url.clone(), why: reason }.to_string()));
         assert!(!is_refusal(&RemoteError::Absent(url).to_string()));
     }
 }

@@ -16,7 +16,7 @@ use super::list::{Directory, Listing, Source};
 use super::mapping::Mapping;
 use super::{ImportError, Imports, caught, version};
 use crate::lock;
-use crate::remote::{Edition, Expected, server, shown, waiting_for};
+use crate::remote::{Edition, Expected, redact_url, server, waiting_for};
 use crate::transfers::progress::Ended;
 use crate::velod::VelodError;
 use velo_api::{LeftOut, SnapshotView};
@@ -111,8 +111,8 @@ impl Import {
 
     /// What its origin lets it wait for now, for people.
     pub(crate) fn waiting(&self) -> Option<String> {
-        let (why, left) = waiting_for(&self.server)?;
-        Some(format!("waiting for {}: {why}; next try in {} s", self.server, left.as_secs() + 1))
+        let (reason, left) = waiting_for(&self.server)?;
+        Some(format!("waiting for {}: {reason}; next try in {} s", self.server, left.as_secs() + 1))
     }
 
     /// What it has left out, and why.
@@ -131,14 +131,14 @@ impl Import {
     }
 
     fn note_unknown_version(&self) {
-        let why = "its server reports no version or no size, so it was read in one piece";
-        lock(&self.notes).push(format!("{}: {why}", shown(&self.url)));
+        let reason = "its server reports no version or no size, so it was read in one piece";
+        lock(&self.notes).push(format!("{}: {reason}", redact_url(&self.url)));
     }
 
-    fn leave_out(&self, url: &str, why: &str) {
-        let name = shown(url);
-        let why = why.strip_prefix(&name).unwrap_or(why).trim_start_matches([':', ' ']).to_owned();
-        lock(&self.left_out).push(LeftOut { name, why });
+    fn leave_out(&self, url: &str, reason: &str) {
+        let name = redact_url(url);
+        let reason = reason.strip_prefix(&name).unwrap_or(reason).trim_start_matches([':', ' ']).to_owned();
+        lock(&self.left_out).push(LeftOut { name, why: reason });
     }
 
     fn is_unwanted(&self) -> bool {
@@ -325,7 +325,7 @@ impl Imports {
                 Listing::One(_) | Listing::Many(_) => return Err(error),
             }
             tracing::info!(
-                url = shown(&file.url),
+                url = redact_url(&file.url),
                 "a file changed during its download; restarting the download"
             );
             tokio::time::sleep(CHANGE_PAUSE * 2u32.pow(changes)).await;

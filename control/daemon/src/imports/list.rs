@@ -11,7 +11,7 @@ use velo_proto::questions::{SourceFile, Version};
 
 use super::{Imports, version};
 use crate::imports::hub::{Found, HubFile, Repo, Upstream, View, within};
-use crate::remote::{Edition, Looked, Object, Remote, RemoteError, explained, patiently, shown};
+use crate::remote::{Edition, Looked, Object, Remote, RemoteError, explained, patiently, redact_url};
 use velo_api::{LeftOut, PathFilter, SnapshotFile, SnapshotView};
 
 /// The most files that one URL may name.
@@ -49,7 +49,7 @@ pub(crate) struct Directory {
 }
 
 fn no_match(url: &str) -> RemoteError {
-    RemoteError::Url(format!("no file of {} matches the path and the patterns", shown(url)))
+    RemoteError::Url(format!("no file of {} matches the path and the patterns", redact_url(url)))
 }
 
 impl Imports {
@@ -65,8 +65,8 @@ impl Imports {
             }
             Some(("http" | "https", _)) => self.look(url, source.hub.token.clone()).await?,
             _ => {
-                let why = "write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
-                return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {why}")));
+                let reason = "write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
+                return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {reason}")));
             }
         };
         if let Listing::Many(Directory { files, .. }) = &mut listing
@@ -158,8 +158,8 @@ impl Imports {
 /// others.
 fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     let mut found = Directory::default();
-    let mut leave_out = |key: &str, why: String| {
-        found.left_out.push(LeftOut { name: shown(&format!("{bucket}/{key}")), why });
+    let mut leave_out = |key: &str, reason: String| {
+        found.left_out.push(LeftOut { name: redact_url(&format!("{bucket}/{key}")), why: reason });
     };
     let mut named = Vec::new();
     for object in objects {
@@ -170,7 +170,7 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
         }
         match unusable(path) {
             None => named.push((path.to_owned(), object)),
-            Some(why) => leave_out(&object.key, why),
+            Some(reason) => leave_out(&object.key, reason),
         }
     }
     named.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
@@ -212,7 +212,7 @@ fn too_many_files(url: &str) -> RemoteError {
 
 /// Why no file of a directory can have this path, if that is so.
 fn unusable(path: &str) -> Option<String> {
-    check_path(path.as_bytes()).err().map(|why| format!("the file name is not valid: {why}"))
+    check_path(path.as_bytes()).err().map(|reason| format!("the file name is not valid: {reason}"))
 }
 
 impl Imports {
@@ -282,7 +282,7 @@ impl Imports {
                     snapshot.files.push(named(path, file));
                     found.files.push((path.to_owned(), source));
                 }
-                Some(why) => found.left_out.push(LeftOut { name: shown(&source.url), why }),
+                Some(why) => found.left_out.push(LeftOut { name: redact_url(&source.url), why }),
             }
         }
         Ok((Listing::Many(found), snapshot))

@@ -11,7 +11,7 @@ use velo_proto::signed::Signed;
 
 use super::Imports;
 use crate::bounded::Bounded;
-use crate::remote::shown;
+use crate::remote::redact_url;
 use crate::velod::VelodError;
 use crate::{lock, now_ms};
 
@@ -43,7 +43,7 @@ impl Imports {
         {
             return Some((mapping, signed));
         }
-        let value = self.velod.book_get(TABLE, key).await.ok()??;
+        let value = self.velod.metadata_get(TABLE, key).await.ok()??;
         let signed: Signed = postcard::from_bytes(&value).ok()?;
         let found = (self.believed(&signed, key).ok()?, signed);
         self.checked.put(key, &found);
@@ -59,7 +59,11 @@ impl Imports {
             return Err(format!("node {} signed an answer to a different request", signer.short()));
         }
         if file.size_bytes.is_some_and(|size| size != mapping.size_bytes) {
-            return Err(format!("node {} signed a different size for {}", signer.short(), shown(&file.url)));
+            return Err(format!(
+                "node {} signed a different size for {}",
+                signer.short(),
+                redact_url(&file.url)
+            ));
         }
         mapping.vouches.iter().try_for_each(|vouch| self.check_vouch(vouch, file, mapping.blob))?;
         self.urls.remember(mapping.blob, mapping.size_bytes, &file.url);
@@ -103,7 +107,7 @@ impl Imports {
     }
 
     pub(super) async fn keep_mapping(&self, key: &Key, signed: &Signed) -> Result<(), VelodError> {
-        self.velod.book_put(TABLE, key, postcard::to_stdvec(signed).ok()).await?;
+        self.velod.metadata_put(TABLE, key, postcard::to_stdvec(signed).ok()).await?;
         lock(&self.checked.0).remove(key);
         Ok(())
     }
@@ -124,21 +128,21 @@ impl Imports {
 
     /// The tree that files with these versions made.
     pub(super) async fn known_tree(&self, listing: &Key) -> Option<ObjectId> {
-        let value = self.velod.book_get(TABLE, listing).await.ok()??;
+        let value = self.velod.metadata_get(TABLE, listing).await.ok()??;
         let blob = BlobId::from_bytes(value.try_into().ok()?);
         Some(ObjectId { kind: ObjectKind::Tree, blob })
     }
 
     pub(super) async fn keep_tree(&self, listing: &Key, tree: BlobId) -> Result<(), VelodError> {
-        self.velod.book_put(TABLE, listing, Some(tree.as_bytes().to_vec())).await
+        self.velod.metadata_put(TABLE, listing, Some(tree.as_bytes().to_vec())).await
     }
 
     /// Forgets mappings that are no longer believed, and the oldest where there are too many.
     pub(crate) async fn forget_mappings(&self) {
-        let Ok(entries) = self.velod.book_scan(TABLE).await else { return };
+        let Ok(entries) = self.velod.metadata_scan(TABLE).await else { return };
         let entries = entries.iter().map(|(key, value)| (&key[..], &value[..]));
         let gone = mapping::forgettable(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
         // What the book still has is forgotten the next time.
-        self.velod.book_put_all(TABLE, gone.into_iter().map(|key| (key.to_vec(), None)).collect()).await;
+        self.velod.metadata_put_all(TABLE, gone.into_iter().map(|key| (key.to_vec(), None)).collect()).await;
     }
 }

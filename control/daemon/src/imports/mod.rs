@@ -35,7 +35,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::FutureExt as _;
 use tokio::sync::Semaphore;
 use velo_object::NodeId;
-use velo_proto::hub::{HubAnswer, HubQuestion};
+use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::questions::SourceFile;
 use velo_proto::readers::{Key, READ_BYTES, SecondLook};
 use velo_socket::ErrorCode;
@@ -52,7 +52,9 @@ use crate::cluster::Cluster;
 use crate::directory::Holders;
 use crate::metrics::Metrics;
 use crate::peers::Peers;
-use crate::remote::{Counting, DAMAGED, Location, NO_CONNECTION, Places, Remote, RemoteError, Turns, shown};
+use crate::remote::{
+    Counting, DAMAGED, Location, NO_CONNECTION, Places, Remote, RemoteError, Turns, redact_url,
+};
 use crate::transfers::Jobs;
 use crate::velod::{Velod, VelodError};
 
@@ -73,7 +75,7 @@ pub(crate) enum ImportError {
     /// It is not the same for all who read it.
     #[error(
         "{} sent different bytes to node {node} and to this node: the file is changing, or is altered in transit; try again",
-        shown(url)
+        redact_url(url)
     )]
     Differs {
         /// What.
@@ -82,16 +84,16 @@ pub(crate) enum ImportError {
         node: String,
     },
     /// It was read, and those who had it are gone.
-    #[error("{} was downloaded, but no reachable node has it any more: try again", shown(.0))]
+    #[error("{} was downloaded, but no reachable node has it any more: try again", redact_url(.0))]
     Lost(String),
     /// No member reads it.
-    #[error("no reachable node can download {}", shown(.0))]
+    #[error("no reachable node can download {}", redact_url(.0))]
     Nobody(String),
     /// velod failed.
     #[error(transparent)]
     Velod(#[from] VelodError),
     /// The files make no tree.
-    #[error("the files of {} do not form a valid directory: {why}", shown(url))]
+    #[error("the files of {} do not form a valid directory: {why}", redact_url(url))]
     Tree {
         /// Where they are.
         url: String,
@@ -99,7 +101,7 @@ pub(crate) enum ImportError {
         why: String,
     },
     /// It was stopped.
-    #[error("stopped: no client is waiting for {} any more", shown(.0))]
+    #[error("stopped: no client is waiting for {} any more", redact_url(.0))]
     Unwanted(String),
 }
 
@@ -115,7 +117,7 @@ impl ImportError {
     fn is_damage(&self) -> bool {
         match self {
             Self::Remote(error) => matches!(error, RemoteError::Damaged(_)),
-            Self::Elsewhere { why, .. } => why.contains(DAMAGED),
+            Self::Elsewhere { why: reason, .. } => reason.contains(DAMAGED),
             _ => false,
         }
     }
@@ -139,7 +141,7 @@ impl ImportError {
         match self {
             Self::Remote(error) => matches!(error, Broken { .. } | Busy { .. } | Silent(_) | Stalled(_)),
             // Nobody who was asked has a way there.
-            Self::Elsewhere { why, .. } => why.contains(NO_CONNECTION),
+            Self::Elsewhere { why: reason, .. } => reason.contains(NO_CONNECTION),
             _ => false,
         }
     }
@@ -148,8 +150,8 @@ impl ImportError {
 /// Does something for whose end others wait: a panic is an error to them, or they would wait for ever.
 async fn caught<T>(url: &str, work: impl Future<Output = Result<T, ImportError>>) -> Result<T, ImportError> {
     let fault = |_| {
-        let why = "velo-control had an internal error: see its log".to_owned();
-        Err(RemoteError::Failed { url: url.to_owned(), why }.into())
+        let reason = "velo-control had an internal error: see its log".to_owned();
+        Err(RemoteError::Failed { url: url.to_owned(), why: reason }.into())
     };
     AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(fault)
 }
@@ -226,10 +228,10 @@ impl Imports {
     }
 
     /// Answers a member about the hub.
-    pub(crate) async fn answer_hub(&self, question: HubQuestion) -> HubAnswer {
+    pub(crate) async fn answer_hub(&self, question: HubRequest) -> HubResponse {
         match question {
-            HubQuestion::Known(_) | HubQuestion::Keep(..) => self.hub_client.known.answer(question).await,
-            HubQuestion::Turn { .. } | HubQuestion::Heard { .. } => self.hub_turns.answer(question),
+            HubRequest::Known(_) | HubRequest::Keep(..) => self.hub_client.known.answer(question).await,
+            HubRequest::Turn { .. } | HubRequest::Heard { .. } => self.hub_turns.answer(question),
         }
     }
 

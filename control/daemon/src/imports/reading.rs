@@ -18,7 +18,7 @@ use super::{ImportError, Imports, caught, version};
 use crate::directory::Purpose;
 use crate::lock;
 use crate::remote::NO_CONNECTION;
-use crate::remote::{Digest, Pour, Remote, RemoteError, begun, server, shown, waiting_for};
+use crate::remote::{Digest, Pour, Remote, RemoteError, begun, redact_url, server, waiting_for};
 use crate::velod::VelodError;
 
 /// How long it is remembered that a read failed, so that all hear it who wait.
@@ -42,7 +42,9 @@ impl Reading {
         let read_bytes = self.read_bytes.load(Ordering::Relaxed);
         let stands = self.told_bytes.swap(read_bytes, Ordering::Relaxed) == read_bytes;
         match waiting_for(&server(url)).filter(|_| stands) {
-            Some((why, left)) => Fetching::Waiting { read_bytes, why, seconds: left.as_secs() as u32 + 1 },
+            Some((reason, left)) => {
+                Fetching::Waiting { read_bytes, why: reason, seconds: left.as_secs() as u32 + 1 }
+            }
             None => Fetching::Reading(read_bytes),
         }
     }
@@ -74,8 +76,8 @@ impl Imports {
             return match failed {
                 None if reading.begun.load(Ordering::Relaxed) => reading.progress(&file.url),
                 None => Fetching::Queued(self.read_by_now(&readings)),
-                Some((_, why)) => {
-                    Fetching::Failed(why.replace(NO_CONNECTION, super::bring::NO_CONNECTION_SENT))
+                Some((_, reason)) => {
+                    Fetching::Failed(reason.replace(NO_CONNECTION, super::bring::NO_CONNECTION_SENT))
                 }
             };
         }
@@ -88,7 +90,7 @@ impl Imports {
         let (this, file) = (Arc::clone(self), file.clone());
         tokio::spawn(async move {
             if let Err(error) = caught(&file.url, this.read_for_all(&key, &file, token, &reading)).await {
-                tracing::warn!(%error, url = shown(&file.url), "cannot download a file for the cluster");
+                tracing::warn!(%error, url = redact_url(&file.url), "cannot download a file for the cluster");
                 *lock(&reading.failed) = Some((Instant::now(), error.to_string()));
                 tokio::time::sleep(REMEMBERED).await;
             }
@@ -126,7 +128,7 @@ impl Imports {
         let Ingested { blob, size_bytes } = ingested?;
         self.metrics.origin_needed_bytes.inc_by(size_bytes);
         let vouch = self.second(file, token, blob).await?;
-        let (url, ms) = (shown(&file.url), since.elapsed().as_millis() as u64);
+        let (url, ms) = (redact_url(&file.url), since.elapsed().as_millis() as u64);
         let vouched = vouch.as_ref().map(|vouch| vouch.signer.short());
         tracing::info!(url, %blob, bytes = size_bytes, ms, vouched, "read for the cluster");
         // Whoever joins the segments has to say who has read them.

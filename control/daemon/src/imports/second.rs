@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Outboard, Pieces, chaining_value};
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::questions::{Second, SourceFile};
 use velo_proto::readers::{Key, SIGN_OF_LIFE, in_order};
 use velo_proto::signed::{Signed, Statement};
 
 use super::{ImportError, Imports, version};
 use crate::lock;
-use crate::remote::{RemoteError, shown};
+use crate::remote::{RemoteError, redact_url};
 
 /// Nodes that are asked to look, one after another.
 const ASKED: usize = 2;
@@ -54,19 +54,23 @@ impl Imports {
         }
         let outboard = self.velod.outboard(blob).await?.unwrap_or_default();
         for node in in_order(&file.key(), self.cluster.reachable()).into_iter().take(ASKED) {
-            if self.peers.ask(node, &Ask::Clock, SIGN_OF_LIFE).await.is_err() {
+            if self.peers.ask(node, &PeerRequest::Clock, SIGN_OF_LIFE).await.is_err() {
                 continue;
             }
-            let ask =
-                Ask::Second { file: file.clone(), token: token.clone(), blob, outboard: outboard.clone() };
+            let ask = PeerRequest::Second {
+                file: file.clone(),
+                token: token.clone(),
+                blob,
+                outboard: outboard.clone(),
+            };
             match self.peers.ask(node, &ask, LOOK).await {
-                Ok(Reply::Second(Second::Same(vouch))) => return Ok(vouch),
-                Ok(Reply::Second(Second::Differs)) => {
+                Ok(PeerResponse::Second(Second::Same(vouch))) => return Ok(vouch),
+                Ok(PeerResponse::Second(Second::Differs)) => {
                     return Err(ImportError::Differs { url: file.url.clone(), node: node.short() });
                 }
-                Ok(Reply::Second(Second::Unable(why))) => {
-                    let url = shown(&file.url);
-                    tracing::info!(node = %node.short(), url, why, "a node cannot cross-check a download");
+                Ok(PeerResponse::Second(Second::Unable(reason))) => {
+                    let url = redact_url(&file.url);
+                    tracing::info!(node = %node.short(), url, reason, "a node cannot cross-check a download");
                 }
                 Ok(_) | Err(_) => {}
             }
@@ -188,8 +192,9 @@ mod tests {
         let (mapping, signed) = services.imports.sign_mapping(&file, blob, 5, vec![vouch.clone()]);
         assert_eq!(nodes[1].services.imports.believed(&signed, &file.key()), Ok(mapping));
         let (_, false_claim) = services.imports.sign_mapping(&file, BlobId::of(b"wrong"), 5, vec![vouch]);
-        let why = nodes[1].services.imports.believed(&false_claim, &file.key()).expect_err("another content");
-        assert!(why.contains("confirmed different content"), "{why}");
+        let reason =
+            nodes[1].services.imports.believed(&false_claim, &file.key()).expect_err("another content");
+        assert!(reason.contains("confirmed different content"), "{reason}");
 
         lies.store(true, Ordering::Relaxed);
         let mut told = None;
@@ -223,8 +228,8 @@ mod tests {
         services.admission.revoke(nodes[2].id()).await.expect("revoked");
         assert_eq!(services.imports.mapping(&key).await, None, "also what was heard before");
         for signed in [&read, &looked_at, &joined] {
-            let why = services.imports.believed(signed, &key).expect_err("it is revoked");
-            assert!(why.contains("is revoked"), "{why}");
+            let reason = services.imports.believed(signed, &key).expect_err("it is revoked");
+            assert!(reason.contains("is revoked"), "{reason}");
         }
         assert!(services.imports.accept_mapping(&read).await.is_err());
         assert_ne!(services.imports.listing_key(&files), listing, "directories are put together anew");

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use velo_object::BlobId;
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::questions::{Fetching, SourceFile};
 use velo_proto::readers::{AHEAD, Key, in_order, segment_bytes};
 use velo_proto::signed::Signed;
@@ -106,8 +106,9 @@ impl Imports {
     /// What those know of a large file who would have been told that it is whole somewhere.
     pub(super) async fn witnessed(self: &Arc<Self>, key: &Key, file: &SourceFile) -> Option<Mapping> {
         for node in self.witnesses(key) {
-            let ask = Ask::Fetch { file: file.clone(), token: None };
-            if let Ok(Reply::Fetching(Fetching::Done(signed))) = self.peers.ask(node, &ask, ANSWER).await
+            let ask = PeerRequest::Fetch { file: file.clone(), token: None };
+            if let Ok(PeerResponse::Fetching(Fetching::Done(signed))) =
+                self.peers.ask(node, &ask, ANSWER).await
                 && let Ok(mapping) = self.believed(&signed, key)
                 && self.keep_mapping(key, &signed).await.is_ok()
             {
@@ -120,7 +121,7 @@ impl Imports {
     /// Tells them what a file has.
     pub(super) async fn tell_witnesses(&self, key: &Key, signed: Signed) {
         for node in self.witnesses(key) {
-            let _ = self.peers.ask(node, &Ask::Mapped(signed.clone()), ANSWER).await;
+            let _ = self.peers.ask(node, &PeerRequest::Mapped(signed.clone()), ANSWER).await;
         }
     }
 
@@ -223,9 +224,9 @@ impl Imports {
             content.chunks()
         });
         let failed = move |error: ImportError| {
-            let why = error.to_string();
+            let reason = error.to_string();
             *lock(&failure) = Some(error);
-            RemoteError::Failed { url: String::new(), why }
+            RemoteError::Failed { url: String::new(), why: reason }
         };
         laying.try_flatten().map_err(failed).boxed()
     }

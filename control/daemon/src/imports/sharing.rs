@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use velo_object::BlobId;
 use velo_proto::directory::Key;
-use velo_proto::messages::{Ask, Named, Reply};
+use velo_proto::messages::{Named, PeerRequest, PeerResponse};
 
 use super::Imports;
 use crate::directory::EVERYBODY;
@@ -42,9 +42,9 @@ impl Imports {
             if node == self.node {
                 return Some(self.directory.named(node, keys, true, EVERYBODY));
             }
-            let ask = Ask::Find { keys: keys.clone(), pulling: true, most: EVERYBODY as u16 };
+            let ask = PeerRequest::Find { keys: keys.clone(), pulling: true, most: EVERYBODY as u16 };
             match self.peers.ask(node, &ask, ASK_TIMEOUT).await {
-                Ok(Reply::Named(named)) => Some(named),
+                Ok(PeerResponse::Named(named)) => Some(named),
                 _ => None,
             }
         });

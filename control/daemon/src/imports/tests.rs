@@ -54,8 +54,8 @@ async fn a_file_that_never_stays_the_same_is_named_and_leaves_nothing() {
     });
     let url = format!("{}/weights", url.await);
     let (_, ended) = import(&nodes[0], url.clone(), "").await;
-    let why = ended.expect_err("no version can be read").to_string();
-    assert!(why.contains(&url) && why.contains("changed while it was read"), "{why}");
+    let reason = ended.expect_err("no version can be read").to_string();
+    assert!(reason.contains(&url) && reason.contains("changed while it was read"), "{reason}");
     assert!(lock(&nodes[0].velod.state).blobs.is_empty());
 }
 
@@ -96,8 +96,8 @@ async fn a_large_file_is_read_from_a_server_that_refuses_ranges() {
 #[tokio::test]
 async fn whoever_waits_for_something_hears_of_a_panic() {
     let ended: Result<(), _> = caught("http://a.test/x", async { panic!("a fault of the test") }).await;
-    let why = ended.expect_err("it has not ended well").to_string();
-    assert!(why.contains("http://a.test/x") && why.contains("its log"), "{why}");
+    let reason = ended.expect_err("it has not ended well").to_string();
+    assert!(reason.contains("http://a.test/x") && reason.contains("its log"), "{reason}");
 }
 
 #[tokio::test]

@@ -79,7 +79,7 @@ impl Imports {
         url: &str,
         mut files: Vec<(String, Named)>,
     ) -> Result<ObjectId, ImportError> {
-        let wrong = |why: String| ImportError::Tree { url: url.to_owned(), why };
+        let wrong = |reason: String| ImportError::Tree { url: url.to_owned(), why: reason };
         let failed = |error: MakeError| match error {
             MakeError::Tree(error) => wrong(error.to_string()),
             MakeError::Velod(error) => error.into(),

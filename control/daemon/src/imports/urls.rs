@@ -6,7 +6,7 @@ use velo_object::BlobId;
 
 use crate::bounded::Bounded;
 use crate::lock;
-use crate::remote::shown;
+use crate::remote::redact_url;
 
 /// More than the transfers that the live view shows.
 const MOST: usize = 1000;
@@ -20,7 +20,7 @@ pub(crate) struct Urls(Mutex<Bounded<BlobId, String, MOST>>);
 impl Urls {
     pub(super) fn remember(&self, blob: BlobId, size_bytes: u64, url: &str) {
         if size_bytes >= LEAST_BYTES {
-            lock(&self.0).insert(blob, shown(url));
+            lock(&self.0).insert(blob, redact_url(url));
         }
     }
 

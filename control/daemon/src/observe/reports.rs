@@ -20,10 +20,10 @@ impl Reports for Admission {
     fn problems(&self) -> Vec<(Severity, String)> {
         let left_ms = self.cluster.identity.load().expires_ms.saturating_sub(now_ms());
         if left_ms == 0 {
-            let why = lock(&self.renewal_failure).as_ref().map(|why| format!(" ({why})"));
+            let reason = lock(&self.renewal_failure).as_ref().map(|reason| format!(" ({reason})"));
             let text = format!(
                 "the certificate of this node has expired, so other members refuse its connections: check that a node that holds the cluster's authority runs and can be reached{}",
-                why.unwrap_or_default()
+                reason.unwrap_or_default()
             );
             return vec![(Severity::Error, text)];
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use velo_object::{BlobId, NodeId};
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 
 use crate::cluster::Cluster;
 use crate::now_ms;
@@ -93,9 +93,9 @@ impl SpeedTests {
         node: NodeId,
         request: &SpeedTestRequest,
     ) -> Result<SpeedTestReply, PeerError> {
-        let ask = Ask::TestContent { count: request.count, size_bytes: request.size_bytes };
+        let ask = PeerRequest::TestContent { count: request.count, size_bytes: request.size_bytes };
         match self.peers.ask(node, &ask, MAKING).await? {
-            Reply::TestContent(blobs) => Ok(SpeedTestReply {
+            PeerResponse::TestContent(blobs) => Ok(SpeedTestReply {
                 node: node.to_hex(),
                 blobs: blobs.iter().map(ToString::to_string).collect(),
             }),
@@ -107,7 +107,9 @@ impl SpeedTests {
     pub(crate) async fn clocks(&self) -> ClocksView {
         let asks = self.cluster.reachable().into_iter().map(|node| async move {
             let asked = now_ms();
-            let Ok(Reply::Clock(theirs)) = self.peers.ask(node, &Ask::Clock, ASK_TIMEOUT).await else {
+            let Ok(PeerResponse::Clock(theirs)) =
+                self.peers.ask(node, &PeerRequest::Clock, ASK_TIMEOUT).await
+            else {
                 return None;
             };
             let middle = asked + (now_ms().saturating_sub(asked)) / 2;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode, Url};
-use velo_proto::hub::{HubAnswer, HubLocation, HubQuestion};
+use velo_proto::hub::{HubLocation, HubRequest, HubResponse};
 use velo_proto::readers::Key;
 
 use super::http::{client, failed, still_client};
@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Who says when the hub may be asked.
 pub(crate) trait Turns: Send + Sync {
     /// Asks whoever keeps the account.
-    fn ask(&self, question: HubQuestion) -> BoxFuture<'_, HubAnswer>;
+    fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse>;
 }
 
 /// Where the bytes of a file are, as far as this node knows. Whoever finds it out holds the lock.
@@ -124,21 +124,26 @@ impl HttpFile {
                 continue;
             }
             let (account, file) = (counted.account, counted.file);
-            match counted.turns.ask(HubQuestion::Turn { account, file, refused }).await {
-                HubAnswer::At(address) => {
+            match counted.turns.ask(HubRequest::Turn { account, file, refused }).await {
+                HubResponse::At(address) => {
                     *location = HubLocation::Elsewhere(address);
                     continue;
                 }
-                HubAnswer::Soon(ms) => {
+                HubResponse::Soon(ms) => {
                     tokio::time::sleep(Duration::from_millis(ms.clamp(10, 1000))).await;
                     continue;
                 }
-                HubAnswer::Later(ms) => {
-                    let why = "the hub's rate limit is reached".to_owned();
+                HubResponse::Later(ms) => {
+                    let reason = "the hub's rate limit is reached".to_owned();
                     let after = Some(Duration::from_millis(ms));
-                    return Err(RemoteError::Busy { url: self.url().to_owned(), status: 429, why, after });
+                    return Err(RemoteError::Busy {
+                        url: self.url().to_owned(),
+                        status: 429,
+                        why: reason,
+                        after,
+                    });
                 }
-                HubAnswer::Go | HubAnswer::Noted | HubAnswer::Known(_) => {}
+                HubResponse::Go | HubResponse::Noted | HubResponse::Known(_) => {}
             }
             // Where the hub sends it itself, ranges need not wait for each other.
             let held = if *location == HubLocation::Hub {
@@ -158,7 +163,7 @@ impl HttpFile {
             if let Some(mut location) = held {
                 location.clone_from(&found);
             }
-            counted.turns.ask(HubQuestion::Heard { account, file, place: found, allows }).await;
+            counted.turns.ask(HubRequest::Heard { account, file, place: found, allows }).await;
             return asked.map(|(answer, _)| answer);
         }
     }
@@ -180,8 +185,8 @@ impl HttpFile {
             };
             address = next.into();
         }
-        let why = format!("it is redirected more than {MOST_HOPS} times");
-        Err(RemoteError::Failed { url: self.url().to_owned(), why })
+        let reason = format!("it is redirected more than {MOST_HOPS} times");
+        Err(RemoteError::Failed { url: self.url().to_owned(), why: reason })
     }
 
     /// One request. The token goes to the hub alone.
@@ -228,7 +233,7 @@ mod tests {
     struct Keeper(Mutex<Budget>);
 
     impl Turns for Keeper {
-        fn ask(&self, question: HubQuestion) -> BoxFuture<'_, HubAnswer> {
+        fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse> {
             std::future::ready(lock(&self.0).answer(Instant::now(), question)).boxed()
         }
     }

@@ -14,7 +14,7 @@ use super::look::ends_for_certain;
 use super::read::Chunks;
 use super::waiting::retry_after;
 use super::xml::Reason;
-use super::{CONNECT, Edition, Expected, FIRST_BYTE, RemoteError, STALLED, provide_tls, shown};
+use super::{CONNECT, Edition, Expected, FIRST_BYTE, RemoteError, STALLED, provide_tls, redact_url};
 
 /// Marks the error of a server that this node cannot connect to.
 pub(crate) const NO_CONNECTION: &str = "the connection failed";
@@ -74,7 +74,7 @@ enum Access {
 
 impl std::fmt::Debug for HttpFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "HttpFile({})", shown(&self.url))
+        write!(f, "HttpFile({})", redact_url(&self.url))
     }
 }
 
@@ -117,8 +117,8 @@ impl HttpFile {
         while let Some(chunk) = answer.chunk().await.map_err(|error| failed(&self.url, &error))? {
             text.extend_from_slice(&chunk);
             if text.len() > most_bytes {
-                let why = format!("the answer has more than {most_bytes} bytes");
-                return Err(RemoteError::Failed { url: self.url.clone(), why });
+                let reason = format!("the answer has more than {most_bytes} bytes");
+                return Err(RemoteError::Failed { url: self.url.clone(), why: reason });
             }
         }
         let wrong = |error: std::string::FromUtf8Error| RemoteError::Failed {
@@ -143,8 +143,8 @@ impl HttpFile {
             }
         };
         // What a file is, is said at once.
-        let patience = if method == Method::HEAD { STALLED } else { FIRST_BYTE };
-        let answer = tokio::time::timeout(patience, request.send()).await;
+        let timeout = if method == Method::HEAD { STALLED } else { FIRST_BYTE };
+        let answer = tokio::time::timeout(timeout, request.send()).await;
         let answer = answer.map_err(|_| RemoteError::Silent(self.url.clone()))?;
         answer.map_err(|error| failed(&self.url, &error))
     }
@@ -265,18 +265,18 @@ pub(crate) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
     while let Some(source) = innermost.source() {
         innermost = source;
     }
-    let (url, why) = (url.to_owned(), innermost.to_string());
+    let (url, reason) = (url.to_owned(), innermost.to_string());
     if error.is_builder() {
-        return RemoteError::Url(format!("`{url}` is not a usable URL: {why}"));
+        return RemoteError::Url(format!("`{url}` is not a usable URL: {reason}"));
     }
     if error.is_redirect() {
-        return RemoteError::Failed { url, why };
+        return RemoteError::Failed { url, why: reason };
     }
     if error.is_connect() {
-        let why = format!("{NO_CONNECTION} ({why}); check the host name and the network");
-        return RemoteError::Broken { url, why };
+        let reason = format!("{NO_CONNECTION} ({reason}); check the host name and the network");
+        return RemoteError::Broken { url, why: reason };
     }
-    RemoteError::Broken { url, why }
+    RemoteError::Broken { url, why: reason }
 }
 
 #[cfg(test)]

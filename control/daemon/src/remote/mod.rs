@@ -33,7 +33,7 @@ pub(crate) use look::Looked;
 pub(crate) use objects::{Places, explained};
 pub(crate) use pour::{Digest, Pour};
 pub(crate) use read::{Chunks, begun};
-pub(crate) use velo_api::{shown, shown_in};
+pub(crate) use velo_api::{redact_url, redact_urls_in};
 pub(crate) use waiting::{note_waiting, patiently, server, waiting_for};
 pub(crate) use write::Content;
 pub(crate) use xml::Element;
@@ -52,10 +52,10 @@ pub(crate) const DAMAGED: &str = "is damaged where it comes from";
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RemoteError {
     /// It is not there.
-    #[error("there is nothing at {}", shown(.0))]
+    #[error("there is nothing at {}", redact_url(.0))]
     Absent(String),
     /// It is there, and not for us.
-    #[error("{} may not be read: {}", shown(url), shown_in(why))]
+    #[error("{} may not be read: {}", redact_url(url), redact_urls_in(why))]
     Denied {
         /// What.
         url: String,
@@ -63,7 +63,7 @@ pub enum RemoteError {
         why: String,
     },
     /// It is there, and nobody can read it before somebody has restored it.
-    #[error("{} is archived: {}; restore it there first", shown(url), shown_in(why))]
+    #[error("{} is archived: {}; restore it there first", redact_url(url), redact_urls_in(why))]
     Archived {
         /// What.
         url: String,
@@ -71,13 +71,13 @@ pub enum RemoteError {
         why: String,
     },
     /// It is another version than when the read began.
-    #[error("{} was changed while it was read: try again when no program is writing to it", shown(.0))]
+    #[error("{} was changed while it was read: try again when no program is writing to it", redact_url(.0))]
     Changed(String),
     /// It cannot be read by ranges.
-    #[error("{} does not support range requests", shown(.0))]
+    #[error("{} does not support range requests", redact_url(.0))]
     NoRange(String),
     /// Its server puts requests off, or has a fault that passes.
-    #[error("{} cannot be read now: {}{}", shown(url), shown_in(why), asked_to_wait(*after))]
+    #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(why), asked_to_wait(*after))]
     Busy {
         /// What.
         url: String,
@@ -89,7 +89,7 @@ pub enum RemoteError {
         after: Option<Duration>,
     },
     /// The connection does not come about, or breaks.
-    #[error("{} cannot be read: {}", shown(url), shown_in(why))]
+    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
     Broken {
         /// What.
         url: String,
@@ -97,7 +97,7 @@ pub enum RemoteError {
         why: String,
     },
     /// It cannot be read, and another attempt would not help.
-    #[error("{} cannot be read: {}", shown(url), shown_in(why))]
+    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
     Failed {
         /// What.
         url: String,
@@ -105,16 +105,16 @@ pub enum RemoteError {
         why: String,
     },
     /// It does not have the digest that its origin gives.
-    #[error("{} {DAMAGED}: the data does not match the digest that its server reports", shown(.0))]
+    #[error("{} {DAMAGED}: the data does not match the digest that its server reports", redact_url(.0))]
     Damaged(String),
     /// Nothing comes.
-    #[error("{} has stalled: no data arrived for {} s", shown(.0), STALLED.as_secs())]
+    #[error("{} has stalled: no data arrived for {} s", redact_url(.0), STALLED.as_secs())]
     Stalled(String),
     /// It does not begin to answer.
-    #[error("{} does not answer: no data arrived for {} s", shown(.0), FIRST_BYTE.as_secs())]
+    #[error("{} does not answer: no data arrived for {} s", redact_url(.0), FIRST_BYTE.as_secs())]
     Silent(String),
     /// The URL is none that can be read.
-    #[error("{}", shown_in(.0))]
+    #[error("{}", redact_urls_in(.0))]
     Url(String),
 }
 

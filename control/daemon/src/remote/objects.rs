@@ -50,7 +50,7 @@ impl Places {
 
     /// The bucket or folder of a URL, and where in it the URL points.
     pub(crate) fn open(&self, url: &str) -> Result<(Arc<dyn ObjectStore>, Path), RemoteError> {
-        let bad = |why: String| RemoteError::Url(format!("`{url}` cannot be used: {why}"));
+        let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         if let Some(folder) = url.strip_prefix("file://") {
             if !folder.starts_with('/') {
                 return Err(bad("write file:/// and a folder".to_owned()));
@@ -80,7 +80,7 @@ impl Places {
     }
 
     fn in_cloud(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn ObjectStore>, RemoteError> {
-        let bad = |why: String| RemoteError::Url(format!("`{url}` cannot be used: {why}"));
+        let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         if name.is_empty() {
             return Err(bad("it names no bucket or container".to_owned()));
         }
@@ -115,7 +115,7 @@ impl Places {
     }
 
     fn opened<'a>(&self, url: &'a str) -> Result<(Open, &'a str), RemoteError> {
-        let bad = |why: String| RemoteError::Url(format!("`{url}` cannot be used: {why}"));
+        let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         let rest = url.strip_prefix("s3://").ok_or_else(|| bad("it names no bucket or folder".to_owned()))?;
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
         if name.is_empty() {
@@ -198,9 +198,9 @@ impl CredentialProvider for NoCredentials {
         'a: 'b,
         Self: 'b,
     {
-        let why =
+        let reason =
             "the environment has none, and AWS_EC2_METADATA_DISABLED disables the instance metadata service";
-        Box::pin(std::future::ready(Err(Error::Generic { store: "S3", source: why.into() })))
+        Box::pin(std::future::ready(Err(Error::Generic { store: "S3", source: reason.into() })))
     }
 }
 
@@ -217,16 +217,16 @@ fn in_host(endpoint: &str, bucket: &str) -> Option<String> {
 
 /// All that an error says: what matters (no such host, an answer of S3) is at the end of its chain.
 fn all_of(error: &Error) -> String {
-    let mut why = error.to_string();
+    let mut reason = error.to_string();
     let mut source = std::error::Error::source(error);
     while let Some(inner) = source {
         let inner_why = inner.to_string();
-        if !why.contains(&inner_why) {
-            why = format!("{why}: {inner_why}");
+        if !reason.contains(&inner_why) {
+            reason = format!("{reason}: {inner_why}");
         }
         source = inner.source();
     }
-    why.split_whitespace().collect::<Vec<_>>().join(" ")
+    reason.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Why this node gets no credentials. Whatever the reason is, other nodes may have some.
@@ -234,32 +234,32 @@ pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
     match explained(url, error) {
         denied @ RemoteError::Denied { .. } => denied,
         _ => {
-            let why = format!("this node gets no credentials for S3: {}", all_of(error));
-            RemoteError::Denied { url: url.to_owned(), why }
+            let reason = format!("this node gets no credentials for S3: {}", all_of(error));
+            RemoteError::Denied { url: url.to_owned(), why: reason }
         }
     }
 }
 
 /// An error of `object_store` in our words.
 pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
-    let (url, why) = (url.to_owned(), all_of(error));
-    if why.contains("NoSuchBucket") {
+    let (url, reason) = (url.to_owned(), all_of(error));
+    if reason.contains("NoSuchBucket") {
         return RemoteError::Failed {
             url,
             why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
         };
     }
     // Where the environment has no credentials, the machine's own are asked for at an address that only clouds have.
-    if why.contains("/latest/api/token") || why.contains("/latest/meta-data") {
-        let why = "this node has no credentials for S3: start its daemon with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-        return RemoteError::Denied { url, why: why.to_owned() };
+    if reason.contains("/latest/api/token") || reason.contains("/latest/meta-data") {
+        let reason = "this node has no credentials for S3: start its daemon with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+        return RemoteError::Denied { url, why: reason.to_owned() };
     }
     let cloud = clouds::parts(&url).map(|(cloud, ..)| cloud);
     if let Some(cloud) =
-        cloud.filter(|_| why.contains("computeMetadata") || why.contains("/metadata/identity"))
+        cloud.filter(|_| reason.contains("computeMetadata") || reason.contains("/metadata/identity"))
     {
-        let why = format!("this node has no credentials for it: {}", cloud.remedy());
-        return RemoteError::Denied { url, why };
+        let reason = format!("this node has no credentials for it: {}", cloud.remedy());
+        return RemoteError::Denied { url, why: reason };
     }
     match error {
         Error::NotFound { .. } => RemoteError::Absent(url),
@@ -267,16 +267,16 @@ pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
             if let Some(cloud) = cloud {
                 return RemoteError::Denied { url, why: format!("access is denied; {}", cloud.remedy()) };
             }
-            let why = if why.contains("SignatureDoesNotMatch") {
+            let reason = if reason.contains("SignatureDoesNotMatch") {
                 "the secret key is wrong"
             } else {
                 "access is denied; check the credentials in the environment of velo-control"
             };
-            RemoteError::Denied { url, why: why.to_owned() }
+            RemoteError::Denied { url, why: reason.to_owned() }
         }
         Error::Precondition { .. } => RemoteError::Changed(url),
         Error::NotSupported { .. } => RemoteError::NoRange(url),
-        _ => RemoteError::Broken { url, why },
+        _ => RemoteError::Broken { url, why: reason },
     }
 }
 

@@ -57,10 +57,18 @@ impl Remote {
     }
 
     async fn in_one(&self, expected: Expected, read: Arc<AtomicU64>) -> Result<Chunks, RemoteError> {
-        let patience = Patience::new(false);
+        let timeout = Patience::new(false);
         let (remote, hash) = (self.clone(), blake3::Hasher::new());
-        let single =
-            Single { remote, expected, read, answer: None, given: 0, hash, ended_at: None, patience };
+        let single = Single {
+            remote,
+            expected,
+            read,
+            answer: None,
+            given: 0,
+            hash,
+            ended_at: None,
+            patience: timeout,
+        };
         let chunks = futures_util::stream::try_unfold(single, |mut single| async move {
             Ok(single.next().await?.map(|chunk| (chunk, single)))
         });
@@ -76,15 +84,15 @@ impl Remote {
     ) -> Result<Bytes, RemoteError> {
         let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
         let mut bytes = BytesMut::with_capacity(length);
-        let mut patience = Patience::new(read.load(Ordering::Relaxed) > 0);
+        let mut timeout = Patience::new(read.load(Ordering::Relaxed) > 0);
         while bytes.len() < length {
             let before = bytes.len();
             let rest = range.start + before as u64..range.end;
             if let Err(error) = self.some(rest, expected, &mut bytes, read).await {
                 if bytes.len() > before {
-                    patience = Patience::new(true);
+                    timeout = Patience::new(true);
                 }
-                patience.wait(error).await?;
+                timeout.wait(error).await?;
             }
         }
         bytes.truncate(length);
@@ -108,8 +116,8 @@ impl Remote {
             }
         }
         if (bytes.len() as u64) < end {
-            let why = "it ended early".to_owned();
-            return Err(RemoteError::Broken { url: self.url().to_owned(), why });
+            let reason = "it ended early".to_owned();
+            return Err(RemoteError::Broken { url: self.url().to_owned(), why: reason });
         }
         Ok(())
     }

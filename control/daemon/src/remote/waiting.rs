@@ -38,8 +38,9 @@ impl Patience {
         let Some(pause) = self.pause(&error, random()) else { return Err(error) };
         self.pauses.pause();
         tracing::debug!(%error, ?pause, "retrying a request");
-        if let RemoteError::Busy { url, why, .. } | RemoteError::Broken { url, why } = &error {
-            note_waiting(url, why, pause);
+        if let RemoteError::Busy { url, why: reason, .. } | RemoteError::Broken { url, why: reason } = &error
+        {
+            note_waiting(url, reason, pause);
         }
         tokio::time::sleep(pause).await;
         Ok(())
@@ -74,10 +75,10 @@ pub(crate) async fn patiently<T, F>(attempt: impl Fn() -> F) -> Result<T, Remote
 where
     F: Future<Output = Result<T, RemoteError>>,
 {
-    let mut patience = Patience::new(false);
+    let mut timeout = Patience::new(false);
     loop {
         match attempt().await {
-            Err(error) => patience.wait(error).await?,
+            Err(error) => timeout.wait(error).await?,
             done => return done,
         }
     }
@@ -98,22 +99,22 @@ static WAITING: LazyLock<Mutex<HashMap<String, (Instant, String)>>> = LazyLock::
 
 /// The server of a URL, such as `https://host:8443` or `s3://bucket`.
 pub(crate) fn server(url: &str) -> String {
-    super::shown(url).split('/').take(3).collect::<Vec<_>>().join("/")
+    super::redact_url(url).split('/').take(3).collect::<Vec<_>>().join("/")
 }
 
-/// Something at this URL is tried again after this pause; `why` not before.
-pub(crate) fn note_waiting(url: &str, why: &str, pause: Duration) {
+/// Something at this URL is tried again after this pause; `reason` not before.
+pub(crate) fn note_waiting(url: &str, reason: &str, pause: Duration) {
     let now = Instant::now();
     let mut waiting = lock(&WAITING);
     waiting.retain(|_, (until, _)| *until > now);
-    waiting.insert(server(url), (now + pause, super::shown_in(why)));
+    waiting.insert(server(url), (now + pause, super::redact_urls_in(reason)));
 }
 
 /// Why a server is waited for, and how long still, if it is.
 pub(crate) fn waiting_for(server: &str) -> Option<(String, Duration)> {
-    let (until, why) = lock(&WAITING).get(server).cloned()?;
+    let (until, reason) = lock(&WAITING).get(server).cloned()?;
     let left = until.saturating_duration_since(Instant::now());
-    (!left.is_zero()).then_some((why, left))
+    (!left.is_zero()).then_some((reason, left))
 }
 
 #[cfg(test)]
@@ -141,15 +142,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_passes_is_waited_for_and_the_rest_is_not() {
-        let patience = Patience::new(false);
+        let timeout = Patience::new(false);
         for random in [0.0, 1.0] {
-            let pause = patience.pause(&busy(429, Some(30)), random).expect("it is tried again");
+            let pause = timeout.pause(&busy(429, Some(30)), random).expect("it is tried again");
             assert!((30_100..=30_200).contains(&pause.as_millis()), "{pause:?}");
         }
-        assert_eq!(patience.pause(&busy(503, Some(3600)), 0.0), None, "longer than anybody waits");
-        assert_eq!(patience.pause(&RemoteError::Absent(String::new()), 0.0), None);
+        assert_eq!(timeout.pause(&busy(503, Some(3600)), 0.0), None, "longer than anybody waits");
+        assert_eq!(timeout.pause(&RemoteError::Absent(String::new()), 0.0), None);
         tokio::time::advance(Duration::from_secs(2)).await;
-        assert_eq!(patience.pause(&busy(503, Some(u64::MAX)), 1.0), None);
+        assert_eq!(timeout.pause(&busy(503, Some(u64::MAX)), 1.0), None);
 
         for (known, error, least_s, most_s) in [
             (false, busy(503, None), 500, 600),
@@ -157,9 +158,9 @@ mod tests {
             (true, broken(), 40, 60),
             (false, broken(), 1, 3),
         ] {
-            let (begun, mut patience) = (Instant::now(), Patience::new(known));
+            let (begun, mut timeout) = (Instant::now(), Patience::new(known));
             let mut tries = 0;
-            while patience.wait(error.clone()).await.is_ok() {
+            while timeout.wait(error.clone()).await.is_ok() {
                 tries += 1;
             }
             let took = begun.elapsed().as_secs();
@@ -174,8 +175,8 @@ mod tests {
         note_waiting("https://user:secret@c.test/x?secret", "the answer is 503", Duration::from_secs(5));
         let server = server("https://c.test/y");
         assert_eq!(server, "https://c.test");
-        let (why, left) = waiting_for(&server).expect("it waits");
-        assert_eq!((why.as_str(), left.as_secs()), ("the answer is 503", 5));
+        let (reason, left) = waiting_for(&server).expect("it waits");
+        assert_eq!((reason.as_str(), left.as_secs()), ("the answer is 503", 5));
         tokio::time::sleep(Duration::from_secs(6)).await;
         assert_eq!(waiting_for(&server), None);
     }

@@ -80,8 +80,8 @@ impl Bucket {
         if let Some(content) = content.filter(|content| content.size_bytes > 0) {
             request = request.body(content.into_body());
         }
-        let patience = 2 * FIRST_BYTE + Duration::from_secs(size_bytes / SLOWEST);
-        let answer = tokio::time::timeout(patience, request.send()).await;
+        let timeout = 2 * FIRST_BYTE + Duration::from_secs(size_bytes / SLOWEST);
+        let answer = tokio::time::timeout(timeout, request.send()).await;
         answer.map_err(|_| RemoteError::Silent(url.clone()))?.map_err(|error| failed(&url, &error))
     }
 }

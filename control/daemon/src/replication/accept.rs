@@ -56,7 +56,7 @@ impl Replication {
             (key(&policy.record.id), Some(self.cluster.seal.close(POLICIES, value)))
         };
         let entries = policies.iter().zip(&news).filter(|(_, news)| **news).map(entry).collect();
-        let mut kept = self.velod.book_put_all(POLICIES, entries).await.into_iter();
+        let mut kept = self.velod.metadata_put_all(POLICIES, entries).await.into_iter();
         let merge = |(policy, news): (Policy, bool)| {
             if !news {
                 return Ok(false);

@@ -63,7 +63,7 @@ impl Replication {
         if id.kind != ObjectKind::Blob {
             return Ok(None);
         }
-        Ok(self.velod.book_get(CHAINS, id.blob.as_bytes()).await?.as_deref().and_then(Chain::decode))
+        Ok(self.velod.metadata_get(CHAINS, id.blob.as_bytes()).await?.as_deref().and_then(Chain::decode))
     }
 
     /// The chain for a copy of `id`, and its parts that are not here. None if `id` itself is to be fetched.
@@ -127,7 +127,7 @@ impl Replication {
                 continue;
             }
             let published: HashSet<BlobId> = self.links(DELTAS).iter().map(|link| link.delta).collect();
-            let Ok(records) = self.velod.book_scan(CHAINS).await else { continue };
+            let Ok(records) = self.velod.metadata_scan(CHAINS).await else { continue };
             let missing: HashMap<BlobId, Link> = records
                 .iter()
                 .filter_map(|(_, record)| Chain::decode(record))

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::membership::MemberRecord;
-use velo_proto::messages::{Ask, MAX_IDS, MAX_POLICY_IDS, News, Reply};
+use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, News, PeerRequest, PeerResponse};
 use velo_proto::replication::{
     Candidate, Keeper, Members, Policies, Reconciler, Report, Seen, Step, Wanted, Whole, named,
 };
@@ -127,7 +127,7 @@ impl Replication {
     pub(crate) async fn forget_policies(&self) {
         let forgotten = lock(&self.policies).forget(now_ms());
         // What the book still has comes back with a restart and is forgotten then.
-        self.velod.book_put_all(POLICIES, forgotten.iter().map(|id| (key(id), None)).collect()).await;
+        self.velod.metadata_put_all(POLICIES, forgotten.iter().map(|id| (key(id), None)).collect()).await;
     }
 
     /// Sees to policies for as long as the node runs.
@@ -200,8 +200,8 @@ impl Replication {
                         seen.extend(self.copies(some).await.unwrap_or_default());
                         continue;
                     }
-                    match self.peers.ask(node, &Ask::Copies(some.to_vec()), LOOK_TIMEOUT).await {
-                        Ok(Reply::Copies(copies)) if copies.len() == some.len() => seen.extend(copies),
+                    match self.peers.ask(node, &PeerRequest::Copies(some.to_vec()), LOOK_TIMEOUT).await {
+                        Ok(PeerResponse::Copies(copies)) if copies.len() == some.len() => seen.extend(copies),
                         _ => break,
                     }
                 }
@@ -215,7 +215,7 @@ impl Replication {
                     if node == self.node {
                         self.take_order(self.node, &keep, &release).await;
                     } else if let Err(error) =
-                        self.peers.ask(node, &Ask::Keep { keep, release }, CALL_TIMEOUT).await
+                        self.peers.ask(node, &PeerRequest::Keep { keep, release }, CALL_TIMEOUT).await
                     {
                         // Who does not hear it is told again in the next round.
                         tracing::debug!(%error, node = %node.short(), "cannot request a copy");
@@ -400,8 +400,8 @@ impl Replication {
                 let found = if node == self.node {
                     self.reports(some)
                 } else {
-                    match self.peers.ask(node, &Ask::Reports(some.to_vec()), CALL_TIMEOUT).await {
-                        Ok(Reply::Reports(found)) => found,
+                    match self.peers.ask(node, &PeerRequest::Reports(some.to_vec()), CALL_TIMEOUT).await {
+                        Ok(PeerResponse::Reports(found)) => found,
                         _ => Vec::new(),
                     }
                 };

@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use velo_git::{Acknowledgement, Link, Oid, Position, RefChange, RepositoryName, Update};
 use velo_object::{BlobId, NodeId};
-use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
+use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
 use super::log::Log;
 use super::primary::Next;
@@ -129,8 +129,8 @@ impl Repositories {
             let others = others.map(|entry| (entry.member.node(), entry.member.record.zone.clone()));
             Electorate::of(&link.update, &self.cluster.profile.zone, others)
         };
-        let patience = Duration::from_secs(self.settings.ack_timeout_s);
-        let deadline = Instant::now() + patience;
+        let timeout = Duration::from_secs(self.settings.ack_timeout_s);
+        let deadline = Instant::now() + timeout;
         let mut silent = electorate.groups.clone();
         // Who hands in a push has it, and follows the log only when that is done.
         silent.retain(|_, nodes| !nodes.iter().any(|node| Some(*node) == from));
@@ -150,7 +150,7 @@ impl Repositories {
                         name: name.clone(),
                         level: link.update.acknowledgement,
                         silent: silent.into_keys().collect::<Vec<_>>().join(", "),
-                        patience,
+                        patience: timeout,
                     });
                 }
             }
@@ -161,9 +161,9 @@ impl Repositories {
     /// Asks a node until it has an update.
     async fn until_reached(&self, node: NodeId, name: &RepositoryName, update: Position) {
         loop {
-            let question = RepositoryQuestion::Reached(name.clone(), update);
+            let question = RepositoryRequest::Reached(name.clone(), update);
             match self.ask_repository(node, question, WAIT * 2).await {
-                Ok(RepositoryAnswer::Last(_)) => return,
+                Ok(RepositoryResponse::Last(_)) => return,
                 // It is behind, or starts again.
                 _ => sleep(AGAIN).await,
             }
@@ -196,12 +196,12 @@ impl Repositories {
     ) -> Result<(), RepositoryError> {
         let head = self.repository_head(name)?;
         if head.writer != self.node {
-            let question = RepositoryQuestion::Acknowledge(name.clone(), level);
+            let question = RepositoryRequest::Acknowledge(name.clone(), level);
             let told = self.ask_repository(head.writer, question, HAND_OVER).await;
-            let missing = |why| RepositoryError::Missing {
+            let missing = |reason| RepositoryError::Missing {
                 name: name.clone(),
                 what: "the confirmation of the primary".to_owned(),
-                why,
+                why: reason,
             };
             return told.map(drop).map_err(missing);
         }

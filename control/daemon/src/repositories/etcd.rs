@@ -18,7 +18,7 @@ use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
 
 use crate::lock;
-use crate::remote::{client, provide_tls, shown_in};
+use crate::remote::{client, provide_tls, redact_urls_in};
 
 /// How long one member of etcd may take.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -126,8 +126,8 @@ impl Etcd {
         body: &Value,
         token: Option<&str>,
     ) -> Result<Value, (StatusCode, String)> {
-        let failed = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
-        let client = self.client.as_ref().map_err(|EtcdError(why)| failed(why.clone()))?;
+        let failed = |reason: String| (StatusCode::SERVICE_UNAVAILABLE, reason);
+        let client = self.client.as_ref().map_err(|EtcdError(reason)| failed(reason.clone()))?;
         let mut request = client.post(url).timeout(PATIENCE).body(body.to_string());
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, token);
@@ -161,15 +161,15 @@ impl Etcd {
                 lock(&self.token).clone_from(&token);
                 Ok(token)
             }
-            Err((_, why)) if why.contains("authentication is not enabled") => Ok(None),
-            Err((status, why)) => {
-                Err((status, format!("{why}; see `repositories.etcd_user` and `etcd_password`")))
+            Err((_, reason)) if reason.contains("authentication is not enabled") => Ok(None),
+            Err((status, reason)) => {
+                Err((status, format!("{reason}; see `repositories.etcd_user` and `etcd_password`")))
             }
         }
     }
 
     async fn call(&self, path: &str, body: &Value) -> Result<Value, EtcdError> {
-        let (first, mut why) = (self.answers.load(Ordering::Relaxed), String::new());
+        let (first, mut reason) = (self.answers.load(Ordering::Relaxed), String::new());
         for at in (0..self.urls.len()).map(|turn| (first + turn) % self.urls.len()) {
             let url = &self.urls[at];
             // A token may have ended: then there is a second try with a new one.
@@ -177,7 +177,7 @@ impl Etcd {
                 let token = match self.log_in(url).await {
                     Ok(token) => token,
                     Err((_, refused)) => {
-                        why = refused;
+                        reason = refused;
                         break;
                     }
                 };
@@ -188,7 +188,7 @@ impl Etcd {
                     }
                     Err((status, said)) => {
                         let again = !last && token.is_some() && is_stale(status, &said);
-                        why = said;
+                        reason = said;
                         if !again {
                             break;
                         }
@@ -197,7 +197,7 @@ impl Etcd {
                 }
             }
         }
-        Err(EtcdError(shown_in(&why)))
+        Err(EtcdError(redact_urls_in(&reason)))
     }
 
     fn key(&self, name: &RepositoryName) -> String {

@@ -144,8 +144,11 @@ impl Repositories {
         blobs: &[(BlobId, Option<u64>)],
         from: &[NodeId],
     ) -> Result<(), RepositoryError> {
-        let missing =
-            |why: String| RepositoryError::Missing { name: name.clone(), what: what.to_owned(), why };
+        let missing = |reason: String| RepositoryError::Missing {
+            name: name.clone(),
+            what: what.to_owned(),
+            why: reason,
+        };
         let stats = self.velod.stat(blobs.iter().map(|(id, _)| *id).collect()).await?;
         let lacking =
             blobs.iter().zip(stats).filter(|(_, stat)| !stat.as_ref().is_some_and(|stat| stat.complete));

@@ -9,7 +9,7 @@ use velo_git::{
     CONFLICTS, Link, Oid, Quarantine, RefChange, Refs, RepositoryName, Update, is_reserved, symbolic_refs,
 };
 use velo_object::{BlobId, NodeId};
-use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
+use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
 use super::log::Log;
 use super::takeover::HAND_OVER;
@@ -140,16 +140,16 @@ impl Repositories {
             changes.sort_by(|one, other| one.name.cmp(&other.name));
             self.write_offer(hosted, &log, head, through_symbolic(&log.refs, changes)).await?
         };
-        let question = RepositoryQuestion::Push(name.clone(), offer);
+        let question = RepositoryRequest::Push(name.clone(), offer);
         let hold = Hold::new(hosted, key, PUSH);
         let taken = self.ask_repository(head.writer, question, PUSH).await;
-        let refused = |why| {
+        let refused = |reason| {
             RepositoryError::Refused(format!(
-                "{}, the primary of `{name}`, did not accept the push: {why}",
+                "{}, the primary of `{name}`, did not accept the push: {reason}",
                 self.node_called(&head.writer)
             ))
         };
-        let RepositoryAnswer::Last(last) = taken.map_err(refused)? else {
+        let RepositoryResponse::Last(last) = taken.map_err(refused)? else {
             return Err(refused("it sent an unexpected answer".to_owned()));
         };
         // Else this node would take back what git is about to do.
@@ -181,12 +181,12 @@ impl Repositories {
             self.write_offer(hosted, &log, head, changes).await?
         };
         let kept = self
-            .ask_repository(head.writer, RepositoryQuestion::Keep(hosted.name.clone(), offer), HAND_OVER)
+            .ask_repository(head.writer, RepositoryRequest::Keep(hosted.name.clone(), offer), HAND_OVER)
             .await;
-        let missing = |why| RepositoryError::Missing {
+        let missing = |reason| RepositoryError::Missing {
             name: hosted.name.clone(),
             what: "the primary's confirmation that it keeps a conflict".to_owned(),
-            why,
+            why: reason,
         };
         kept.map(drop).map_err(missing)
     }

@@ -118,11 +118,11 @@ impl Repositories {
         }
         // A primary that was restored from a backup can hear of its later updates at any time. This update would fork the log.
         if head.is_some_and(|head| log.last.as_ref().is_none_or(|last| last.id != head.id)) {
-            let why = format!(
+            let reason = format!(
                 "`{}` has later updates that this node must fetch first: try again in a few seconds",
                 hosted.name
             );
-            return Err(RepositoryError::Refused(why));
+            return Err(RepositoryError::Refused(reason));
         }
         let Next { zones, acknowledgement, format, head: points_to, pack, large, changes, snapshot } = next;
         let update = Update {

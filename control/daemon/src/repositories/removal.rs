@@ -106,7 +106,7 @@ impl Repositories {
             self.release_log(&hosted.name, last.id, &HashSet::new()).await;
         }
         *log = Log::default();
-        self.velod.book_put(STANDINGS, hosted.name.as_str().as_bytes(), None).await?;
+        self.velod.metadata_put(STANDINGS, hosted.name.as_str().as_bytes(), None).await?;
         done.await
     }
 
@@ -140,7 +140,7 @@ impl Repositories {
         name: &RepositoryName,
         last: BlobId,
     ) -> Result<(), RepositoryError> {
-        Ok(self.velod.book_put(FORMER, &former_key(name, &last), Some(Vec::new())).await?)
+        Ok(self.velod.metadata_put(FORMER, &former_key(name, &last), Some(Vec::new())).await?)
     }
 
     /// Lets what this node had kept as a former primary become cache, as soon as a later snapshot has it all.
@@ -152,7 +152,7 @@ impl Repositories {
             last.update.snapshot.blob
         };
         let prefix = former_key(name, &newest)[..name.as_str().len() + 1].to_vec();
-        for (key, _) in self.velod.book_scan(FORMER).await? {
+        for (key, _) in self.velod.metadata_scan(FORMER).await? {
             let id = key.strip_prefix(prefix.as_slice()).and_then(|id| id.try_into().ok());
             let Some(last) = id.map(BlobId::from_bytes) else { continue };
             let own = self.read_update(name, last).await;
@@ -166,7 +166,7 @@ impl Repositories {
                 _ => HashSet::new(),
             };
             self.release_log(name, last, &kept).await;
-            self.velod.book_put(FORMER, &key, None).await?;
+            self.velod.metadata_put(FORMER, &key, None).await?;
             tracing::info!(repository = %name, "content that this node kept as the former primary can now be evicted");
         }
         Ok(())

@@ -45,7 +45,7 @@ impl Hosted {
 
 impl Repositories {
     pub(super) async fn standing(&self, name: &RepositoryName) -> Result<Option<BlobId>, RepositoryError> {
-        let value = self.velod.book_get(STANDINGS, name.as_str().as_bytes()).await?;
+        let value = self.velod.metadata_get(STANDINGS, name.as_str().as_bytes()).await?;
         Ok(value
             .and_then(|value| postcard::from_bytes::<Standing>(&value).ok())
             .map(|standing| standing.last))
@@ -55,14 +55,14 @@ impl Repositories {
     pub(super) async fn remember_standing(&self, hosted: &Hosted, log: &Log) -> Result<(), RepositoryError> {
         let Some(last) = &log.last else { return Ok(()) };
         let value = postcard::to_stdvec(&Standing { last: last.id }).expect("plain data");
-        self.velod.book_put(STANDINGS, hosted.name.as_str().as_bytes(), Some(value)).await?;
+        self.velod.metadata_put(STANDINGS, hosted.name.as_str().as_bytes(), Some(value)).await?;
         hosted.show(log);
         Ok(())
     }
 
     /// What was here before this control plane began, also of logs that have ended since.
     pub(super) async fn recall_hosted(self: &Arc<Self>) -> Result<(), RepositoryError> {
-        for (name, _) in self.velod.book_scan(STANDINGS).await? {
+        for (name, _) in self.velod.metadata_scan(STANDINGS).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse() else { continue };
             let hosted = self.hosted(&name);
             // Its status is asked for before there is anything to do. All else is known when the log has been read.

@@ -62,14 +62,14 @@ impl Repositories {
         found: Option<&str>,
     ) -> Result<(), RepositoryError> {
         let value = found.map(|found| found.as_bytes().to_vec());
-        self.velod.book_put(UNSOUND, hosted.name.as_str().as_bytes(), value).await?;
+        self.velod.metadata_put(UNSOUND, hosted.name.as_str().as_bytes(), value).await?;
         hosted.show_soundness(found);
         Ok(())
     }
 
     /// What was known before this control plane began.
     pub(super) async fn recall_soundness(self: &Arc<Self>) -> Result<(), RepositoryError> {
-        for (name, found) in self.velod.book_scan(UNSOUND).await? {
+        for (name, found) in self.velod.metadata_scan(UNSOUND).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse::<RepositoryName>() else { continue };
             let hosted = self.hosted(&name);
             let found = String::from_utf8_lossy(&found).into_owned();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use velo_git::{CONFLICTS, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
-use velo_proto::questions::{Copy, RepositoryAnswer, RepositoryQuestion};
+use velo_proto::questions::{Copy, RepositoryRequest, RepositoryResponse};
 
 use super::{Repositories, RepositoryError, blocking};
 use crate::lock;
@@ -66,11 +66,11 @@ impl Repositories {
         let primary = self.repository_head(name)?.writer;
         let others = self.cluster.reachable();
         let asked = others.into_iter().map(|node| async move {
-            let copy = self.ask_repository(node, RepositoryQuestion::Copy(name.clone()), CALL_TIMEOUT).await;
+            let copy = self.ask_repository(node, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
             match copy {
-                Ok(RepositoryAnswer::Copy(copy)) => Some((node, Ok(copy?))),
+                Ok(RepositoryResponse::Copy(copy)) => Some((node, Ok(copy?))),
                 Ok(_) => None,
-                Err(why) => Some((node, Err(why))),
+                Err(reason) => Some((node, Err(reason))),
             }
         });
         let asked: Vec<_> = stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
-use velo_proto::messages::{Ask, Reply};
-use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
+use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 use velo_proto::refs::Change;
 
 use super::etcd::Entry;
@@ -42,44 +42,44 @@ impl Repositories {
     pub(crate) async fn answer_repository(
         self: &Arc<Self>,
         from: NodeId,
-        question: RepositoryQuestion,
-    ) -> RepositoryAnswer {
+        question: RepositoryRequest,
+    ) -> RepositoryResponse {
         let answered = match question {
-            RepositoryQuestion::Copy(name) => Ok(RepositoryAnswer::Copy(self.repository_copy(&name))),
-            RepositoryQuestion::HandOver(name) => {
-                self.hand_over(from, &name).await.map(RepositoryAnswer::Last)
+            RepositoryRequest::Copy(name) => Ok(RepositoryResponse::Copy(self.repository_copy(&name))),
+            RepositoryRequest::HandOver(name) => {
+                self.hand_over(from, &name).await.map(RepositoryResponse::Last)
             }
-            RepositoryQuestion::Keep(name, id) => {
-                self.take_offer(from, &name, id, true).await.map(RepositoryAnswer::Last)
+            RepositoryRequest::Keep(name, id) => {
+                self.take_offer(from, &name, id, true).await.map(RepositoryResponse::Last)
             }
-            RepositoryQuestion::Push(name, id) => {
-                self.take_offer(from, &name, id, false).await.map(RepositoryAnswer::Last)
+            RepositoryRequest::Push(name, id) => {
+                self.take_offer(from, &name, id, false).await.map(RepositoryResponse::Last)
             }
-            RepositoryQuestion::Reached(name, update) => {
-                self.reach(&name, update).await.map(RepositoryAnswer::Last)
+            RepositoryRequest::Reached(name, update) => {
+                self.reach(&name, update).await.map(RepositoryResponse::Last)
             }
-            RepositoryQuestion::Acknowledge(name, level) => {
+            RepositoryRequest::Acknowledge(name, level) => {
                 let set = self.set_acknowledgement(&name, level).await;
-                set.and_then(|()| Ok(RepositoryAnswer::Last(self.repository_head(&name)?.id)))
+                set.and_then(|()| Ok(RepositoryResponse::Last(self.repository_head(&name)?.id)))
             }
         };
-        answered.unwrap_or_else(|error| RepositoryAnswer::Refused(error.to_string()))
+        answered.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))
     }
 
     pub(super) async fn ask_repository(
         &self,
         node: NodeId,
-        question: RepositoryQuestion,
+        question: RepositoryRequest,
         timeout: Duration,
-    ) -> Result<RepositoryAnswer, String> {
+    ) -> Result<RepositoryResponse, String> {
         match self
             .peers
-            .ask(node, &Ask::Repository(question), timeout)
+            .ask(node, &PeerRequest::Repository(question), timeout)
             .await
             .map_err(|error| error.to_string())?
         {
-            Reply::Repository(RepositoryAnswer::Refused(why)) => Err(why),
-            Reply::Repository(answer) => Ok(answer),
+            PeerResponse::Repository(RepositoryResponse::Refused(reason)) => Err(reason),
+            PeerResponse::Repository(answer) => Ok(answer),
             _ => Err("it sent an unexpected answer".to_owned()),
         }
     }
@@ -186,12 +186,10 @@ impl Repositories {
         // Before the present primary closes: this may take long.
         self.make_sure_it_is_sound(&hosted).await?;
         // Who is cut off should not be waited for as long as who has much to log.
-        let there = self.ask_repository(primary, RepositoryQuestion::Copy(name.clone()), CALL_TIMEOUT).await;
+        let there = self.ask_repository(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
         let handed_over = match there {
-            Ok(_) => {
-                self.ask_repository(primary, RepositoryQuestion::HandOver(name.clone()), HAND_OVER).await
-            }
-            Err(why) => Err(why),
+            Ok(_) => self.ask_repository(primary, RepositoryRequest::HandOver(name.clone()), HAND_OVER).await,
+            Err(reason) => Err(reason),
         };
         let began = Instant::now();
         // Git is about to make what the present primary has taken for this node.
@@ -200,14 +198,14 @@ impl Repositories {
         }
         let mut whole = None;
         match handed_over {
-            Ok(RepositoryAnswer::Last(last)) => {
+            Ok(RepositoryResponse::Last(last)) => {
                 whole = Some(last);
                 self.wait_for_name(name, last, primary).await?;
                 _ = self.follow_log(&hosted, false).await?;
             }
-            Err(why) if manner == Manner::Asked => {
+            Err(reason) if manner == Manner::Asked => {
                 let primary = self.node_called(&primary);
-                return Err(RepositoryError::Silent { name: name.clone(), primary, why });
+                return Err(RepositoryError::Silent { name: name.clone(), primary, why: reason });
             }
             // Nobody here knows of another log than this node's own, and what it has not logged stays.
             _ if before.writer == self.node => {}

@@ -178,10 +178,10 @@ impl Repositories {
                     let primary = self.node_called(&head.writer);
                     return Err(RepositoryError::Elsewhere { name: name.clone(), primary });
                 }
-                if let Some((name, why)) = changes.iter().find_map(|(name, _, new)| {
+                if let Some((name, reason)) = changes.iter().find_map(|(name, _, new)| {
                     Some((name, check_ref_name(name).err().filter(|_| new.is_some())?))
                 }) {
-                    return Err(RepositoryError::Refused(format!("`{name}` cannot be replicated: {why}")));
+                    return Err(RepositoryError::Refused(format!("`{name}` cannot be replicated: {reason}")));
                 }
                 let process = git_began(process).map(|began| (process, began));
                 let ahead = self.logs_ahead(&hosted).await?;
@@ -202,7 +202,7 @@ impl Repositories {
                     intent.changes.clear();
                 }
                 let value = postcard::to_stdvec(&intent).expect("plain data");
-                let kept = self.velod.book_put(INTENTS, &book_key(name, &key), Some(value)).await;
+                let kept = self.velod.metadata_put(INTENTS, &book_key(name, &key), Some(value)).await;
                 if kept.is_err() {
                     lock(&hosted.intents).begun.remove(&key);
                 }
@@ -237,7 +237,7 @@ impl Repositories {
         keys: Vec<Key>,
     ) -> Result<(), RepositoryError> {
         for key in keys {
-            self.velod.book_put(INTENTS, &book_key(&hosted.name, &key), None).await?;
+            self.velod.metadata_put(INTENTS, &book_key(&hosted.name, &key), None).await?;
             lock(&hosted.intents).begun.remove(&key);
         }
         Ok(())
@@ -245,7 +245,7 @@ impl Repositories {
 
     /// What had begun before this control plane did.
     pub(super) async fn recall_intents(&self) -> Result<(), RepositoryError> {
-        for (key, value) in self.velod.book_scan(INTENTS).await? {
+        for (key, value) in self.velod.metadata_scan(INTENTS).await? {
             let intent: Option<Intent> = postcard::from_bytes(&value).ok();
             let at = key.iter().position(|byte| *byte == 0).unwrap_or(0);
             let name = String::from_utf8_lossy(&key[..at]).parse::<RepositoryName>();

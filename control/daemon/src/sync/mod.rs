@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use velo_object::NodeId;
 use velo_proto::membership::Liveness;
-use velo_proto::messages::{Ask, Knowledge, MAX_RECORDS, News, PAGE_NAMES, Reply};
+use velo_proto::messages::{Knowledge, MAX_RECORDS, News, PAGE_NAMES, PeerRequest, PeerResponse};
 use velo_proto::refs::{RefRecord, Refs};
 use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
@@ -105,7 +105,7 @@ impl AntiEntropy {
     }
 
     /// What somebody with this knowledge lacks. Lists of revocations come first.
-    pub(crate) fn answer_sync(&self, theirs: &Knowledge) -> Reply {
+    pub(crate) fn answer_sync(&self, theirs: &Knowledge) -> PeerResponse {
         let mut news = Vec::new();
         let revoked_serial = {
             let revocations = self.cluster.revocations();
@@ -123,15 +123,15 @@ impl AntiEntropy {
         news.extend(members.into_iter().take(MAX_RECORDS).map(News::Member));
         let refs = lock(&self.names.known).digest(now_ms());
         let policies = lock(&self.policies.known).digest(now_ms());
-        Reply::Sync { news, want_members, revoked_serial, gossip_epoch, refs, policies }
+        PeerResponse::Sync { news, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
     /// One page of names of another node.
-    pub(crate) fn answer_names(&self, ask: &Ask) -> Option<Reply> {
-        let Ask::Names { after, page, last } = ask else { return None };
+    pub(crate) fn answer_names(&self, ask: &PeerRequest) -> Option<PeerResponse> {
+        let PeerRequest::Names { after, page, last } = ask else { return None };
         let (records, want) =
             lock(&self.names.known).compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
-        Some(Reply::Names { records, want })
+        Some(PeerResponse::Names { records, want })
     }
 
     /// Compares with one node, both ways.
@@ -140,8 +140,9 @@ impl AntiEntropy {
     /// [`PeerError`].
     pub(crate) async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
         let mine = self.knowledge();
-        let reply = self.peers.ask(node, &Ask::Sync(Box::new(mine.clone())), CALL_TIMEOUT).await?;
-        let Reply::Sync { news, want_members, revoked_serial, gossip_epoch, refs, policies } = reply else {
+        let reply = self.peers.ask(node, &PeerRequest::Sync(Box::new(mine.clone())), CALL_TIMEOUT).await?;
+        let PeerResponse::Sync { news, want_members, revoked_serial, gossip_epoch, refs, policies } = reply
+        else {
             return Err(PeerError::Unexpected(node));
         };
         let news = news.into_iter().take(MAX_RECORDS + 2).collect();
@@ -157,7 +158,7 @@ impl AntiEntropy {
             push.extend(self.cluster.members_in_turn(MAX_RECORDS - 2).into_iter().map(News::Member));
         }
         if !push.is_empty() {
-            self.peers.ask(node, &Ask::Push(push), PUSH_TIMEOUT).await?;
+            self.peers.ask(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
         }
         if refs != lock(&self.names.known).digest(now_ms()) {
             self.sync_names(node).await?;
@@ -218,9 +219,13 @@ impl AntiEntropy {
             let page = lock(&self.names.known).page(after.as_ref(), PAGE_NAMES, now_ms());
             let last = page.len() < PAGE_NAMES;
             let until = page.last().map(|digest| digest.name.clone());
-            let reply =
-                self.peers.ask(node, &Ask::Names { after: after.clone(), page, last }, CALL_TIMEOUT).await?;
-            let Reply::Names { records, want } = reply else { return Err(PeerError::Unexpected(node)) };
+            let reply = self
+                .peers
+                .ask(node, &PeerRequest::Names { after: after.clone(), page, last }, CALL_TIMEOUT)
+                .await?;
+            let PeerResponse::Names { records, want } = reply else {
+                return Err(PeerError::Unexpected(node));
+            };
             // An answer has room for so many: what comes behind the last of them in this page is asked for next.
             let cut = (records.len() >= MAX_RECORDS)
                 .then(|| records.last()?.read::<RefRecord>().ok().map(|record| record.name))
@@ -234,7 +239,7 @@ impl AntiEntropy {
                 held.map(|held| News::Ref(held.current.signed.clone())).collect()
             };
             if !wanted.is_empty() {
-                self.peers.ask(node, &Ask::Push(wanted), PUSH_TIMEOUT).await?;
+                self.peers.ask(node, &PeerRequest::Push(wanted), PUSH_TIMEOUT).await?;
             }
             after = match cut {
                 Some(name) => Some(name),

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use velo_object::NodeId;
-use velo_proto::messages::{Ask, MAX_RECORDS, News, Reply};
+use velo_proto::messages::{MAX_RECORDS, News, PeerRequest, PeerResponse};
 use velo_proto::replication::PARTS;
 
 use super::{AntiEntropy, note_refused};
@@ -50,8 +50,8 @@ impl AntiEntropy {
             if mine == *theirs {
                 return Ok(all);
             }
-            let reply = self.peers.ask(node, &Ask::Policies(mine), CALL_TIMEOUT).await?;
-            let Reply::Policies { policies, digests } = reply else {
+            let reply = self.peers.ask(node, &PeerRequest::Policies(mine), CALL_TIMEOUT).await?;
+            let PeerResponse::Policies { policies, digests } = reply else {
                 return Err(PeerError::Unexpected(node));
             };
             *theirs = digests;
@@ -78,7 +78,7 @@ impl AntiEntropy {
         all &= push.len() < MAX_RECORDS;
         if !push.is_empty() {
             let push = push.into_iter().map(News::Policy).collect();
-            self.peers.ask(node, &Ask::Push(push), PUSH_TIMEOUT).await?;
+            self.peers.ask(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
         }
         Ok(all)
     }

@@ -8,7 +8,7 @@ use tokio::net::UdpSocket;
 use velo_config::Paths;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::membership::{CheckedMember, KEPT_ABSENT, MAX_MEMBERS, MemberRecord};
-use velo_proto::messages::{Ask, News};
+use velo_proto::messages::{News, PeerRequest};
 use velo_proto::refs::{CheckedRef, Held, RefRecord, Value};
 use velo_proto::replication::{Policies, Seen, Wanted};
 
@@ -78,7 +78,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
     nodes[1].restart().await;
     assert_eq!(known(&nodes[1]), names, "from the book");
     // What the book has is believed for its seal, and without one only for its signature.
-    let entries = nodes[1].services.velod.book_scan(crate::metadata::REFS).await.expect("read");
+    let entries = nodes[1].services.velod.metadata_scan(crate::metadata::REFS).await.expect("read");
     let damaged = |at: usize, change: fn(&mut Vec<u8>)| {
         let (key, mut value) = entries[at].clone();
         change(&mut value);
@@ -89,7 +89,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
         damaged(1, |value| *value.last_mut().expect("bytes") ^= 1),
         damaged(2, |value| value[100] ^= 1),
     ];
-    nodes[1].services.velod.book_put_all(crate::metadata::REFS, changes).await;
+    nodes[1].services.velod.metadata_put_all(crate::metadata::REFS, changes).await;
     nodes[1].restart().await;
     assert_eq!(known(&nodes[1]), names - 1, "only the record that was changed is left out");
 }
@@ -113,7 +113,8 @@ async fn a_node_whose_certificate_has_ended_gets_a_new_one_with_its_old_key() {
         expire(&mut nodes, at).await;
     }
     let (authority, away) = (nodes[0].id(), &nodes[1]);
-    let asked = away.services.cluster.peers().ask(authority, &Ask::Clock, Duration::from_secs(1)).await;
+    let asked =
+        away.services.cluster.peers().ask(authority, &PeerRequest::Clock, Duration::from_secs(1)).await;
     assert!(matches!(asked, Err(PeerError::Expired(_))), "{asked:?}");
     away.services.admission.renew().await.expect("renewed");
     assert!(away.services.cluster.identity.load().expires_ms > now_ms() + 29 * 24 * 3_600_000);

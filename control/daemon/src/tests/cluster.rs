@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use velo_config::Paths;
 use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_proto::messages::{Ask, Knowledge, News, Reply};
+use velo_proto::messages::{Knowledge, News, PeerRequest, PeerResponse};
 use velo_proto::refs::{Change, CheckedRef, Held, RefError, RefRecord, Value};
 use velo_proto::signed::Signed;
 use velo_socket::join::{JOIN_VERSION, JoinRequest};
@@ -79,7 +79,7 @@ async fn only_a_good_token_lets_in() {
         vec![0xff; 70_000],
         postcard::to_stdvec(&garbage).expect("plain data"),
         postcard::to_stdvec(&JoinRequest { version: 9, ..garbage.clone() }).expect("plain data"),
-        velo_proto::messages::encode(&Ask::Have { ids: vec![], pulling: false }),
+        velo_proto::messages::encode(&PeerRequest::Have { ids: vec![], pulling: false }),
     ] {
         assert!(first.admission.answer_stranger(address, &payload).await.is_err());
     }
@@ -202,7 +202,7 @@ async fn deleted_names_are_forgotten_by_all_but_their_writer() {
         let held = Held { current, lost: None };
         node.services
             .velod
-            .book_put(crate::metadata::REFS, b"gone", Some(held.encode()))
+            .metadata_put(crate::metadata::REFS, b"gone", Some(held.encode()))
             .await
             .expect("kept");
     }
@@ -246,7 +246,7 @@ async fn a_revoked_node_is_out_and_the_key_of_gossip_is_another() {
         .services
         .cluster
         .peers()
-        .ask(nodes[1].id(), &Ask::Sync(Box::new(knowledge)), Duration::from_secs(1))
+        .ask(nodes[1].id(), &PeerRequest::Sync(Box::new(knowledge)), Duration::from_secs(1))
         .await;
     assert!(matches!(asked, Err(PeerError::Unreachable(..))), "{asked:?}");
     // Its record does not come back with somebody's news, and its names can be taken over.
@@ -326,24 +326,24 @@ async fn a_member_that_cannot_keep_a_revocation_has_not_confirmed_it() {
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert!(nodes[1].services.cluster.revoked(&nodes[2].id()), "it hears of it again");
 
-    let known = Ask::Push(vec![News::Revoked(
+    let known = PeerRequest::Push(vec![News::Revoked(
         nodes[0].services.cluster.revocations().signed().expect("one").clone(),
     )]);
     let asked = nodes[0].services.cluster.peers().ask(nodes[1].id(), &known, Duration::from_secs(1)).await;
-    assert!(matches!(asked, Ok(Reply::Done)), "what is known is confirmed: {asked:?}");
+    assert!(matches!(asked, Ok(PeerResponse::Done)), "what is known is confirmed: {asked:?}");
     let forged =
         nodes[0].services.cluster.identity.load().signer.sign(&crate::cluster::authority::RevocationList {
             cluster: nodes[0].services.cluster.id,
             serial: 9,
             revoked: vec![],
         });
-    let news = Ask::Push(vec![
+    let news = PeerRequest::Push(vec![
         News::Member(nodes[0].services.cluster.own_record().expect("one")),
         News::Revoked(forged),
     ]);
     let asked = nodes[0].services.cluster.peers().ask(nodes[1].id(), &news, Duration::from_secs(1)).await;
     assert!(
-        matches!(&asked, Ok(Reply::Refused(refused)) if refused.len() == 1 && refused[0].0 == 1),
+        matches!(&asked, Ok(PeerResponse::Refused(refused)) if refused.len() == 1 && refused[0].0 == 1),
         "{asked:?}"
     );
 }
@@ -389,7 +389,7 @@ async fn certificates_renew_themselves() {
         .services
         .cluster
         .peers()
-        .ask(nodes[0].id(), &Ask::Renew { request }, Duration::from_secs(1))
+        .ask(nodes[0].id(), &PeerRequest::Renew { request }, Duration::from_secs(1))
         .await;
     assert!(asked.is_err(), "a certificate for another key: {asked:?}");
 }
@@ -398,16 +398,16 @@ async fn certificates_renew_themselves() {
 async fn calls_that_exceed_limits_or_make_no_sense_are_refused() {
     let (nodes, _net) = cluster(2, None).await;
     let ids = vec![BlobId::of(b"x"); velo_proto::messages::MAX_IDS + 1];
-    let ask = |ask: Ask| {
+    let ask = |ask: PeerRequest| {
         let (services, node) = (nodes[1].services.clone(), nodes[0].id());
         async move { services.cluster.peers().ask(node, &ask, Duration::from_secs(1)).await }
     };
-    assert!(ask(Ask::Have { ids, pulling: false }).await.is_err());
-    assert!(ask(Ask::Renew { request: vec![0; 20_000] }).await.is_err());
+    assert!(ask(PeerRequest::Have { ids, pulling: false }).await.is_err());
+    assert!(ask(PeerRequest::Renew { request: vec![0; 20_000] }).await.is_err());
     let call = nodes[1].services.velod.call(nodes[0].id(), b"\x01\xff".to_vec(), Duration::from_secs(1));
     assert!(call.await.is_err());
     assert!(
-        matches!(ask(Ask::Have { ids: vec![], pulling: false }).await, Ok(Reply::Have(list)) if list.is_empty())
+        matches!(ask(PeerRequest::Have { ids: vec![], pulling: false }).await, Ok(PeerResponse::Have(list)) if list.is_empty())
     );
     assert!(nodes[0].services.metrics.calls_refused.get() >= 3);
 }

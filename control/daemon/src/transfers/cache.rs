@@ -14,7 +14,7 @@ use velo_object::{BlobId, Outboard};
 use velo_proto::backoff::Backoff;
 
 use crate::lock;
-use crate::remote::{provide_tls, shown_in};
+use crate::remote::{provide_tls, redact_urls_in};
 
 /// The time between two attempts to reach a cache that failed; it doubles.
 const TRY_AGAIN: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
@@ -196,24 +196,24 @@ impl Cache {
                 }
                 return Some(answer);
             }
-            Ok(Err(error)) => (code(&error), shown_in(&error.to_string())),
+            Ok(Err(error)) => (code(&error), redact_urls_in(&error.to_string())),
             Err(_) => (None, format!("no answer within {} ms", self.deadline.as_millis())),
         };
-        let (fault, why) = explain(code.as_deref(), write);
+        let (fault, reason) = explain(code.as_deref(), write);
         let mut state = lock(&self.state);
         match fault {
             Fault::Writes => {
-                let again = state.full.replace((why, Instant::now() + WRITE_AGAIN)).is_some();
+                let again = state.full.replace((reason, Instant::now() + WRITE_AGAIN)).is_some();
                 drop(state);
                 if !again {
-                    tracing::warn!(error, cache = ?self, "the cache rejects writes: {why}");
+                    tracing::warn!(error, cache = ?self, "the cache rejects writes: {reason}");
                 }
             }
             Fault::All => {
-                let again = state.down.replace(why).is_some();
+                let again = state.down.replace(reason).is_some();
                 drop(state);
                 if !again {
-                    tracing::warn!(error, cache = ?self, "the cache is bypassed until it answers again: {why}");
+                    tracing::warn!(error, cache = ?self, "the cache is bypassed until it answers again: {reason}");
                     tokio::spawn(Arc::clone(self).recover(key.to_owned()));
                 }
             }
@@ -250,12 +250,14 @@ impl Cache {
     /// What is wrong with it now, in a sentence that says what to do.
     pub(crate) fn trouble(&self) -> Option<String> {
         let state = lock(&self.state);
-        let (lost, why) = match (state.down, state.full) {
-            (Some(why), _) => ("is unavailable, so small files come from the members and the origin", why),
-            (None, Some((why, _))) => ("gets nothing new", why),
+        let (lost, reason) = match (state.down, state.full) {
+            (Some(reason), _) => {
+                ("is unavailable, so small files come from the members and the origin", reason)
+            }
+            (None, Some((reason, _))) => ("gets nothing new", reason),
             (None, None) => return None,
         };
-        Some(format!("the cache (`cache.url`) {lost}: {why}"))
+        Some(format!("the cache (`cache.url`) {lost}: {reason}"))
     }
 
     /// Checks it for as long as the node runs.

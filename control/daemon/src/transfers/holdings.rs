@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId};
-use velo_proto::messages::{Ask, Holding, MAX_IDS, MAX_TREES, Reply, TreeHolding};
+use velo_proto::messages::{Holding, MAX_IDS, MAX_TREES, PeerRequest, PeerResponse, TreeHolding};
 use velo_socket::{BlobStat, JobState};
 
 use super::{Transfers, origin};
@@ -78,10 +78,10 @@ impl Transfers {
                 let both = some.iter().zip(holdings);
                 found.extend(both.filter_map(|(tree, holding)| Some(((node, *tree), holding?))));
             };
-            let ask = Ask::Trees(some.to_vec());
+            let ask = PeerRequest::Trees(some.to_vec());
             let others: Vec<NodeId> = members.iter().copied().filter(|node| *node != self.node).collect();
             for (node, reply) in self.cluster.ask_each(others, &ask).await {
-                if let Ok(Reply::Trees(holdings)) = reply {
+                if let Ok(PeerResponse::Trees(holdings)) = reply {
                     note(node, holdings);
                 }
             }

@@ -121,7 +121,7 @@ impl Fake {
         let waiting = tokio::time::timeout(std::time::Duration::from_millis(timeout_ms), answered.recv());
         match waiting.await {
             Ok(Some((7, Ok(reply)))) => Ok(Response::Reply(reply)),
-            Ok(Some((_, Err(why)))) => Err(refused(ErrorCode::Denied, &why)),
+            Ok(Some((_, Err(reason)))) => Err(refused(ErrorCode::Denied, &reason)),
             _ => Err(refused(ErrorCode::TimedOut, "no answer")),
         }
     }
@@ -241,21 +241,23 @@ impl Fake {
                 state.reloads += 1;
                 Response::Done
             }
-            Request::BookGet { table, key } => Response::BookValue(state.book.get(&(table, key)).cloned()),
-            Request::BookPut { table, key, value, .. } => {
+            Request::MetadataGet { table, key } => {
+                Response::MetadataValue(state.book.get(&(table, key)).cloned())
+            }
+            Request::MetadataPut { table, key, value, .. } => {
                 match value {
                     Some(value) => state.book.insert((table, key), value),
                     None => state.book.remove(&(table, key)),
                 };
                 Response::Done
             }
-            Request::BookScan { table, after, limit } => {
+            Request::MetadataScan { table, after, limit } => {
                 let entries = state
                     .book
                     .iter()
                     .filter(|((of, key), _)| *of == table && after.as_ref().is_none_or(|after| key > after));
                 let page = entries.map(|((_, key), value)| (key.clone(), value.clone()));
-                Response::BookEntries(page.take(limit as usize).collect())
+                Response::MetadataEntries(page.take(limit as usize).collect())
             }
             other => panic!("the tests' velod does not know {other:?}"),
         };

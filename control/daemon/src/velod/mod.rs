@@ -356,32 +356,43 @@ impl Velod {
     }
 
     /// A value of the book.
-    pub async fn book_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {
-        let request = Request::BookGet { table: table.to_owned(), key: key.to_owned() };
-        expect!(self.ask(request), "book", Response::BookValue(value) => value)
+    pub async fn metadata_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {
+        let request = Request::MetadataGet { table: table.to_owned(), key: key.to_owned() };
+        expect!(self.ask(request), "book", Response::MetadataValue(value) => value)
     }
 
     /// Writes a value of the book, or deletes it; durable when this returns.
-    pub async fn book_put(&self, table: &str, key: &[u8], value: Option<Vec<u8>>) -> Result<(), VelodError> {
-        let request = Request::BookPut { table: table.to_owned(), key: key.to_owned(), value, expect: None };
+    pub async fn metadata_put(
+        &self,
+        table: &str,
+        key: &[u8],
+        value: Option<Vec<u8>>,
+    ) -> Result<(), VelodError> {
+        let request =
+            Request::MetadataPut { table: table.to_owned(), key: key.to_owned(), value, expect: None };
         expect!(self.ask(request), "book", Response::Done => ())
     }
 
     /// Writes many values of one table of the book, or deletes them. Several at once share a flush. What became of each, in order.
-    pub async fn book_put_all(&self, table: &str, entries: Vec<BookChange>) -> Vec<Result<(), VelodError>> {
-        let puts =
-            entries.into_iter().map(|(key, value)| async move { self.book_put(table, &key, value).await });
+    pub async fn metadata_put_all(
+        &self,
+        table: &str,
+        entries: Vec<BookChange>,
+    ) -> Vec<Result<(), VelodError>> {
+        let puts = entries
+            .into_iter()
+            .map(|(key, value)| async move { self.metadata_put(table, &key, value).await });
         stream::iter(puts).buffered(BOOK_CHANGES).collect().await
     }
 
     /// All entries of a table of the book.
-    pub async fn book_scan(&self, table: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>, VelodError> {
+    pub async fn metadata_scan(&self, table: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>, VelodError> {
         const PAGE: u32 = 1000;
         let mut entries: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
         loop {
             let after = entries.last().map(|(key, _)| key.clone());
-            let request = Request::BookScan { table: table.to_owned(), after, limit: PAGE };
-            let page = expect!(self.ask(request), "book", Response::BookEntries(entries) => entries)?;
+            let request = Request::MetadataScan { table: table.to_owned(), after, limit: PAGE };
+            let page = expect!(self.ask(request), "book", Response::MetadataEntries(entries) => entries)?;
             let last = page.len() < PAGE as usize;
             entries.extend(page);
             if last {

@@ -183,7 +183,7 @@ impl Connection {
 
 /// Sends one frame; its descriptors go beside its first bytes.
 async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -> io::Result<()> {
-    let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, why.to_owned());
+    let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, reason.to_owned());
     let body = request.to_bytes().map_err(|error| invalid(&error.to_string()))?;
     if body.len() > MAX_FRAME_BYTES || descriptors.len() > MAX_DESCRIPTORS {
         return Err(invalid("the request is too long for one frame"));

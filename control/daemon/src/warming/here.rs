@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use velo_object::ObjectId;
-use velo_proto::warming::{WarmContent, WarmEnd, WarmQuestion, WarmState};
+use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_socket::{ErrorCode, JobId, JobState, Priority};
 
 use super::Warming;
 use crate::imports::hub::Upstream;
 use crate::imports::{Import, Source};
 use crate::lock;
-use crate::remote::shown;
+use crate::remote::redact_url;
 use crate::velod::VelodError;
 
 /// The book's table of what was imported from where, which `velo ls` shows.
@@ -39,11 +39,11 @@ enum Work {
 
 impl Warming {
     /// Does what a member asks, or a user of this node. None where the number is not known.
-    pub(crate) async fn answer(&self, question: WarmQuestion) -> Result<Option<WarmState>, VelodError> {
+    pub(crate) async fn answer(&self, question: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
         let number = match question {
-            WarmQuestion::Begin(content) => self.begin(content).await?,
-            WarmQuestion::Look(number) => number,
-            WarmQuestion::Stop(number) => {
+            WarmingRequest::Begin(content) => self.begin(content).await?,
+            WarmingRequest::Look(number) => number,
+            WarmingRequest::Stop(number) => {
                 let here = lock(&self.here).remove(&number);
                 match here.as_deref().map(|here| &here.work) {
                     Some(Work::Import(import)) => self.imports.give_up(import),
@@ -82,7 +82,7 @@ impl Warming {
 
     async fn look(&self, number: u64, here: &Here) -> Result<WarmState, VelodError> {
         let mut state = WarmState { number, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
-        let failed = |code, why: String| Some(WarmEnd::Failed { code, why });
+        let failed = |code, reason: String| Some(WarmEnd::Failed { code, why: reason });
         match &here.work {
             Work::Import(import) => {
                 state.total_bytes = import.total_bytes.load(Ordering::Relaxed);
@@ -93,8 +93,9 @@ impl Warming {
                     Some(Err(error)) => failed(error.code(), error.to_string()),
                     Some(Ok(id)) => {
                         if !here.noted.swap(true, Ordering::Relaxed) {
-                            let (id, url) = (id.to_string().into_bytes(), shown(&import.url).into_bytes());
-                            self.peers.velod.book_put(IMPORTED, &id, Some(url)).await?;
+                            let (id, url) =
+                                (id.to_string().into_bytes(), redact_url(&import.url).into_bytes());
+                            self.peers.velod.metadata_put(IMPORTED, &id, Some(url)).await?;
                         }
                         Some(WarmEnd::Complete { id, left_out: import.left_out().len() as u64 })
                     }
@@ -117,8 +118,10 @@ impl Warming {
                     JobState::Waiting => {
                         state.waiting = Some("waiting for a node that has it".to_owned());
                         let since = *waits.get_or_insert_with(Instant::now);
-                        let why = format!("no reachable node has all of {id}");
-                        (since.elapsed() >= PATIENCE).then(|| failed(ErrorCode::Unreachable, why)).flatten()
+                        let reason = format!("no reachable node has all of {id}");
+                        (since.elapsed() >= PATIENCE)
+                            .then(|| failed(ErrorCode::Unreachable, reason))
+                            .flatten()
                     }
                 };
             }

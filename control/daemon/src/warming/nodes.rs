@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::messages::{Ask, Holding, Reply};
+use velo_proto::messages::{Holding, PeerRequest, PeerResponse};
 use velo_proto::replication::{Candidate, Copy, Wanted, place};
-use velo_proto::warming::{WarmContent, WarmEnd, WarmQuestion, WarmState};
+use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_socket::ErrorCode;
 
 use super::Warming;
@@ -187,26 +187,26 @@ impl Warming {
 
     async fn ask_node(&self, warm: &Warm, mut chosen: Chosen) -> Chosen {
         let question = match chosen.begun {
-            true => WarmQuestion::Look(chosen.state.number),
-            false => WarmQuestion::Begin(warm.content.clone()),
+            true => WarmingRequest::Look(chosen.state.number),
+            false => WarmingRequest::Begin(warm.content.clone()),
         };
-        let failed = |code, why| Some(WarmEnd::Failed { code, why });
+        let failed = |code, reason| Some(WarmEnd::Failed { code, why: reason });
         match self.ask_one(chosen.node, question).await {
             Ok(Some(state)) => (chosen.state, chosen.begun, chosen.heard) = (state, true, Instant::now()),
             // It has begun anew since.
             Ok(None) => chosen.begun = false,
-            Err(Failure::Final(code, why)) => chosen.state.ended = failed(code, why),
-            Err(Failure::Silent(why)) => {
+            Err(Failure::Final(code, reason)) => chosen.state.ended = failed(code, reason),
+            Err(Failure::Silent(reason)) => {
                 chosen.state.waiting = Some("it does not answer".to_owned());
                 if chosen.heard.elapsed() >= PATIENCE {
-                    chosen.state.ended = failed(ErrorCode::Unreachable, why);
+                    chosen.state.ended = failed(ErrorCode::Unreachable, reason);
                 }
             }
         }
         chosen
     }
 
-    async fn ask_one(&self, node: NodeId, question: WarmQuestion) -> Result<Option<WarmState>, Failure> {
+    async fn ask_one(&self, node: NodeId, question: WarmingRequest) -> Result<Option<WarmState>, Failure> {
         let refused = |error: VelodError| match error {
             VelodError::Refused(error) => Failure::Final(error.code, error.message),
             other => Failure::Silent(other.to_string()),
@@ -214,23 +214,23 @@ impl Warming {
         let drained =
             || Failure::Final(ErrorCode::Denied, "it is drained and starts no transfers".to_owned());
         if node == self.node {
-            if self.is_drained() && matches!(question, WarmQuestion::Begin(_)) {
+            if self.is_drained() && matches!(question, WarmingRequest::Begin(_)) {
                 return Err(drained());
             }
             return self.answer(question).await.map_err(refused);
         }
-        match self.peers.ask(node, &Ask::Warm(question), CALL_TIMEOUT).await {
-            Ok(Reply::Warm(state)) => Ok(state),
-            Ok(Reply::Drained) => Err(drained()),
+        match self.peers.ask(node, &PeerRequest::Warm(question), CALL_TIMEOUT).await {
+            Ok(PeerResponse::Warm(state)) => Ok(state),
+            Ok(PeerResponse::Drained) => Err(drained()),
             Ok(_) => Err(Failure::Silent("it sent an unexpected answer".to_owned())),
             Err(error) if error.to_string().contains(NOT_UNDERSTOOD) => {
                 let roster = self.cluster.roster();
                 let release = roster.get(&node).map(|entry| entry.member.record.software.clone());
                 let release = release.unwrap_or_default();
-                let why = format!(
+                let reason = format!(
                     "its release {release} does not support `velo warm`: upgrade it, or use `velo get` there"
                 );
-                Err(Failure::Final(ErrorCode::Invalid, why))
+                Err(Failure::Final(ErrorCode::Invalid, reason))
             }
             Err(error) => Err(Failure::Silent(error.to_string())),
         }
@@ -245,11 +245,11 @@ impl Warming {
     pub(crate) async fn stop(&self, warm: &Warm) {
         let _one = warm.asking.lock().await;
         let open = warm.nodes().into_iter().filter(|chosen| chosen.begun && chosen.state.ended.is_none());
-        let stopped = open.map(|chosen| self.ask_one(chosen.node, WarmQuestion::Stop(chosen.state.number)));
+        let stopped = open.map(|chosen| self.ask_one(chosen.node, WarmingRequest::Stop(chosen.state.number)));
         join_all(stopped).await;
         for chosen in lock(&warm.nodes).iter_mut().filter(|chosen| chosen.state.ended.is_none()) {
-            let (code, why) = (ErrorCode::Cancelled, "it was stopped".to_owned());
-            chosen.state.ended = Some(WarmEnd::Failed { code, why });
+            let (code, reason) = (ErrorCode::Cancelled, "it was stopped".to_owned());
+            chosen.state.ended = Some(WarmEnd::Failed { code, why: reason });
         }
     }
 }

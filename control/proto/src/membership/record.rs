@@ -100,7 +100,7 @@ impl CheckedMember {
     /// What is believed of a record whose signature was checked.
     pub fn of(record: MemberRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let node = signed.signer;
-        let refused = |why: &str| Err(format!("the record of node {}: {why}", node.short()));
+        let refused = |reason: &str| Err(format!("the record of node {}: {reason}", node.short()));
         if signed.body_bytes() > MAX_RECORD_BYTES {
             return refused("it is too large");
         }

@@ -45,7 +45,7 @@ impl TryFrom<String> for RefName {
     fn try_from(name: String) -> Result<Self, NameError> {
         match fault(&name) {
             None => Ok(Self(name)),
-            Some(why) => Err(NameError { name: name.chars().take(MAX_NAME_BYTES).collect(), why }),
+            Some(reason) => Err(NameError { name: name.chars().take(MAX_NAME_BYTES).collect(), why: reason }),
         }
     }
 }

@@ -27,9 +27,9 @@ pub(super) struct Calm {
 }
 
 impl Calm {
-    pub(super) fn new(now: Instant, patience: Duration) -> Self {
-        let at = now + STARTING.min(patience);
-        Self { patience, arrived_at: at, away: BTreeMap::new(), at, started: now, absent_at: now }
+    pub(super) fn new(now: Instant, timeout: Duration) -> Self {
+        let at = now + STARTING.min(timeout);
+        Self { patience: timeout, arrived_at: at, away: BTreeMap::new(), at, started: now, absent_at: now }
     }
 
     /// The living members have changed.

@@ -139,14 +139,14 @@ pub fn named(id: &ObjectId, members: &Members) -> Option<NodeId> {
 }
 
 impl Reconciler {
-    /// One that knows nothing yet. A member that dies is waited for as long as `patience` says before its copies are made elsewhere.
-    pub fn new(now: Instant, wall_ms: u64, node: NodeId, patience: Duration) -> Self {
+    /// One that knows nothing yet. A member that dies is waited for as long as `timeout` says before its copies are made elsewhere.
+    pub fn new(now: Instant, wall_ms: u64, node: NodeId, timeout: Duration) -> Self {
         Self {
             node,
-            patience,
+            patience: timeout,
             places: Vec::new(),
             policies_seen: None,
-            calm: Calm::new(now, patience),
+            calm: Calm::new(now, timeout),
             last_change_ms: wall_ms,
             tasks: BTreeMap::new(),
             unplaced_bytes: BTreeSet::new(),
@@ -386,12 +386,12 @@ impl Reconciler {
         if !somebody_has_it {
             deficit.push("no running member has a complete copy".to_owned());
         } else if waits && !new.is_empty() {
-            let why = if unsure {
+            let reason = if unsure {
                 "a member that has it does not answer"
             } else {
                 "members have just joined or left, and may have a copy"
             };
-            deficit.push(format!("{} missing for the moment: {why}", new.len()));
+            deficit.push(format!("{} missing for the moment: {reason}", new.len()));
         }
         let on_its_way = there.iter().filter(|node| copies[node] == Copy::Moving);
         let moving = on_its_way.clone().count() + if make { new.len() } else { 0 };

@@ -40,7 +40,7 @@ impl Choice {
     /// With the result of an earlier run, if there is one.
     pub(super) fn load(store: &Store, trusted: bool) -> Self {
         let key = if trusted { "trusted" } else { "sealed" };
-        let kept = store.book().get(TABLE, key.as_bytes()).ok().flatten().unwrap_or_default();
+        let kept = store.metadata().get(TABLE, key.as_bytes()).ok().flatten().unwrap_or_default();
         let numbers: Vec<u64> = kept.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect();
         let (calibration, measured) = match numbers[..] {
             [seconds, udp, tcp] => (Calibration::Done(Rates { udp, tcp }), Duration::from_secs(seconds)),
@@ -53,7 +53,7 @@ impl Choice {
 /// Writes a result into the book.
 pub(super) fn keep(store: &Store, key: &str, Rates { udp, tcp }: Rates) {
     let value = [today().as_secs(), udp, tcp].map(u64::to_le_bytes).concat();
-    if let Err(error) = store.book().put_if(TABLE, key.as_bytes(), Some(&value), None) {
+    if let Err(error) = store.metadata().put_if(TABLE, key.as_bytes(), Some(&value), None) {
         tracing::warn!(%error, "cannot keep the rates of UDP and TCP: they are measured again after a restart");
     }
 }

@@ -213,13 +213,13 @@ impl Engine {
         let Some(peer) = self.peers.get(node) else {
             return "was not asked: other sources were chosen".to_owned();
         };
-        if let Some(why) = job.dropped.get(node) {
-            return (*why).to_owned();
+        if let Some(reason) = job.dropped.get(node) {
+            return (*reason).to_owned();
         }
         match &peer.lost {
             _ if peer.up && !peer.unanswered.is_empty() => "has not reported its content".to_owned(),
             _ if peer.up => "has none of the missing content".to_owned(),
-            Some(why) => format!("cannot be reached, tried {} times: {why}", peer.failures.max(1)),
+            Some(reason) => format!("cannot be reached, tried {} times: {reason}", peer.failures.max(1)),
             None => "has not answered yet".to_owned(),
         }
     }

@@ -106,7 +106,7 @@ enum Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable(why) | Self::Device(why) => f.write_str(why),
+            Self::Unreachable(reason) | Self::Device(reason) => f.write_str(reason),
         }
     }
 }
@@ -197,8 +197,8 @@ impl PairSlot {
         theirs: &OfferedPair,
     ) -> Result<(MadePair, AcceptedPair), Fault> {
         let (from, to) = reaching(own, &theirs.addresses).ok_or_else(|| {
-            let why = format!("no address of {} reaches one of the peer's devices", self.device.port());
-            Fault::Unreachable(why)
+            let reason = format!("no address of {} reaches one of the peer's devices", self.device.port());
+            Fault::Unreachable(reason)
         })?;
         let made = self.make(own)?;
         made.prepared.connect(from.gid_index, &end_at(&theirs.end, to))?;
@@ -229,9 +229,9 @@ pub(super) fn perform(task: PairTask) -> Option<PairsDone> {
                         left.push(slot.port);
                         fault = Some(Fault::Device(format!("{} has no address", slot.device.port())));
                     }
-                    Err(why) => {
+                    Err(reason) => {
                         left.push(slot.port);
-                        fault = Some(why);
+                        fault = Some(reason);
                     }
                 }
             }
@@ -248,9 +248,9 @@ pub(super) fn perform(task: PairTask) -> Option<PairsDone> {
             for (at, theirs) in theirs.into_iter().flatten().enumerate() {
                 let answered = slots.iter().enumerate().find_map(|(index, (own, slot))| {
                     // That a device failed is worth more than that another does not lead there.
-                    let answer = slot.answer(own, at, theirs).map_err(|why| {
+                    let answer = slot.answer(own, at, theirs).map_err(|reason| {
                         if !matches!(fault, Some(Fault::Device(_))) {
-                            fault = Some(why);
+                            fault = Some(reason);
                         }
                     });
                     answer.ok().map(|answer| (index, answer))
@@ -268,9 +268,9 @@ pub(super) fn perform(task: PairTask) -> Option<PairsDone> {
             for (made, accepted) in offered {
                 match connect(&made, made.prepared.device(), &accepted) {
                     Ok(()) => pairs.push(made),
-                    Err(why) => {
+                    Err(reason) => {
                         left.push(made.port);
-                        fault = Some(why);
+                        fault = Some(reason);
                     }
                 }
             }
@@ -426,14 +426,14 @@ impl Engine {
         if peer.and_then(|peer| peer.fabrics.making.take_if(wanted)).is_none() {
             return self.discard(pairs);
         }
-        if let Some(why) = &fault {
-            tracing::info!(peer = node.short(), %why, "cannot create a queue pair");
+        if let Some(reason) = &fault {
+            tracing::info!(peer = node.short(), %reason, "cannot create a queue pair");
         }
         let refusal = match &fault {
             Some(Fault::Device(_)) => PathRefusal::Full,
             _ => PathRefusal::NoneInCommon,
         };
-        let fault = fault.map(|why| why.to_string()).unwrap_or_default();
+        let fault = fault.map(|reason| reason.to_string()).unwrap_or_default();
         match what {
             Made::Offer => {
                 if pairs.is_empty() {
@@ -464,7 +464,7 @@ impl Engine {
         now: u64,
         node: NodeId,
         (id, worker): (PathId, usize),
-        why: FallBack,
+        reason: FallBack,
         detail: &str,
     ) {
         let peer = self.peer(node);
@@ -478,7 +478,7 @@ impl Engine {
         let of_fabric = |set: &&PathSet| set.fabric == Fabric::Rdma;
         let left: usize = peer.fabrics.sets.iter().filter(of_fabric).map(|set| set.paths.len()).sum();
         self.workers[worker].send(Command::Close(id));
-        self.shared.metrics.path_lost(Fabric::Rdma, why);
+        self.shared.metrics.path_lost(Fabric::Rdma, reason);
         let port = self.rdma.iter().flat_map(|rdma| &rdma.ports).find(|port| port.worker == worker);
         let device_port = port.map_or_else(String::new, |port| format!(" at {}", port.device_port));
         self.shared.metrics.note(format!(

@@ -106,15 +106,15 @@ impl Engine {
         match message {
             PathMessage::Offer(offer) => match self.may_take_offer(now, node) {
                 Ok(()) => self.take_offer(now, node, offer, None),
-                Err(why) => self.refuse(node, offer.offer, why),
+                Err(reason) => self.refuse(node, offer.offer, reason),
             },
             PathMessage::Accept(accept) => self.offer_accepted(now, node, accept),
-            PathMessage::Refuse { offer, why } => self.offer_refused(now, node, offer, why),
+            PathMessage::Refuse { offer, why: reason } => self.offer_refused(now, node, offer, reason),
         }
     }
 
-    fn refuse(&self, node: NodeId, offer: u32, why: PathRefusal) {
-        self.sessions.send(node, PeerMessage::Paths(PathMessage::Refuse { offer, why }));
+    fn refuse(&self, node: NodeId, offer: u32, reason: PathRefusal) {
+        self.sessions.send(node, PeerMessage::Paths(PathMessage::Refuse { offer, why: reason }));
     }
 
     /// Whether an offer of a peer's is to be looked at now. Ours gives way to it.
@@ -229,16 +229,16 @@ impl Engine {
             _ => false,
         };
         if !accepted {
-            let why = "its answer does not match the offer";
-            self.attempt_failed(now, node, fabric, FallBack::Protocol, why);
+            let reason = "its answer does not match the offer";
+            self.attempt_failed(now, node, fabric, FallBack::Protocol, reason);
         }
     }
 
-    fn offer_refused(&mut self, now: u64, node: NodeId, number: u32, why: PathRefusal) {
+    fn offer_refused(&mut self, now: u64, node: NodeId, number: u32, reason: PathRefusal) {
         let fabrics = &mut self.peer(node).fabrics;
         let Some(offered) = fabrics.offered.take_if(|offered| offered.number == number) else { return };
         for (fabric, _) in &offered.fabrics {
-            match why {
+            match reason {
                 // The other offer is on its way.
                 PathRefusal::Crossed => {}
                 // Which ports reach each other changes with their links and addresses.
@@ -248,8 +248,8 @@ impl Engine {
             }
         }
         self.forget_offer(Some(offered));
-        if why != PathRefusal::Crossed {
-            tracing::debug!(peer = node.short(), ?why, "only TCP streams are available");
+        if reason != PathRefusal::Crossed {
+            tracing::debug!(peer = node.short(), ?reason, "only TCP streams are available");
             self.carry_on(now, node);
         }
     }

@@ -246,10 +246,10 @@ impl Engine {
                 self.peers.values_mut().for_each(|peer| peer.fabrics.may_try_again(now, Fabric::Rdma));
             }
             Err(None) => port.look_at = Some(now + LOOK_US),
-            Err(Some(why)) => {
+            Err(Some(reason)) => {
                 port.failures = port.failures.saturating_add(1);
                 port.look_at = Some(retry_at(now, port.failures));
-                let note = format!("rdma at {} is up again but cannot be used: {why}", port.device_port);
+                let note = format!("rdma at {} is up again but cannot be used: {reason}", port.device_port);
                 self.shared.metrics.note(note);
             }
         }

@@ -23,8 +23,8 @@ use crate::worker::{Command, Then, WorkerEvent};
 const OUTBOARD_BYTES_MAX: u64 = 64 << 20;
 
 /// Why a source is asked for something no more, for people.
-fn words(why: DropReason) -> &'static str {
-    match why {
+fn words(reason: DropReason) -> &'static str {
+    match reason {
         DropReason::BadPiece => "sent damaged content",
         DropReason::BadOutboard => "sent an invalid outboard",
         DropReason::WrongSize => "reported a wrong size",
@@ -65,12 +65,12 @@ impl Engine {
                 Action::SizeConfirmed { blob, size_bytes } => self.set_size(blob, size_bytes),
                 Action::OutboardDropped { blob } => self.outboard_dropped(now, blob),
                 Action::BlobReady { blob } => self.commit(now, blob),
-                Action::Drop { node, blob, why } => {
-                    tracing::info!(%blob, peer = node.short(), ?why, "stopped requesting a blob from a peer");
+                Action::Drop { node, blob, why: reason } => {
+                    tracing::info!(%blob, peer = node.short(), ?reason, "stopped requesting a blob from a peer");
                     self.source_lacks(node, blob);
-                    self.tell_jobs(node, blob, why);
+                    self.tell_jobs(node, blob, reason);
                     // Who sent a false outboard is blamed for it where that is found.
-                    if why == DropReason::WrongSize {
+                    if reason == DropReason::WrongSize {
                         add(&self.shared.metrics.counters.outboards_bad_total, 1);
                         let note = format!("node {} reported a wrong size for {blob}", node.short());
                         self.shared.metrics.note(note);
@@ -83,10 +83,10 @@ impl Engine {
     }
 
     /// The status of the jobs that miss a blob says what is wrong with a source of it.
-    fn tell_jobs(&mut self, node: NodeId, blob: BlobId, why: DropReason) {
+    fn tell_jobs(&mut self, node: NodeId, blob: BlobId, reason: DropReason) {
         for id in self.wants.get(&blob).into_iter().flat_map(|want| &want.jobs) {
             if let Some(job) = self.jobs.get_mut(id) {
-                job.dropped.insert(node, words(why));
+                job.dropped.insert(node, words(reason));
             }
         }
     }
@@ -272,7 +272,7 @@ impl Engine {
                 }
             }
             WorkerEvent::PathProven { path } => self.path_proven(now, path),
-            WorkerEvent::PortFailed { worker, why } => self.port_failed(worker, Fabric::Rdma, &why),
+            WorkerEvent::PortFailed { worker, reason } => self.port_failed(worker, Fabric::Rdma, &reason),
             WorkerEvent::PortReleased { worker } => self.port_released(now, worker),
             WorkerEvent::PathClosed { path, peer: node, error } => {
                 let place = self.paths.remove(&path);

@@ -187,8 +187,8 @@ impl DataPlane {
         let Planned { carriers, packets, rdma, tcp_rank } = planned;
         let near: Vec<_> = carriers.iter().map(|worker| worker.numa).collect();
         let pins = topology::plan(options.pin, &near, &cores, usable);
-        if let Err(why) = &pins {
-            tracing::info!("{why}");
+        if let Err(reason) = &pins {
+            tracing::info!("{reason}");
         }
         let spin = usable >= 2 * (carriers.len() + 1);
         let mut worker_ports = Vec::new();
@@ -373,8 +373,8 @@ fn pinned(core: Option<Core>, metrics: &Metrics) -> String {
     let Some(core) = core else { return "not pinned".into() };
     match topology::pin_this_thread(core) {
         Ok(()) => format!("core {}, NUMA node {}", core.cpu, core.numa),
-        Err(why) => {
-            metrics.note(why);
+        Err(reason) => {
+            metrics.note(reason);
             "not pinned".into()
         }
     }

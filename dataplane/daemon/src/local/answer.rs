@@ -332,19 +332,19 @@ fn answer(
             let timeout = Duration::from_millis(timeout_ms.min(3_600_000));
             Response::Reply(context.sessions.call(node, payload, timeout)?)
         }
-        Request::BookGet { table, key } => {
-            Response::BookValue(store.book().get(&table, &key).map_err(|e| store_error(&e))?)
+        Request::MetadataGet { table, key } => {
+            Response::MetadataValue(store.metadata().get(&table, &key).map_err(|e| store_error(&e))?)
         }
-        Request::BookPut { table, key, value, expect } => {
+        Request::MetadataPut { table, key, value, expect } => {
             let expect = expect.as_ref().map(|expect| expect.as_deref());
-            let put = store.book().put_if(&table, &key, value.as_deref(), expect);
+            let put = store.metadata().put_if(&table, &key, value.as_deref(), expect);
             put.map_err(|e| store_error(&e))?;
             Response::Done
         }
-        Request::BookScan { table, after, limit } => {
+        Request::MetadataScan { table, after, limit } => {
             let limit = (limit as usize).min(LISTED);
-            let entries = store.book().scan(&table, after.as_deref(), limit);
-            Response::BookEntries(entries.map_err(|e| store_error(&e))?)
+            let entries = store.metadata().scan(&table, after.as_deref(), limit);
+            Response::MetadataEntries(entries.map_err(|e| store_error(&e))?)
         }
         Request::Answer { .. } => {
             return Err(error(ErrorCode::Invalid, "answers belong on the connection that serves"));
@@ -515,10 +515,11 @@ fn status(context: &Context) -> Status {
             gauges.push((format!("store_dir_{name}{{disk=\"{number}\"}}"), value));
         }
         let name = format!("disk {number} ({})", disk.dir.display());
-        notes.extend(disk.failure.map(|why| format!("{name} is out of use: {why}")));
+        notes.extend(disk.failure.map(|reason| format!("{name} is out of use: {reason}")));
         let refusal = disk.refusal.filter(|_| several);
         notes.extend(
-            refusal.map(|why| format!("{name} has refused a write, so other disks are preferred: {why}")),
+            refusal
+                .map(|reason| format!("{name} has refused a write, so other disks are preferred: {reason}")),
         );
     }
     let up = context.sessions.status();

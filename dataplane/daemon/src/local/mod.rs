@@ -192,9 +192,9 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
         };
         let credentials = match peer::check(&stream, group) {
             Ok(credentials) => credentials,
-            Err(why) => {
+            Err(reason) => {
                 context.counters.denied.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%why, "connection to the local socket denied");
+                tracing::warn!(%reason, "connection to the local socket denied");
                 continue;
             }
         };

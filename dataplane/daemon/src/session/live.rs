@@ -145,15 +145,15 @@ fn words(refusal: Refusal) -> String {
 }
 
 fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(), NoSession> {
-    let why = if hello.version != VERSION {
-        let why = format!(
+    let reason = if hello.version != VERSION {
+        let reason = format!(
             "it speaks version {} of the session protocol, and this node version {VERSION}: run the same or consecutive releases on both",
             hello.version
         );
         shared.event(SessionEvent::OtherVersion {
-            words: format!("no session with node {}: {why}", peer.node.short()),
+            words: format!("no session with node {}: {reason}", peer.node.short()),
         });
-        why
+        reason
     } else if hello.cluster != shared.identity().cluster() {
         "it belongs to another cluster".to_owned()
     } else if hello.node != peer.node {
@@ -163,7 +163,7 @@ fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(
     } else {
         return Ok(());
     };
-    Err(NoSession::Failed(why))
+    Err(NoSession::Failed(reason))
 }
 
 /// A registered session that has to be run.

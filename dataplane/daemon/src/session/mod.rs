@@ -298,7 +298,7 @@ impl Sessions {
         if identity.node() != self.node() {
             return Err(IdentityError::Malformed {
                 path: self.shared.options.paths.node_certificate(),
-                why: "it is the certificate of another node: restart velo".to_owned(),
+                reason: "it is the certificate of another node: restart velo".to_owned(),
             });
         }
         self.shared.identity.store(Arc::new(identity));
@@ -332,9 +332,9 @@ impl Sessions {
     }
 
     /// Ends a session.
-    pub fn close(&self, node: NodeId, why: &str) {
+    pub fn close(&self, node: NodeId, reason: &str) {
         if let Some(session) = self.shared.registry.get(&node) {
-            session.close(why.to_owned());
+            session.close(reason.to_owned());
         }
     }
 

@@ -223,8 +223,8 @@ impl OfferedFabric {
         match self {
             Self::Packets(packets) => {
                 let protections = packets.protections.iter().copied();
-                let why = "an offer of no, too many or the same protections";
-                distinct(protections, 1..=PROTECTIONS_MAX, why)?;
+                let reason = "an offer of no, too many or the same protections";
+                distinct(protections, 1..=PROTECTIONS_MAX, reason)?;
                 check_ends(packets.datagram_max_bytes, &packets.ends)
             }
             Self::Rdma(pairs) => {
@@ -233,8 +233,8 @@ impl OfferedFabric {
                     return Err("an offer of no or too many queue pairs");
                 }
                 pairs.iter().try_for_each(|pair| {
-                    let why = "a queue pair of no, too many or the same addresses";
-                    distinct(pair.addresses.iter(), 1..=ADDRESSES_MAX, why)?;
+                    let reason = "a queue pair of no, too many or the same addresses";
+                    distinct(pair.addresses.iter(), 1..=ADDRESSES_MAX, reason)?;
                     pair.end.check()
                 })
             }
@@ -278,13 +278,13 @@ fn check_ends(datagram_max_bytes: u32, ends: &[PathEnd]) -> Result<(), &'static 
 fn distinct<T: PartialEq>(
     items: impl ExactSizeIterator<Item = T> + Clone,
     count: std::ops::RangeInclusive<usize>,
-    why: &'static str,
+    reason: &'static str,
 ) -> Result<(), &'static str> {
     if !count.contains(&items.len()) {
-        return Err(why);
+        return Err(reason);
     }
     let twice = items.clone().enumerate().any(|(at, item)| items.clone().take(at).any(|other| other == item));
-    if twice { Err(why) } else { Ok(()) }
+    if twice { Err(reason) } else { Ok(()) }
 }
 
 impl PacketKind {

@@ -230,7 +230,8 @@ mod tests {
             ends: ends.clone(),
         });
         let accepted_pairs = vec![AcceptedPair { of: 0, to: [2; 16], end, from: [3; 16] }];
-        let refuse = |why| Frame::Message(PeerMessage::Paths(PathMessage::Refuse { offer: 300, why }));
+        let refuse =
+            |reason| Frame::Message(PeerMessage::Paths(PathMessage::Refuse { offer: 300, why: reason }));
         let frames = [
             Frame::Hello(hello),
             Frame::Refuse(Refusal::Duplicate),

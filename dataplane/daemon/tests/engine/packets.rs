@@ -20,8 +20,8 @@ fn received(node: &Node, fabric: &str) -> u64 {
     node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"))
 }
 
-fn fallbacks(node: &Node, why: &str) -> u64 {
-    node.counter(&format!("fabric_fallbacks_total{{fabric=\"udp\",reason=\"{why}\"}}"))
+fn fallbacks(node: &Node, reason: &str) -> u64 {
+    node.counter(&format!("fabric_fallbacks_total{{fabric=\"udp\",reason=\"{reason}\"}}"))
 }
 
 fn traffic(node: &Node, peer: NodeId) -> PeerTraffic {

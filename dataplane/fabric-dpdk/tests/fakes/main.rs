@@ -6,8 +6,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
-fn skip(why: &str) {
-    let line = format!("SKIP: the DPDK shim against fakes: {why}");
+fn skip(reason: &str) {
+    let line = format!("SKIP: the DPDK shim against fakes: {reason}");
     println!("{line}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
         && let Ok(mut file) = OpenOptions::new().append(true).open(path)

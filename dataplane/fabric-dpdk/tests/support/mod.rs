@@ -26,12 +26,12 @@ pub const LACKING: i32 = 75;
 const ROLE: &str = "VELO_DPDK_TEST_ROLE";
 
 /// Says aloud that something was not tested, where `tests/run` finds it.
-pub fn skip(why: &str) {
-    println!("SKIP: {why}");
+pub fn skip(reason: &str) {
+    println!("SKIP: {reason}");
     if let Some(path) = env::var_os("VELO_SKIPS")
         && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
     {
-        let _ = writeln!(file, "SKIP: {why}");
+        let _ = writeln!(file, "SKIP: {reason}");
     }
 }
 

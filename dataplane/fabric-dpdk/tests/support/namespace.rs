@@ -14,12 +14,12 @@ pub fn may_make_namespaces(what: &str) -> bool {
     let mut command = Command::new("ip");
     command.args(["link", "show", "lo"]);
     let made = unshared(&mut command).output();
-    let why = match made {
+    let reason = match made {
         Ok(output) if output.status.success() => return true,
         Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
         Err(error) => error.to_string(),
     };
-    skip(&format!("{what}: a network namespace, or ip in it: {}", why.trim()));
+    skip(&format!("{what}: a network namespace, or ip in it: {}", reason.trim()));
     false
 }
 

@@ -188,8 +188,8 @@ impl Message {
                 epoch: grant.epoch.into(),
             }
             .as_bytes()),
-            Self::Refuse { slot, read, why } => {
-                put(short(REFUSE, why.number(), slot, read).as_bytes());
+            Self::Refuse { slot, read, why: reason } => {
+                put(short(REFUSE, reason.number(), slot, read).as_bytes());
             }
             Self::End { slot, read } => put(short(END, 0, slot, read).as_bytes()),
         }
@@ -256,7 +256,7 @@ impl Message {
                     HELLO if detail != VERSION => Err(ProtocolError::Version(detail.into())),
                     REFUSE | END if usize::from(slot) >= READS_PER_PATH => Err(bad("slot")),
                     REFUSE => match Refusal::numbered(detail) {
-                        Some(why) => Ok(Self::Refuse { slot, read, why }),
+                        Some(reason) => Ok(Self::Refuse { slot, read, why: reason }),
                         None => Err(bad("why")),
                     },
                     END if detail == 0 => Ok(Self::End { slot, read }),

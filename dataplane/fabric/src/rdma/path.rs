@@ -195,9 +195,9 @@ impl Path {
                 let (reader, mut desk) = self.reading(&mut shared.counters, completions);
                 reader.granted(now, grant, &mut desk)?;
             }
-            Message::Refuse { slot, read, why } => {
+            Message::Refuse { slot, read, why: reason } => {
                 let (reader, mut desk) = self.reading(&mut shared.counters, completions);
-                reader.refused(now, *slot, *read, *why, &mut desk)?;
+                reader.refused(now, *slot, *read, *reason, &mut desk)?;
             }
         }
         Ok(())
@@ -270,8 +270,8 @@ impl Path {
             let error = PathError::Stalled { ms: shared.stall_timeout.as_millis() as u64 };
             return self.close(now, error, shared, completions);
         }
-        if let Err(why) = self.provider.handle_timeout(now, &mut shared.counters) {
-            let error = PathError::Io(std::io::Error::new(std::io::ErrorKind::TimedOut, why));
+        if let Err(reason) = self.provider.handle_timeout(now, &mut shared.counters) {
+            let error = PathError::Io(std::io::Error::new(std::io::ErrorKind::TimedOut, reason));
             self.close(now, error, shared, completions);
         }
     }

@@ -78,11 +78,22 @@ pub(super) struct Provider {
 
 impl Provider {
     pub(super) fn new(now: Instant, lending: Lending, options: &RdmaOptions) -> Self {
-        let RdmaOptions { lease, stall_timeout: patience, lent_max_bytes } = *options;
+        let RdmaOptions { lease, stall_timeout: timeout, lent_max_bytes } = *options;
         let lent_max = (lent_max_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
         let slot = || Slot { state: State::Vacant, read: 0, asked: now, due: now, ended: true, next: None };
         let slots = std::array::from_fn(|_| slot());
-        Self { slots, lending, lease, patience, lent_max, last: 0, lend: 0, refuse: 0, revoke: 0, lent: 0 }
+        Self {
+            slots,
+            lending,
+            lease,
+            patience: timeout,
+            lent_max,
+            last: 0,
+            lend: 0,
+            refuse: 0,
+            revoke: 0,
+            lent: 0,
+        }
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -125,9 +136,9 @@ impl Provider {
         }
     }
 
-    fn refuse_it(&mut self, index: usize, why: Refusal, counters: &mut RdmaCounters) {
+    fn refuse_it(&mut self, index: usize, reason: Refusal, counters: &mut RdmaCounters) {
         counters.fabric.reads_refused += 1;
-        self.slots[index].state = State::Refused(why);
+        self.slots[index].state = State::Refused(reason);
         self.refuse |= 1 << index;
     }
 
@@ -201,7 +212,7 @@ impl Provider {
                 self.lend |= 1 << index;
             }
             Ok(_) => self.refuse_it(index, Refusal::Refused, counters),
-            Err(why) => self.refuse_it(index, why, counters),
+            Err(reason) => self.refuse_it(index, reason, counters),
         }
     }
 
@@ -264,8 +275,8 @@ impl Provider {
             };
         }
         for index in each(self.refuse) {
-            let State::Refused(why) = self.slots[index].state else { continue };
-            let refuse = Message::Refuse { slot: index as u16, read: self.slots[index].read, why };
+            let State::Refused(reason) = self.slots[index].state else { continue };
+            let refuse = Message::Refuse { slot: index as u16, read: self.slots[index].read, why: reason };
             if !verbs.send(qp, refuse.encode().as_ref()) {
                 return;
             }

@@ -260,7 +260,7 @@ impl Reader {
         now: Instant,
         slot: u16,
         read: u32,
-        why: Refusal,
+        reason: Refusal,
         desk: &mut Desk<'_>,
     ) -> Result<(), ProtocolError> {
         let Some(reading) = self.asked(slot, read) else { return Ok(()) };
@@ -269,7 +269,7 @@ impl Reader {
             return Err(ProtocolError::Unasked { tag: read.into() });
         }
         self.progress = now;
-        self.finish(slot.into(), Err(why.into()), desk);
+        self.finish(slot.into(), Err(reason.into()), desk);
         Ok(())
     }
 

@@ -119,8 +119,8 @@ impl Frame {
             }
             (DATA, 0) => Ok(Self::Data { tag, len }),
             (REFUSE, CANCELLED) => Ok(Self::Refuse { tag, reason: Reason::Cancelled }),
-            (REFUSE, why) => match Refusal::numbered(why) {
-                Some(why) => Ok(Self::Refuse { tag, reason: Reason::Refusal(why) }),
+            (REFUSE, reason) => match Refusal::numbered(reason) {
+                Some(reason) => Ok(Self::Refuse { tag, reason: Reason::Refusal(reason) }),
                 None => bad(name, "detail"),
             },
             (CANCEL, 0) => Ok(Self::Cancel { tag }),

@@ -52,14 +52,14 @@ fn message() -> impl Strategy<Value = Message> {
             any::<u32>(),
             prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)]
         )
-            .prop_map(|(slot, read, why)| Message::Refuse { slot, read, why }),
+            .prop_map(|(slot, read, reason)| Message::Refuse { slot, read, why: reason }),
         prop_oneof![
             Just(CloseReason::Done),
             Just(CloseReason::Stalled),
             Just(CloseReason::Protocol),
             Just(CloseReason::Source)
         ]
-        .prop_map(|why| Message::Close { why }),
+        .prop_map(|reason| Message::Close { why: reason }),
         any::<u32>().prop_map(|stamp| Message::Ping { stamp }),
         any::<u32>().prop_map(|stamp| Message::Pong { stamp }),
         (slot(), any::<u32>()).prop_map(|(slot, read)| Message::Ready { slot, read }),

@@ -75,7 +75,7 @@ impl TreeBuilder {
     }
 
     fn push(&mut self, path: &[u8], kind: EntryKind, content: Named, mtime_ns: u64) -> Result<(), TreeError> {
-        check_path(path).map_err(|why| TreeError::path(path, why))?;
+        check_path(path).map_err(|reason| TreeError::path(path, reason))?;
         let Named { blob, size_bytes } = content;
         let readers = Readers::Everybody;
         self.entries.push(Pending { path: path.into(), kind, blob, size_bytes, mtime_ns, readers });

@@ -97,7 +97,7 @@ fn check_order(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut before: Option<&[u8]> = None;
     for index in 0..tree.entries {
         let path = tree.path(index);
-        check_path(path).map_err(|why| TreeError::path(path, why))?;
+        check_path(path).map_err(|reason| TreeError::path(path, reason))?;
         if let Some(before) = before {
             check_follows(before, path)?;
         }

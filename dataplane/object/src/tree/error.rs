@@ -144,7 +144,7 @@ pub enum TreeError {
 }
 
 impl TreeError {
-    pub(super) fn path(path: &[u8], why: PathError) -> Self {
-        Self::Path { path: path_text(&path[..path.len().min(super::MAX_PATH_BYTES)]), why }
+    pub(super) fn path(path: &[u8], reason: PathError) -> Self {
+        Self::Path { path: path_text(&path[..path.len().min(super::MAX_PATH_BYTES)]), why: reason }
     }
 }

@@ -112,7 +112,7 @@ mod tests {
     fn paths_that_cannot_stand_in_a_tree() {
         let long = [b'x'; MAX_COMPONENT_BYTES + 1];
         let deep = b"d/".repeat(MAX_PATH_BYTES / 2);
-        for (path, why) in [
+        for (path, reason) in [
             (b"".as_slice(), PathError::Empty),
             (b"/", PathError::Absolute),
             (b"/etc", PathError::Absolute),
@@ -126,7 +126,7 @@ mod tests {
             (&long, PathError::ComponentTooLong(MAX_COMPONENT_BYTES + 1)),
             (&[&deep[..], b"x"].concat(), PathError::TooLong(MAX_PATH_BYTES + 1)),
         ] {
-            assert_eq!(check_path(path), Err(why), "{}", path_text(path));
+            assert_eq!(check_path(path), Err(reason), "{}", path_text(path));
         }
         for path in
             [b"a".as_slice(), b"...", b"..a/.b", b"\xff\xfe/\n", &long[1..], &deep[..MAX_PATH_BYTES - 1]]

@@ -87,12 +87,12 @@ fn full() -> bool {
 }
 
 /// Says that something was not tested where `tests/run` finds it: what a passing test prints is not shown.
-fn skip(why: &str) {
-    eprintln!("SKIP: {why}");
+fn skip(reason: &str) {
+    eprintln!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
         && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
     {
-        let _ = writeln!(file, "SKIP: {why}");
+        let _ = writeln!(file, "SKIP: {reason}");
     }
 }
 
@@ -172,7 +172,7 @@ impl Bench {
                 Some(("put", hex)) => trees.push(id(hex)),
                 Some(("pinned", hex)) => pinned.push(id(hex)),
                 None if line == "noted" => {
-                    let noted = store.book().get("faults", b"key").expect("a book");
+                    let noted = store.metadata().get("faults", b"key").expect("a book");
                     assert_eq!(noted.as_deref(), Some(&b"value"[..]), "{what}: the book lost an entry");
                 }
                 _ => {}

@@ -212,7 +212,7 @@ pub fn run(dir: &Path) {
 
     twice("reading", || read_back(&store, &received_id));
     twice("reading from a pack", || read_back(&store, &BlobId::of(TINY)));
-    twice("the book", || store.book().put_if("faults", b"key", Some(b"value"), None));
+    twice("the book", || store.metadata().put_if("faults", b"key", Some(b"value"), None));
     say("noted");
     adopt(&store, dir, &linkable);
     let in_place = twice("putting in place", || put_in_place(&store, &beside));

@@ -535,8 +535,8 @@ impl Sim {
                         self.finished_us[at] = Some(now);
                     }
                 }
-                Action::Drop { node, why, .. } => {
-                    self.drops.push((at, self.by_node[&node], why));
+                Action::Drop { node, why: reason, .. } => {
+                    self.drops.push((at, self.by_node[&node], reason));
                 }
                 other => panic!("unknown action {other:?}"),
             }

@@ -66,7 +66,7 @@ impl Inspector {
         for root in store.pins()? {
             present.push(Subject::Pin(root.to_string()));
         }
-        for (key, _) in store.book().scan("policies", None, usize::MAX)? {
+        for (key, _) in store.metadata().scan("policies", None, usize::MAX)? {
             present.push(Subject::Policy(key.escape_ascii().to_string()));
         }
         let mut roots: HashSet<ObjectId> = store.pins()?.into_iter().chain(store.kept()).collect();
@@ -162,11 +162,11 @@ fn check_partial(store: &Store, id: BlobId, stat: &BlobStat) -> anyhow::Result<(
 
 /// The names in the book. Their signatures are verified.
 fn names(store: &Store, data_dir: &Path) -> anyhow::Result<Vec<(String, ObjectId)>> {
-    let entries = store.book().scan("refs", None, usize::MAX)?;
+    let entries = store.metadata().scan("refs", None, usize::MAX)?;
     let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], false)).collect();
     let mut names = Vec::new();
     for held in Held::decode_all(&values, &Identity::load(data_dir)?.cluster) {
-        let current = held.map_err(|why| anyhow!("a name in the book is unusable: {why}"))?.current;
+        let current = held.map_err(|reason| anyhow!("a name in the book is unusable: {reason}"))?.current;
         names.extend(current.id().map(|id| (current.record.name.as_str().to_owned(), id)));
     }
     Ok(names)

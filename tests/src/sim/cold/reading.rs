@@ -161,7 +161,7 @@ impl World {
             return self.begin_getting(at, segment, had);
         };
         match following.heard(now, said) {
-            Step::Ask(pause) => {
+            Step::PeerRequest(pause) => {
                 self.push(self.now + pause.as_nanos() as u64, Event::Ask { node: at, segment });
             }
             Step::GiveUp => self.give_up(),

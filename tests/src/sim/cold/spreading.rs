@@ -224,18 +224,18 @@ impl World {
 
     /// Where nothing comes, and nobody has all of it any more, it is to be read again.
     pub(super) fn look_after(&mut self, at: u32, segment: usize) {
-        let patience = LOOK_AGAIN.as_nanos() as u64;
+        let timeout = LOOK_AGAIN.as_nanos() as u64;
         let node = &mut self.nodes[at as usize];
         let Some(Part::Getting { have, moved_ns, .. }) = node.parts.get(&segment).filter(|_| node.alive)
         else {
             return;
         };
-        let (due, have) = (*moved_ns + patience, have.clone());
+        let (due, have) = (*moved_ns + timeout, have.clone());
         if self.now >= due && self.segments[segment].holders == 0 {
             node.planner.remove_blob(self.now / 1000, &self.segments[segment].blob);
             return self.begin_asking(at, segment, have);
         }
-        let next = if self.now >= due { self.now + patience } else { due };
+        let next = if self.now >= due { self.now + timeout } else { due };
         self.push(next, Event::Look { node: at, segment });
     }
 }

@@ -31,8 +31,8 @@ pub(super) struct Contents {
     pub(super) members: Vec<Member>,
 }
 
-fn malformed(why: &str) -> AuthorityError {
-    AuthorityError::Malformed { what: "the backup".to_owned(), why: why.to_owned() }
+fn malformed(reason: &str) -> AuthorityError {
+    AuthorityError::Malformed { what: "the backup".to_owned(), why: reason.to_owned() }
 }
 
 fn key(header: &[u8], passphrase: &str) -> Result<LessSafeKey, AuthorityError> {

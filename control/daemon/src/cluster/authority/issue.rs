@@ -52,8 +52,8 @@ pub fn cluster_of(authority_certificate: &[u8]) -> Result<[u8; 32], AuthorityErr
     Ok(*blake3::hash(certificate.tbs_certificate.subject_pki.raw).as_bytes())
 }
 
-fn malformed(what: &str, why: impl ToString) -> AuthorityError {
-    AuthorityError::Malformed { what: what.to_owned(), why: why.to_string() }
+fn malformed(what: &str, reason: impl ToString) -> AuthorityError {
+    AuthorityError::Malformed { what: what.to_owned(), why: reason.to_string() }
 }
 
 fn serial() -> Result<SerialNumber, AuthorityError> {

@@ -79,9 +79,9 @@ impl Revocations {
         let mut revocations = Self::new(cluster, authority);
         let path = files.revoked();
         if path.exists() {
-            let malformed = |why: &str| AuthorityError::Malformed {
+            let malformed = |reason: &str| AuthorityError::Malformed {
                 what: path.display().to_string(),
-                why: why.to_owned(),
+                why: reason.to_owned(),
             };
             let bytes = files::read(&path)?;
             let mut rest = &bytes[..];

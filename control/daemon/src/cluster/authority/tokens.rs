@@ -91,8 +91,10 @@ impl Tokens {
     /// # Errors
     /// [`AuthorityError::Refused`] with the reason; [`AuthorityError::Io`].
     pub fn take(&self, secret: &[u8], node: NodeId, now_ms: u64) -> Result<(), AuthorityError> {
-        let refused = |why: &str| {
-            Err(AuthorityError::Refused(format!("the token {why}: make another with `velo cluster token`")))
+        let refused = |reason: &str| {
+            Err(AuthorityError::Refused(format!(
+                "the token {reason}: make another with `velo cluster token`"
+            )))
         };
         let (hash, node) = (hash(secret), node.to_hex());
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);

@@ -35,8 +35,8 @@ pub(super) async fn forward(hub: &str, method: &Method, uri: &Uri, headers: &Hea
     let answer = match request.send().await {
         Ok(answer) => answer,
         Err(_) => {
-            let why = "the hub does not answer, and this request cannot be cached: try again later";
-            return refused(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unreachable", why), "");
+            let reason = "the hub does not answer, and this request cannot be cached: try again later";
+            return refused(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unreachable", reason), "");
         }
     };
     let own = xet::base(headers);

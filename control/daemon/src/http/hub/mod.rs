@@ -44,7 +44,7 @@ use super::{Addresses, ApiError, App, app, xet};
 use crate::imports::hub::{
     Found, HUB, HubError, NO_ENTRY, NO_REVISION, Repo, RevisionPath, SAID, Upstream, View, leads_to,
 };
-use crate::remote::{RemoteError, shown};
+use crate::remote::{RemoteError, redact_url};
 use crate::services::Services;
 
 /// How long a request is kept before it is sent round; clients give up after 10 s.
@@ -64,7 +64,7 @@ pub(crate) fn url(config: &velo_config::Hub, own: Option<SocketAddr>) -> anyhow:
     let configured = Some(config.upstream.clone()).filter(|url| !url.is_empty());
     let url = configured.or(said).unwrap_or_else(|| HUB.to_owned()).trim_end_matches('/').to_owned();
     if own.is_some_and(|own| leads_to(&url, own)) {
-        let url = shown(&url);
+        let url = redact_url(&url);
         bail!(
             "the hub behind {url} is this node itself: set hub.upstream, or start the daemon without HF_ENDPOINT"
         );
@@ -113,8 +113,8 @@ async fn answer(
     let asked = asked(uri.path())
         .filter(|asked| is_read != matches!(asked, Asked::Paths(..)) && (is_read || method == Method::POST));
     let Some(asked) = asked else {
-        let why = "Velo answers downloads of models, datasets, spaces and kernels only";
-        return refused(ApiError::not_found(why), "");
+        let reason = "Velo answers downloads of models, datasets, spaces and kernels only";
+        return refused(ApiError::not_found(reason), "");
     };
     let Ok(body) = to_bytes(body, MOST_BODY_BYTES).await else {
         return refused(ApiError::invalid("the body is too long, or was not received"), "");

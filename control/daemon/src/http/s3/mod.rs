@@ -168,8 +168,8 @@ impl Endpoint {
         let of_headers: usize =
             headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
         if of_headers + path.len() + query.len() > MOST_HEAD_BYTES {
-            let why = format!("the headers and the URL have more than {MOST_HEAD_BYTES} bytes");
-            return Err(S3Error::new(Code::RequestHeaderSectionTooLarge, why));
+            let reason = format!("the headers and the URL have more than {MOST_HEAD_BYTES} bytes");
+            return Err(S3Error::new(Code::RequestHeaderSectionTooLarge, reason));
         }
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let in_host = host.and_then(|host| self.hosts.bucket(host)).map(str::to_owned);

@@ -142,8 +142,8 @@ fn answer(asked: &Asked, content: Content, written_ms: u64) -> Result<Response, 
     let head: HeaderMap = said.collect();
     let range = match outcome(&asked.headers, &head) {
         Outcome::Failed => {
-            let why = "the name does not refer to the requested content";
-            return Err(S3Error::new(Code::PreconditionFailed, why));
+            let reason = "the name does not refer to the requested content";
+            return Err(S3Error::new(Code::PreconditionFailed, reason));
         }
         Outcome::NotModified => return Ok((StatusCode::NOT_MODIFIED, head).into_response()),
         Outcome::Send { with_range } => asked.headers.get(header::RANGE).filter(|_| with_range),

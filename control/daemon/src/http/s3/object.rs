@@ -77,7 +77,7 @@ impl Heads {
         if let Some(known) = self.get(&place, &is_current) {
             return Ok(Ok(known));
         }
-        let _turn = self.asking.turn(&place).await;
+        let _turn = self.asking.lock(&place).await;
         if let Some(known) = self.get(&place, &is_current) {
             return Ok(Ok(known));
         }
@@ -270,8 +270,8 @@ impl Endpoint {
         let size = source.size_bytes.unwrap_or(0);
         let range = match outcome(&asked.headers, head) {
             Outcome::Failed => {
-                let why = "the object is not the version that the request asks for";
-                return Err(Some(S3Error::new(Code::PreconditionFailed, why)));
+                let reason = "the object is not the version that the request asks for";
+                return Err(Some(S3Error::new(Code::PreconditionFailed, reason)));
             }
             Outcome::NotModified => {
                 let mut response = StatusCode::NOT_MODIFIED.into_response();
@@ -293,8 +293,8 @@ impl Endpoint {
         } else {
             let first = tokio::time::timeout(ROUND, piece(&self.app, &source, bytes.start)).await;
             let first = first.map_err(|_| {
-                let why = "the object is still being read from its bucket: ask again";
-                Some(S3Error::new(Code::SlowDown, why))
+                let reason = "the object is still being read from its bucket: ask again";
+                Some(S3Error::new(Code::SlowDown, reason))
             })?;
             let first = first.map_err(|error| match error {
                 PieceError::Changed => None,

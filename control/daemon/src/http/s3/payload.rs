@@ -280,8 +280,8 @@ pub(super) async fn receive(
     }
     let sha256: [u8; 32] = hash.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes");
     if !is_chunked && proof.payload != UNSIGNED && hex::encode(sha256) != proof.payload.to_ascii_lowercase() {
-        let why = "the SHA-256 of the body does not match x-amz-content-sha256";
-        return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, why));
+        let reason = "the SHA-256 of the body does not match x-amz-content-sha256";
+        return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, reason));
     }
     let trailers = chunks.map(|chunks| chunks.trailers).unwrap_or_default();
     let mut checksum = None;

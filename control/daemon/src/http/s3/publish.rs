@@ -60,7 +60,7 @@ pub(super) struct Publisher(Mutex<HashMap<RefName, Arc<Name>>>);
 impl UploadTarget {
     /// Reads a key of the bucket `velo`. The tag shows where the name ends.
     pub(super) fn of(key: &str) -> Result<Self, S3Error> {
-        let wrong = |why: String| S3Error::new(Code::InvalidArgument, why);
+        let wrong = |reason: String| S3Error::new(Code::InvalidArgument, reason);
         let tag = key.find(':').ok_or_else(|| {
             wrong(format!(
                 "`{key}` has no tag: upload to NAME:TAG/PATH, such as models/llama-3:v2/config.json"
@@ -75,7 +75,7 @@ impl UploadTarget {
         let path = key.get(end + 1..).map(str::to_owned);
         if let Some(path) = &path {
             velo_object::tree::check_path(path.as_bytes())
-                .map_err(|why| wrong(format!("`{path}` is not a valid file name: {why}")))?;
+                .map_err(|reason| wrong(format!("`{path}` is not a valid file name: {reason}")))?;
         }
         Ok(Self { name, path })
     }
@@ -153,9 +153,9 @@ async fn commit(app: &App, own: &Name, name: &RefName, new: &[New]) -> Result<()
         let tree = match before {
             Some(id) if id.kind == ObjectKind::Tree => Some(table(app, id).await?),
             Some(_) => {
-                let why =
+                let reason =
                     format!("`{name}` refers to a single file: upload to another tag, or to `{name}` itself");
-                return Err(S3Error::new(Code::InvalidRequest, why));
+                return Err(S3Error::new(Code::InvalidRequest, reason));
             }
             None => None,
         };

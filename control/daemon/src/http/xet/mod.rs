@@ -176,7 +176,7 @@ async fn reconstruction(
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let token = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
     let pass = token.and_then(|token| passes(services).open::<Pass>(token));
-    let refused = |status, code, why: &str| Ok(ApiError::new(status, code, why).into_response());
+    let refused = |status, code, reason: &str| Ok(ApiError::new(status, code, reason).into_response());
     let Some(pass) = pass.filter(|pass| pass.until_ms > now_ms()) else {
         return refused(
             StatusCode::UNAUTHORIZED,
@@ -188,8 +188,8 @@ async fn reconstruction(
         return refused(StatusCode::BAD_REQUEST, "invalid", "this token names no repository");
     };
     let missing = || {
-        let why = format!("{} has no file with the hash {hash} at {}", repo.name, pass.commit);
-        Ok(ApiError::not_found(why).into_response())
+        let reason = format!("{} has no file with the hash {hash} at {}", repo.name, pass.commit);
+        Ok(ApiError::not_found(reason).into_response())
     };
     let range = |size_bytes| match wanted(text(header::RANGE), size_bytes) {
         Wanted::Whole => Some(0..size_bytes),

@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use super::access::Item;
 use super::head::{Head, head};
 use super::{ACCESS_VALID, HubClient, HubError, HubFile, View};
-use crate::remote::{RemoteError, patiently, shown_in};
+use crate::remote::{RemoteError, patiently, redact_urls_in};
 
 /// Access checks that an import runs at once.
 const PARALLEL_CHECKS: usize = 8;
@@ -116,7 +116,7 @@ impl HubClient {
                     if refusals_left > 1 =>
                 {
                     refusals_left -= 1;
-                    shown_in(&why)
+                    redact_urls_in(&why)
                 }
                 Err(error) => return Err(error),
             };

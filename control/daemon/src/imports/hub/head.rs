@@ -64,8 +64,8 @@ async fn follow(hub: &Upstream, url: &str) -> Result<Response, RemoteError> {
             None => return Ok(response),
         }
     }
-    let why = format!("it is redirected more than {MAX_REDIRECTS} times");
-    Err(RemoteError::Failed { url: url.to_owned(), why })
+    let reason = format!("it is redirected more than {MAX_REDIRECTS} times");
+    Err(RemoteError::Failed { url: url.to_owned(), why: reason })
 }
 
 fn described(path: &str, headers: &HeaderMap) -> Option<HubFile> {

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
 use velo_object::NodeId;
-use velo_proto::hub::{HubAnswer, HubQuestion};
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::hub::{HubRequest, HubResponse};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::readers::{Key, in_order};
 
 use super::{Repo, Upstream};
@@ -92,8 +92,10 @@ impl Known {
         let this = Arc::clone(self);
         tokio::spawn(async move {
             for node in this.witnesses(&key) {
-                let _ =
-                    this.peers.ask(node, &Ask::Hub(HubQuestion::Keep(key, value.clone())), ASK_TIMEOUT).await;
+                let _ = this
+                    .peers
+                    .ask(node, &PeerRequest::Hub(HubRequest::Keep(key, value.clone())), ASK_TIMEOUT)
+                    .await;
             }
         });
     }
@@ -109,8 +111,8 @@ impl Known {
             return Some(value);
         }
         for node in self.witnesses(key) {
-            let answer = self.peers.ask(node, &Ask::Hub(HubQuestion::Known(*key)), ASK_TIMEOUT).await;
-            if let Ok(Reply::Hub(HubAnswer::Known(Some(value)))) = answer {
+            let answer = self.peers.ask(node, &PeerRequest::Hub(HubRequest::Known(*key)), ASK_TIMEOUT).await;
+            if let Ok(PeerResponse::Hub(HubResponse::Known(Some(value)))) = answer {
                 self.keep(key, value.clone()).await;
                 return Some(value);
             }
@@ -119,17 +121,17 @@ impl Known {
     }
 
     /// Answers a member.
-    pub(crate) async fn answer(&self, question: HubQuestion) -> HubAnswer {
+    pub(crate) async fn answer(&self, question: HubRequest) -> HubResponse {
         match question {
-            HubQuestion::Known(key) => {
+            HubRequest::Known(key) => {
                 let value = self.own(&key).await;
-                HubAnswer::Known(value.filter(|value| value.len() <= MOST_SENT))
+                HubResponse::Known(value.filter(|value| value.len() <= MOST_SENT))
             }
-            HubQuestion::Keep(key, value) => {
+            HubRequest::Keep(key, value) => {
                 self.keep(&key, value).await;
-                HubAnswer::Noted
+                HubResponse::Noted
             }
-            _ => HubAnswer::Noted,
+            _ => HubResponse::Noted,
         }
     }
 }

@@ -125,7 +125,7 @@ impl HubClient {
     /// The listing of the whole commit, if it is in memory or costs only one page.
     pub(super) async fn small_tree(&self, view: View<'_>) -> Option<Arc<HubTree>> {
         let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
-        let _turn = self.requests.turn(&format!("small tree {name}")).await;
+        let _turn = self.requests.lock(&format!("small tree {name}")).await;
         if let Some(tree) = self.cached_tree(view, "") {
             return Some(tree);
         }
@@ -150,7 +150,7 @@ impl HubClient {
     pub(crate) async fn tree(&self, view: View<'_>, folder: &str) -> Result<Arc<HubTree>, HubError> {
         let View { hub, repo, commit } = view;
         let open = self.is_open(view).await?;
-        let _turn = self.requests.turn(&format!("tree {}", view.cache_key(folder))).await;
+        let _turn = self.requests.lock(&format!("tree {}", view.cache_key(folder))).await;
         if let Some(tree) = self.cached_tree(view, "").or_else(|| self.cached_tree(view, folder)) {
             return Ok(tree);
         }
@@ -175,12 +175,12 @@ impl HubClient {
     ) -> Result<Arc<HubTree>, HubError> {
         let View { hub, repo, commit } = view;
         if entries.iter().any(HubFile::is_masked) {
-            let why = "the repository is gated: accept its terms on the hub, then run `hf auth login` or set HF_TOKEN";
+            let reason = "the repository is gated: accept its terms on the hub, then run `hf auth login` or set HF_TOKEN";
             let url = format!("{}/{}", hub.endpoint, repo.folder());
-            return Err(RemoteError::Denied { url, why: why.to_owned() }.into());
+            return Err(RemoteError::Denied { url, why: reason.to_owned() }.into());
         }
         let text = serde_json::to_vec(&entries).unwrap_or_default();
-        let tree = Arc::new(HubTree::read(entries).map_err(|why| hub.strange(repo, why))?);
+        let tree = Arc::new(HubTree::read(entries).map_err(|reason| hub.strange(repo, reason))?);
         self.known.put(key(hub, repo, &record(commit, folder)), text).await;
         self.known.grant(view, Item::Tree(folder), ()).await;
         self.trees.insert(view.cache_key(folder), Arc::clone(&tree));

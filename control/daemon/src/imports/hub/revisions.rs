@@ -172,7 +172,7 @@ impl HubClient {
     /// The hub hides the repository from the caller.
     pub(crate) async fn is_open(&self, view: View<'_>) -> Result<bool, HubError> {
         let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
-        let _turn = self.requests.turn(&format!("open {name}")).await;
+        let _turn = self.requests.lock(&format!("open {name}")).await;
         if let Some(open) = self.open.get(name, ACCESS_VALID) {
             return Ok(open);
         }

@@ -6,8 +6,8 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use velo_object::NodeId;
-use velo_proto::hub::{Budget, HubAnswer, HubQuestion};
-use velo_proto::messages::{Ask, Reply};
+use velo_proto::hub::{Budget, HubRequest, HubResponse};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::readers::{Key, in_order};
 
 use crate::cluster::Cluster;
@@ -28,7 +28,7 @@ impl HubTurns {
     }
 
     /// Answers for the accounts of this node.
-    pub(crate) fn answer(&self, question: HubQuestion) -> HubAnswer {
+    pub(crate) fn answer(&self, question: HubRequest) -> HubResponse {
         lock(&self.budget).answer(Instant::now(), question)
     }
 
@@ -40,16 +40,16 @@ impl HubTurns {
 }
 
 impl Turns for HubTurns {
-    fn ask(&self, question: HubQuestion) -> BoxFuture<'_, HubAnswer> {
+    fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse> {
         async move {
             let account = match &question {
-                HubQuestion::Turn { account, .. } | HubQuestion::Heard { account, .. } => account,
-                HubQuestion::Known(key) | HubQuestion::Keep(key, _) => key,
+                HubRequest::Turn { account, .. } | HubRequest::Heard { account, .. } => account,
+                HubRequest::Known(key) | HubRequest::Keep(key, _) => key,
             };
             let keeper = self.keeper(account);
             if keeper != self.cluster.node {
-                let ask = Ask::Hub(question.clone());
-                if let Ok(Reply::Hub(answer)) = self.peers.ask(keeper, &ask, ASK_TIMEOUT).await {
+                let ask = PeerRequest::Hub(question.clone());
+                if let Ok(PeerResponse::Hub(answer)) = self.peers.ask(keeper, &ask, ASK_TIMEOUT).await {
                     return answer;
                 }
             }

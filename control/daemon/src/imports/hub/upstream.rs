@@ -11,7 +11,7 @@ use velo_proto::questions::{SourceFile, Version};
 use super::repo::{encoded, has_dot_part};
 use super::{HubError, Repo, endpoint};
 use crate::lock;
-use crate::remote::{HttpFile, RemoteError, client, patiently, request_failed, shown};
+use crate::remote::{HttpFile, RemoteError, client, patiently, redact_url, request_failed};
 
 /// The hub, unless somebody says otherwise.
 pub(crate) const HUB: &str = "https://huggingface.co";
@@ -133,7 +133,7 @@ pub(crate) struct Upstream {
 
 impl std::fmt::Debug for Upstream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Upstream({})", shown(&self.endpoint))
+        write!(f, "Upstream({})", redact_url(&self.endpoint))
     }
 }
 
@@ -293,9 +293,9 @@ impl Upstream {
     }
 
     /// An error for a listing that makes no sense.
-    pub(super) fn strange(&self, repo: &Repo, why: String) -> HubError {
+    pub(super) fn strange(&self, repo: &Repo, reason: String) -> HubError {
         let url = format!("{}/{}", self.endpoint, repo.folder());
-        failed(&url, format!("its list of files cannot be used: {why}")).into()
+        failed(&url, format!("its list of files cannot be used: {reason}")).into()
     }
 
     /// Where a file is read, and which version it is.
@@ -314,8 +314,8 @@ fn too_long(url: &str) -> RemoteError {
     failed(url, "the answer is too long".to_owned())
 }
 
-fn failed(url: &str, why: String) -> RemoteError {
-    RemoteError::Failed { url: url.to_owned(), why }
+fn failed(url: &str, reason: String) -> RemoteError {
+    RemoteError::Failed { url: url.to_owned(), why: reason }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use velo_proto::questions::{RepositoryAnswer, RepositoryQuestion};
+use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
 use super::*;
 use crate::repositories::Transaction;
@@ -59,9 +59,9 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
 async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
-    let ask = |from| one.repositories.answer_repository(from, RepositoryQuestion::HandOver(name()));
+    let ask = |from| one.repositories.answer_repository(from, RepositoryRequest::HandOver(name()));
     let last = one.repositories.repository_head(&name()).expect("there").id;
-    assert!(matches!(ask(other.node).await, RepositoryAnswer::Last(id) if id == last));
+    assert!(matches!(ask(other.node).await, RepositoryResponse::Last(id) if id == last));
     commit(&pair.origin, "past the hook");
     let refused = one
         .repositories
@@ -69,9 +69,9 @@ async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
         .await
         .expect_err("it would be lost");
     assert!(matches!(refused, RepositoryError::Moving(_)), "{refused}");
-    assert!(matches!(ask(one.node).await, RepositoryAnswer::Refused(_)), "one takes over at a time");
+    assert!(matches!(ask(one.node).await, RepositoryResponse::Refused(_)), "one takes over at a time");
     // Who asks again gets all that has come since.
-    assert!(matches!(ask(other.node).await, RepositoryAnswer::Last(id) if id != last));
+    assert!(matches!(ask(other.node).await, RepositoryResponse::Last(id) if id != last));
 }
 
 #[tokio::test]

@@ -15,11 +15,11 @@ use velo_config::Paths;
 use velo_git::Acknowledgement;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::membership::MemberRecord;
-use velo_proto::messages::{self, Ask, Named, News, Reply};
+use velo_proto::messages::{self, Named, News, PeerRequest, PeerResponse};
 use velo_proto::refs::{Change, Refs, Step};
 use velo_proto::replication::{Policies, Wanted};
 use velo_proto::signed::Signer;
-use velo_proto::warming::{WarmContent, WarmEnd, WarmQuestion, WarmState};
+use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_socket::{Member, Priority};
 
 use self::fakes::{Deliveries, Drawer, OneContent, OneHolder, OwnNames, Same, Trouble, WHOLE};
@@ -56,16 +56,16 @@ struct Ground {
     policies: Option<Policies>,
     peer: NodeId,
     /// What the other member was asked.
-    asked: Arc<Mutex<Vec<Ask>>>,
+    asked: Arc<Mutex<Vec<PeerRequest>>>,
 }
 
 impl Ground {
     /// The other member answers this.
-    async fn new(answer: impl Fn(&Ask) -> Reply + Send + 'static) -> Self {
+    async fn new(answer: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
         Self::with(&signer(), answer).await
     }
 
-    async fn with(peer: &Signer, answer: impl Fn(&Ask) -> Reply + Send + 'static) -> Self {
+    async fn with(peer: &Signer, answer: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
         let (dir, net) = (tempfile::tempdir().expect("a directory"), Arc::new(Net::default()));
         let node = authority::init(dir.path(), "test").expect("a cluster").node;
         let (velod, peer, asked) = (Fake::new(node, &net), peer.public(), Arc::new(Mutex::new(Vec::new())));
@@ -73,7 +73,7 @@ impl Ground {
         let heard = Arc::clone(&asked);
         tokio::spawn(async move {
             while let Some(call) = calls.recv().await {
-                let ask: Ask = messages::decode(&call.payload).expect("a question");
+                let ask: PeerRequest = messages::decode(&call.payload).expect("a question");
                 let reply = messages::encode(&answer(&ask));
                 lock(&heard).push(ask);
                 call.answer(Ok(reply)).await;
@@ -121,7 +121,7 @@ impl Ground {
         Deliveries { velod: self.velod.clone(), contents: contents.to_vec() }
     }
 
-    fn was_asked(&self, what: impl Fn(&Ask) -> bool) -> bool {
+    fn was_asked(&self, what: impl Fn(&PeerRequest) -> bool) -> bool {
         lock(&self.asked).iter().any(what)
     }
 }
@@ -131,28 +131,31 @@ fn blob(content: &[u8]) -> ObjectId {
 }
 
 /// A member that has everything that it is asked for, and knows nobody else.
-fn has_all(ask: &Ask) -> Reply {
+fn has_all(ask: &PeerRequest) -> PeerResponse {
     match ask {
-        Ask::Have { ids, .. } => Reply::Have(vec![Some(WHOLE); ids.len()]),
-        Ask::Find { .. } | Ask::FindPrefix(_) => Reply::Named(Named::default()),
-        _ => Reply::Done,
+        PeerRequest::Have { ids, .. } => PeerResponse::Have(vec![Some(WHOLE); ids.len()]),
+        PeerRequest::Find { .. } | PeerRequest::FindPrefix(_) => PeerResponse::Named(Named::default()),
+        _ => PeerResponse::Done,
     }
 }
 
 #[tokio::test]
 async fn a_member_is_asked_and_told_apart_from_one_that_does_not_answer() {
     let ground = Ground::new(|ask| match ask {
-        Ask::Clock => Reply::Clock(7),
+        PeerRequest::Clock => PeerResponse::Clock(7),
         ask => has_all(ask),
     })
     .await;
     let peers = ground.cluster.peers();
-    assert!(matches!(peers.ask(ground.peer, &Ask::Clock, ASK_TIMEOUT).await, Ok(Reply::Clock(7))));
+    assert!(matches!(
+        peers.ask(ground.peer, &PeerRequest::Clock, ASK_TIMEOUT).await,
+        Ok(PeerResponse::Clock(7))
+    ));
     let nobody = signer().public();
-    let silent = peers.ask(nobody, &Ask::Clock, ASK_TIMEOUT).await;
+    let silent = peers.ask(nobody, &PeerRequest::Clock, ASK_TIMEOUT).await;
     assert!(matches!(silent, Err(PeerError::Unreachable(node, _)) if node == nobody), "{silent:?}");
     peers.expires_ms.store(1, Ordering::Relaxed);
-    let expired = peers.ask(ground.peer, &Ask::Clock, ASK_TIMEOUT).await;
+    let expired = peers.ask(ground.peer, &PeerRequest::Clock, ASK_TIMEOUT).await;
     assert!(matches!(expired, Err(PeerError::Expired(_))), "{expired:?}");
 }
 
@@ -173,8 +176,8 @@ async fn admission_gives_tokens_and_tells_of_revocations() {
     let ground = Ground::new(has_all).await;
     let admission = ground.admission();
     assert!(admission.make_token(1, Duration::from_secs(60)).is_ok());
-    let why = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
-    assert!(why.contains("at most a year"), "{why}");
+    let reason = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
+    assert!(reason.contains("at most a year"), "{reason}");
     let out = signer().public();
     let revoking = admission.revoke(out).await.expect("revoked");
     assert_eq!(revoking.told, [ground.peer]);
@@ -192,7 +195,9 @@ async fn a_name_that_is_set_is_kept_told_and_announced_to_other_services() {
         |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
     let held = names.change_ref(change("models/a:1")).await.expect("set");
     assert_eq!(held.current.id(), Some(blob(b"x")));
-    assert!(ground.was_asked(|ask| matches!(ask, Ask::Push(news) if matches!(news[..], [News::Ref(_)]))));
+    assert!(
+        ground.was_asked(|ask| matches!(ask, PeerRequest::Push(news) if matches!(news[..], [News::Ref(_)])))
+    );
     assert!(names.change_ref(change("models/a:1")).await.is_err(), "it exists now");
 
     // A name of another member wakes whoever follows names.
@@ -219,7 +224,7 @@ async fn the_directory_finds_who_has_something() {
 async fn a_short_id_is_resolved_by_who_knows_it() {
     let (known, other) = (blob(b"x"), blob(b"y"));
     let ground = Ground::new(move |ask| match ask {
-        Ask::Resolve(_) => Reply::Ids(vec![(known.blob, Some(known)), (other.blob, None)]),
+        PeerRequest::Resolve(_) => PeerResponse::Ids(vec![(known.blob, Some(known)), (other.blob, None)]),
         ask => has_all(ask),
     })
     .await;
@@ -241,7 +246,7 @@ async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
 #[tokio::test]
 async fn an_import_brings_a_file_by_its_url() {
     // Nobody else reads it, so that this node does.
-    let ground = Ground::new(|_| Reply::Later(0)).await;
+    let ground = Ground::new(|_| PeerResponse::Later(0)).await;
     let url = mock::serve(|asked| mock::file(&asked, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
     let (places, jobs) = (Places::default(), ground.deliveries(&[]));
@@ -259,14 +264,14 @@ async fn warming_brings_content_and_asks_the_other_member() {
     // The other member says that it has begun.
     let peer = signer();
     let ground = Ground::with(&peer, |ask| match ask {
-        Ask::Warm(_) => Reply::Warm(Some(WarmState {
+        PeerRequest::Warm(_) => PeerResponse::Warm(Some(WarmState {
             number: 7,
             done_bytes: 0,
             total_bytes: 7,
             waiting: None,
             ended: None,
         })),
-        _ => Reply::Later(0),
+        _ => PeerResponse::Later(0),
     })
     .await;
     let own = ground.cluster.own_record().expect("it is published");
@@ -278,14 +283,14 @@ async fn warming_brings_content_and_asks_the_other_member() {
     let warming = Warming::new(ground.cluster(), ground.holder(), jobs, elsewhere);
     let content = WarmContent::Url { url: "http://origin/file".to_owned(), hub: None, token: None };
     for (content, id) in [(WarmContent::Id(here), here), (content.clone(), blob(b"from a URL"))] {
-        let state = warming.answer(WarmQuestion::Begin(content)).await.expect("it begins");
+        let state = warming.answer(WarmingRequest::Begin(content)).await.expect("it begins");
         assert_eq!(state.expect("a state").ended, Some(WarmEnd::Complete { id, left_out: 0 }));
     }
     assert!(lock(&ground.velod.state).blobs.contains_key(&here.blob));
 
     let warm = warming.warm("file".to_owned(), content.clone(), "all").await.expect("a node is up");
     assert!(warm.nodes().iter().any(|chosen| chosen.node == ground.cluster.node));
-    assert!(ground.was_asked(|ask| matches!(ask, Ask::Warm(WarmQuestion::Begin(_)))));
+    assert!(ground.was_asked(|ask| matches!(ask, PeerRequest::Warm(WarmingRequest::Begin(_)))));
     let refused = warming.warm("file".to_owned(), content, "9").await.expect_err("there are not so many");
     assert!(refused.to_string().contains("9 nodes were requested"), "{refused}");
 }
@@ -302,7 +307,7 @@ async fn a_policy_keeps_what_is_here() {
     lock(&ground.velod.state).store(b"x");
     let wanted = Wanted::new(1, Default::default()).expect("good");
     replication.set_policy(root, Some(wanted)).await.expect("set");
-    assert!(ground.was_asked(|ask| matches!(ask, Ask::Push(_))));
+    assert!(ground.was_asked(|ask| matches!(ask, PeerRequest::Push(_))));
     tokio::spawn(Arc::clone(&replication).replication_loop());
     until("it is kept", || lock(&ground.velod.state).kept.contains(&root)).await;
     assert_eq!(replication.replication_status(None).await.len(), 1);
@@ -321,7 +326,7 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
     let signed = (name.signed.clone(), policy.signed.clone());
     theirs.merge(policy);
     let mut ground = Ground::with(&peer, move |ask| match ask {
-        Ask::Sync(knowledge) => Reply::Sync {
+        PeerRequest::Sync(knowledge) => PeerResponse::Sync {
             news: Vec::new(),
             want_members: true,
             revoked_serial: knowledge.revoked_serial,
@@ -330,8 +335,10 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
             refs: [1; 32],
             policies: [1; 32],
         },
-        Ask::Names { .. } => Reply::Names { records: vec![name.signed.clone()], want: Vec::new() },
-        Ask::Policies(known) => Reply::Policies {
+        PeerRequest::Names { .. } => {
+            PeerResponse::Names { records: vec![name.signed.clone()], want: Vec::new() }
+        }
+        PeerRequest::Policies(known) => PeerResponse::Policies {
             policies: theirs.differing(known, 10, now_ms()),
             digests: theirs.digests(now_ms()),
         },
@@ -344,7 +351,7 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
     let (shared, kept) = (Shared::new(refs, names.clone()), Shared::new(known, policies.clone()));
     let sync = AntiEntropy::new(ground.cluster(), shared, kept);
     sync.sync_with(ground.peer).await.expect("they compare");
-    let key_and_member = |ask: &Ask| matches!(ask, Ask::Push(news) if matches!(news[..], [News::GossipKey(_), News::Member(_)]));
+    let key_and_member = |ask: &PeerRequest| matches!(ask, PeerRequest::Push(news) if matches!(news[..], [News::GossipKey(_), News::Member(_)]));
     assert!(ground.was_asked(key_and_member));
     assert_eq!((lock(&names.0).clone(), lock(&policies.0).clone()), (vec![signed.0], vec![signed.1]));
 }
@@ -385,7 +392,7 @@ async fn the_live_view_shows_members_and_problems() {
 async fn a_trial_is_made_here_and_asked_for_elsewhere() {
     let made = BlobId::of(b"made there");
     let ground = Ground::new(move |ask| match ask {
-        Ask::TestContent { .. } => Reply::TestContent(vec![made]),
+        PeerRequest::TestContent { .. } => PeerResponse::TestContent(vec![made]),
         ask => has_all(ask),
     })
     .await;

@@ -23,7 +23,7 @@ use self::upload::{Target, Uploads};
 use crate::bounded::Bounded;
 use crate::lock;
 use crate::remote::{
-    self, Bucket, Expected, HttpFile, Limit, Places, Remote, RemoteError, STALLED, patiently, shown,
+    self, Bucket, Expected, HttpFile, Limit, Places, Remote, RemoteError, STALLED, patiently, redact_url,
 };
 use crate::velod::{Velod, VelodError};
 
@@ -48,7 +48,7 @@ pub enum OriginError {
     Remote(#[from] RemoteError),
     /// It can only be read.
     #[error(
-        "the origin {} is read over HTTP, and nothing can be stored there: set `origin.url` to s3://… or file:///…", shown(.0)
+        "the origin {} is read over HTTP, and nothing can be stored there: set `origin.url` to s3://… or file:///…", redact_url(.0)
     )]
     ReadOnly(String),
     /// velod failed.
@@ -197,7 +197,7 @@ impl Origin {
             Backend::Objects { store, prefix, bucket, in_parts }
         };
         Ok(Self {
-            url: shown(&url),
+            url: redact_url(&url),
             base: url,
             place,
             limit: Arc::clone(&places.limit),

@@ -105,7 +105,7 @@ impl Upload {
         let (bucket, velod, path) = (Arc::clone(bucket), velod.clone(), target.path.clone());
         let upload = Self { bucket, velod, path, id, is_complete: false };
         let place = format!("{}\n{}", target.base, target.path).into_bytes();
-        upload.velod.book_put(TABLE, upload.id.as_bytes(), Some(place)).await?;
+        upload.velod.metadata_put(TABLE, upload.id.as_bytes(), Some(place)).await?;
         Ok(upload)
     }
 
@@ -113,7 +113,7 @@ impl Upload {
     async fn end(mut self) -> Result<(), VelodError> {
         self.is_complete = true;
         // Should this fail, the next start asks to abort an upload that is no more.
-        self.velod.book_put(TABLE, self.id.as_bytes(), None).await
+        self.velod.metadata_put(TABLE, self.id.as_bytes(), None).await
     }
 }
 
@@ -133,7 +133,7 @@ impl Drop for Upload {
 async fn abort(bucket: &AmazonS3, velod: &Velod, path: &Path, id: &str) {
     match bucket.abort_multipart(path, &id.to_owned()).await {
         Ok(()) | Err(object_store::Error::NotFound { .. }) => {
-            let _ = velod.book_put(TABLE, id.as_bytes(), None).await;
+            let _ = velod.metadata_put(TABLE, id.as_bytes(), None).await;
         }
         Err(error) => tracing::warn!(%path, %error, "an upload to the origin could not be aborted"),
     }
@@ -142,7 +142,7 @@ async fn abort(bucket: &AmazonS3, velod: &Velod, path: &Path, id: &str) {
 impl Uploads {
     /// Aborts what an earlier run has left at this origin.
     pub(super) async fn abort_left(&self, velod: &Velod, base: &str, bucket: &AmazonS3) {
-        for (id, place) in velod.book_scan(TABLE).await.unwrap_or_default() {
+        for (id, place) in velod.metadata_scan(TABLE).await.unwrap_or_default() {
             let (id, place) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&place));
             let path = place.split_once('\n').filter(|(own, _)| *own == base).map(|(_, path)| path);
             let path = path.and_then(|path| Path::parse(path).ok());

@@ -142,18 +142,18 @@ fn ingests_only_what_it_should_be() {
 fn the_book_compares_and_sets() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
-    assert_eq!(client.book_get("refs", b"a").expect("read"), None);
-    client.book_put("refs", b"a", Some(b"1".to_vec()), Some(None)).expect("created");
-    let conflict = client.book_put("refs", b"a", Some(b"2".to_vec()), Some(None));
+    assert_eq!(client.metadata_get("refs", b"a").expect("read"), None);
+    client.metadata_put("refs", b"a", Some(b"1".to_vec()), Some(None)).expect("created");
+    let conflict = client.metadata_put("refs", b"a", Some(b"2".to_vec()), Some(None));
     assert_eq!(code(conflict), ErrorCode::Conflict);
-    client.book_put("refs", b"a", Some(b"2".to_vec()), Some(Some(b"1".to_vec()))).expect("changed");
-    client.book_put("refs", b"b", Some(b"3".to_vec()), None).expect("written");
-    let all = client.book_scan("refs", None, 10).expect("a scan");
+    client.metadata_put("refs", b"a", Some(b"2".to_vec()), Some(Some(b"1".to_vec()))).expect("changed");
+    client.metadata_put("refs", b"b", Some(b"3".to_vec()), None).expect("written");
+    let all = client.metadata_scan("refs", None, 10).expect("a scan");
     assert_eq!(all, [(b"a".to_vec(), b"2".to_vec()), (b"b".to_vec(), b"3".to_vec())]);
-    assert_eq!(client.book_scan("refs", Some(b"a".to_vec()), 10).expect("a scan"), all[1..]);
-    assert!(client.book_scan("policies", None, 10).expect("a scan").is_empty());
-    client.book_put("refs", b"a", None, None).expect("deleted");
-    assert_eq!(client.book_get("refs", b"a").expect("read"), None);
+    assert_eq!(client.metadata_scan("refs", Some(b"a".to_vec()), 10).expect("a scan"), all[1..]);
+    assert!(client.metadata_scan("policies", None, 10).expect("a scan").is_empty());
+    client.metadata_put("refs", b"a", None, None).expect("deleted");
+    assert_eq!(client.metadata_get("refs", b"a").expect("read"), None);
 }
 
 #[test]

@@ -160,12 +160,12 @@ impl Path {
         (&mut self.supplier, counter)
     }
 
-    /// Ends everything, tells the owner, and begins to tell the peer, where `why` says what.
+    /// Ends everything, tells the owner, and begins to tell the peer, where `reason` says what.
     pub(super) fn close(
         &mut self,
         now: u64,
         error: PathError,
-        why: Option<CloseReason>,
+        reason: Option<CloseReason>,
         shared: &mut Shared,
     ) {
         if self.closing.is_some() {
@@ -187,8 +187,8 @@ impl Path {
         supplier.release_all(&mut counter);
         let closed = Completion::PathClosed { path: self.id, peer: self.peer, error };
         shared.events.push_back(Event::Completion(closed));
-        self.closing = Some(match why {
-            Some(why) => Closing { why, told: 0, next_ns: now },
+        self.closing = Some(match reason {
+            Some(reason) => Closing { why: reason, told: 0, next_ns: now },
             None => Closing { why: CloseReason::Done, told: limits::CLOSE_TELLS, next_ns: now },
         });
     }
@@ -288,9 +288,9 @@ impl Path {
                 let (supplier, mut counter) = self.supplying(shared);
                 supplier.end(*slot, *read, &mut counter);
             }
-            Message::Refuse { slot, read, why } => {
+            Message::Refuse { slot, read, why: reason } => {
                 let (reader, mut desk) = self.reading(shared);
-                reader.refused(now, *slot, *read, *why, &mut desk);
+                reader.refused(now, *slot, *read, *reason, &mut desk);
             }
             Message::Ready { slot, read } => self.reader.ready(*slot, *read),
             Message::Close { .. } => self.close(now, PathError::Peer, None, shared),
@@ -389,11 +389,11 @@ impl Path {
             if closing.told >= limits::CLOSE_TELLS || closing.next_ns > now {
                 return None;
             }
-            let why = closing.why;
+            let reason = closing.why;
             closing.told += 1;
             closing.next_ns = now + (2 * self.reader.rtt.smoothed()).max(limits::PROBE_FIRST_NS / 4);
             departure.len = self.sealer.control(space, |body| {
-                put(body, &Message::Close { why });
+                put(body, &Message::Close { why: reason });
             })?;
             return Some((self.sent(departure, shared), None));
         }
@@ -543,9 +543,9 @@ fn fill(
 ) {
     let fits = |body: &Body<'_>| body.room() >= MESSAGE_MAX_BYTES;
     while fits(body)
-        && let Some((slot, read, why)) = supplier.next_refuse()
+        && let Some((slot, read, reason)) = supplier.next_refuse()
     {
-        put(body, &Message::Refuse { slot, read, why });
+        put(body, &Message::Refuse { slot, read, why: reason });
     }
     while fits(body)
         && let Some((slot, read)) = supplier.next_ready()

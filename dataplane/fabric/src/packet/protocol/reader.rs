@@ -254,14 +254,14 @@ impl Reader {
     }
 
     /// The supplier gives nothing.
-    pub(super) fn refused(&mut self, now: u64, slot: u16, read: u32, why: Refusal, desk: &mut Desk<'_>) {
+    pub(super) fn refused(&mut self, now: u64, slot: u16, read: u32, reason: Refusal, desk: &mut Desk<'_>) {
         let slot = usize::from(slot);
         let asked = self.slots[slot].as_ref().is_some_and(|reading| reading.is_asked());
         if !asked || self.numbers[slot] != read {
             return;
         }
         self.progress_ns = now;
-        self.finish(slot, Err(why.into()), desk);
+        self.finish(slot, Err(reason.into()), desk);
     }
 
     /// The supplier has the bytes of a read, and waits to be granted something of it.

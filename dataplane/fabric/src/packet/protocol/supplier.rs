@@ -364,7 +364,7 @@ impl Supplier {
         self.refuse &= !(1 << index);
         let slot = &self.slots[index];
         match slot.state {
-            State::Refused(why) => Some((index as u16, slot.read, why)),
+            State::Refused(reason) => Some((index as u16, slot.read, reason)),
             _ => None,
         }
     }

@@ -110,8 +110,9 @@ impl Device {
         let queue = Arc::new(Queue::new(self.clone(), handle));
         let (send, dying) = channel::<Dying>();
         let (tell, destroyed) = channel();
-        let fault =
-            |why: io::Error| RdmaError::device(self.port(), stage, -why.raw_os_error().unwrap_or(libc::EIO));
+        let fault = |reason: io::Error| {
+            RdmaError::device(self.port(), stage, -reason.raw_os_error().unwrap_or(libc::EIO))
+        };
         let flags = eventfd_flags();
         let wake = Arc::new(rustix::event::eventfd(0, flags).map_err(|error| fault(error.into()))?);
         let wakes = wake.clone();
@@ -287,9 +288,9 @@ impl Completions {
         self.fail_device(failed);
     }
 
-    fn fail_device(&mut self, why: &str) {
+    fn fail_device(&mut self, reason: &str) {
         if !std::mem::replace(&mut self.device_failed, true) {
-            let error = io::Error::other(format!("the RDMA device {}: {why}", self.name));
+            let error = io::Error::other(format!("the RDMA device {}: {reason}", self.name));
             self.late.push_back(Late::DeviceFailed(error));
         }
     }

@@ -51,7 +51,7 @@ pub enum RdmaError {
 impl RdmaError {
     /// A step failed with this negative error number.
     pub(super) fn device(port: &DevicePort, stage: &'static str, error: c_int) -> Self {
-        let why = io::Error::from_raw_os_error(error.saturating_neg());
-        Self::Device { device: port.device.clone(), port: port.number, stage, why }
+        let reason = io::Error::from_raw_os_error(error.saturating_neg());
+        Self::Device { device: port.device.clone(), port: port.number, stage, why: reason }
     }
 }

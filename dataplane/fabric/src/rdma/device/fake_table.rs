@@ -164,8 +164,8 @@ unsafe extern "C" fn register(
     let registration = (address as usize, len, purpose);
     // SAFETY: an open fake, and room for the error.
     unsafe {
-        if let Err(why) = fake(device).register(registration) {
-            *error = why;
+        if let Err(reason) = fake(device).register(registration) {
+            *error = reason;
             return ptr::null_mut();
         }
         Arc::increment_strong_count(device.cast::<Fake>());

@@ -67,35 +67,35 @@ pub(super) fn interface_mtu(interface: &str) -> io::Result<u32> {
 
 /// Whether the device is there and may be used. Removes a socket that a dead process left where this one makes its own.
 pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
-    let lacks = |path: PathBuf, why, advice| {
-        Err(DpdkError::Prerequisite { device: device.to_string(), path, why, advice })
+    let lacks = |path: PathBuf, reason, advice| {
+        Err(DpdkError::Prerequisite { device: device.to_string(), path, why: reason, advice })
     };
     if let Some(interface) = device.interface()
-        && let Err(why) = interface_mtu(interface)
+        && let Err(reason) = interface_mtu(interface)
     {
-        return lacks(interface.into(), why, "name an interface that `ip link` shows");
+        return lacks(interface.into(), reason, "name an interface that `ip link` shows");
     }
     if let Some(socket) = device.makes_socket()
-        && let Err(why) = remove_stale(socket)
+        && let Err(reason) = remove_stale(socket)
     {
-        return lacks(socket.clone(), why, "name an unused socket in a directory that velod can write to");
+        return lacks(socket.clone(), reason, "name an unused socket in a directory that velod can write to");
     }
     match device {
         Device::Tap { .. } => {
             let path = PathBuf::from("/dev/net/tun");
             match OpenOptions::new().read(true).write(true).open(&path) {
                 Ok(_) => Ok(()),
-                Err(why) => lacks(path, why, "load the module tun, and let velod's user open it"),
+                Err(reason) => lacks(path, reason, "load the module tun, and let velod's user open it"),
             }
         }
         Device::VirtioUser { socket } => match UnixStream::connect(socket) {
             Ok(_) => Ok(()),
-            Err(why) => lacks(socket.clone(), why, "start the vhost end of it first"),
+            Err(reason) => lacks(socket.clone(), reason, "start the vhost end of it first"),
         },
         // Not connected to: the server would take it for its client.
         Device::Memif { role: Role::Client, socket, .. } => match fs::metadata(socket) {
             Ok(_) => Ok(()),
-            Err(why) => lacks(socket.clone(), why, "start the server's end of it first"),
+            Err(reason) => lacks(socket.clone(), reason, "start the server's end of it first"),
         },
         _ => Ok(()),
     }

@@ -50,10 +50,10 @@ impl Sharing {
                 free.map(|()| Self::Exclusive { port: None })
             }
         };
-        found.map_err(|(path, why, advice)| DpdkError::Prerequisite {
+        found.map_err(|(path, reason, advice)| DpdkError::Prerequisite {
             device: device.to_string(),
             path,
-            why,
+            why: reason,
             advice,
         })
     }
@@ -83,23 +83,25 @@ fn is_free(name: &str, may_lack: bool) -> Result<(), Lack> {
     match Netlink::open().and_then(|mut netlink| HostInterface::read(&mut netlink, name)) {
         Ok(interface) if interface.is_used() => {
             let uses = interface.uses.join(", ");
-            let why = format!("DPDK would take its traffic, and the host would lose its network ({uses})");
+            let reason = format!("DPDK would take its traffic, and the host would lose its network ({uses})");
             let advice = "use the fabric `xdp`, which leaves other traffic to the kernel, or write `exclusive:` before the device's name";
-            Err((name.into(), io::Error::other(why), advice))
+            Err((name.into(), io::Error::other(reason), advice))
         }
         Ok(_) => Ok(()),
         // The second is for names that are too long for an interface.
-        Err(why) if may_lack && matches!(why.raw_os_error(), Some(libc::ENODEV | libc::ERANGE)) => Ok(()),
-        Err(why) => {
-            let advice = unread(&why, "name an interface that `ip link` shows");
-            Err((name.into(), why, advice))
+        Err(reason) if may_lack && matches!(reason.raw_os_error(), Some(libc::ENODEV | libc::ERANGE)) => {
+            Ok(())
+        }
+        Err(reason) => {
+            let advice = unread(&reason, "name an interface that `ip link` shows");
+            Err((name.into(), reason, advice))
         }
     }
 }
 
 /// What to do where the kernel did not tell of an interface.
-fn unread(why: &io::Error, otherwise: &'static str) -> &'static str {
-    match why.raw_os_error() {
+fn unread(reason: &io::Error, otherwise: &'static str) -> &'static str {
+    match reason.raw_os_error() {
         Some(libc::EAFNOSUPPORT) => {
             "let velod use rtnetlink: the drop-in velod-dpdk.conf allows it in systemd"
         }
@@ -110,8 +112,8 @@ fn unread(why: &io::Error, otherwise: &'static str) -> &'static str {
 /// `devices` is the kernel's folder of PCI devices.
 fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lack> {
     let path = devices.join(address);
-    if let Err(why) = fs::metadata(&path) {
-        return Err((path, why, "name a device that `lspci -D` shows"));
+    if let Err(reason) = fs::metadata(&path) {
+        return Err((path, reason, "name a device that `lspci -D` shows"));
     }
     let driver = fs::read_link(path.join("driver")).ok();
     let driver = driver.as_deref().and_then(Path::file_name).and_then(|name| name.to_str());
@@ -126,12 +128,12 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lac
     });
     let interfaces: Vec<_> = match interfaces {
         Ok(interfaces) => interfaces,
-        Err(why) => {
-            let advice = unread(&why, "check its interface with `ip link`");
-            return Err((path.join("net"), why, advice));
+        Err(reason) => {
+            let advice = unread(&reason, "check its interface with `ip link`");
+            return Err((path.join("net"), reason, advice));
         }
     };
-    decide(driver, exclusive, interfaces).map_err(|(why, advice)| (path, io::Error::other(why), advice))
+    decide(driver, exclusive, interfaces).map_err(|(reason, advice)| (path, io::Error::other(reason), advice))
 }
 
 /// The interfaces of a device, without those that stand for its virtual functions.
@@ -154,8 +156,8 @@ fn decide(
     mut interfaces: Vec<HostInterface>,
 ) -> Result<Sharing, (String, &'static str)> {
     if interfaces.is_empty() {
-        let why = format!("{driver} has no network interface for it here");
-        return Err((why, "run velod in the network namespace that has the interface"));
+        let reason = format!("{driver} has no network interface for it here");
+        return Err((reason, "run velod in the network namespace that has the interface"));
     }
     // The host uses one port of several: then the other is meant.
     let first = interfaces.iter().position(|interface| !interface.is_used()).unwrap_or(0);
@@ -164,8 +166,8 @@ fn decide(
     if driver == "mana" {
         // The kernel and DPDK cannot use a port at the same time.
         return if interface.card.is_up {
-            let why = format!("the kernel uses its interface {}", interface.name);
-            Err((why, "first take down the interface that DPDK will use (`ip link set INTERFACE down`)"))
+            let reason = format!("the kernel uses its interface {}", interface.name);
+            Err((reason, "first take down the interface that DPDK will use (`ip link set INTERFACE down`)"))
         } else {
             Ok(Sharing::Exclusive { port })
         };
@@ -192,14 +194,16 @@ fn bound_to(path: &Path, driver: Option<&str>) -> Result<(), Lack> {
             match fs::OpenOptions::new().read(true).write(true).open(&file) {
                 // One that another process has says so here.
                 Ok(_) => Ok(()),
-                Err(why) => Err((file, why, "let velod's user open it, and stop the process that uses it")),
+                Err(reason) => {
+                    Err((file, reason, "let velod's user open it, and stop the process that uses it"))
+                }
             }
         }
         Some("uio_pci_generic" | "igb_uio") => Ok(()),
         _ => {
-            let why = io::Error::other(format!("bound to {}", driver.unwrap_or("no driver")));
+            let reason = io::Error::other(format!("bound to {}", driver.unwrap_or("no driver")));
             let advice = "bind the device to vfio-pci (dpdk-devbind.py --bind=vfio-pci ADDRESS); the kernel then has no interface for it";
-            Err((path.join("driver"), why, advice))
+            Err((path.join("driver"), reason, advice))
         }
     }
 }
@@ -241,8 +245,8 @@ mod tests {
     #[test]
     fn mana_needs_an_interface_that_is_down() {
         let (up, down) = (interface("eth0", true, &["192.0.2.7"]), interface("enP1", false, &[]));
-        let (why, advice) = decide("mana", true, vec![up.clone()]).unwrap_err();
-        assert!(why.contains("eth0") && advice.contains("down"), "{why}; {advice}");
+        let (reason, advice) = decide("mana", true, vec![up.clone()]).unwrap_err();
+        assert!(reason.contains("eth0") && advice.contains("down"), "{reason}; {advice}");
         let port = Some(down.card);
         assert_eq!(decide("mana", false, vec![up, down]), Ok(Sharing::Exclusive { port }));
         assert!(decide("mana", false, Vec::new()).is_err());
@@ -259,16 +263,18 @@ mod tests {
         };
         for (address, driver) in [("0000:00:04.0", "gve"), ("0000:00:05.0", "ena")] {
             device(address, driver);
-            let (path, why, advice) = of_pci(devices.path(), address, false).unwrap_err();
+            let (path, reason, advice) = of_pci(devices.path(), address, false).unwrap_err();
             assert!(
-                path.ends_with("driver") && why.to_string().contains(driver) && advice.contains("vfio-pci")
+                path.ends_with("driver")
+                    && reason.to_string().contains(driver)
+                    && advice.contains("vfio-pci")
             );
         }
         device("0000:00:06.0", "vfio-pci");
         assert_eq!(of_pci(devices.path(), "0000:00:06.0", false).unwrap(), Sharing::Exclusive { port: None });
         device("0000:00:07.0", "mlx5_core");
-        let (_, why, advice) = of_pci(devices.path(), "0000:00:07.0", false).unwrap_err();
-        assert!(why.to_string().contains("no network interface") && advice.contains("namespace"));
+        let (_, reason, advice) = of_pci(devices.path(), "0000:00:07.0", false).unwrap_err();
+        assert!(reason.to_string().contains("no network interface") && advice.contains("namespace"));
         let error = Sharing::of(&"0000:ff:1f.7".parse().unwrap()).unwrap_err().to_string();
         assert!(error.contains("lspci") && error.starts_with("0000:ff:1f.7"), "{error}");
     }

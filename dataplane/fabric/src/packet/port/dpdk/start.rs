@@ -105,8 +105,8 @@ impl Dpdk {
             return Err(DpdkError::NoHugePages { wanted_mb, free_mb });
         }
         if code < 0 {
-            let (why, arguments) = (io::Error::from_raw_os_error(-code), arguments.join(" "));
-            return Err(DpdkError::Eal { why, arguments, log: log::last() });
+            let (reason, arguments) = (io::Error::from_raw_os_error(-code), arguments.join(" "));
+            return Err(DpdkError::Eal { why: reason, arguments, log: log::last() });
         }
         let opened = options.devices.iter().map(|_| AtomicBool::new(false)).collect();
         Ok(Self(Arc::new(Running { plugin, options, huge, sharing, opened })))
@@ -130,8 +130,12 @@ impl Dpdk {
         let options = &self.0.options;
         let missing = || DpdkError::DeviceMissing { index, devices: options.devices.len() };
         let device = options.devices.get(index).ok_or_else(missing)?.clone();
-        let failed =
-            |stage, why| DpdkError::Device { device: device.to_string(), stage, why, log: log::last() };
+        let failed = |stage, reason| DpdkError::Device {
+            device: device.to_string(),
+            stage,
+            why: reason,
+            log: log::last(),
+        };
         if self.0.opened[index].swap(true, Ordering::SeqCst) {
             return Err(failed("opening it", io::ErrorKind::AlreadyExists.into()));
         }
@@ -183,12 +187,12 @@ impl Dpdk {
                 // SAFETY: the port is open, and `opened` keeps it so.
                 let handle = unsafe { (table.queue)(port, queue) };
                 if handle.is_null() {
-                    let why = io::ErrorKind::NotFound.into();
+                    let reason = io::ErrorKind::NotFound.into();
                     let device = opened.device.to_string();
                     return Err(DpdkError::Device {
                         device,
                         stage: "the number of queues",
-                        why,
+                        why: reason,
                         log: log::last(),
                     });
                 }

@@ -132,8 +132,8 @@ impl Follower {
             PollFd::new(&*self.wake, PollFlags::IN),
             PollFd::from_borrowed_fd(self.notifications.as_fd(), PollFlags::IN),
         ];
-        let patience = Timespec { tv_sec: 5, tv_nsec: 0 };
-        if poll(&mut ready, Some(&patience)).is_err() {
+        let timeout = Timespec { tv_sec: 5, tv_nsec: 0 };
+        if poll(&mut ready, Some(&timeout)).is_err() {
             return false;
         }
         let changed = !ready[1].revents().is_empty();

@@ -201,8 +201,8 @@ impl Message {
             Self::Read(read) => return to.copy_from_slice(ReadBytes::from(read).as_bytes()),
             Self::Credit(credit) => return to.copy_from_slice(CreditBytes::from(credit).as_bytes()),
             Self::End { slot, read } => short(END, 0, slot, read),
-            Self::Refuse { slot, read, why } => short(REFUSE, why.number(), slot, read),
-            Self::Close { why } => short(CLOSE, why as u8, 0, 0),
+            Self::Refuse { slot, read, why: reason } => short(REFUSE, reason.number(), slot, read),
+            Self::Close { why: reason } => short(CLOSE, reason as u8, 0, 0),
             Self::Ping { stamp } => short(PING, 0, 0, stamp),
             Self::Pong { stamp } => short(PONG, 0, 0, stamp),
             Self::Ready { slot, read } => short(READY, 0, slot, read),
@@ -315,18 +315,18 @@ impl ShortBytes {
             END | REFUSE | READY if usize::from(slot) >= READS_PER_PATH => Err(bad("slot")),
             END if detail == 0 => Ok(Message::End { slot, read: word }),
             REFUSE => match Refusal::numbered(detail) {
-                Some(why) => Ok(Message::Refuse { slot, read: word, why }),
+                Some(reason) => Ok(Message::Refuse { slot, read: word, why: reason }),
                 None => Err(bad("why")),
             },
             CLOSE if slot == 0 && word == 0 => {
-                let why = match detail {
+                let reason = match detail {
                     0 => CloseReason::Done,
                     1 => CloseReason::Stalled,
                     2 => CloseReason::Protocol,
                     3 => CloseReason::Source,
                     _ => return Err(bad("why")),
                 };
-                Ok(Message::Close { why })
+                Ok(Message::Close { why: reason })
             }
             PING if detail == 0 && slot == 0 => Ok(Message::Ping { stamp: word }),
             PONG if detail == 0 && slot == 0 => Ok(Message::Pong { stamp: word }),
