@@ -1,4 +1,4 @@
-//! Waiting for what is on its way: one bell for all, rung only while somebody listens.
+//! Wakes the threads that wait for content. All of them share one condition variable.
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -12,7 +12,7 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
-    /// Says that something has arrived. Costs one load where nobody waits.
+    /// Wakes all waiters. Costs one atomic load if there are none.
     pub fn announce(&self) {
         if self.listeners.load(SeqCst) > 0 {
             *self.lock.lock().unwrap_or_else(PoisonError::into_inner) += 1;
@@ -20,7 +20,7 @@ impl Arrivals {
         }
     }
 
-    /// Asks `arrived` at every announcement until it gives something; none at the deadline.
+    /// Polls `arrived` after each notification until it returns a value. Returns `None` at the deadline.
     pub fn wait<T>(&self, deadline: Instant, mut arrived: impl FnMut() -> Option<T>) -> Option<T> {
         self.listeners.fetch_add(1, SeqCst);
         let result = self.wait_counted(deadline, &mut arrived);

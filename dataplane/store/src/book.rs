@@ -1,6 +1,8 @@
-//! The book: small tables that files cannot give back (refs, pins, policies, jobs). Every change is flushed.
+//! The metadata database: small tables that cannot be rebuilt from the files, such as refs, pins, policies
+//! and jobs. Its directory is `book/`.
 //!
-//! One LMDB database; a key is the length of the table's name (1 byte), the name, and the caller's key.
+//! All tables share one LMDB database. A key consists of the length of the table name (1 byte), the table
+//! name, and the caller's key.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -16,22 +18,22 @@ use crate::lmdb::{Env, Environment, Flush};
 use crate::store::lock;
 
 const MAP_BYTES: usize = 4 << 30;
-/// What LMDB takes as a key.
+/// LMDB's key size limit.
 const MOST_KEY_BYTES: usize = 511;
 const MOST_TABLE_BYTES: usize = 64;
-/// The names of the tables that the store itself uses begin so.
+/// Name prefix of the store's own tables.
 const OWN_TABLES: &str = "store.";
 
-/// Entries of a table of the book: keys and values.
+/// Key-value pairs of a table.
 pub type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
 type Table = Database<Bytes, Bytes>;
 
-/// Tables of keys and values that files cannot give back; every change is flushed before it is acknowledged.
+/// Durable key-value tables. Every change is flushed before it is acknowledged.
 #[derive(Debug)]
 pub struct MetadataDb {
     environment: Environment<Table>,
-    /// What the next transaction writes.
+    /// Changes queued for the next transaction.
     waiting: Mutex<Vec<Arc<Change>>>,
     writing: Mutex<()>,
 }
@@ -50,7 +52,7 @@ fn failed(error: heed::Error) -> StoreError {
     StoreError::Database { name: "book", error }
 }
 
-/// The same error, for another change that it concerns.
+/// Clones an error, to report it for each change of a failed transaction.
 fn again(error: &StoreError) -> StoreError {
     match error {
         StoreError::Database { error: heed::Error::Io(error), .. } => failed(heed::Error::Io(same(error))),
@@ -59,7 +61,7 @@ fn again(error: &StoreError) -> StoreError {
     }
 }
 
-/// Opens the only table, or makes it. A read first: making it costs a flush.
+/// Opens or creates the LMDB database. Tries a read transaction first, because a write costs a flush.
 fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
     let txn = env.read_txn().map_err(failed)?;
     let present = env.open_database(&txn, Some("entries")).map_err(failed)?;
@@ -67,8 +69,8 @@ fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
     if let Some(entries) = present {
         return Ok(entries);
     }
-    // LMDB flushes its file, not the names that lead to it. Before the table is made: where it is, the next start takes
-    // the names for durable.
+    // LMDB flushes its file but not the directories. Flush them first, because the next start assumes that
+    // they are durable if the database exists.
     flush_folder(path)?;
     path.parent().map_or(Ok(()), flush_folder)?;
     let mut txn = env.write_txn().map_err(failed)?;
@@ -103,11 +105,12 @@ impl MetadataDb {
         })
     }
 
-    /// Writes (or, with no `value`, deletes) an entry durably. `expect`: what must stand there now; outer none:
-    /// anything.
+    /// Writes an entry durably, or deletes it if `value` is `None`. With `expect` this is a compare-and-swap,
+    /// where `Some(None)` expects the key to be absent.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] where something else stands there; [`StoreError::Key`], [`StoreError::Database`].
+    /// [`StoreError::Conflict`] if the current value is not the expected one; [`StoreError::Key`],
+    /// [`StoreError::Database`].
     pub fn put_if(
         &self,
         table: &str,
@@ -123,7 +126,7 @@ impl MetadataDb {
             done: Mutex::default(),
         });
         lock(&self.waiting).push(change.clone());
-        // Whoever writes next does so for all that wait by then: they share one flush.
+        // Group commit: the next writer commits all queued changes with one flush.
         let _writing = lock(&self.writing);
         if lock(&change.done).is_none() {
             let changes = std::mem::take(&mut *lock(&self.waiting));
@@ -132,7 +135,7 @@ impl MetadataDb {
         lock(&change.done).take().unwrap_or(Err(StoreError::Closed))
     }
 
-    /// Writes changes in one transaction and tells each what came of it.
+    /// Writes changes in one transaction and stores the result in each.
     fn write(&self, changes: &[Arc<Change>]) {
         let mut written = self.try_write(changes).map(Vec::into_iter);
         for change in changes {
@@ -143,7 +146,7 @@ impl MetadataDb {
         }
     }
 
-    /// Gives for each change whether it is accepted. Those are written, all or none.
+    /// Returns for each change whether it was accepted. The accepted ones are written atomically.
     fn try_write(&self, changes: &[Arc<Change>]) -> Result<Vec<Result<(), StoreError>>, StoreError> {
         self.environment.run(|env, entries| {
             let has_reserve = self.environment.renew_reserve(env);

@@ -1,4 +1,4 @@
-//! One pass over a file on all cores: read a piece, hash it at its offset, write it, while it is in the cache.
+//! Hashes and copies a file in one parallel pass. Each piece is written while it is still in the CPU cache.
 
 use std::fs::File;
 use std::io;
@@ -12,15 +12,15 @@ use velo_object::{
     BlobId, Outboard, OutboardBuilder, PIECE_BYTES, Pieces, chaining_value, hole_chaining_value,
 };
 
-/// A copied and hashed content.
+/// The result of hashing a file.
 #[derive(Debug)]
 pub(crate) struct Hashed {
     pub id: BlobId,
-    /// For more than one piece.
+    /// `None` for a blob of one piece.
     pub outboard: Option<Outboard>,
 }
 
-/// Why copying ended.
+/// The failure of a pass.
 #[derive(Debug)]
 pub(crate) enum CopyError {
     /// The source ended early.
@@ -29,18 +29,18 @@ pub(crate) enum CopyError {
     Write(io::Error),
 }
 
-/// What a pass over a file works with, and what it tells of.
+/// The resources and the progress counter of a pass.
 #[derive(Clone, Copy)]
 pub(crate) struct Pass<'a> {
     pub threads: usize,
     pub buffers: &'a Buffers,
-    /// Counts the bytes that were read, holes among them.
+    /// Counts the bytes read, including holes.
     pub read: &'a AtomicU64,
 }
 
 /// Copies `source` (of `size_bytes`) to `target`, an empty file, and hashes it. Zeros become holes.
 ///
-/// `written` is told of bytes that were written.
+/// `written` is called with the length of each write.
 pub(crate) fn copy_and_hash(
     source: &File,
     target: &File,
@@ -63,10 +63,10 @@ pub(crate) fn hash(file: &File, size_bytes: u64, pass: Pass<'_>) -> Result<Hashe
     hash_each(file, size_bytes, pass, &|_, _| Ok(()))
 }
 
-/// What is done with the piece at this offset. None: it is all zeros.
+/// A callback that gets each piece and its offset. `None` stands for a piece of zeros.
 type Each<'a> = dyn Fn(Option<&[u8]>, u64) -> Result<(), CopyError> + Sync + 'a;
 
-/// Hashes a file, and does something with each piece.
+/// Hashes a file and passes each piece to `each`.
 fn hash_each(
     source: &File,
     size_bytes: u64,

@@ -18,16 +18,17 @@ use crate::stage::Staging;
 use crate::store::{Inner, Store, lock};
 use crate::{StageKind, StoreError};
 
-/// A file up to this size is copied or verified before its reader gets it.
+/// Maximum size of a file that is copied or verified completely before its reader gets it.
 pub(crate) const AT_ONCE_BYTES: u64 = 16 << 20;
-/// Pieces that are copied between two looks at the time and at the reference.
+/// Number of pieces copied between two checks of the deadline and of the reference.
 const STEP: usize = 32;
 
 /// The copies that the thread has yet to complete. The thread runs while there is one, and works on the first.
 pub(crate) type Copies = VecDeque<BlobId>;
 
 impl Store {
-    /// The copy of a large reference, which is begun if there is none. None for a small one, and while a transfer writes the blob elsewhere.
+    /// Starts or joins the background copy of a large reference. Returns `None` for a small one, and while a
+    /// transfer writes the blob into a sink.
     pub(crate) fn begin_copy(&self, reference: &Reference) -> Result<Option<Arc<Staging>>, StoreError> {
         let (id, size_bytes) = (reference.id, reference.size_bytes());
         if size_bytes <= AT_ONCE_BYTES {
@@ -69,8 +70,9 @@ impl Store {
 }
 
 impl Inner {
-    /// Copies the missing pieces of a range, if the blob has both a reference and an incomplete file in the store. Returns early at the deadline,
-    /// and if the reference has changed: a transfer can then continue with what was copied.
+    /// Copies the missing pieces of a range, if the blob has both a reference and a partial file in the
+    /// store. Returns early at the deadline, or if the referenced file has changed. A transfer can then fetch
+    /// the rest.
     pub fn copy_range(
         &self,
         id: &BlobId,

@@ -1,16 +1,17 @@
-//! The directory of a volume: where things lie in it, and the lock that keeps a second process out.
+//! The directory layout of a volume, and the lock file that excludes other processes.
 //!
-//! | path | what |
+//! | path | content |
 //! |---|---|
-//! | `LOCK` | locked (`flock`) by the process that has the store; see [`Lock`] |
-//! | `blobs/ab/<hex>` | a blob of its own, 0444, sparse where the blob is; `ab` are the first two digits |
-//! | `packs/<hex>` | a pack, 0444 |
-//! | `….ob` | beside a blob or pack of more than one piece: its outboard (made anew from the bytes where damaged) |
-//! | `staging/<hex>.part`, `.map`, `.ob` | a blob that is arriving, its have-map, its outboard |
-//! | `staging/put-<n>` | what a put has written and not yet committed |
-//! | `quarantine/<hex>` | what was found damaged |
-//! | `index/`, `book/` | the two databases; only in the store's own directory |
-//! | `probe`, `owner` | only in the other directories: one is written to test the disk, the other is described in [`crate::known`] |
+//! | `LOCK` | locked with `flock` while the store is open; see [`Lock`] |
+//! | `blobs/ab/<hex>` | a loose blob, mode 0444, possibly sparse; `ab` are the first two digits |
+//! | `packs/<hex>` | a pack, mode 0444 |
+//! | `….ob` | the outboard of a blob or pack of more than one piece; rebuilt if damaged |
+//! | `staging/<hex>.part`, `.map`, `.ob` | a partial blob, its have-map and its outboard |
+//! | `staging/put-<n>` | a file of an uncommitted put |
+//! | `quarantine/<hex>` | a damaged file |
+//! | `index/`, `book/` | home volume only: the index and the metadata database |
+//! | `references/` | home volume only: see [`crate::references`] |
+//! | `probe`, `owner` | other volumes only: the target of health checks, and the ids of store and volume |
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -24,16 +25,16 @@ use crate::error::At;
 use crate::flush::{flush_folder, syncfs_reports};
 use crate::{Durability, StoreError};
 
-/// Where a complete blob lies.
+/// The kind of a stored file, which determines its directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum FileKind {
-    /// In a file of its own.
+    /// A single blob.
     Loose,
-    /// It is a pack.
+    /// A pack of small blobs.
     Pack,
 }
 
-/// Which file of a transfer.
+/// One of the three files of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Data,
@@ -56,10 +57,10 @@ impl Dir {
         &self.root
     }
 
-    /// Makes what is missing of the layout.
+    /// Creates the missing directories.
     pub fn make(&self) -> Result<(), StoreError> {
         let root = self.root();
-        // The one made last: where it is, all are.
+        // This directory is created last, so all others exist too.
         if self.folder("blobs").join("ff").is_dir() {
             return Ok(());
         }
@@ -74,12 +75,12 @@ impl Dir {
             make(self.folder("blobs").join(format!("{first:02x}")))?;
         }
         if let Err(error) = flush_folder(&self.folder("blobs")).and_then(|()| flush_folder(root)) {
-            // So that the next start does not take the folders for durable.
+            // The next start must not assume that the directories are durable.
             let _ = fs::remove_dir(self.folder("blobs").join("ff"));
             return Err(error);
         }
         if let Some(parent) = root.parent() {
-            // It may be one that we may write to and not read.
+            // The parent may be writable but not readable.
             let _ = flush_folder(parent);
         }
         Ok(())
@@ -98,7 +99,7 @@ impl Dir {
         }
     }
 
-    /// The outboard beside it.
+    /// The outboard of a complete blob or pack.
     pub fn outboard(&self, id: &BlobId, kind: FileKind) -> PathBuf {
         let mut path = self.file(id, kind).into_os_string();
         path.push(".ob");
@@ -125,7 +126,7 @@ impl Dir {
     }
 }
 
-/// Removes a file; that it is gone already is no error.
+/// Removes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<(), StoreError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).at(path),
@@ -133,25 +134,26 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// The id of the kernel's boot: another one means that the machine went down in between.
+/// Returns the kernel's boot id, which changes with each reboot.
 pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .map_or_else(|_| "?".into(), |id| id.trim().to_owned())
 }
 
-/// How the last process left the store.
+/// The state in which the previous process left a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LastRun {
-    /// It closed the store, and the index was flushed.
+    /// The store was closed and the index flushed.
     pub clean: bool,
-    /// The machine went down since, and commits of that process were not flushed; or they were not all hashed since.
+    /// Committed files may be damaged and must be hashed. See [`Lock`].
     pub suspect: bool,
-    /// What follows `clean` in a store with several volumes (see [`crate::volumes`]).
+    /// The text after `clean` in a store with several volumes (see [`crate::volumes`]).
     pub seal: Option<String>,
 }
 
-/// The locked `LOCK` file: four lines, `pid`, boot id, durability, and `open`, `clean` or
-/// `suspect`: what was committed may be damaged, as the machine went down or a flush failed, and has not all been hashed since.
+/// The locked `LOCK` file. It has four lines: the pid, the boot id, the durability, and the state `open`,
+/// `clean` or `suspect`. `suspect` means that a power loss or a failed flush may have damaged committed
+/// files, and that they have not all been hashed since.
 #[derive(Debug)]
 pub(crate) struct Lock {
     file: File,
@@ -160,16 +162,16 @@ pub(crate) struct Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing is not enough: a child process that has not yet started its program has the file too.
+        // Closing is not enough: a forked child shares the lock until it calls exec.
         let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
     }
 }
 
 impl Lock {
-    /// Locks the directory and says how the last process left it.
+    /// Locks the directory and returns the state that the previous process left.
     pub fn take(root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
-        // Content is for those who may use the socket, and not for all who have an account here. Above it others may pass: the socket is
-        // there.
+        // Only users with access to the socket may read content. The parent stays traversable because it
+        // contains the socket.
         if let Some(parent) = root.parent() {
             fs::DirBuilder::new().recursive(true).mode(0o711).create(parent).at(parent)?;
         }
@@ -206,18 +208,18 @@ impl Lock {
                 let suspect = *state == "suspect" || !clean && *durability == "process" && *boot != boot_id();
                 LastRun { clean, suspect, seal }
             }
-            // What cannot be read says nothing about flushing.
+            // An unreadable lock file does not prove that commits were flushed.
             _ => LastRun { clean: false, suspect: !known || !text.is_empty(), seal: None },
         };
         if let [_, boot, "process", "open"] = fields.as_slice()
             && durability == Durability::Fsync
             && *boot == boot_id()
         {
-            // From now on commits of that process are believed to be durable.
+            // This process will treat the unflushed commits of the previous one as durable.
             last.suspect |= !syncfs_reports(&file) || rustix::fs::syncfs(&file).is_err();
         }
         let lock = Self { file, path };
-        // Until all was hashed, a start that is cut off must not hide from the next one that it has to be.
+        // Keep the mark until all files are hashed, in case this start is interrupted.
         lock.write(durability, if last.suspect { "suspect" } else { "open" })?;
         Ok((lock, last))
     }
@@ -227,17 +229,17 @@ impl Lock {
         self.file.metadata().map(|found| (found.dev(), found.ino())).at(&self.path)
     }
 
-    /// Says that what was suspect has been hashed.
+    /// Clears the `suspect` mark after all files were hashed.
     pub fn mark_open(&self, durability: Durability) -> Result<(), StoreError> {
         self.write(durability, "open")
     }
 
-    /// Says that what was committed may be damaged: the next start hashes it.
+    /// Makes the next start hash all files.
     pub fn mark_suspect(&self, durability: Durability) -> Result<(), StoreError> {
         self.write(durability, "suspect")
     }
 
-    /// Says that the store was closed. The index must have been flushed.
+    /// Records a clean shutdown. The index must have been flushed.
     pub fn mark_clean(&self, durability: Durability, seal: Option<String>) -> Result<(), StoreError> {
         self.write(durability, &seal.map_or_else(|| "clean".to_owned(), |seal| format!("clean {seal}")))
     }

@@ -1,4 +1,4 @@
-//! What can go wrong in the store: who is at fault, which id or path, and what to do next.
+//! Errors of the store. Messages name the id or path and, where possible, a remedy.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,52 +7,52 @@ use velo_files::disk::remedy;
 use velo_object::pack::PackError;
 use velo_object::{BlobId, ObjectId, OutboardError, TreeError};
 
-/// Why the store could not do what was asked.
+/// The failure of a store operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// Another process has this directory.
+    /// Another process has locked the directory.
     #[error("{} is in use by process {pid}: stop that one, or choose another data directory", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,
-        /// The process that holds it, as it wrote itself down; `?` if unreadable.
+        /// The pid from the lock file, or `?` if it is unreadable.
         pid: String,
     },
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
-    /// No such blob here.
+    /// The store does not have the blob.
     #[error("{0} is not here")]
     NotFound(BlobId),
-    /// The range is not (or not yet) here and verified, or lies outside of the blob.
+    /// The range has not been received and verified, or is out of bounds.
     #[error("bytes {start}..{end} of {blob} are not here")]
     NotHere {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
-        /// First byte asked for.
+        /// Start of the range.
         start: u64,
-        /// The byte after the last one asked for.
+        /// End of the range, exclusive.
         end: u64,
     },
-    /// A wait came to its deadline.
+    /// A wait reached its deadline.
     #[error("bytes {start}..{end} of {blob} did not arrive in time")]
     TimedOut {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
-        /// First byte waited for.
+        /// Start of the range.
         start: u64,
-        /// The byte after the last one waited for.
+        /// End of the range, exclusive.
         end: u64,
     },
-    /// Neither the disk nor the capacity has room, and nothing more may be evicted.
+    /// The disk or the configured capacity is full, and eviction cannot free enough.
     #[error(
         "no room for {needed_bytes} bytes: {used_bytes} are used, of them {pinned_bytes} pinned and {staged_bytes} \
          arriving; the capacity is {capacity_bytes}, the disk has {disk_free_bytes} free: remove or unpin something, \
          or raise `store.capacity` if the disk has room"
     )]
     Full {
-        /// What was to be stored.
+        /// Bytes requested.
         needed_bytes: u64,
         /// Bytes in the store.
         used_bytes: u64,
@@ -78,83 +78,83 @@ pub enum StoreError {
     /// Only regular files can be ingested this way.
     #[error("only a regular file can be put")]
     NotAFile,
-    /// The content is not what its id says.
+    /// The content does not match its id.
     #[error("the content is {found}, not {expected}")]
     Mismatch {
-        /// What it should have been.
+        /// The expected id.
         expected: BlobId,
-        /// What it is.
+        /// The hash of the content.
         found: BlobId,
     },
-    /// A tree was to be committed, but things that it names are not here.
+    /// A root cannot be committed because some of its blobs are missing.
     #[error("{root} names {count} blobs that are not here, the first is {first}: put them first")]
     Missing {
         /// The root.
         root: ObjectId,
-        /// The first that is missing.
+        /// The first missing blob.
         first: BlobId,
-        /// How many are missing.
+        /// Number of missing blobs.
         count: u64,
     },
     /// A blob of more than one piece cannot be staged without its outboard.
     #[error("{0} has more than one piece: its outboard is needed first")]
     NoOutboard(BlobId),
-    /// The outboard, the size or the kind is another than that of the transfer that is under way.
+    /// A transfer of this blob with a different, proven size is in progress.
     #[error("{blob} is being received with {present_bytes} bytes, not {asked_bytes}")]
     SizeConflict {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
-        /// The size under which it is being received.
+        /// The size of the existing transfer.
         present_bytes: u64,
-        /// The size that was asked for.
+        /// The requested size.
         asked_bytes: u64,
     },
-    /// A piece of another blob, or of another geometry.
+    /// The piece belongs to another blob, or has the wrong index or length.
     #[error("piece {index} does not belong to the transfer of {blob}")]
     Stranger {
-        /// Whose transfer it was given to.
+        /// The blob of the transfer.
         blob: BlobId,
-        /// Its index.
+        /// The index of the piece.
         index: u64,
     },
-    /// Pieces are missing yet.
+    /// The transfer still has missing pieces.
     #[error("{missing} pieces of {blob} are still missing")]
     Incomplete {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
-        /// How many pieces.
+        /// Number of missing pieces.
         missing: u64,
     },
-    /// The transfer was given up or has been committed.
+    /// The transfer was abandoned or committed.
     #[error("the transfer of {0} has ended")]
     Ended(BlobId),
-    /// It is in use.
+    /// A transfer of this blob to another destination is in progress.
     #[error("{0} is in use: try again when its transfer has ended")]
     InUse(BlobId),
     /// A policy needs a copy here.
     #[error("{0} stays here because a policy needs this copy: `velo replicate rm {0}` removes the policy")]
     Kept(ObjectId),
-    /// The small content is too long for a pack.
+    /// The blob is too large for a pack.
     #[error("a content of {0} bytes is too long for a pack")]
     NotSmall(u64),
-    /// Something else stands in the book than the caller expected.
+    /// A compare-and-swap in the metadata database found another value.
     #[error("the entry in `{table}` was changed concurrently: read it again")]
     Conflict {
         /// The table.
         table: String,
     },
-    /// A table's name or a key that the book cannot hold.
+    /// A table name or key has an invalid length.
     #[error("a key of the book has at most {most} bytes with its table, and a table's name 1 to 64")]
     Key {
-        /// The most bytes.
+        /// Maximum combined length in bytes.
         most: usize,
     },
-    /// Received bytes are not the pack they should be.
+    /// The blob is not a valid pack.
     #[error("{pack} is not a pack: {error}")]
     Pack {
         /// The blob.
         pack: BlobId,
-        /// Why.
+        /// The cause.
         error: PackError,
     },
     /// The blob is not the table of a tree.
@@ -162,7 +162,7 @@ pub enum StoreError {
     Tree {
         /// The blob.
         tree: BlobId,
-        /// Why.
+        /// The cause.
         error: TreeError,
     },
     /// The outboard does not fit the blob.
@@ -170,28 +170,28 @@ pub enum StoreError {
     Outboard {
         /// The blob.
         blob: BlobId,
-        /// Why.
+        /// The cause.
         error: OutboardError,
     },
-    /// A file of the store is not what it should be; [`crate::Store::verify`] quarantines such.
+    /// A stored file does not match its id. [`crate::Store::verify`] quarantines it.
     #[error("{0} is damaged on this disk: run `velo verify`")]
     Damaged(BlobId),
     /// The file system failed.
     #[error("{}: {error}{}", path.display(), remedy(error))]
     Io {
-        /// What was being done, or the path it was done to.
+        /// The path, or a description of the file.
         path: PathBuf,
-        /// Why it failed.
+        /// The cause.
         error: io::Error,
     },
-    /// The disk lost what was written. Nothing of it was kept: a second flush would succeed all the same.
+    /// The disk lost written data. The store discarded it, because a second flush would falsely succeed.
     #[error(
         "{}: the disk lost what was written ({error}); nothing of it was kept: try again, and check the disk if the error recurs", path.display()
     )]
     Lost {
         /// The file or folder that was flushed.
         path: PathBuf,
-        /// What the flush said.
+        /// The error of the flush.
         error: io::Error,
     },
     /// A disk with content has failed. The others are used.
@@ -199,7 +199,7 @@ pub enum StoreError {
     DiskFailed {
         /// The directory on it.
         dir: PathBuf,
-        /// How it failed.
+        /// The cause.
         why: String,
     },
     /// A directory for content was on a file system that is missing now.
@@ -210,7 +210,7 @@ pub enum StoreError {
         /// The directory.
         dir: PathBuf,
     },
-    /// A directory for content belongs to another store. The path is that of the file which says so.
+    /// A content directory belongs to another store. The path is that of its `owner` file.
     #[error("another node keeps its content there; give each node its own directories, or delete {} to take this one over as cache", .0.display())]
     ForeignDisk(PathBuf),
     /// All disks for content have failed.
@@ -229,13 +229,13 @@ pub enum StoreError {
     Database {
         /// `index` or `book`.
         name: &'static str,
-        /// Why it failed.
+        /// The cause.
         error: heed::Error,
     },
 }
 
 impl StoreError {
-    /// Whether there was no room.
+    /// Whether the store ran out of space.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Full { .. })
     }
@@ -246,9 +246,8 @@ impl StoreError {
     }
 }
 
-/// Names the path in an I/O error.
+/// Adds a path to an I/O error.
 pub(crate) trait At<T> {
-    /// The result, with `path` in its error.
     fn at(self, path: impl AsRef<Path>) -> Result<T, StoreError>;
 }
 

@@ -12,14 +12,15 @@ use crate::known::note_failed;
 use crate::store::{Inner, Slot, lock};
 use crate::volume::{HOME, Volume};
 
-/// The time between two tests of a disk.
+/// Interval between health checks of a disk.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Tests a volume until it fails or the store is dropped. Each has a thread of its own, because a test may hang.
+/// Checks a volume until it fails or the store is dropped. Each volume has its own thread, because a check
+/// may hang.
 fn watch(volume: &Volume, inner: &Weak<Inner>) {
     while volume.stays_open(CHECK_EVERY) && volume.check().is_ok() {}
     while let Some(inner) = volume.failure().and_then(|_| inner.upgrade()) {
-        // Taking the right to change the index retires the volume.
+        // Acquiring the lock retires the volume.
         match inner.change().map(drop) {
             Ok(()) | Err(StoreError::Closed) => return,
             Err(error) => {
@@ -32,7 +33,7 @@ fn watch(volume: &Volume, inner: &Weak<Inner>) {
 }
 
 impl Inner {
-    /// Starts the threads that test the volumes.
+    /// Starts the health check threads.
     pub fn watch_volumes(self: &Arc<Self>) -> Result<(), StoreError> {
         for volume in self.shared.volumes.working().filter(|volume| volume.number != HOME) {
             let (volume, inner) = (volume.clone(), Arc::downgrade(self));
@@ -42,7 +43,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Retires the volumes that have failed since the last call. `in_use` is the content of the lock `changing`.
+    /// Retires the volumes that have failed since the last call.
     pub fn retire_failed(&self, in_use: &mut Vec<Arc<Volume>>) -> Result<(), StoreError> {
         while let Some(at) = in_use.iter().position(|volume| volume.failure().is_some()) {
             self.retire(&in_use[at])?;

@@ -1,7 +1,7 @@
-//! Open files of complete blobs and packs, kept open between reads, and leases on them.
+//! The cache of open files of complete blobs and packs, with their leases and holds.
 //!
-//! Every use of a stored file goes through [`Files`], so whether a file is in use is the count of its `Arc`s, and
-//! when it was used last is known without a write to the index.
+//! Every reader gets its file from [`OpenFiles`]. The reference count therefore shows whether a file is
+//! leased, and its last use is known without a write to the index.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,7 +13,7 @@ use velo_object::BlobId;
 use crate::StoreError;
 use crate::integrity::Progress;
 
-/// Files kept open though nobody uses them.
+/// Number of open files above which idle ones are closed.
 const MOST_IDLE: usize = 512;
 
 /// A complete blob or pack, open for reading.
@@ -28,15 +28,15 @@ pub(crate) struct OpenFile {
 #[derive(Debug, Default)]
 struct Table {
     open: HashMap<BlobId, (Arc<OpenFile>, u64)>,
-    /// When files that are not open were used last.
+    /// Last use of each file that was closed while idle.
     closed: HashMap<BlobId, u64>,
-    /// Kept from eviction by puts and transfers that are under way.
+    /// Hold counts. A held file is neither evicted nor removed.
     held: HashMap<BlobId, u32>,
-    /// How many files were closed because they are gone.
+    /// Number of files closed because they were removed.
     closings: u64,
 }
 
-/// See the module.
+/// Open files by id, and the logical clock for LRU eviction.
 #[derive(Debug, Default)]
 pub(crate) struct Files {
     table: Mutex<Table>,
@@ -48,12 +48,12 @@ impl Files {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The store's clock: one more at each use.
+    /// Advances the clock and returns the new time.
     pub fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Relaxed) + 1
     }
 
-    /// Sets the clock past what the index knows.
+    /// Advances the clock to at least `used`.
     pub fn wind(&self, used: u64) {
         self.clock.fetch_max(used, Relaxed);
     }
@@ -67,8 +67,8 @@ impl Files {
         Some(file.clone())
     }
 
-    /// The file, opened by `open` if need be. It is opened again where a file was removed meanwhile: it may have been this
-    /// one, and what is damaged must not stay open when it has been replaced.
+    /// Returns the cached file, or calls `open`. Retries if any file was removed meanwhile: it may have been
+    /// this one, and a damaged file must not stay cached after its replacement.
     pub fn get_or_open(
         &self,
         id: &BlobId,
@@ -95,7 +95,7 @@ impl Files {
         Ok(entry)
     }
 
-    /// Keeps a file from eviction until as many [`Files::release`]s.
+    /// Protects a file from eviction until the matching [`OpenFiles::release`].
     pub fn hold(&self, id: BlobId) {
         *self.table().held.entry(id).or_default() += 1;
     }
@@ -111,8 +111,8 @@ impl Files {
         }
     }
 
-    /// Closes a file that nobody uses, and has `forget` take it from the index before anybody else can begin to: who
-    /// holds a file afterwards finds that it is gone. False (and nothing done) where somebody uses it.
+    /// Calls `unindex` and closes the file, unless it is leased or held. Returns whether it did. The table
+    /// stays locked meanwhile, so a thread that takes a hold afterwards finds the file absent from the index.
     pub fn forget_if_idle(
         &self,
         id: &BlobId,
@@ -128,7 +128,7 @@ impl Files {
         Ok(true)
     }
 
-    /// As [`Files::forget_if_idle`], but who only reads it does not count.
+    /// Calls `unindex` unless the file is held, and returns whether it did. Leases are ignored.
     pub fn forget_unless_held(
         &self,
         id: &BlobId,
@@ -141,12 +141,12 @@ impl Files {
         forget().map(|()| true)
     }
 
-    /// Closes a file that is removed, whoever uses it: who has it open may go on reading.
+    /// Drops a removed file from the cache. Existing leases stay readable.
     pub fn close(&self, id: &BlobId) {
         self.table().forget(id);
     }
 
-    /// When files were used last, as far as that was since the start.
+    /// Returns the last use of each file that was used since the start.
     pub fn used(&self) -> HashMap<BlobId, u64> {
         let table = self.table();
         let mut used = table.closed.clone();
@@ -154,7 +154,7 @@ impl Files {
         used
     }
 
-    /// Closes what nobody uses; for the end.
+    /// Empties the cache at shutdown.
     pub fn clear(&self) {
         let mut table = self.table();
         table.open.clear();
@@ -169,7 +169,7 @@ impl Table {
         self.closed.remove(id);
     }
 
-    /// Closes about an eighth of the files that nobody uses, those used longest ago.
+    /// Closes a batch of the least recently used idle files.
     fn close_oldest(&mut self, but: &BlobId) {
         let idle = self.open.iter().filter(|(id, (file, _))| *id != but && Arc::strong_count(file) == 1);
         let mut idle: Vec<(u64, BlobId)> = idle.map(|(id, (_, used))| (*used, *id)).collect();
@@ -195,7 +195,7 @@ mod tests {
         let open = || {
             let size_bytes = opened.fetch_add(1, Relaxed);
             if size_bytes == 0 {
-                // The scrub: it moves the file away and closes it; then the repair brings another.
+                // Simulates a scrub that quarantines the file, followed by a repair.
                 files.close(&id);
             }
             Ok(OpenFile {

@@ -1,7 +1,8 @@
-//! Flushing: what makes bytes and names outlast a crash of the machine.
+//! Flushes files and directories so that they survive a power loss.
 //!
-//! Linux reports a lost write once. The pages then count as written, so a second flush succeeds although the disk does
-//! not have them. Whatever a flush reports as lost is therefore given up ([`StoreError::Lost`]) and never flushed again.
+//! Linux reports a lost write only once. The pages then count as clean, so a second flush succeeds although
+//! the disk does not have them. Data whose flush failed is therefore discarded ([`StoreError::Lost`]) and
+//! never flushed again.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -20,7 +21,7 @@ use crate::store::{Inner, lock};
 use crate::volume::Volume;
 use crate::{Durability, StoreError};
 
-/// From this many files on, the whole file system is flushed first, which is faster than one file after the other.
+/// Number of files from which one `syncfs` is faster than flushing each file.
 const FLUSH_ALL_FROM: usize = 64;
 
 /// The first Linux whose `syncfs` reports lost writes. On overlayfs it never does.
@@ -30,7 +31,8 @@ const OVERLAYFS: i64 = 0x794c_7630;
 /// The file system of a volume.
 #[derive(Debug)]
 pub(crate) struct Disk {
-    /// Opened before the store writes anything: a descriptor hears only of writes that were lost after it was opened.
+    /// Opened before the store writes anything: a descriptor reports only errors that occur after it was
+    /// opened.
     root: File,
     lost: AtomicBool,
     /// Device and inode of linked files whose flush has failed. The store removes its own name of such a file, but the
@@ -75,8 +77,8 @@ impl Disk {
     }
 }
 
-/// Whether the kernel reports lost writes of a whole file system, for the one that `path` lies on. Where it does not, each file is flushed by
-/// itself. True where `path` cannot be opened.
+/// Whether `syncfs` reports lost writes on the file system of `path`. If not, the store flushes each file
+/// separately. Returns true if `path` cannot be opened.
 pub fn reports_lost_writes(path: &Path) -> bool {
     File::open(path).map_or(true, |file| syncfs_reports(&file))
 }
@@ -92,13 +94,14 @@ fn reports(release: &str) -> bool {
     numbers.next().zip(numbers.next()).is_some_and(|version: (u32, u32)| version >= REPORTING_LINUX)
 }
 
-/// How many of `folders` must still be flushed each by itself after a `syncfs` without an error. Where it reports lost writes, one is
-/// enough: before Linux 5.17 `syncfs` is silent about a journal that could not be written, and the flush of any folder is not.
+/// Returns how many directories still need their own flush after a successful `syncfs`. One is needed even if
+/// `syncfs` reports lost writes: before Linux 5.17 it ignores journal errors, which the flush of any
+/// directory reports.
 fn left_to_flush(folders: usize, reports: bool) -> usize {
     if reports { folders.min(1) } else { folders }
 }
 
-/// The same error again, for another blob that it concerns.
+/// Clones an I/O error, to report it for several blobs.
 pub(crate) fn same(error: &io::Error) -> io::Error {
     error.raw_os_error().map_or_else(|| error.kind().into(), io::Error::from_raw_os_error)
 }
@@ -109,7 +112,7 @@ fn lost(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
 }
 
 impl Inner {
-    /// Flushes the bytes and the outboards of arrivals. Gives the places of those that are not durable, with the reason.
+    /// Flushes files and their outboards. Returns the index and the error of each failure.
     pub fn flush(&self, arrivals: &[Arrival]) -> Vec<(usize, StoreError)> {
         if self.durability == Durability::Process {
             return Vec::new();
@@ -117,7 +120,7 @@ impl Inner {
         for volume in self.shared.volumes.working() {
             let count = arrivals.iter().filter(|arrival| arrival.volume.number == volume.number).count();
             if count >= FLUSH_ALL_FROM {
-                // Only so that each file finds nothing left to do: it does not say whose writes were lost.
+                // This only speeds up the flushes below. Its error does not identify the affected file.
                 let _ = volume.opened().map(|opened| opened.disk.flush());
             }
         }
@@ -134,7 +137,7 @@ impl Inner {
         flushed.into_iter().filter_map(|(index, error)| Some((index as usize, error?))).collect()
     }
 
-    /// Flushes the names in folders of one volume.
+    /// Flushes directories of one volume.
     pub fn flush_folders(&self, volume: &Volume, mut folders: Vec<PathBuf>) -> Result<(), StoreError> {
         if self.durability == Durability::Process {
             return Ok(());
@@ -148,8 +151,8 @@ impl Inner {
         folders.iter().try_for_each(|folder| flush_folder(folder)).inspect_err(|error| volume.refused(error))
     }
 
-    /// Has the file system end its transaction: btrfs releases deleted space only then. An error is told to nobody else
-    /// any more, so whoever relies on a later flush of everything must know of it.
+    /// Commits the file system's transaction, because btrfs frees deleted space only then. This consumes any
+    /// pending write error, so the volume is marked as suspect if it has unflushed commits.
     pub fn end_transaction(&self, volume: &Volume) {
         if let Ok(opened) = volume.opened()
             && opened.disk.flush().is_err()
@@ -190,7 +193,7 @@ fn flush_arrival(arrival: &Arrival) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Flushes the names in one folder.
+/// Flushes the entries of a directory.
 pub(crate) fn flush_folder(path: &Path) -> Result<(), StoreError> {
     File::open(path).at(path)?.sync_all().map_err(lost(path))
 }
@@ -207,7 +210,7 @@ mod tests {
         assert_eq!((left_to_flush(100, true), left_to_flush(100, false)), (1, 100));
     }
 
-    /// An ext4 file system on an image that has no room for all that is written to it.
+    /// An ext4 file system whose backing image runs out of space.
     struct FailingDisk(tempfile::TempDir);
 
     impl FailingDisk {

@@ -1,4 +1,4 @@
-//! The have-map of a transfer, on disk beside its data: what survives a kill at any instruction.
+//! The have-map: a file that records the received pieces of a transfer, so that it resumes after a crash.
 //!
 //! Format, version 1, little-endian:
 //!
@@ -13,8 +13,9 @@
 //! | 16..48 | BLAKE3 hash of the kernel's boot id under which the pieces were written |
 //! | 48.. | one byte for each piece: 0 missing, 1 here, 2 here and a hole |
 //!
-//! A piece's byte is written after its bytes: both are in the page cache then, which outlives the process. After a
-//! crash of the machine (another boot id) the order of writes means nothing, and every piece is hashed again.
+//! A piece is marked after its data is written. Both writes are then in the page cache, which outlives the
+//! process. After a reboot they may have reached the disk in any order, so every marked piece is hashed
+//! again.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -37,7 +38,7 @@ pub(crate) struct HaveMap {
     file: File,
 }
 
-/// What a map says.
+/// The contents of a have-map file.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub map: HaveMap,
@@ -51,7 +52,7 @@ pub(crate) struct Loaded {
     pub same_boot: bool,
 }
 
-/// Of the kernel's boot id.
+/// Returns the hash of the kernel's boot id.
 pub(crate) fn boot() -> [u8; 32] {
     *blake3::hash(boot_id().as_bytes()).as_bytes()
 }
@@ -76,7 +77,7 @@ impl HaveMap {
         Ok(Self { file })
     }
 
-    /// The map of an earlier process; none where it is no map.
+    /// Loads the map of an earlier process. Returns `None` if the file is invalid.
     pub fn load(path: &Path) -> io::Result<Option<Loaded>> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let len = file.metadata()?.len();
@@ -108,22 +109,22 @@ impl HaveMap {
         Ok(Some(Loaded { map: Self { file }, kind, size_bytes, proven, have, holes, same_boot }))
     }
 
-    /// Says that a piece is here; its bytes were written before.
+    /// Marks a piece as received. Its data must have been written.
     pub fn set(&self, index: u64, hole: bool) -> io::Result<()> {
         self.file.write_all_at(&[if hole { HOLE } else { HERE }], HEADER_BYTES as u64 + index)
     }
 
-    /// Takes pieces back.
+    /// Marks pieces as missing.
     pub fn clear(&self, indexes: &[u64]) -> io::Result<()> {
         indexes.iter().try_for_each(|index| self.file.write_all_at(&[0], HEADER_BYTES as u64 + index))
     }
 
-    /// Takes everything back: the map is none from now on, even where it cannot be deleted.
+    /// Makes the map invalid, which works even if the file cannot be deleted.
     pub fn void(&self) -> io::Result<()> {
         self.file.set_len(0)
     }
 
-    /// Says that what the map states was checked under this boot.
+    /// Records that the marked pieces were verified during this boot.
     pub fn renew(&self, kind: StageKind, size_bytes: u64, proven: bool) -> io::Result<()> {
         self.file.write_all_at(&header(kind, size_bytes, proven), 0)
     }

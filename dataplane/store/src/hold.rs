@@ -1,4 +1,4 @@
-//! Keeping from eviction what somebody is still collecting.
+//! Holds: temporary protection from eviction for the files of a running job.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use velo_object::BlobId;
 
 use crate::store::{Inner, Store};
 
-/// Keeps files from eviction while it lives, also those that have not come yet.
+/// Protects files from eviction until it is dropped, including files that have not arrived yet.
 #[derive(Debug)]
 pub struct Hold {
     inner: Arc<Inner>,
@@ -14,20 +14,20 @@ pub struct Hold {
 }
 
 impl Store {
-    /// A hold on nothing yet.
+    /// Returns an empty hold.
     pub fn hold(&self) -> Hold {
         Hold { inner: self.0.clone(), ids: Vec::new() }
     }
 }
 
 impl Hold {
-    /// Keeps this blob or pack, too.
+    /// Adds a blob or pack.
     pub fn add(&mut self, id: BlobId) {
         self.inner.files.hold(id);
         self.ids.push(id);
     }
 
-    /// Lets all go.
+    /// Releases all files.
     pub fn release(&mut self) {
         self.ids.drain(..).for_each(|id| self.inner.files.release(&id));
     }

@@ -1,9 +1,14 @@
-//! The index: which complete blobs are here and where. Rebuilt from the files after an unclean start.
+//! The index of complete blobs and packs. It is rebuilt from the files after an unclean shutdown.
 //!
-//! Database `files`: 32 bytes id → [`FileRecord`] (25 bytes, little-endian; the first has the kind in bit 0 and the volume above it). Database `packed`: 32 bytes id →
-//! [`PackLocation`]s (40 bytes), one for each pack that has the content.
-//! Database `verified`: 32 bytes id → the [`Stamp`] of the file when it was verified (six numbers of 8 bytes,
-//! little-endian). Releases up to 0.14.0 ignore it; an entry that they leave behind matches no file.
+//! Keys are 32-byte ids, and numbers are little-endian.
+//!
+//! | database | value |
+//! |---|---|
+//! | `files` | a [`FileRecord`] (25 bytes); the first byte has the kind in bit 0 and the volume above it |
+//! | `packed` | a [`PackLocation`] (40 bytes) for each pack that contains the blob |
+//! | `verified` | the [`Stamp`] of the file when it was verified (six 8-byte numbers) |
+//!
+//! Releases up to 0.14.0 ignore `verified`. An entry that they leave behind matches no file.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -17,10 +22,10 @@ use crate::StoreError;
 use crate::dir::FileKind;
 use crate::lmdb::{Env, Environment, Flush};
 
-/// Addresses, not memory: what the index may grow to.
+/// Maximum size of the index. This reserves address space, not memory.
 const MAP_BYTES: usize = 16 << 30;
 
-/// After a change of so many entries, the memory that LMDB has used for it is freed: up to a page for each.
+/// Number of changed entries from which LMDB's page copies are freed. It keeps up to one page per entry.
 const MANY_ENTRIES: usize = 1024;
 
 type Table = Database<Bytes, Bytes>;
@@ -29,12 +34,12 @@ type Table = Database<Bytes, Bytes>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileRecord {
     pub kind: FileKind,
-    /// The number of the volume that has it.
+    /// The volume number.
     pub volume: u8,
     pub size_bytes: u64,
-    /// What it takes on disk.
+    /// Allocated disk space.
     pub stored_bytes: u64,
-    /// When it was used last, by the store's own clock.
+    /// Last use, on the store's logical clock.
     pub used: u64,
 }
 
@@ -66,7 +71,7 @@ impl FileRecord {
     }
 }
 
-/// Where in a pack a small content lies.
+/// The location of a small blob in a pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PackLocation {
     pub pack: BlobId,
@@ -93,7 +98,7 @@ impl PackLocation {
     }
 }
 
-/// A complete file and, if it is a pack, what lies in it.
+/// A complete file and, for a pack, its entries.
 #[derive(Debug, Clone)]
 pub(crate) struct Indexed {
     pub id: BlobId,
@@ -131,8 +136,8 @@ fn id_of(key: &[u8]) -> Option<BlobId> {
     Some(BlobId::from_bytes(key.try_into().ok()?))
 }
 
-/// Gives the contents of packs to `each` in the order of their ids. LMDB then has one page at hand after the other: in the order of the packs, each
-/// entry is on another page, and with a million entries most of the time goes to finding pages.
+/// Visits the entries of packs sorted by id, so that LMDB accesses its pages sequentially. In pack order,
+/// page lookups take most of the time for a million entries.
 fn in_order(packs: &[Indexed], mut each: impl FnMut(&[u8], &[u8]) -> heed::Result<()>) -> heed::Result<()> {
     let begin = |id: &BlobId| u64::from_be_bytes(*id.as_bytes().first_chunk().expect("32 bytes"));
     let entries = packs.iter().enumerate().flat_map(|(pack, indexed)| {
@@ -198,7 +203,7 @@ impl Index {
         })
     }
 
-    /// A write that adds or removes these.
+    /// Runs a write transaction that adds or removes the files in `changed`.
     fn change(
         &self,
         changed: &[Indexed],
@@ -211,12 +216,12 @@ impl Index {
         written
     }
 
-    /// The file that is this blob.
+    /// Returns the record of a loose blob or pack.
     pub fn file(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
         self.read(|tables, txn| Ok(tables.files.get(txn, id.as_bytes())?.and_then(FileRecord::decode)))
     }
 
-    /// A pack that is here and has this small content.
+    /// Finds a stored pack that contains this blob.
     pub fn locate(&self, id: &BlobId) -> Result<Option<(PackLocation, FileRecord)>, StoreError> {
         self.read(|tables, txn| {
             let Some(locations) = tables.packed.get_duplicates(txn, id.as_bytes())? else { return Ok(None) };
@@ -232,14 +237,14 @@ impl Index {
         })
     }
 
-    /// What lies in a pack, as the index knows it: looks at every location.
+    /// Returns the entries of a pack. Scans the entire `packed` database.
     pub fn contents(&self, pack: &BlobId) -> Result<Vec<PackEntry>, StoreError> {
         let mut contents = Vec::new();
         self.each_location(|its, entry| contents.extend((its == pack).then_some(entry)))?;
         Ok(contents)
     }
 
-    /// Gives each small content to `each`, with its pack.
+    /// Visits each packed blob with the id of its pack.
     fn each_location(&self, mut each: impl FnMut(&BlobId, PackEntry)) -> Result<(), StoreError> {
         self.read(|tables, txn| {
             for entry in tables.packed.iter(txn)? {
@@ -273,7 +278,8 @@ impl Index {
         })
     }
 
-    /// How many files there are, and how many of them are packs. Asked every few seconds: some milliseconds for 100,000.
+    /// Returns the number of files, and the number of packs among them. Called every few seconds; takes a few
+    /// milliseconds for 100,000 files.
     pub fn count(&self) -> Result<(u64, u64), StoreError> {
         self.read(|tables, txn| {
             let mut packs = 0;
@@ -284,7 +290,7 @@ impl Index {
         })
     }
 
-    /// Ids from `first` on for which `matches` holds, files and small contents, at most `limit`.
+    /// Returns up to `limit` ids of files and packed blobs, from `first` on while `matches` holds.
     pub fn resolve(
         &self,
         first: &BlobId,
@@ -315,12 +321,12 @@ impl Index {
         })
     }
 
-    /// How many small contents lie in packs (one in two packs counts twice).
+    /// Returns the number of packed blobs. A blob in two packs counts twice.
     pub fn packed_len(&self) -> Result<u64, StoreError> {
         self.read(|tables, txn| tables.packed.len(txn))
     }
 
-    /// Adds files, all at once, and the stamps of those that are verified.
+    /// Adds files, and the stamps of verified files, in one transaction.
     pub fn add(&self, added: &[Indexed], stamps: &[(BlobId, Stamp)]) -> Result<(), StoreError> {
         self.change(added, |tables, txn| {
             for (id, stamp) in stamps {
@@ -335,12 +341,12 @@ impl Index {
         self.read(|tables, txn| Ok(tables.verified.get(txn, id.as_bytes())?.and_then(decode_stamp)))
     }
 
-    /// Records that stamp, unless the file was removed.
+    /// Records the stamp of a verified file, unless the file was removed.
     pub fn set_verified(&self, id: &BlobId, stamp: Stamp) -> Result<(), StoreError> {
         self.file(id)?.map_or(Ok(()), |_| self.add(&[], &[(*id, stamp)]))
     }
 
-    /// Forgets files, all at once. `contents`: of those that are packs.
+    /// Removes files and their pack entries in one transaction.
     pub fn remove(&self, removed: &[Indexed]) -> Result<(), StoreError> {
         self.change(removed, |tables, txn| {
             for Indexed { id, .. } in removed {
@@ -353,7 +359,8 @@ impl Index {
         })
     }
 
-    /// Forgets all files of a volume, and gives their ids. The packs cannot be read, so this looks at every location once.
+    /// Removes all files of a failed volume and returns their ids. Its packs cannot be read, so this scans
+    /// the `packed` database once.
     pub fn remove_volume(&self, volume: u8) -> Result<Vec<BlobId>, StoreError> {
         let mut gone = self.files(None, usize::MAX)?;
         gone.retain(|(_, record)| record.volume == volume);
@@ -367,7 +374,7 @@ impl Index {
         Ok(gone.iter().map(|indexed| indexed.id).collect())
     }
 
-    /// Writes down when files were used last.
+    /// Records the last use of files.
     pub fn touch(&self, used: &[(BlobId, u64)]) -> Result<(), StoreError> {
         self.write(|tables, txn| {
             for (id, used) in used {
@@ -379,7 +386,7 @@ impl Index {
         })
     }
 
-    /// Replaces everything, or nothing where it fails.
+    /// Replaces the entire index in one transaction.
     pub fn replace(&self, all: &[Indexed]) -> Result<(), StoreError> {
         self.change(all, |tables, txn| {
             tables.files.clear(txn)?;
@@ -389,7 +396,6 @@ impl Index {
         })
     }
 
-    /// Flushes it to disk.
     pub fn flush(&self) -> Result<(), StoreError> {
         self.0.run(|env, _| env.force_sync())
     }

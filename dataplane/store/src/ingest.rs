@@ -16,17 +16,17 @@ use crate::spool::{Scratch, Spooled};
 use crate::store::Inner;
 use crate::{Durability, StoreError};
 
-/// Files of at most this many bytes are read side by side, one on each core.
+/// Maximum size of files that are read concurrently, one per core.
 pub(crate) const SIDE_BY_SIDE_BYTES: u64 = 8 << 20;
-/// So many of them are read and hashed together, at most.
+/// Maximum number of such files that one thread hashes as a batch.
 pub(crate) const TOGETHER: usize = 8;
-/// Bytes after which a flush is begun while the rest is still being copied.
+/// Bytes copied between two background flushes.
 const FLUSH_BYTES: u64 = 64 << 20;
 
-/// What was read.
+/// The content of a source file.
 #[derive(Debug)]
 pub(crate) enum ReadIn {
-    /// It goes to a pack.
+    /// Small enough for a pack.
     Small(BlobId, Vec<u8>),
     Large(Spooled),
 }
@@ -52,7 +52,7 @@ pub(crate) fn read_in(
     unchanged(file, size_bytes, read)
 }
 
-/// Why a file could not be hashed; none where it ended early.
+/// Converts the error of a pass over a source file. Returns `None` if the file ended early.
 pub(crate) fn source_error(error: CopyError) -> Option<StoreError> {
     match error {
         CopyError::Short => None,
@@ -62,7 +62,7 @@ pub(crate) fn source_error(error: CopyError) -> Option<StoreError> {
     }
 }
 
-/// Hashes a file that nobody changes any more, and gives it another name; one that cannot have one is copied.
+/// Hard-links an immutable file and hashes it. Copies it if it cannot be linked.
 pub(crate) fn adopt(inner: &Inner, file: &File, size_bytes: u64) -> Result<Spooled, StoreError> {
     let linked = Scratch::link(inner, file).map(|scratch| {
         let hashed = hash(file, size_bytes, inner.pass(inner.threads));
@@ -80,7 +80,7 @@ pub(crate) fn read_whole_file(inner: &Inner, file: &File) -> Result<Spooled, Sto
     unchanged(file, size_bytes, read_large(inner, file, size_bytes, inner.threads))
 }
 
-/// As [`read_in`] for each of them, on this thread; the small ones are hashed together.
+/// Calls [`read_source`] for each file on this thread, but hashes the small files as a batch.
 pub(crate) fn read_all_in(inner: &Inner, files: &[File], sizes: &[u64]) -> Result<Vec<ReadIn>, StoreError> {
     let mut smalls = Vec::new();
     let mut read = Vec::with_capacity(files.len());
@@ -97,21 +97,21 @@ pub(crate) fn read_all_in(inner: &Inner, files: &[File], sizes: &[u64]) -> Resul
     Ok(read.into_iter().map(|large| large.or_else(|| smalls.next()).expect("one of the two")).collect())
 }
 
-/// What was read, if the file is still as long.
+/// Returns `read` unless the size of the file has changed.
 fn unchanged<T>(file: &File, size_bytes: u64, read: Result<T, Option<StoreError>>) -> Result<T, StoreError> {
     let after_bytes = size_of(file)?;
     match read {
         Ok(_) if after_bytes != size_bytes => {
             Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes })
         }
-        // It was short for a moment only.
+        // The file ended early, even if it has its old size again.
         Err(None) => Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes }),
         Err(Some(error)) => Err(error),
         Ok(read) => Ok(read),
     }
 }
 
-/// The error is none where the file ended early.
+/// Returns `Err(None)` if the file ended early.
 fn read_small(file: &File, size_bytes: u64) -> Result<Vec<u8>, Option<StoreError>> {
     let mut content = vec![0; size_bytes as usize];
     match file.read_exact_at(&mut content, 0) {
@@ -165,7 +165,7 @@ fn copy_flushing(
     flushing_meanwhile(&copied, &|| target.sync_data(), copy)
 }
 
-/// Flushes again and again while `copy` counts in `copied` what it has written.
+/// Runs `copy` and flushes in the background as `copied` grows.
 fn flushing_meanwhile<T>(
     copied: &AtomicU64,
     flush: &(dyn Fn() -> std::io::Result<()> + Sync),
@@ -178,7 +178,8 @@ fn flushing_meanwhile<T>(
             while !ended.load(Relaxed) {
                 let now = copied.load(Relaxed);
                 if now - flushed >= FLUSH_BYTES {
-                    // The kernel tells of a lost write once: the flush before the commit would not hear of it again.
+                    // The kernel reports a lost write only once, so the flush before the commit would miss
+                    // it.
                     flush()?;
                     flushed = now;
                 } else {

@@ -1,6 +1,7 @@
-//! What a store knows of its disks between runs: whose they are, where they were mounted, and which have failed.
+//! Persistent records about volumes: their owner, their mount point, and whether they have failed.
 //!
-//! Each volume but the home volume has a file `owner` with two lines: the id of the store, and an id of its own. The book has three tables:
+//! Each volume except the home volume has a file `owner` with two lines: the store id and the volume id. The
+//! metadata database has three tables:
 //!
 //! | table | key | value |
 //! |---|---|---|
@@ -30,7 +31,7 @@ const DISKS: &str = "store.disks";
 const FAILED: &str = "store.failed";
 const OWNER: &str = "owner";
 
-/// A word that no other call gives, on any machine.
+/// Returns a globally unique token.
 pub(crate) fn token() -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let unique = format!("{} {} {}", boot_id(), std::process::id(), now.as_nanos());
@@ -42,7 +43,7 @@ pub(crate) fn has_had_others(book: &MetadataDb) -> Result<bool, StoreError> {
     Ok(!book.scan(DISKS, None, 1)?.is_empty())
 }
 
-/// Notes whether a volume has failed since its files were last hashed.
+/// Records whether a volume has failed since its files were last hashed.
 pub(crate) fn note_failed(book: &MetadataDb, volume: &Volume, failed: bool) -> Result<(), StoreError> {
     if volume.id.is_empty() {
         return Ok(());
@@ -50,7 +51,8 @@ pub(crate) fn note_failed(book: &MetadataDb, volume: &Volume, failed: bool) -> R
     book.put_if(FAILED, volume.id.as_bytes(), failed.then_some(&[]), None)
 }
 
-/// Opens a volume other than the home volume. Only its own directory is created: where the one above is missing, the disk probably is, too.
+/// Opens a volume other than the home volume. The parent directory is not created: if it is missing, the disk
+/// probably is too.
 pub(crate) fn open_other(
     book: &MetadataDb,
     number: u8,
@@ -79,7 +81,7 @@ pub(crate) fn open_other(
     volume.id = id.clone().unwrap_or_else(token);
     if id.is_none() {
         if existed {
-            // Nothing is known of its files. The mark outlasts a start that is cut off.
+            // Its files must be hashed. The mark survives an interrupted start.
             note_failed(book, &volume, true)?;
         }
         write_owner(root, &store, &volume.id)?;
@@ -101,7 +103,7 @@ fn store_id(book: &MetadataDb) -> Result<String, StoreError> {
     Ok(id)
 }
 
-/// The ids of the store and of the volume; none where the file is missing or damaged.
+/// Returns the store id and the volume id, or `None` if the file is missing or damaged.
 fn read_owner(root: &Path) -> Result<Option<(String, String)>, StoreError> {
     let path = root.join(OWNER);
     let text = match fs::read_to_string(&path) {

@@ -9,10 +9,10 @@ use crate::dir::{FileKind, Part};
 use crate::store::{Inner, lock};
 use crate::volume::Volume;
 
-/// The most that a volume remembers. The next start deletes the others.
+/// Maximum number of leftovers per volume. The next start deletes any others.
 const MOST: usize = 10_000;
 
-/// What is still to be deleted.
+/// A temporary file whose deletion failed. Each later change of the store retries it.
 #[derive(Debug)]
 pub(crate) enum Leftover {
     /// A file of a put. Its name is never used again.
@@ -50,14 +50,13 @@ impl Volume {
 }
 
 impl Inner {
-    /// Deletes the leftovers of a volume, until one cannot be deleted. The caller holds `changing`.
+    /// Deletes the leftovers of a volume, until one deletion fails.
     pub fn delete_leftovers(&self, volume: &Volume) {
         let (leftovers, mut refuses) = (std::mem::take(&mut *lock(&volume.leftovers)), false);
         for leftover in leftovers {
             let deleted = match &leftover {
                 _ if refuses => None,
                 Leftover::Put(path) => Some(volume.space.remove(path)),
-                // The lock keeps a new transfer from beginning meanwhile.
                 Leftover::Staged(id) => {
                     let slots = lock(&self.stagings);
                     (!slots.contains_key(id)).then(|| volume.delete_staged(id))

@@ -22,7 +22,7 @@ const RESERVE_BYTES: u64 = 256 << 10;
 /// A file system refuses writes before its last block is used.
 const FULL_BELOW_BYTES: u64 = 1 << 20;
 
-/// An environment whose read transactions belong to no thread.
+/// An environment whose read transactions are not bound to a thread.
 pub(crate) type Env = heed::Env<WithoutTls>;
 
 /// Whether commits are flushed.
@@ -32,13 +32,13 @@ pub(crate) enum Flush {
     OnClose,
 }
 
-/// Opens or makes the tables of an environment in a folder.
+/// Opens or creates the tables of an environment.
 type MakeTables<T> = fn(&Env, &Path) -> Result<T, StoreError>;
 
 /// An open environment with its tables.
 ///
-/// After one failed write of its root page LMDB refuses everything, reads too, until the environment is opened again.
-/// What was committed before is whole, so that is done at once: one failed write costs one operation.
+/// After a failed write of its meta page, LMDB rejects all transactions until the environment is reopened.
+/// Earlier commits are intact, so it is reopened at once and only one operation fails.
 #[derive(Debug)]
 pub(crate) struct Environment<T> {
     name: &'static str,
@@ -48,12 +48,12 @@ pub(crate) struct Environment<T> {
     make_tables: MakeTables<T>,
     /// The offset up to which the file has disk space.
     allocated_bytes: AtomicU64,
-    /// None: it is closed, or could not be opened again.
+    /// `None` while closed, or if reopening failed.
     open: RwLock<Option<(Env, T)>>,
 }
 
 impl<T> Environment<T> {
-    /// Opens (or makes) the environment in `path`. The caller holds the lock of the store's directory.
+    /// Opens or creates the environment in `path`. The caller holds the store's lock file.
     pub fn open(
         name: &'static str,
         path: &Path,
@@ -69,7 +69,7 @@ impl<T> Environment<T> {
         Ok(environment)
     }
 
-    /// Does something with the tables.
+    /// Runs `job` on the tables, reopening the environment if necessary.
     pub fn run<R>(&self, job: impl FnOnce(&Env, &T) -> heed::Result<R>) -> Result<R, StoreError> {
         let failed = |error| StoreError::Database { name: self.name, error: self.cause(error) };
         let mut open = self.open.read().unwrap_or_else(PoisonError::into_inner);
@@ -136,7 +136,7 @@ impl<T> Environment<T> {
         if open.as_ref().is_some_and(|(env, _)| !gave_up(env)) {
             return Ok(());
         }
-        // First: it may not be open twice.
+        // Close first: an environment must not be open twice.
         *open = None;
         let env = self.open_environment()?;
         let tables = (self.make_tables)(&env, &self.path)?;
@@ -148,8 +148,9 @@ impl<T> Environment<T> {
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
         options.map_size(self.map_bytes).max_dbs(4).max_readers(1024);
         if self.flush == Flush::OnClose {
-            // SAFETY: NO_SYNC and NO_META_SYNC can corrupt the file only when the machine goes down before a flush; the
-            // store then finds that it was not closed, deletes this environment unopened and makes it anew.
+            // SAFETY: NO_SYNC and NO_META_SYNC can corrupt the file only if the machine crashes before a
+            // flush. The next start then detects the unclean shutdown, and deletes this environment without
+            // opening it.
             unsafe {
                 options.flags(EnvFlags::NO_SYNC | EnvFlags::NO_META_SYNC);
             }

@@ -34,13 +34,13 @@ impl Inner {
         Ok(())
     }
 
-    /// Notes all pinned roots as possibly incomplete. [`Store::incomplete_pins`] drops those that are not.
+    /// Marks all pinned roots as possibly incomplete. [`Self::list`] drops those that are complete.
     pub fn note_incomplete_pins(&self) {
         let roots = lock(&self.pins).roots();
         lock(&self.incomplete).extend(roots);
     }
 
-    /// Notes the pinned roots that need one of these blobs, unless the node has another copy.
+    /// Records the pinned roots that need one of these blobs, unless the node has another copy.
     pub fn note_lost(&self, mut blobs: HashSet<BlobId>) {
         blobs.retain(|id| lock(&self.pins).protects(id));
         blobs.retain(|id| self.lacks(id));

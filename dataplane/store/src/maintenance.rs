@@ -11,7 +11,7 @@ use crate::error::At;
 use crate::store::{Inner, Store, lock};
 use crate::{ScrubOptions, StoreError};
 
-/// Files that are checked at one time. A large one uses all cores by itself.
+/// Number of files that are checked concurrently. A large file uses all cores by itself.
 const CHECK_THREADS: usize = 4;
 
 #[derive(Debug, Default)]

@@ -1,5 +1,5 @@
-//! Encoded outboards that were asked for lately. Checking one from disk takes a hash for every piece, and a peer asks
-//! for a long one in many parts.
+//! An LRU cache of encoded outboards. Validating one from disk costs a hash per piece, and peers request a
+//! long outboard in many parts.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use velo_object::BlobId;
 
 use crate::StoreError;
 
-/// What the kept ones may take together, at least one.
+/// Maximum total size. A single larger outboard is still cached.
 const MOST_BYTES: usize = 16 << 20;
 
 /// The bytes, and the time of their last use.
@@ -16,7 +16,7 @@ type Entry = (Arc<[u8]>, u64);
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// By id and size of the blob: a lie about the size has another outboard.
+    /// Keyed by id and size, because a peer that claims a wrong size sends a different outboard.
     entries: HashMap<(BlobId, u64), Entry>,
     bytes: usize,
     clock: u64,
@@ -26,7 +26,7 @@ struct Kept {
 pub(crate) struct Outboards(Mutex<Kept>);
 
 impl Outboards {
-    /// The encoded outboard, made by `make` if it is not kept.
+    /// Returns the cached outboard, or calls `make`.
     pub fn get_or_make(
         &self,
         id: &BlobId,

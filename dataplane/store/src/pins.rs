@@ -21,26 +21,26 @@ use crate::volume::HOME;
 use crate::{Removed, StoreError};
 
 const TABLE: &str = "store.pins";
-/// For a pinned tree: the ids of the files that its table names, one after the other. Versions with a chain
-/// have a list, too: release 0.14.0 knows no chains, but protects the listed files.
+/// Maps a pinned tree to the concatenated ids of its files. Versions with a delta chain have a list too:
+/// release 0.14.0 knows no chains, but protects the listed files.
 const LISTS: &str = "store.named";
 
-/// Who pins: bits, as they stand in the book. Where nothing stands there, it is [`BY_CALLER`].
+/// Pin owners, as bits of the stored value. An empty value means [`BY_CALLER`].
 const BY_CALLER: u8 = 1;
 const BY_POLICY: u8 = 2;
 const BY_WATCH: u8 = 4;
 /// The pins that users can list and remove.
 const BY_USER: u8 = BY_CALLER | BY_WATCH;
 
-/// The pinned roots and what they protect.
+/// The pinned roots and the files that they protect.
 #[derive(Debug, Default)]
 pub(crate) struct PinSet {
     by: HashMap<ObjectId, u8>,
     named: HashMap<ObjectId, Vec<BlobId>>,
     counts: HashMap<BlobId, u32>,
-    /// Roots that are not here, or cannot be read: what they name is not known.
+    /// Roots whose file list is incomplete, because the root or a part of its chain is absent or unreadable.
     open: HashSet<ObjectId>,
-    /// Of these, roots that are to be read again before anything is evicted.
+    /// Roots that had a read error. They are read again before each eviction.
     unread: HashSet<ObjectId>,
 }
 
@@ -55,7 +55,7 @@ impl PinSet {
         self.by.keys().copied().collect()
     }
 
-    /// The files that a pinned root is known to name, and whether its table is still to be read.
+    /// Returns the known files of a pinned root, and whether it is a tree whose table has not been read.
     pub fn files(&self, root: &ObjectId) -> (Vec<BlobId>, bool) {
         (
             self.named.get(root).cloned().unwrap_or_default(),
@@ -71,7 +71,7 @@ impl PinSet {
 
     fn insert(&mut self, root: ObjectId, mut named: Named) -> Changed {
         if !named.known {
-            // What it named before stays protected until it can be read again.
+            // The previous files stay protected until the root can be read again.
             let mut files: HashSet<BlobId> = named.files.iter().copied().collect();
             let before = self.named.get(&root).into_iter().flatten();
             named.files.extend(before.filter(|id| files.insert(**id)));
@@ -84,7 +84,7 @@ impl PinSet {
                 more.push(*id);
             }
         }
-        // Added first, so that what is named before and after does not change.
+        // Decrement last, so that a file in both lists is not reported as changed.
         let less = self.drop_named(&root);
         self.named.insert(root, named.files);
         if !named.known {
@@ -96,7 +96,7 @@ impl PinSet {
         Changed { more, less }
     }
 
-    /// None where it was not pinned.
+    /// Returns `None` if the root was not pinned.
     fn remove(&mut self, root: &ObjectId) -> Option<Changed> {
         self.named.contains_key(root).then(|| Changed { more: Vec::new(), less: self.drop_named(root) })
     }
@@ -121,21 +121,19 @@ impl PinSet {
 /// Files whose protection changed.
 #[derive(Debug, Default)]
 struct Changed {
-    /// Protected now and not before.
     more: Vec<BlobId>,
-    /// The other way round.
     less: Vec<BlobId>,
 }
 
-/// The files that a root names.
+/// The files that a root needs.
 struct Named {
     /// The first one holds the root itself, or the last delta of a version.
     files: Vec<BlobId>,
-    /// Whether that is all: the root is here.
+    /// Whether the list is complete.
     known: bool,
-    /// The root is here, but the disk could not read it.
+    /// The root is stored, but reading it failed with an I/O error.
     unread: bool,
-    /// The root is a tree that was read from another disk than the book's.
+    /// The root is a tree whose table is not on the home volume.
     elsewhere: bool,
     /// The number of files at the end of `files` that belong to earlier versions in a chain.
     inherited: usize,
@@ -146,16 +144,17 @@ fn key(root: &ObjectId) -> Vec<u8> {
 }
 
 impl Store {
-    /// Pins a root, here or not: what it names is kept once it is here. Of files outside the store it gets copies first.
+    /// Pins a root. Content that is absent is protected once it arrives. Content in files outside the store
+    /// is copied into the store first.
     ///
     /// # Errors
-    /// [`StoreError::Tree`] where a tree is here and no valid table; [`StoreError::Full`], [`StoreError::Closed`], [`StoreError::Database`],
-    /// [`StoreError::Io`].
+    /// [`StoreError::Tree`] if the root is a stored tree with an invalid table; [`StoreError::Full`],
+    /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
     pub fn pin(&self, root: ObjectId) -> Result<(), StoreError> {
         self.pin_by(root, BY_CALLER)
     }
 
-    /// The same, because a policy needs a copy here: [`Store::unpin`] and [`Store::remove`] leave it.
+    /// Pins a root for a replication policy. [`Store::unpin`] and [`Store::remove`] do not remove this pin.
     ///
     /// # Errors
     /// As for [`Store::pin`].
@@ -164,7 +163,7 @@ impl Store {
     }
 
     fn pin_by(&self, root: ObjectId, by: u8) -> Result<(), StoreError> {
-        // A file outside the store may go at any time.
+        // A file outside the store may disappear at any time.
         let mut hold = self.hold();
         self.0.bring_in_all(root, &mut hold)?;
         let _changing = self.0.change()?;
@@ -174,7 +173,7 @@ impl Store {
         self.0.pin(root, by)
     }
 
-    /// Takes a pin away: what no other pin names is cache from now on. False where there was none.
+    /// Removes a user's pin, and returns whether there was one. Files without another pin become evictable.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
@@ -183,7 +182,7 @@ impl Store {
         self.0.unpin(root, BY_USER)
     }
 
-    /// No policy needs a copy here any more. False where none did.
+    /// Removes a policy's pin, and returns whether there was one.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
@@ -213,8 +212,7 @@ impl Store {
         roots
     }
 
-    /// Gives up files that are cache: what is pinned, held or part of a put stays, and so does what is not here as a file
-    /// of its own.
+    /// Deletes these loose blobs and packs, except those that are pinned, held or part of a put.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
@@ -232,18 +230,18 @@ impl Store {
             }
             inner.forget(*id, record, &mut gone, &mut removed)
         });
-        // What the index has forgotten goes, whatever came of the others.
+        // Files that have left the index are deleted even after an error.
         removed.blobs = gone.len() as u64;
         removed.bytes = inner.delete_files(&gone)?;
         forgotten.map(|()| removed)
     }
 
-    /// Removes a root with its pin, and all that it names and no other pinned root does; also what has arrived of a
-    /// transfer. Who has a file open may read on.
+    /// Unpins a root and deletes its files and partial transfers, except those that another pin needs. Open
+    /// files stay readable.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] where it is neither pinned nor here nor arriving; [`StoreError::Kept`] where a policy needs it
-    /// here; [`StoreError::Database`], [`StoreError::Io`].
+    /// [`StoreError::NotFound`] if the root is neither pinned, stored nor being received;
+    /// [`StoreError::Kept`] if a policy pins it; [`StoreError::Database`], [`StoreError::Io`].
     pub fn remove(&self, root: ObjectId) -> Result<Removed, StoreError> {
         let inner = &self.0;
         let changing = inner.change()?;
@@ -263,7 +261,7 @@ impl Store {
                 removed.kept += 1;
                 return Ok(());
             }
-            // The file itself is its owner's and stays.
+            // The referenced file belongs to its owner and is not deleted.
             let referred = inner.references.forget(&id);
             if let Some(record) = inner.index.file(&id)? {
                 inner.forget(id, record, &mut gone, &mut removed)?;
@@ -293,7 +291,7 @@ impl Store {
 }
 
 impl Inner {
-    /// Has the index forget a file, unless it is held.
+    /// Removes a file from the index, unless it is held.
     fn forget(
         &self,
         id: BlobId,
@@ -310,7 +308,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The files that a root names, as far as that is known.
+    /// Returns the known files of a root.
     pub fn files_of(&self, root: ObjectId) -> Result<Vec<BlobId>, StoreError> {
         Ok(self.named(root)?.files)
     }
@@ -327,7 +325,7 @@ impl Inner {
         if root.kind == ObjectKind::Tree {
             match self.tree(&root.blob) {
                 Ok(tree) => files.extend(tree.packs().chain(tree.blobs()).map(|named| named.blob)),
-                // Nor may a disk that cannot read it keep the store from starting: then nothing would find the damage.
+                // An unreadable table must not prevent the start, or nothing could repair it.
                 Err(
                     error @ (StoreError::Tree { .. }
                     | StoreError::Damaged(_)
@@ -345,7 +343,7 @@ impl Inner {
         Ok(Named { files, known: true, unread: false, elsewhere, inherited: 0 })
     }
 
-    /// What the book says of a root that cannot be read from `file`.
+    /// Returns the saved file list of a root that cannot be read from `file`.
     fn listed(&self, root: ObjectId, file: BlobId, unread: bool) -> Result<Named, StoreError> {
         let list = self.book.get(LISTS, &key(&root))?.unwrap_or_default();
         let listed = list.as_chunks::<32>().0.iter().map(|id| BlobId::from_bytes(*id));
@@ -358,7 +356,7 @@ impl Inner {
         })
     }
 
-    /// The same as [`Inner::named`] for a root that is pinned, or is about to be. The book gets its list if it needs one.
+    /// Like [`Self::root_files`], but also saves the list if the pin needs one.
     fn named_for_pin(&self, root: ObjectId) -> Result<Named, StoreError> {
         let named = self.named(root)?;
         if named.elsewhere || named.inherited > 0 {
@@ -399,7 +397,7 @@ impl Inner {
             lock(&self.pins).by.insert(root, left);
             return Ok(true);
         }
-        // First: the next start writes it again if the pin is still there.
+        // Delete the list first: the next start writes it again if the pin still exists.
         if self.book.get(LISTS, &key(&root))?.is_some() {
             self.book.put_if(LISTS, &key(&root), None, None)?;
         }
@@ -417,7 +415,7 @@ impl Inner {
         Ok(true)
     }
 
-    /// Reads the pins from the book.
+    /// Loads the pins from the metadata database.
     pub fn load_pins(&self) -> Result<(), StoreError> {
         let mut pins = PinSet::default();
         for (key, by) in self.book.scan(TABLE, None, usize::MAX)? {
@@ -439,7 +437,7 @@ impl Inner {
         self.count_changed(&protected)
     }
 
-    /// Counts what has come now and is pinned, and works out what a pinned root names that has come.
+    /// Accounts for new files that are pinned, and resolves the pinned roots among them.
     pub fn pinned_arrived(&self, added: &[Indexed]) {
         {
             let pins = lock(&self.pins);
@@ -450,7 +448,7 @@ impl Inner {
         self.roots_arrived(added);
     }
 
-    /// Works out what a pinned root names that is found now.
+    /// Updates the file lists of the unresolved roots that are in `added`.
     pub fn roots_arrived(&self, added: &[Indexed]) {
         let roots: Vec<ObjectId> = {
             let pins = lock(&self.pins);
@@ -468,8 +466,8 @@ impl Inner {
         self.learn(roots);
     }
 
-    /// Files are gone. Pinned roots that lay in them are looked for again: another file may have them, now or once
-    /// they are repaired. The caller holds `changing`.
+    /// Updates the pinned roots that were stored in lost files. Another file may contain them, now or after a
+    /// repair.
     pub fn pinned_lost(&self, gone: &HashSet<BlobId>) {
         let pins = lock(&self.pins);
         let roots = pins.named.keys().filter(|root| pins.is_stored_in(root, gone)).copied().collect();
@@ -477,16 +475,16 @@ impl Inner {
         self.learn(roots);
     }
 
-    /// Reads again what could not be read: what a pinned root names must not be evicted for that.
+    /// Retries the roots that had a read error, so that their files are not evicted.
     pub fn learn_unread(&self) {
         let unread = lock(&self.pins).unread.iter().copied().collect();
         self.learn(unread);
     }
 
-    /// Works out what pinned roots name. Where that fails it is tried again before anything is evicted.
+    /// Recomputes the file lists of pinned roots. A failure is retried before the next eviction.
     fn learn(&self, roots: Vec<ObjectId>) {
         for root in roots {
-            // The files are protected also where the book has no room for their list.
+            // Protect the files even if there is no space to save their list.
             let learnt = self.named_for_pin(root).or_else(|_| self.named(root)).and_then(|named| {
                 let changed = lock(&self.pins).insert(root, named);
                 self.count_changed(&changed)

@@ -31,39 +31,40 @@ use crate::volume::Volume;
 use velo_files::cores::on_all_cores;
 use velo_files::stamp::Stamp;
 
-/// How many files are deleted with one flush. Each needs a descriptor until then.
+/// Number of files deleted per flush. Each needs a descriptor until the flush.
 pub(crate) const DELETED_AT_ONCE: usize = 128;
 
-/// A whole, verified content in a file of `staging/`.
+/// A complete, verified file in `staging/`.
 #[derive(Debug)]
 pub(crate) struct Arrival {
     pub id: BlobId,
     pub kind: FileKind,
     pub volume: Arc<Volume>,
     pub path: PathBuf,
-    /// Opened before the bytes were written, so that its flush hears of all that was lost. None: it is opened for the flush.
+    /// Opened before the data was written, so that its flush reports every lost write. If `None`, the file is
+    /// opened for the flush.
     pub file: Option<Arc<File>>,
     pub size_bytes: u64,
-    /// Encoded; for more than one piece.
+    /// The encoded outboard. `None` for a blob of one piece.
     pub outboard: Option<Vec<u8>>,
-    /// Of a pack, each verified.
+    /// The verified entries of a pack.
     pub contents: Vec<PackEntry>,
     /// An earlier process wrote a part of it, which may have changed since.
     pub resumed: bool,
 }
 
-/// A root that is pinned with what arrives.
+/// A root to pin together with a commit.
 #[derive(Debug)]
 pub(crate) struct Pinned<'a> {
     pub root: ObjectId,
-    /// What must be here already.
+    /// Blobs of the root that must already be stored.
     pub known: &'a [BlobId],
 }
 
 impl Inner {
-    /// Makes arrivals durable, then visible, all of them; and pins a root, if there is one.
+    /// Makes all files durable, then visible, and pins the root if there is one.
     ///
-    /// After [`StoreError::Lost`] the caller gives up what was to arrive.
+    /// After [`StoreError::Lost`] the caller must discard the files.
     pub fn publish(&self, arrivals: &[Arrival], pinned: Option<Pinned<'_>>) -> Result<(), StoreError> {
         self.writable()?;
         arrivals.iter().try_for_each(|arrival| self.prepare(arrival))?;
@@ -73,7 +74,7 @@ impl Inner {
         }
     }
 
-    /// Writes the outboard of an arrival, and has nobody change its bytes any more.
+    /// Writes the outboard and makes the file read-only.
     pub fn prepare(&self, arrival: &Arrival) -> Result<(), StoreError> {
         let failed =
             |error, path: &Path, bytes| self.shared.volumes.io(Some(&arrival.volume), error, path, bytes);
@@ -91,7 +92,7 @@ impl Inner {
         })
     }
 
-    /// Makes arrivals visible that were flushed.
+    /// Renames and indexes files that were flushed.
     pub fn show(&self, arrivals: &[Arrival], pinned: Option<Pinned<'_>>) -> Result<(), StoreError> {
         if arrivals.is_empty() && pinned.is_none() {
             return Ok(());
@@ -105,16 +106,16 @@ impl Inner {
         let named = self.name(arrivals, &mut added).and_then(|stamps| self.index.add(&added, &stamps));
         let new: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
         if let Err(error) = named {
-            // As it was, so that it can be tried again.
+            // Roll back, so that the commit can be retried.
             for arrival in arrivals.iter().filter(|arrival| new.contains(&arrival.id)) {
                 let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
                 if fs::rename(&path, &arrival.path).is_err() {
-                    // `prepare` reports this arrival as lost in the next attempt.
+                    // `prepare` reports this file as lost in the next attempt.
                     self.differs();
                     arrival.volume.delete_later(Leftover::Unindexed(arrival.id, arrival.kind));
                 }
             }
-            // Where a disk has failed, that is the cause.
+            // Report a failed disk as the cause, if there is one.
             arrivals
                 .chunk_by(|a, b| a.volume.number == b.volume.number)
                 .try_for_each(|some| some[0].volume.check())?;
@@ -132,7 +133,7 @@ impl Inner {
         drop(changing);
         for arrival in arrivals {
             if !new.contains(&arrival.id) {
-                // It was here before.
+                // The store already had this blob.
                 if remove_file(&arrival.path).is_err() {
                     let is_staged = arrival.path == arrival.volume.dir.staged(&arrival.id, Part::Data);
                     let leftover = if is_staged {
@@ -157,7 +158,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Holds keep out eviction and removal, but what is found to be damaged goes all the same.
+    /// Checks that blobs are still stored. A hold prevents eviction and removal, but not quarantine.
     fn still_here(&self, root: ObjectId, known: &[BlobId]) -> Result<(), StoreError> {
         let mut missing = Vec::new();
         for id in known {
@@ -171,8 +172,8 @@ impl Inner {
         }
     }
 
-    /// Gives arrivals their final names, durably; `added` says for which that was done. Returns the stamps of
-    /// the files that only this process could write.
+    /// Durably renames files to their final paths, and appends each to `added`. Returns the stamps of the
+    /// files that only this process could write.
     fn name(
         &self,
         arrivals: &[Arrival],
@@ -208,8 +209,8 @@ impl Inner {
         Ok(stamps)
     }
 
-    /// What came as any blob is a pack: from now on its contents are found. The caller holds `changing`. The file has
-    /// both names meanwhile, so that whoever is about to open it finds it, and nothing is lost where the index fails.
+    /// Turns a loose blob into a pack and indexes its entries. The caller holds the change lock. The file has
+    /// both paths meanwhile, so that concurrent readers find it and an index error loses nothing.
     fn become_pack(
         &self,
         id: BlobId,
@@ -223,7 +224,7 @@ impl Inner {
         for [from, to] in [&outboard, &file] {
             remove_file(to)?;
             match fs::hard_link(from, to) {
-                // It is made anew when it is needed.
+                // A missing outboard is rebuilt on demand.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound && from == &outboard[0] => {}
                 result => result.at(to)?,
             }
@@ -237,14 +238,14 @@ impl Inner {
             return Err(self.no_room(error));
         }
         self.roots_arrived(&added);
-        // Where one stays, the next start finds both and removes it.
+        // If the old path remains, the index rebuild at the next start removes it.
         if [&file[0], &outboard[0]].into_iter().any(|path| remove_file(path).is_err()) {
             self.differs();
         }
         Ok(())
     }
 
-    /// Where a database had no room: the error that says so with the sizes.
+    /// Converts a database's out-of-space error into [`StoreError::Full`].
     fn no_room(&self, error: StoreError) -> StoreError {
         match error {
             StoreError::Database { error: heed::Error::Io(io), .. }
@@ -256,13 +257,14 @@ impl Inner {
         }
     }
 
-    /// Stops what was complete from being here: forgets it and deletes its file. The caller holds `changing`.
+    /// Removes files from the index and deletes them. The caller holds the change lock.
     pub fn unpublish(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
         self.index.remove(gone)?;
         self.delete_files(gone)
     }
 
-    /// Deletes files that the index has forgotten, all that it can; gives their bytes. The caller holds `changing`.
+    /// Deletes files that have left the index, continuing after errors, and returns the bytes freed. The
+    /// caller holds the change lock.
     pub fn delete_files(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
         let (mut freed, mut failed) = (0, None);
         for volume in self.shared.volumes.all() {
@@ -271,7 +273,7 @@ impl Inner {
             for some in here.chunks(DELETED_AT_ONCE) {
                 let (bytes, error) = self.delete_from(volume, some);
                 freed += bytes;
-                // What was on a failed disk has gone with it.
+                // Errors of a failed disk do not matter: all its files leave the store.
                 failed = error.filter(|_| volume.check().is_ok()).or(failed);
             }
         }
@@ -282,7 +284,7 @@ impl Inner {
         Ok(freed)
     }
 
-    /// Deletes files of one volume durably. Gives their bytes, and the last error.
+    /// Deletes files of one volume durably. Returns the bytes freed and the last error.
     fn delete_from(&self, volume: &Volume, gone: &[&Indexed]) -> (u64, Option<StoreError>) {
         let space = &volume.space;
         let free_before = space.disk_bytes().map_or(0, |(free, _)| free);
@@ -298,7 +300,7 @@ impl Inner {
             let path = self.path(id, record);
             open.push(File::open(&path));
             let removed = remove_file(&path);
-            // Only now: before, somebody could have opened it again.
+            // Close after the unlink, or a reader could put the file back into the cache.
             self.files.close(id);
             match removed.and_then(|()| remove_file(&self.outboard_path(id, record))) {
                 Ok(()) => freed += record.stored_bytes,
@@ -329,7 +331,7 @@ impl Inner {
 }
 
 impl Store {
-    /// Whether a blob is here in a file of its own, and not only in a pack.
+    /// Whether a blob is stored in its own file, and not only in a pack.
     ///
     /// # Errors
     /// [`StoreError::Database`].
@@ -337,7 +339,7 @@ impl Store {
         Ok(self.0.index.file(id)?.is_some())
     }
 
-    /// Whether a pack is here, as one: its contents are found.
+    /// Whether a pack is stored and its entries are indexed.
     ///
     /// # Errors
     /// [`StoreError::Database`].
@@ -345,10 +347,11 @@ impl Store {
         Ok(self.0.index.file(id)?.is_some_and(|record| record.kind == FileKind::Pack))
     }
 
-    /// Has the contents of a pack found that may be here as any blob. False where it is not here.
+    /// Indexes the entries of a pack that may have been stored as a loose blob. Returns false if it is
+    /// absent.
     ///
     /// # Errors
-    /// [`StoreError::Pack`] where it is none, [`StoreError::Database`], [`StoreError::Io`].
+    /// [`StoreError::Pack`] if the blob is not a pack, [`StoreError::Database`], [`StoreError::Io`].
     pub fn index_pack(&self, id: &BlobId) -> Result<bool, StoreError> {
         let inner = &self.0;
         let Some(record) = inner.index.file(id)? else { return Ok(false) };
@@ -381,7 +384,7 @@ pub(crate) fn pack_index(id: &BlobId, file: &File, size_bytes: u64) -> Result<Ve
     Ok(PackIndex::parse(size_bytes, range, &bytes).map_err(not_a_pack)?.into_entries())
 }
 
-/// The index of a received pack, every content hashed.
+/// Verifies every blob in a received pack, and returns the entries.
 pub(crate) fn check_pack(
     inner: &Inner,
     id: &BlobId,
@@ -389,7 +392,7 @@ pub(crate) fn check_pack(
     size_bytes: u64,
 ) -> Result<Vec<PackEntry>, StoreError> {
     let entries = pack_index(id, file, size_bytes)?;
-    // They lie one behind the other: as many as fit a buffer are read and hashed together.
+    // Entries are contiguous, so as many as fit in a buffer are read and hashed together.
     let mut groups = Vec::new();
     let mut rest = &entries[..];
     while let Some(first) = rest.first() {

@@ -22,27 +22,27 @@ use crate::store::{Inner, Store};
 use crate::{Ingested, StoreError};
 use velo_files::cores::on_all_cores;
 
-/// Files of one put that stay open until they are flushed. Of the others a lost write is only heard of while the kernel
-/// keeps their inodes.
+/// Maximum number of files that a put keeps open until their flush. For further files, a lost write is
+/// reported only while the kernel caches their inodes.
 const KEPT_OPEN: usize = 64;
 
-/// The size that is assumed of a stream when its disk is chosen.
+/// Assumed size of a stream of unknown length, for choosing its volume.
 const UNKNOWN_BYTES: u64 = 1 << 30;
 
-/// A put that has begun: what it ingests is not visible, and not evicted, before it is committed. Dropped without a
-/// commit, it leaves nothing.
+/// A put in progress. Its content is neither visible nor evictable before the commit. Dropping it without a
+/// commit deletes its files.
 #[derive(Debug)]
 pub struct Put {
     inner: Arc<Inner>,
     arrivals: Vec<Arrival>,
-    /// One for each volume with arrivals.
+    /// One for each volume with staged files.
     reservations: Vec<Reservation>,
-    /// What arrives and what the store had already; kept from eviction meanwhile.
+    /// New and existing files that this put protects from eviction.
     held: HashSet<BlobId>,
-    /// Of these, what the store had.
+    /// Blobs that the store already had.
     known: HashSet<BlobId>,
     packs: Option<PackBuilder>,
-    /// A pack could not be written: small contents of this put are missing, and it can only be dropped.
+    /// Set if a pack could not be written. Small blobs are then missing, so the put cannot be committed.
     broken: bool,
     spool: Option<Spool>,
     made_packs: Vec<Ingested>,
@@ -73,8 +73,7 @@ impl Store {
         })
     }
 
-    /// Takes a content that should be `id` from a stream, as cache: it is not pinned, and a blob of its own whatever
-    /// its size. Other content is refused and leaves nothing.
+    /// Stores a stream as a loose blob, without adding a pin. Stores nothing unless it hashes to `id`.
     ///
     /// # Errors
     /// [`StoreError::Mismatch`], [`StoreError::Full`], [`StoreError::Io`].
@@ -90,8 +89,8 @@ impl Store {
         })
     }
 
-    /// Takes a content whose id nobody knows yet from a stream, as cache. What has another length is refused and leaves nothing:
-    /// so whoever writes the stream can take it back until its last byte.
+    /// Stores a stream of unknown id as a loose blob, without adding a pin. Stores nothing unless it has
+    /// exactly `size_bytes`, so the writer can cancel by closing the stream early.
     ///
     /// # Errors
     /// [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
@@ -127,8 +126,8 @@ impl Store {
         inner.keep_spooled(spooled)
     }
 
-    /// Takes a file that nobody changes any more, from its beginning, as cache: a blob of its own whatever its size. Where it lies in the store's file
-    /// system, is the store's own user's and cannot be written to, it gets another name and costs no room.
+    /// Stores an immutable file as a loose blob, without adding a pin. The file is hard-linked if it has mode
+    /// 0444, belongs to the store's user and is on the file system of a volume. Otherwise it is copied.
     ///
     /// # Errors
     /// [`StoreError::NotAFile`], [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
@@ -138,7 +137,7 @@ impl Store {
 }
 
 impl Inner {
-    /// Has a copied content be a blob of its own, as cache.
+    /// Commits a temporary file as a loose blob, unless the store has an intact copy.
     pub fn keep_spooled(&self, spooled: Spooled) -> Result<Ingested, StoreError> {
         let (id, size_bytes) = (spooled.hashed.id, spooled.size_bytes);
         if self.sound_file(&id)?.is_some() {
@@ -162,12 +161,13 @@ impl Inner {
 }
 
 impl Put {
-    /// Ingests a regular file from its beginning, wherever its position is. To be called in the order of the tree:
-    /// what has at most [`PACKED_FILE_BYTES`] goes to the packs.
+    /// Ingests an entire regular file, regardless of its position. Call this in tree order, because files up
+    /// to [`PACKED_FILE_BYTES`] are appended to the packs.
     ///
     /// # Errors
-    /// [`StoreError::NotAFile`], [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`]. The put can
-    /// go on afterwards, without that file; where a pack could not be written, all else gives [`StoreError::PutBroken`].
+    /// [`StoreError::NotAFile`], [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`]. The
+    /// put can continue without that file. If a pack could not be written, it fails with
+    /// [`StoreError::PutBroken`] from then on.
     pub fn file(&mut self, file: &File) -> Result<Ingested, StoreError> {
         let size_bytes = size_of(file)?;
         let read = read_in(&self.inner, file, size_bytes, self.inner.threads)?;
@@ -177,14 +177,14 @@ impl Put {
     /// Ingests several files, in the order of the tree: as [`Put::file`] for each, but on all cores.
     ///
     /// # Errors
-    /// As [`Put::file`], for one that fails. Which of the others were ingested is not said.
+    /// Those of [`Put::file`]. Some of the other files may have been ingested.
     pub fn files(&mut self, files: &[File]) -> Result<Vec<Ingested>, StoreError> {
         let inner = self.inner.clone();
         let sizes = files.iter().map(size_of).collect::<Result<Vec<u64>, _>>()?;
         let mut ingested = Vec::with_capacity(files.len());
         let mut at = 0;
         while at < files.len() {
-            // A large file has all cores for itself; smaller ones are read side by side.
+            // A large file uses all cores. Smaller files are read concurrently.
             let run = sizes[at..].iter().take_while(|size| **size <= SIDE_BY_SIDE_BYTES).count();
             if run == 0 {
                 ingested.push(self.file(&files[at])?);
@@ -208,8 +208,8 @@ impl Put {
         Ok(ingested)
     }
 
-    /// Ingests several files as [`Put::files`] does, but those of more than one piece stay where they are: they are read once, and the
-    /// store refers to them. A file whose changes it would not notice is copied all the same, and so is one that somebody is writing to.
+    /// Like [`Put::files`], but files of more than one piece are only hashed and become references. A file is
+    /// still copied if it is open for writing, or if its changes could go unnoticed.
     ///
     /// # Errors
     /// As [`Put::files`].
@@ -250,7 +250,7 @@ impl Put {
         }
     }
 
-    /// Ingests a small content (the target of a symbolic link, for instance), in the order of the tree.
+    /// Ingests a small blob from memory, such as the target of a symbolic link. Call this in tree order.
     ///
     /// # Errors
     /// [`StoreError::NotSmall`]; [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from then on.
@@ -258,7 +258,7 @@ impl Put {
         self.smalls(&[content]).map(|ingested| ingested[0])
     }
 
-    /// As [`Put::small`] for each of them. They are hashed together.
+    /// Like [`Put::small`] for several blobs, which are hashed as a batch.
     ///
     /// # Errors
     /// As [`Put::small`].
@@ -273,7 +273,7 @@ impl Put {
             .collect()
     }
 
-    /// Lays a small content whose id is known.
+    /// Appends a small blob to the current pack.
     fn lay(&mut self, blob: BlobId, content: &[u8]) -> Result<Ingested, StoreError> {
         self.check_whole()?;
         let size_bytes = content.len() as u64;
@@ -293,7 +293,8 @@ impl Put {
         if self.broken { Err(StoreError::PutBroken) } else { Ok(()) }
     }
 
-    /// Ends the packs and gives them in order; the same again when called again. No small content may follow.
+    /// Closes the last pack and returns all packs in order. Idempotent. No small blob may be added
+    /// afterwards.
     ///
     /// # Errors
     /// [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from then on.
@@ -311,12 +312,12 @@ impl Put {
         Ok(self.made_packs.clone())
     }
 
-    /// Makes all of it durable, visible and pinned, as one unit under `root`: a blob of this put (or of the store), or
-    /// a tree, whose `table` is given unless it is here already. Everything that the tree names must be here.
+    /// Makes the content durable and visible, and pins `root`. For a tree, pass its `table` unless that is
+    /// already stored. All blobs of the root must be in this put or in the store.
     ///
     /// # Errors
-    /// [`StoreError::Missing`], [`StoreError::Mismatch`] where `table` is not `root`, [`StoreError::Tree`],
-    /// [`StoreError::Full`], [`StoreError::Io`]. Nothing is visible then.
+    /// [`StoreError::Missing`], [`StoreError::Mismatch`] if `table` does not hash to `root`,
+    /// [`StoreError::Tree`], [`StoreError::Full`], [`StoreError::Io`]. Nothing becomes visible then.
     pub fn commit(mut self, root: ObjectId, table: Option<&[u8]>) -> Result<(), StoreError> {
         self.finish_packs()?;
         if root.kind == ObjectKind::Tree {
@@ -378,18 +379,18 @@ impl Put {
         Ok(())
     }
 
-    /// Whether a new pack of this put has it.
+    /// Whether a new pack of this put contains the blob.
     fn has_packed(&self, id: &BlobId) -> bool {
         self.arrivals.iter().flat_map(|arrival| &arrival.contents).any(|entry| entry.blob == *id)
     }
 
-    /// Whether this put has it as a file, or the store has it; it then stays until the end of the put.
+    /// Whether the blob is a file of this put or is stored. If so, it is held until the put ends.
     fn has(&mut self, id: &BlobId) -> Result<bool, StoreError> {
         Ok(self.large.contains(id) || self.has_stored(id)?)
     }
 
-    /// Whether the store has it, as a file or in one that is a pack. The file is held before it is believed to be
-    /// here: only from then on it is not evicted. Of what the store only refers to it gets a copy.
+    /// Whether the blob is stored, loose or packed. The lookup is repeated after taking the hold, because the
+    /// file could be evicted in between. A referenced blob is copied into the store.
     fn has_stored(&mut self, id: &BlobId) -> Result<bool, StoreError> {
         self.inner.set_spare(id, false)?;
         loop {
@@ -405,7 +406,7 @@ impl Put {
         }
     }
 
-    /// False where it was held already.
+    /// Returns false if the file was already held.
     fn hold(&mut self, file: BlobId) -> bool {
         let fresh = self.held.insert(file);
         if fresh {
@@ -421,7 +422,7 @@ impl Put {
         Ok(())
     }
 
-    /// Keeps what was written until the commit, or drops it where the store has it already.
+    /// Keeps a temporary file for the commit, or deletes it if the blob is already stored.
     fn take(
         &mut self,
         spooled: Spooled,
@@ -430,16 +431,16 @@ impl Put {
     ) -> Result<Ingested, StoreError> {
         let Spooled { scratch, file, hashed, size_bytes, reservation } = spooled;
         let blob = hashed.id;
-        // Held first: from then on it is not evicted.
+        // Hold before the lookup, so that the file cannot be evicted in between.
         self.hold(blob);
-        // As any blob it is not enough for a pack: its contents would not be found.
+        // A loose copy does not replace a pack, because its entries are not indexed.
         let found = self.inner.sound_file(&blob)?;
         self.inner.set_spare(&blob, false)?;
         let stored = found.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
         if kind == FileKind::Pack
             && let Some(pending) = self.arrivals.iter_mut().find(|arrival| arrival.id == blob)
         {
-            // A file with these bytes was put as any blob.
+            // This put already has the same bytes as a loose blob.
             (pending.kind, pending.contents) = (kind, contents.clone());
         }
         let known = stored || self.large.contains(&blob);

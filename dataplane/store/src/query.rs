@@ -21,7 +21,7 @@ use crate::verify::Watch;
 use crate::{BlobStat, Have, StoreError, Usage};
 use velo_files::cores::on_all_cores;
 
-/// Where a complete blob lies.
+/// The location of a complete blob in the store.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Located {
     /// The file: the blob itself, or its pack.
@@ -32,7 +32,7 @@ pub(crate) struct Located {
 }
 
 impl Store {
-    /// Whether all of a blob is here.
+    /// Whether a blob is complete, in the store or in an available file outside it.
     ///
     /// # Errors
     /// [`StoreError::Database`].
@@ -40,12 +40,13 @@ impl Store {
         Ok(self.0.locate(id)?.is_some() || self.0.references.find(id).is_some())
     }
 
-    /// What is known of a blob, complete or partial.
+    /// Returns the status of a complete or partial blob.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn stat(&self, id: &BlobId) -> Result<Option<BlobStat>, StoreError> {
-        // Others learn of a blob by this. Without those that were received just now they would read them from the origin once more.
+        // This includes files that were just received. Otherwise peers would fetch them from the origin
+        // again.
         Ok(self.0.find_to_serve(id, || self.staging_unless_busy(id))?.map(|found| match found {
             Found::Complete(located) => self.0.stat_complete(id, located),
             Found::Referred(reference) => self.0.stat_referred(&reference),
@@ -53,8 +54,8 @@ impl Store {
         }))
     }
 
-    /// Files after `after` in order of ids, at most `limit`: blobs, packs and partial ones, but not what lies in
-    /// packs.
+    /// Lists up to `limit` loose, referenced and partial blobs and packs, in id order after `after`. Blobs
+    /// inside packs are not listed.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
@@ -80,14 +81,14 @@ impl Store {
                 found.push((id, self.0.stat_partial(&staging)));
             }
         }
-        // What the store holds itself comes first.
+        // The sort is stable, so a stored file takes precedence over a reference or a transfer.
         found.sort_by_key(|(id, _)| *id);
         found.dedup_by_key(|(id, _)| *id);
         found.truncate(limit);
         Ok(found)
     }
 
-    /// Ids that begin so, at most `limit`: complete ones (also in packs) and partial ones.
+    /// Returns up to `limit` ids with this prefix, including packed and partial blobs.
     ///
     /// # Errors
     /// [`StoreError::Database`].
@@ -103,7 +104,7 @@ impl Store {
         Ok(found)
     }
 
-    /// Which pieces of a blob are here; none where nothing is known of it.
+    /// Returns the available pieces of a blob, or `None` if the blob is unknown.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
@@ -130,8 +131,8 @@ impl Store {
         }))
     }
 
-    /// The outboard of a complete or partial blob; none for blobs of one piece. Made anew from the bytes where the
-    /// stored one is damaged.
+    /// Returns the outboard of a complete or partial blob, or `None` for a blob of one piece. Rebuilds the
+    /// outboard of a stored file if it is damaged.
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Damaged`], [`StoreError::Io`].
@@ -144,14 +145,14 @@ impl Store {
         }
     }
 
-    /// Waits until a range is here and verified, also of a blob that is not yet being received. What lies beyond the
-    /// blob's end counts as here. Who has a file of a transfer from [`Store::open_blob`] opens the blob again afterwards. If that
-    /// gives another file, the answer is about that one.
+    /// Waits until a range is available and verified, even if no transfer has started yet. Bytes beyond the
+    /// end of the blob count as available. A caller with an incomplete file from [`Store::open_blob`] must
+    /// open the blob again afterwards. If that returns another file, the result applies only to the new one.
     ///
     /// # Errors
     /// [`StoreError::TimedOut`] at the deadline, [`StoreError::Database`], [`StoreError::Io`].
     pub fn wait(&self, id: &BlobId, range: Range<u64>, deadline: Instant) -> Result<(), StoreError> {
-        // Opened first: while it waits, it only looks.
+        // Load a parked transfer first, because the wait below only polls.
         drop(self.staging_unless_busy(id));
         self.0.copy_range(id, range.clone(), Some(deadline))?;
         let arrived = || match self.is_here(id, &range) {
@@ -163,7 +164,7 @@ impl Store {
         self.0.shared.arrivals.wait(deadline, arrived).unwrap_or(Err(timed_out))
     }
 
-    /// What takes how much room.
+    /// Returns space usage and object counts.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
@@ -172,7 +173,7 @@ impl Store {
         inner.tidy();
         let (files, packs) = inner.index.count()?;
         let ((in_place, unavailable), volumes) = (inner.references.count(), &inner.shared.volumes);
-        // It is an error that the disk with the databases does not answer.
+        // Fail if the disk with the databases is unavailable.
         volumes.home().space.disk_bytes()?;
         let incomplete_pins = self.incomplete_pins().len() as u64;
         Ok(Usage {
@@ -193,7 +194,7 @@ impl Store {
     }
 }
 
-/// Pieces of a file that have no data. It moves the file's position.
+/// Returns the pieces of a file that are holes. Moves the file position.
 pub(crate) fn holes(file: &File, size_bytes: u64) -> std::io::Result<PieceSet> {
     let pieces = Pieces::new(size_bytes);
     let mut holes = PieceSet::full(pieces.count());
@@ -203,11 +204,11 @@ pub(crate) fn holes(file: &File, size_bytes: u64) -> std::io::Result<PieceSet> {
     Ok(holes)
 }
 
-/// Where a blob is.
+/// The result of a blob lookup.
 #[derive(Debug)]
 pub(crate) enum Found {
     Complete(Located),
-    /// It is a file outside the store.
+    /// A file outside the store.
     Referred(Arc<Reference>),
     Partial(Arc<Staging>),
 }
@@ -228,7 +229,7 @@ impl Inner {
         if let Some(staging) = staging() {
             return Ok(Some(Found::Partial(staging)));
         }
-        // Between the two looks it may have been committed.
+        // The transfer may have been committed since the first lookup.
         Ok(self.locate(id)?.map(Found::Complete))
     }
 
@@ -321,7 +322,7 @@ impl Inner {
         if !own_file || located.record.stored_bytes >= located.size_bytes {
             return Ok(PieceSet::new(pieces.count()));
         }
-        // A descriptor of its own: seeking moves a position that all users of an open file share.
+        // Use a separate descriptor: seeking would move the position of the shared one.
         let path = self.path(&located.file, &located.record);
         holes(&File::open(&path).at(&path)?, located.size_bytes).at(&path)
     }
@@ -344,7 +345,8 @@ impl Inner {
         Ok(Some(outboard))
     }
 
-    /// The outboard of a blob that is a file outside the store. Without a sound one the reference is of no use.
+    /// Returns the outboard of a referenced blob. Removes the blob's references if the outboard is damaged,
+    /// because they are useless without it.
     pub fn referred_outboard(&self, reference: &Reference) -> Result<Option<Outboard>, StoreError> {
         if Pieces::new(reference.size_bytes()).count() == 1 {
             return Ok(None);
@@ -357,7 +359,7 @@ impl Inner {
         outboard.map(Some).ok_or(StoreError::NotFound(reference.id))
     }
 
-    /// The outboard that lies beside a complete blob, if it is sound.
+    /// Reads the outboard file of a complete blob. Returns `None` if it is missing or invalid.
     pub fn stored_outboard(&self, id: &BlobId, located: &Located) -> Option<Outboard> {
         let bytes = fs::read(self.outboard_path(id, &located.record)).ok()?;
         let mut outboard = Outboard::decode(*id, &bytes).ok()?;
@@ -368,8 +370,8 @@ impl Inner {
         Some(outboard)
     }
 
-    /// Begins to make the outboard of a complete blob anew, unless one is being made: whoever is asked for it meanwhile
-    /// refuses. A blob that turns out to be damaged goes to quarantine, so that it is not hashed again and again.
+    /// Rebuilds an outboard in the background, unless another rebuild is running. Requests for it fail
+    /// meanwhile. A damaged blob is quarantined, so that it is not hashed for each request.
     pub fn mend_outboard(self: &Arc<Self>, id: &BlobId, located: &Located) {
         if self.mending.swap(true, Relaxed) {
             return;
@@ -409,8 +411,8 @@ impl Inner {
         if outboard.id() == *id { Ok(outboard) } else { Err(StoreError::Damaged(*id)) }
     }
 
-    /// All bytes of the table of a tree. Anything else is refused by its first bytes or its size, before it is read:
-    /// of holes, any size costs its author nothing.
+    /// Reads the table of a tree. Checks the magic and the size first, because a huge sparse blob costs its
+    /// sender nothing.
     pub fn read_whole(&self, id: &BlobId) -> Result<Vec<u8>, StoreError> {
         let located = self.locate(id)?.ok_or(StoreError::NotFound(*id))?;
         let open = self.open_located(&located)?;

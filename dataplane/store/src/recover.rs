@@ -20,7 +20,8 @@ use crate::store::{Inner, Store};
 use crate::verify::{Watch, is_damage};
 use crate::volume::Volume;
 
-/// Removes what puts that were never committed left, and halves of transfers. Gives how many files.
+/// Deletes the files of uncommitted puts, and of transfers without data or have-map. Returns the number of
+/// put files.
 pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
     let mut removed = 0;
     let staging = dir.folder("staging");
@@ -58,12 +59,12 @@ pub(crate) fn drop_index(dir: &Dir) -> Result<(), StoreError> {
     }
 }
 
-/// Whether a file is there. That it cannot be found out is an error: what is not there has others deleted.
+/// Whether a file exists. Errors are not treated as absence, because callers delete related files then.
 fn is_there(path: &Path) -> Result<bool, StoreError> {
     path.try_exists().at(path)
 }
 
-/// Whether a file is damaged, and not only out of reach.
+/// Whether an error means that the file is damaged, rather than inaccessible.
 fn is_of_content(error: &StoreError) -> bool {
     match error {
         StoreError::Damaged(_) | StoreError::Pack { .. } => true,
@@ -72,7 +73,7 @@ fn is_of_content(error: &StoreError) -> bool {
     }
 }
 
-/// The names in a folder that are text; the store makes no others.
+/// Lists a directory. Skips names that are not UTF-8, which the store never creates.
 pub(crate) fn names(folder: &Path) -> Result<Vec<String>, StoreError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).at(folder)? {
@@ -90,8 +91,8 @@ fn folders(dir: &Dir) -> Vec<(FileKind, std::path::PathBuf)> {
 }
 
 impl Store {
-    /// Makes the index anew from the files; the book (refs, pins) stays. Files that are not what their name says by
-    /// their form go to quarantine; see [`Store::verify`] for their bytes.
+    /// Rebuilds the index from the files, and returns the malformed packs that it quarantined. The metadata
+    /// database is kept. Use [`Store::verify`] to check file contents.
     ///
     /// # Errors
     /// [`StoreError::Io`], [`StoreError::Database`].
@@ -105,7 +106,7 @@ impl Store {
 }
 
 impl Inner {
-    /// See [`Store::rebuild`]. On the volumes in `hashed`, the bytes are checked too. Gives what went to quarantine.
+    /// Rebuilds the index, and hashes the files of the volumes in `hashed`. Returns the quarantined ids.
     pub fn rebuild_index(&self, hashed: &[u8]) -> Result<Vec<BlobId>, StoreError> {
         let mut damaged = Vec::new();
         let found =
@@ -116,7 +117,8 @@ impl Inner {
         Ok(damaged)
     }
 
-    /// Keeps one sound file of each id and deletes the others. There are two where a disk returns after its content was fetched again.
+    /// Keeps one intact file per id and deletes the others. Duplicates occur if a disk returns after its
+    /// content was fetched again.
     fn without_doubles(&self, mut volumes: Vec<Vec<Indexed>>, hashed: &[u8]) -> Vec<Indexed> {
         if volumes.len() == 1 {
             return volumes.remove(0);
@@ -130,14 +132,14 @@ impl Inner {
                         hashed.contains(&record.volume)
                             || self.examine(id, &self.path(id, record), *record, true).is_ok()
                     };
-                    // A pack is worth more than the same bytes as a blob.
+                    // Prefer a pack to a loose blob with the same bytes.
                     let prefers_second =
                         (first.get().record.kind, file.record.kind) == (FileKind::Loose, FileKind::Pack);
                     let takes_second = if prefers_second { is_sound(&file) } else { !is_sound(first.get()) };
                     if takes_second {
                         file = first.insert(file);
                     }
-                    // One that stays does no harm: the next rebuild finds it.
+                    // If the deletion fails, the next rebuild retries it.
                     let _ = remove_file(&self.path(&file.id, &file.record));
                     let _ = remove_file(&self.outboard_path(&file.id, &file.record));
                 }
@@ -148,7 +150,7 @@ impl Inner {
         kept
     }
 
-    /// The sound files of a volume. The others go to quarantine and are added to `damaged`.
+    /// Returns the intact files of a volume. Quarantines the others and adds them to `damaged`.
     fn scan(
         &self,
         volume: &Volume,
@@ -171,7 +173,7 @@ impl Inner {
                     continue;
                 };
                 if kind == FileKind::Loose && is_there(&volume.dir.file(&id, FileKind::Pack))? {
-                    // It was becoming a pack and has both names still.
+                    // Its conversion to a pack was interrupted.
                     remove_file(&path)?;
                     remove_file(&volume.dir.outboard(&id, kind))?;
                     continue;
@@ -186,7 +188,7 @@ impl Inner {
                     used: used.get(&id).copied().unwrap_or(0),
                 };
                 let examine = || self.examine(&id, &path, record, hash);
-                // Once more: a read that failed for the moment must not cost a good file.
+                // Retry once, so that a transient read error does not quarantine a good file.
                 match examine().or_else(|error| if is_of_content(&error) { examine() } else { Err(error) }) {
                     Ok(contents) => found.push(Indexed { id, record, contents }),
                     Err(error) if is_of_content(&error) => {
@@ -210,7 +212,7 @@ impl Inner {
     ) -> Result<Vec<velo_object::PackEntry>, StoreError> {
         let file = File::open(path).at(path)?;
         if hash {
-            // After a lost write the cache still has what the disk has not.
+            // After a lost write, the page cache has data that the disk lacks.
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
         }
         let outboard = || self.outboard_beside(id, record);
@@ -223,7 +225,7 @@ impl Inner {
         }
     }
 
-    /// Moves a damaged file out of the way, if it is there; the index is not told.
+    /// Moves a damaged file to `quarantine/` if it exists. Does not update the index.
     pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<(), StoreError> {
         let path = self.path(id, record);
         match fs::rename(&path, self.volume(record).dir.quarantined(id)) {
@@ -231,9 +233,9 @@ impl Inner {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_there(&path)? => {}
             Err(error) => return Err(error).at(&path),
         }
-        // Only now: before, somebody could have opened it again.
+        // Close after the rename, or a reader could put the file back into the cache.
         self.files.close(id);
-        // One that stays does no harm: it is checked whenever it is read.
+        // A leftover outboard is harmless, because outboards are validated on each read.
         let _ = remove_file(&self.outboard_path(id, record));
         Ok(())
     }

@@ -24,23 +24,23 @@ use crate::verify::Watch;
 use crate::volume::Volume;
 use crate::{BlobFile, Durability, Hold, StoreError};
 
-/// How often free memory goes back to the system.
+/// Interval at which free memory is returned to the system.
 const TIDY_EVERY: Duration = Duration::from_secs(20);
 
 type Step<'a> = dyn Fn(u64) -> bool + Sync + 'a;
 
-/// A file of a caller's that may become the only copy of a blob here.
+/// A caller's file that may become this node's only copy of a blob.
 #[derive(Debug)]
 pub struct Offered {
     /// The file, under its final name.
     pub file: File,
-    /// What it holds.
+    /// The blob in the file.
     pub blob: BlobId,
-    /// The time of modification that the caller has given it since a transfer wrote it, in ns since 1970; 0: none.
+    /// The modification time that the caller set after the transfer, in ns since 1970, or 0 if it set none.
     pub mtime_ns: u64,
 }
 
-/// A reference that can be written down.
+/// A reference that has not been committed yet.
 #[derive(Debug)]
 pub(crate) struct New {
     pub reference: Arc<Reference>,
@@ -60,13 +60,14 @@ impl New {
 }
 
 impl Store {
-    /// Keeps blobs that lie in files of a caller's: where the file system tells of every change and this process can open the file by its
-    /// path, the file itself is the copy. Otherwise, where the blob is pinned, and where it has only one piece, the store gets a copy of its own.
-    /// Gives the blobs that stay in these files.
+    /// Keeps blobs in a caller's files, and returns those that are now in place. This requires that the file
+    /// system records every change, and that this process can open the file by its path. Otherwise the blob
+    /// is copied into the store, as are blobs of one piece and pinned blobs without another location.
     ///
     /// # Errors
-    /// [`StoreError::Mismatch`] where a file holds something else, [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Lost`],
-    /// [`StoreError::Io`]. Some of the others may be kept then.
+    /// [`StoreError::Mismatch`] if a file has other content, [`StoreError::SourceChanged`],
+    /// [`StoreError::Full`], [`StoreError::Lost`], [`StoreError::Io`]. Some of the other files may have been
+    /// kept.
     pub fn refer(&self, files: Vec<Offered>) -> Result<Vec<BlobId>, StoreError> {
         let inner = &self.0;
         inner.writable()?;
@@ -96,18 +97,19 @@ impl Store {
         Ok(in_place)
     }
 
-    /// Of these, the blobs that this node keeps in these very files. A file is read only if its timestamps
+    /// Returns the blobs that this node keeps in exactly these files. A file is read only if its timestamps
     /// do not prove that it is unchanged.
     pub fn referred(&self, files: &[Offered]) -> Vec<BlobId> {
         files.iter().filter(|one| self.0.is_location(&one.blob, &one.file)).map(|one| one.blob).collect()
     }
 
-    /// Whether a blob was just received into a caller's file, and is nowhere else yet.
+    /// Whether a blob was just received into a caller's file that is not registered yet.
     pub fn is_received(&self, id: &BlobId) -> bool {
         self.0.references.held(id).is_some()
     }
 
-    /// Copies a blob into the store that was just received into a caller's file. False where there is none.
+    /// Copies a blob that was just received into a caller's file into the store. Returns false if there is no
+    /// such file.
     ///
     /// # Errors
     /// [`StoreError::Full`], [`StoreError::Io`].
@@ -115,7 +117,7 @@ impl Store {
         self.0.references.held(id).map_or(Ok(false), |held| self.0.copy_referred(&held))
     }
 
-    /// Lets files go that were received for callers who do not name them any more.
+    /// Closes received files that their callers will not register.
     pub fn let_go(&self, blobs: &[BlobId]) {
         self.0.references.let_go(blobs);
     }
@@ -128,11 +130,11 @@ impl Store {
         Ok(self.has(id)? || self.0.references.held(id).is_some())
     }
 
-    /// Writes a complete blob into a file of a caller's, which loses what it had. Each piece is verified on the way.
-    /// `step` is told the bytes of each piece, and says whether to go on.
+    /// Overwrites a caller's file with a complete blob, verifying each piece. `step` gets the length of each
+    /// piece, and returns false to cancel.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also if all copies turn out to be damaged; [`StoreError::Ended`] where `step` ends it;
+    /// [`StoreError::NotFound`], also if all copies are damaged; [`StoreError::Ended`] if `step` cancels;
     /// [`StoreError::Io`].
     pub fn copy_to(&self, id: &BlobId, sink: &File, step: &Step<'_>) -> Result<u64, StoreError> {
         let inner = &self.0;
@@ -220,7 +222,7 @@ impl Inner {
             writer.write(sink, bytes, range.start).at(destination)
         };
         on_all_cores(pieces.count(), self.threads, &self.buffers, &copy)?;
-        // Its owner may say that this node keeps the blob there.
+        // The caller may register the file as a location next.
         if size_bytes > PIECE_BYTES
             && let Ok(sink) = sink.try_clone()
         {
@@ -229,7 +231,8 @@ impl Inner {
         Ok(size_bytes)
     }
 
-    /// What a reference to this file needs. None where it cannot be one. What no transfer has verified is hashed.
+    /// Prepares a reference to a file with this blob, or returns `None` if the file is unsuitable. Hashes the
+    /// file unless a transfer has verified it.
     pub fn referring(&self, file: &File, id: &BlobId, mtime_ns: u64) -> Result<Option<New>, StoreError> {
         let Some((path, file)) = self.place_of(file) else { return Ok(None) };
         let stamp = Stamp::of(&file.metadata().at(&path)?);
@@ -249,7 +252,7 @@ impl Inner {
         Ok(Some(New { reference: Arc::new(Reference::named(*id, stamp, path)), outboard, replaces: None }))
     }
 
-    /// The same for a file of which nobody knows what it holds.
+    /// Like [`Self::prepare`], for a file with unknown content.
     pub fn referring_unknown(&self, file: &File) -> Result<Option<New>, StoreError> {
         let Some((path, file)) = self.place_of(file) else { return Ok(None) };
         let stamp = Stamp::of(&file.metadata().at(&path)?);
@@ -260,7 +263,8 @@ impl Inner {
         Ok(Some(New { reference: Arc::new(Reference::named(id, stamp, path)), outboard, replaces: None }))
     }
 
-    /// The id and the outboard of a file that has this stamp and keeps it. None where somebody may be writing to it.
+    /// Returns the id and outboard of a file, or `None` if it may be open for writing. Fails if the file no
+    /// longer matches `stamp` afterwards.
     #[expect(clippy::type_complexity, reason = "used twice, above")]
     fn hash_in_place(
         &self,
@@ -283,7 +287,8 @@ impl Inner {
         Ok(Some((hashed.id, hashed.outboard.map(|outboard| outboard.encode().into()))))
     }
 
-    /// The path of an open file and the file opened by it. None where it has none here, or changes to it may go unnoticed.
+    /// Finds the path of an open file and reopens it by that path. Returns `None` if the path is unreachable
+    /// or inside the store, or if changes could go unnoticed.
     fn place_of(&self, file: &File) -> Option<(PathBuf, File)> {
         let found = file.metadata().ok()?;
         if !found.is_file() || !can_tell(file) {
@@ -295,7 +300,7 @@ impl Inner {
         if !path.is_absolute() || self.shared.volumes.working().any(is_above) {
             return None;
         }
-        // In another container the same path may lead elsewhere.
+        // The caller may be in another mount namespace, where the path names another file.
         let opened = open_same(&path, &Stamp::of(&found)).ok()??;
         (opened.metadata().ok()?.dev() == found.dev()).then_some((path, opened))
     }
@@ -333,7 +338,7 @@ impl Inner {
         Ok(added)
     }
 
-    /// Copies a file of a caller's into the store, as cache, if it holds this blob.
+    /// Copies a caller's file into the store, if it hashes to `id`.
     fn copy_in(&self, file: &File, id: BlobId) -> Result<(), StoreError> {
         let spooled = read_whole_file(self, file)?;
         if spooled.hashed.id != id {
@@ -342,7 +347,7 @@ impl Inner {
         self.keep_spooled(spooled).map(drop)
     }
 
-    /// Has the store itself hold a blob that it has by reference. False where it has neither.
+    /// Copies a referenced blob into the store. Returns false if it is neither stored nor referenced.
     pub fn bring_in(&self, id: &BlobId) -> Result<bool, StoreError> {
         if self.index.file(id)?.is_some() {
             return Ok(true);
@@ -350,9 +355,8 @@ impl Inner {
         self.references.find(id).map_or(Ok(false), |reference| self.copy_referred(&reference))
     }
 
-    /// Has the store hold the blob of this reference. False if no location turns out to have it.
+    /// Copies the blob of this reference into the store. Returns false if no location has it.
     pub fn copy_referred(&self, reference: &Reference) -> Result<bool, StoreError> {
-        // One at a time: several may want the same.
         let (id, alone) = (&reference.id, lock(&self.bringing));
         // A copy that readers use is completed and not replaced.
         self.copy_range(id, 0..u64::MAX, None)?;
@@ -362,7 +366,7 @@ impl Inner {
         tracing::info!(blob = %id, path = %reference.path().display(), "the store gets a copy of this file");
         match reference.open().and_then(|file| self.copy_in(&file, *id)) {
             Ok(()) => {
-                // Somebody wants this copy: a file that was just received does not replace it.
+                // This copy was requested, so a file that was just received must not replace it.
                 self.references.let_go(&[*id]);
                 Ok(true)
             }
@@ -376,20 +380,20 @@ impl Inner {
         }
     }
 
-    /// Has the store itself hold all that a root names. What it gets stays as long as `hold` lives.
+    /// Makes permanent copies of the referenced blobs of a root, and adds all its files to `hold`.
     pub fn bring_in_all(&self, root: ObjectId, hold: &mut Hold) -> Result<(), StoreError> {
         for id in self.files_of(root)? {
             hold.add(id);
             if self.index.file(&id)?.is_none() {
                 self.bring_in(&id)?;
             }
-            // After the copy, during which a reader may have listed it.
+            // Do this after the copy, during which a reader may have marked the blob as spare.
             self.set_spare(&id, false)?;
         }
         Ok(())
     }
 
-    /// Gives back the memory that puts and other passes over files have used, some time after the last of them.
+    /// Returns idle buffers and free heap memory to the system.
     pub fn tidy(&self) {
         let mut tidied = lock(&self.tidied);
         if self.buffers.tidy() || tidied.elapsed() >= TIDY_EVERY {

@@ -36,7 +36,7 @@ const MAGIC: [u8; 4] = *b"VRF1";
 const HEADER_BYTES: usize = 88;
 const HASH_BYTES: usize = 32;
 
-/// A blob that is somebody else's file.
+/// A blob in a file outside the store.
 #[derive(Debug)]
 pub(crate) struct Reference {
     pub id: BlobId,
@@ -59,7 +59,7 @@ struct Observed {
 #[derive(Debug)]
 pub(crate) enum ReferencedFile {
     Path(PathBuf),
-    /// Its owner has yet to name it.
+    /// A received file that its owner has not registered yet.
     Held {
         file: Arc<File>,
         outboard: Option<Arc<[u8]>>,
@@ -144,7 +144,7 @@ impl Reference {
         self.stamp.size_bytes
     }
 
-    /// For people.
+    /// Returns the path, or a description for messages if there is none.
     pub fn path(&self) -> &Path {
         match &self.file {
             ReferencedFile::Path(path) => path,
@@ -178,7 +178,8 @@ impl Reference {
         }
     }
 
-    /// The file, open for reading, if it is as it was. Whoever reads it looks at [`Reference::state`] afterwards, or checks the bytes.
+    /// Opens the file for reading if it matches its stamp. The caller must verify the bytes, or check
+    /// [`Reference::state`] after reading.
     pub fn open(&self) -> Result<Arc<File>, StoreError> {
         let opened = match &self.file {
             ReferencedFile::Path(path) => open_same(path, &self.stamp).map(|file| file.map(Arc::new)),
@@ -192,7 +193,7 @@ impl Reference {
         }
     }
 
-    /// Its file with a position of its own, if some of it may be a hole.
+    /// Opens a separate descriptor for finding holes. Returns `None` unless the file is sparse.
     pub fn open_sparse(&self) -> Option<File> {
         let ReferencedFile::Path(path) = &self.file else { return None };
         let sparse = fs::symlink_metadata(path).ok()?.blocks() * 512 < self.size_bytes();
@@ -217,7 +218,7 @@ impl Reference {
         bytes
     }
 
-    /// None where it is no reference, or of a file that a crash of the machine may have damaged.
+    /// Returns `None` if the record is invalid, or if the file was not flushed and the machine has rebooted.
     pub fn decode(id: BlobId, bytes: &[u8]) -> Option<Self> {
         let (content, hash) = bytes.split_at_checked(bytes.len().checked_sub(HASH_BYTES)?)?;
         let (header, path) = content.split_at_checked(HEADER_BYTES)?;

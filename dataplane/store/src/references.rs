@@ -10,8 +10,8 @@
 //! | `<hex>.ob` | the outboard, for more than one piece |
 //! | `<number>.new` | a file that is being written |
 //!
-//! A file that a transfer has just received is held by its descriptor until its owner has named it, so that
-//! peers and other transfers can read it meanwhile.
+//! A file that a transfer has just received is held open until its owner registers it under its final path,
+//! so that peers and other transfers can read it meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
@@ -32,7 +32,7 @@ use crate::recover::names;
 use crate::reference::{Reference, ReferencedFile, State};
 use crate::store::lock;
 
-/// Received files that are held at one time. velo names them after each job, which has at most 250.
+/// Maximum number of held files. The CLI registers them after each job, which has at most 250.
 const MAX_HELD: usize = 4096;
 
 /// The locations of one blob by slot, so at most 256. Never empty.
@@ -161,7 +161,7 @@ impl References {
         self.locations(id).first().is_some_and(|reference| reference.is_available())
     }
 
-    /// A blob that was received for somebody who has yet to say whether this node keeps it.
+    /// Returns a received file that its owner has not registered yet.
     pub fn held(&self, id: &BlobId) -> Option<Arc<Reference>> {
         let reference = lock(&self.table).held.get(id).map(|(_, reference)| reference.clone())?;
         self.probe(&reference).is_usable().then_some(reference)
@@ -244,7 +244,7 @@ impl References {
         }
     }
 
-    /// Holds a file that a transfer has received and verified, until its owner has named it.
+    /// Holds a received and verified file open until its owner registers it.
     pub fn hold(&self, id: BlobId, file: Arc<File>, outboard: Option<&Outboard>) {
         let Ok(found) = file.metadata() else { return };
         let outboard = outboard.map(|outboard| outboard.encode().into());
@@ -258,7 +258,7 @@ impl References {
         }
     }
 
-    /// Lets received files go that their owners do not name.
+    /// Closes held files. Returns whether there were any.
     pub fn let_go(&self, ids: &[BlobId]) -> bool {
         let mut table = lock(&self.table);
         let before = table.held.len();
@@ -335,7 +335,7 @@ impl References {
         Ok(is_new)
     }
 
-    /// The outboard of a blob, if there is a sound one.
+    /// Reads the outboard of a blob. Returns `None` if it is missing or invalid.
     pub fn outboard(&self, reference: &Reference) -> Option<Outboard> {
         let bytes: Arc<[u8]> = match &reference.file {
             ReferencedFile::Path(_) => fs::read(self.outboard_path(&reference.id)).ok()?.into(),
@@ -377,7 +377,8 @@ impl References {
     }
 }
 
-/// The slot for a path, and whether the path is new. If all are taken, an unavailable location gives way.
+/// Returns the slot for a path, and whether the path is new. If all are taken, it prefers to replace an
+/// unavailable location.
 fn slot_for(slots: &Slots, path: &Path) -> (u8, bool) {
     if let Some((slot, _)) = slots.iter().find(|(_, reference)| reference.path() == path) {
         return (*slot, false);

@@ -21,18 +21,18 @@ use velo_files::cores::on_all_cores;
 use velo_files::extents::data_ranges;
 
 impl Store {
-    /// Begins to receive a blob, or goes on where an earlier transfer of it ended, also one of an earlier process:
-    /// what [`Staging::have`] says then need not be fetched again. Room for what is missing is set aside; under an
-    /// outboard that is not confirmed only for the last piece, until that has proven the size: nothing is evicted for a lie.
+    /// Starts or resumes the transfer of a blob, also from an earlier process. [`Staging::have`] returns the
+    /// pieces that need not be fetched. For a stored blob, the transfer is already complete.
     ///
-    /// `outboard`: what the pieces were verified under; none for a blob of one piece, or where one is staged here
-    /// already. `sink`: a file of the caller's that is to become the blob; nothing is kept in the store, and what the
-    /// file has already is hashed and counts as received.
-    /// A blob that is here already gives a transfer that has ended, with all pieces.
+    /// Space is reserved for the missing pieces. With an unconfirmed outboard, only one piece is reserved
+    /// until the last piece proves the size, so that a false size cannot cause eviction.
+    ///
+    /// `outboard` may be `None` for a blob of one piece, or if the transfer exists. With a `sink`, the blob
+    /// is written to that file instead of the store. Valid pieces in the sink count as received.
     ///
     /// # Errors
-    /// [`StoreError::NoOutboard`], [`StoreError::SizeConflict`] where the transfer under way has another size,
-    /// [`StoreError::InUse`] where one into another file is under way, [`StoreError::Full`], [`StoreError::Io`].
+    /// [`StoreError::NoOutboard`], [`StoreError::SizeConflict`], [`StoreError::InUse`] if the blob is being
+    /// received into another file, [`StoreError::Full`], [`StoreError::Io`].
     pub fn stage(
         &self,
         id: BlobId,
@@ -55,7 +55,7 @@ impl Store {
                 Claimed::Present(present) => present,
             };
             let proven = present.has(Pieces::new(present.size_bytes()).last());
-            // What an ended job left here is of no use to one that is to keep nothing: the store's hold on it and ours are all there is.
+            // A sink replaces a transfer that no job uses: only the slot and `present` refer to it.
             if sink.is_some() && !present.is_sink() && Arc::strong_count(&present) == 2 {
                 present.abandon()?;
                 continue;
@@ -73,7 +73,7 @@ impl Store {
                     asked_bytes: size_bytes,
                 });
             }
-            // What was staged under a size that nothing proves, or as another kind, is worth nothing.
+            // The existing transfer has an unproven size or another kind.
             present.abandon()?;
         };
         let pieces = Pieces::new(size_bytes);
@@ -101,7 +101,7 @@ impl Store {
 }
 
 impl Inner {
-    /// A transfer of what is here already.
+    /// Returns a completed transfer for a blob that is already stored.
     fn ended(
         self: &Arc<Self>,
         id: BlobId,
@@ -140,7 +140,7 @@ impl Inner {
         let volume = &reservation.volume;
         let path = volume.dir.staged(&id, Part::Data);
         let failed = |error: std::io::Error| self.shared.volumes.io(Some(volume), error, &path, size_bytes);
-        // First: one that an earlier transfer left would speak for the new file.
+        // Remove a stale have-map first, or it would describe the new file.
         remove_file(&volume.dir.staged(&id, Part::Map))?;
         if let Some(outboard) = &outboard {
             fs::write(volume.dir.staged(&id, Part::Outboard), outboard.encode()).map_err(failed)?;
@@ -206,7 +206,7 @@ impl Inner {
         })
     }
 
-    /// Opens what an earlier process left; none (and it is removed) where it is of no use.
+    /// Loads a transfer of an earlier process. Deletes it and returns `None` if it is unusable.
     pub fn load_staging(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<Made>, StoreError> {
         let made = self.try_load(volume, id);
         match made {
@@ -243,7 +243,7 @@ impl Inner {
         } else {
             None
         };
-        // It was made read-only where a commit had begun.
+        // An interrupted commit may have made the file read-only.
         match fs::set_permissions(&path, fs::Permissions::from_mode(0o600)) {
             // It was committed.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -283,7 +283,7 @@ impl Inner {
         }))
     }
 
-    /// Those of the claimed pieces whose bytes in `file` are what they should be.
+    /// Returns those of the `claimed` pieces that are valid in `file`.
     fn proven(
         &self,
         id: BlobId,
@@ -317,7 +317,7 @@ impl Inner {
         Ok(proven)
     }
 
-    /// Finds what can go on; counts it.
+    /// Registers the transfers on disk as parked, and returns their number.
     pub fn load_stagings(&self) -> Result<u64, StoreError> {
         let mut slots = lock(&self.stagings);
         self.on_each_volume(|volume| {
@@ -335,7 +335,7 @@ impl Inner {
         Ok(slots.len() as u64)
     }
 
-    /// Figures from the index, after opening it. Gives how many files there are.
+    /// Initialises the space accounting and the LRU clock from the index. Returns the number of files.
     pub fn load_figures(&self) -> Result<u64, StoreError> {
         let files = self.index.files(None, usize::MAX)?;
         for volume in self.shared.volumes.all() {

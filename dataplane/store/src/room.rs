@@ -12,14 +12,14 @@ use crate::space::Reservation;
 use crate::store::{Inner, Store, lock};
 use crate::volume::Volume;
 
-/// The most that eviction frees beyond what is needed now.
+/// Maximum number of bytes that eviction frees beyond the request.
 const SLACK_BYTES: u64 = 64 << 20;
-/// How often room is made for one request. More is hardly ever gained: what is evicted may have other names, and then
-/// frees nothing.
+/// Maximum number of eviction rounds per request. A round can fall short, because deleting a file with other
+/// hard links frees nothing.
 const EVICTIONS: usize = 3;
 
 impl Store {
-    /// Whether so many bytes would fit after evicting what may be evicted. It waits for nothing.
+    /// Whether `bytes` would fit after eviction. Does not wait for space.
     pub fn may_fit(&self, bytes: u64) -> bool {
         let volumes = &self.0.shared.volumes;
         let fits = |volume: &Arc<Volume>| {
@@ -40,8 +40,8 @@ impl Inner {
         volume.space.unpinned_bytes() + self.spare_bytes(Some(volume.number))
     }
 
-    /// Chooses a volume for a file of about `expected_bytes`, promises `bytes` of room there, and has `make` create the file. If that volume has
-    /// failed or refuses the file, it takes the next one.
+    /// Chooses a volume for a file of about `expected_bytes`, reserves `bytes` on it, and calls `make` to
+    /// create the file. Tries another volume if that one fails or rejects the write.
     pub fn place<T>(
         &self,
         expected_bytes: u64,
@@ -63,7 +63,7 @@ impl Inner {
         }
     }
 
-    /// Promises room on a volume, evicting what may be evicted.
+    /// Reserves space on a volume, evicting files if necessary.
     pub fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
         self.writable()?;
         let _reserving = lock(&self.reserving);
@@ -78,8 +78,9 @@ impl Inner {
         Ok(Reservation::new(volume, bytes))
     }
 
-    /// The volume with the most free room. If none has enough: the one with the oldest cache, among those where eviction makes enough.
-    /// Volumes that have refused a write count only if no other one has `least_bytes`.
+    /// Chooses the volume with the most free space. If none has enough, chooses the one with the oldest
+    /// evictable file, among those where eviction frees enough. Volumes with a recent write error are used
+    /// only if no other has `least_bytes`.
     fn choose(&self, bytes: u64, least_bytes: u64) -> Result<Arc<Volume>, StoreError> {
         let volumes: Vec<&Arc<Volume>> = self.shared.volumes.taking().collect();
         if let [only] = volumes[..] {
@@ -113,7 +114,7 @@ impl Inner {
             if over == 0 && short == 0 {
                 return Ok(());
             }
-            // Nothing is given up for what would not fit anyway.
+            // Evict nothing for a request that cannot fit anyway.
             let possible = over <= volumes.unpinned_bytes() + self.spare_bytes(None)
                 && short <= self.evictable_bytes(volume);
             if evictions == EVICTIONS || !possible || self.evict(over, (volume.number, short))? == 0 {
@@ -123,7 +124,7 @@ impl Inner {
         Err(volumes.full(bytes))
     }
 
-    /// The files that no pin needs, those first that were used longest ago.
+    /// Returns the files that no pin needs, least recently used first.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
         let used = self.files.used();
         let mut files = {
@@ -137,10 +138,10 @@ impl Inner {
         Ok(files)
     }
 
-    /// Frees `anywhere` bytes in the store and `there` bytes on one volume, if it can, and a little more. It removes what was used longest ago and
-    /// is neither pinned, nor being read, nor part of a put. Gives how many bytes that were.
+    /// Tries to free `anywhere` bytes in the store and `there` bytes on one volume, plus some slack. Skips
+    /// pinned, leased and held files. Returns the bytes freed.
     fn evict(&self, anywhere: u64, (volume, there): (u8, u64)) -> Result<u64, StoreError> {
-        // To look at all files for every small blob would be dear.
+        // The slack avoids a scan of all files for every small blob.
         let slack =
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
         let _changing = self.change()?;
@@ -163,14 +164,15 @@ impl Inner {
             Ok(())
         };
         let forgotten = forget_all();
-        // What the index has forgotten is deleted after an error, too.
+        // Files that have left the index are deleted even after an error.
         self.delete_files(&gone)?;
         forgotten.map(|()| freed)
     }
 
-    /// Has the index forget a file unless it is in use, and gives its bytes. `gone` collects files until one flush is worth it.
+    /// Removes an idle file from the index and returns its size. `gone` collects files for a batched
+    /// deletion.
     fn evict_one(&self, id: BlobId, record: FileRecord, gone: &mut Vec<Indexed>) -> Result<u64, StoreError> {
-        // Read before: in a pack there is much to be read, and all who use a file wait for what comes then.
+        // Read the pack index before locking the open files, which blocks all readers.
         let file = [self.indexed(id, record)?];
         if !self.files.forget_if_idle(&id, || self.index.remove(&file))? {
             return Ok(0);
@@ -195,7 +197,7 @@ mod tests {
         let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("opens");
         let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("room");
         store.close().expect("flushed");
-        // Whoever asked for room just before the end comes here only now.
+        // Simulates a reservation that started just before the store was closed.
         assert!(matches!(store.0.evict(1 << 20, (0, 0)), Err(StoreError::Closed)));
         assert!(store.has(&cached.blob).expect("index"));
     }

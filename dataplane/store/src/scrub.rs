@@ -19,7 +19,7 @@ const KEY: &[u8] = b"position";
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// The pause between two passes, and between two readings of the clock.
 const IDLE: Duration = Duration::from_secs(1);
-/// The least cost of a read. It also limits the number of small files and holes per second.
+/// Minimum cost of a read. It limits the number of small files and holes per second.
 const MIN_COST_BYTES: u64 = 64 << 10;
 
 /// Times are seconds since 1970.
@@ -42,7 +42,7 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// Waits for the turn of a read. False if the scrub must end.
+    /// Waits until the rate allows a read. Returns false if the scrub must end.
     pub fn admit(&self, bytes: u64) -> bool {
         self.checks.sleep(self.delay(Instant::now(), bytes))
     }

@@ -18,12 +18,14 @@ use crate::store::{Inner, Store, lock};
 use crate::{BlobFile, Lease, Served, ServedContent, StoreError, What};
 
 impl Store {
-    /// Verified bytes of a complete or partial blob, or of its outboard. A range that goes beyond the end is cut off
-    /// there; of a partial blob all of the range must be here, and
-    /// one that an earlier process left must have been opened ([`Store::have`] does so): this does not wait for hashing. The lease in it keeps the blob from eviction.
+    /// Returns a range of a complete or partial blob, or of its outboard, for a peer. The range is clamped to
+    /// the end. The result's lease protects the blob from eviction.
+    ///
+    /// This never waits for hashing. For a partial blob the entire range must be present, and a transfer of
+    /// an earlier process must have been loaded, for example by [`Store::have`].
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], [`StoreError::NotHere`] (also while a damaged outboard is made anew),
+    /// [`StoreError::NotFound`], [`StoreError::NotHere`] (also while a damaged outboard is rebuilt),
     /// [`StoreError::Io`].
     pub fn serve(&self, id: &BlobId, what: What, range: Range<u64>) -> Result<Served, StoreError> {
         match what {
@@ -42,8 +44,7 @@ impl Store {
         }
     }
 
-    /// Of a complete blob only the stored one: to make it anew, all of the blob must be hashed, for which this does not
-    /// wait.
+    /// Returns the encoded outboard. Does not wait for a rebuild, which hashes the entire blob.
     fn encoded_outboard(&self, id: &BlobId) -> Result<Arc<[u8]>, StoreError> {
         let encode =
             |outboard: Option<Outboard>| outboard.map(|o| o.encode()).ok_or(StoreError::NotFound(*id));
@@ -69,7 +70,7 @@ impl Store {
     }
 
     fn serve_blob(&self, id: &BlobId, range: Range<u64>) -> Result<Served, StoreError> {
-        // Files that are open are found without asking the index.
+        // Fast path: an open file needs no index lookup.
         let (open, base, size_bytes) = match self.0.files.get(id) {
             Some(open) => {
                 let size_bytes = open.size_bytes;
@@ -90,11 +91,11 @@ impl Store {
         Ok(Served { content, len_bytes, lease: Lease(Some(open)), foreign: false })
     }
 
-    /// A blob as a read-only file of its own, to be handed to a local reader. With `partial`, also one that is still
-    /// arriving, once its size is certain: [`Store::wait`] says when a range of it may be read. Holes that have arrived
-    /// read as zeros. Of a file outside the store, which its owner may change, the store gets a copy. Without `partial` this waits until
-    /// the copy is complete. A stored file that has changed since it was verified is hashed first; with `partial`,
-    /// a large one is returned as incomplete instead.
+    /// Opens a blob read-only for a local reader. A file outside the store is copied first, because its owner
+    /// could change it. A stored file that has changed since its verification is hashed first.
+    ///
+    /// With `partial`, large files are returned as incomplete instead, as is a running transfer once its size
+    /// is proven. [`Store::wait`] then confirms each range. Received holes read as zeros.
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Io`].
@@ -130,7 +131,7 @@ impl Store {
         staging.note_reader();
         let file = open_again(&reader)?;
         if file.metadata().at(staging.path())?.nlink() == 0 {
-            // This transfer was given up just now, maybe because the blob has come in another way.
+            // The transfer just ended, possibly because the blob was stored from another source.
             return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
         }
         Ok(BlobFile {
@@ -158,14 +159,14 @@ impl Inner {
     }
 }
 
-/// The same file, read-only. Not a duplicate of the descriptor, which would share its position with all others; and not by its
-/// name, which changes when a transfer is committed.
+/// Reopens a file read-only through `/proc`. A duplicated descriptor would share the file position, and the
+/// path changes when a transfer is committed.
 fn open_again(file: &File) -> Result<File, StoreError> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     File::open(&path).at(&path)
 }
 
-/// Who receives it verifies it: the file may change while it is sent.
+/// Serves a file outside the store. It may change while it is sent, but the receiver verifies it.
 fn serve_referred(reference: &Reference, range: Range<u64>) -> Result<Served, StoreError> {
     let range = cut(&reference.id, &range, reference.size_bytes())?;
     let content = ServedContent::File { file: reference.open()?, offset_bytes: range.start };

@@ -13,7 +13,7 @@ use crate::stage::Staging;
 use crate::store::{Inner, Slot, Store, lock};
 use crate::volume::Volume;
 
-/// A busy slot, in the hands of one thread. Dropped, it leaves what was there before, or nothing.
+/// Exclusive access to a slot. Dropping it sets the slot to `next`, or removes it.
 #[derive(Debug)]
 pub(crate) struct Claim<'a> {
     inner: &'a Inner,
@@ -21,16 +21,16 @@ pub(crate) struct Claim<'a> {
     leave: Option<Slot>,
 }
 
-/// What a thread finds that wants a transfer.
+/// The result of claiming a slot.
 #[derive(Debug)]
 pub(crate) enum Claimed<'a> {
     Present(Arc<Staging>),
-    /// There is none, and nobody else makes one.
+    /// No transfer is open, and the caller may open or create one.
     Vacant(Claim<'a>),
 }
 
 impl Claim<'_> {
-    /// Ends it with the transfer that was made.
+    /// Releases the claim and stores the transfer in the slot.
     pub fn settle(mut self, staging: &Arc<Staging>) {
         self.leave = Some(Slot::Active(staging.clone()));
     }
@@ -50,8 +50,8 @@ impl Drop for Claim<'_> {
 }
 
 impl Store {
-    /// The transfer of `id` that is under way or can go on, if there is one. One on disk is opened, which may take a
-    /// while after a crash of the machine; one that cannot be read is none (the log says why).
+    /// Returns the running or resumable transfer of `id`. Loading one from disk can be slow after a reboot.
+    /// An unreadable transfer is logged and treated as absent.
     pub fn staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
         match self.0.claim(id) {
             Ok(Claimed::Present(staging)) => Some(staging),
@@ -63,7 +63,7 @@ impl Store {
         }
     }
 
-    /// As [`Store::staging`], but none while another thread has it in hand.
+    /// Like [`Self::staging`], but returns `None` while another thread has claimed the slot.
     pub(crate) fn staging_unless_busy(&self, id: &BlobId) -> Option<Arc<Staging>> {
         let found = lock(&self.0.stagings).get(id).cloned();
         match found {
@@ -73,8 +73,8 @@ impl Store {
         }
     }
 
-    /// Whether a range of the file that [`Store::open_blob`] gave may be read. While there is a transfer, its file is the
-    /// one that may be open, whatever else has the blob.
+    /// Whether a range of the file from [`Self::open_blob`] may be read. A transfer takes precedence over
+    /// other copies, because the reader may have its file open.
     pub(crate) fn is_here(&self, id: &BlobId, range: &Range<u64>) -> Result<bool, StoreError> {
         match lock(&self.0.stagings).get(id) {
             Some(Slot::Active(staging)) if !staging.is_sink() => return Ok(staging.covers(range.clone())),
@@ -137,7 +137,7 @@ impl Inner {
         }
     }
 
-    /// Ends the transfer of a blob that another file has become.
+    /// Ends the transfer of a blob that was committed from another file.
     pub fn supersede(&self, id: &BlobId) -> Result<(), StoreError> {
         let mut slots = lock(&self.stagings);
         let found = slots.get(id).cloned();
@@ -156,7 +156,7 @@ impl Inner {
         }
     }
 
-    /// Takes the slot of a transfer that ends; none where it is that of another one.
+    /// Claims the slot of an ending transfer. Returns `None` if the slot no longer belongs to it.
     pub fn reclaim(&self, staging: &Staging) -> Option<Claim<'_>> {
         let id = staging.id();
         let mut slots = lock(&self.stagings);

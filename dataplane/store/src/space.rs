@@ -1,4 +1,4 @@
-//! The room on one volume: what is used, what is promised to transfers, what is left.
+//! Space accounting for one volume: used, reserved and free bytes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,14 +13,14 @@ use crate::error::At;
 use crate::store::lock;
 use crate::volume::Volume;
 
-/// Left to the databases and the file system's own tables.
+/// Space kept free for the databases and the file system's metadata.
 const MARGIN_BYTES: u64 = 4 << 20;
-/// How long deleted space is waited for that the file system releases late.
+/// Maximum wait for the file system to release the space of deleted files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks at the free space.
+/// Interval between polls of the free space.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
-/// After so many looks without any change the file system is told to end its transaction, and after so many it is not
-/// waited for any more.
+/// Polls without progress after which the file system's transaction is committed, and after which the wait
+/// ends.
 const LOOKS_UNTIL_COMMIT: u32 = 25;
 const MOST_LOOKS: u32 = 150;
 
@@ -28,22 +28,22 @@ const MOST_LOOKS: u32 = 150;
 /// transaction.
 #[derive(Debug, Clone, Copy)]
 struct Releasing {
-    /// What will be free then.
+    /// Expected free space after the release.
     free_bytes: u64,
     until: Instant,
 }
 
-/// The figures of a volume.
+/// The space counters of a volume.
 #[derive(Debug)]
 pub(crate) struct Space {
     root: PathBuf,
     /// Complete files.
     pub used_bytes: AtomicU64,
-    /// Of these, pinned.
+    /// The pinned part of `used_bytes`.
     pub pinned_bytes: AtomicU64,
-    /// Promised to transfers, whether written yet or not.
+    /// Reserved for transfers and puts, written or not.
     pub reserved_bytes: AtomicU64,
-    /// Of these, not yet written: the disk does not know of them.
+    /// The part of `reserved_bytes` that the file system still counts as free.
     unwritten_bytes: AtomicU64,
     releasing: Mutex<Option<Releasing>>,
 }
@@ -66,18 +66,18 @@ impl Space {
         Ok((disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize))
     }
 
-    /// What can be promised without eviction.
+    /// Returns the bytes that can be reserved without eviction.
     pub fn available_bytes(&self) -> u64 {
         let free = self.disk_bytes().map_or(0, |(free, _)| free);
         free.saturating_sub(self.unwritten_bytes.load(Relaxed) + MARGIN_BYTES)
     }
 
-    /// Bytes that must be freed on the disk before `more` can be promised; 0: there is room. With `commit`, which has the file system finish its
-    /// transaction, it waits a little where deleted space is all that is missing.
+    /// Returns the bytes that must be freed before `more` can be reserved. With `commit`, which commits the
+    /// file system's transaction, it first waits briefly for the space of deleted files.
     pub fn short_of(&self, more: u64, commit: Option<&impl Fn()>) -> Result<u64, StoreError> {
         let wanted = self.unwritten_bytes.load(Relaxed) + more + MARGIN_BYTES;
         let free = || self.disk_bytes().map(|(free, _)| free);
-        // Waited for once: what is free later also depends on what was written since.
+        // Wait only once: later writes make the expected value obsolete.
         let releasing = lock(&self.releasing).take();
         let free = match releasing.zip(commit) {
             Some((expected, commit)) => wait_for_release(expected, wanted, &free, commit)?,
@@ -86,7 +86,7 @@ impl Space {
         Ok(wanted.saturating_sub(free))
     }
 
-    /// Says that files of `bytes` were deleted where `free_before_bytes` were free.
+    /// Records a deletion of `bytes`, so that the next reservation can wait for the space.
     pub fn deleted(&self, bytes: u64, free_before_bytes: u64) {
         let Ok((free, _)) = self.disk_bytes() else { return };
         let now = Instant::now();
@@ -99,11 +99,11 @@ impl Space {
         }
     }
 
-    /// Deletes a file that was being written, so that the next one waits for its space.
+    /// Deletes a temporary file and records the deletion.
     pub fn remove(&self, path: &Path) -> Result<(), StoreError> {
         let bytes =
             fs::metadata(path).map_or(0, |found| if found.nlink() == 1 { found.blocks() * 512 } else { 0 });
-        // What is small is never what is missing.
+        // The space of a small file is not worth waiting for.
         let free_before = if bytes < MARGIN_BYTES { None } else { self.disk_bytes().ok() };
         remove_file(path)?;
         if let Some((free_bytes, _)) = free_before {
@@ -112,13 +112,14 @@ impl Space {
         Ok(())
     }
 
-    /// The most that eviction can free.
+    /// Returns the bytes of unpinned files.
     pub fn unpinned_bytes(&self) -> u64 {
         self.used_bytes.load(Relaxed).saturating_sub(self.pinned_bytes.load(Relaxed))
     }
 }
 
-/// Waits until `wanted` bytes are free, or all that was deleted, or nothing changes any more. Gives what is free.
+/// Waits until `wanted` bytes are free, all deleted space is released, or progress stops. Returns the free
+/// bytes.
 fn wait_for_release(
     expected: Releasing,
     wanted: u64,
@@ -142,7 +143,7 @@ fn wait_for_release(
     }
 }
 
-/// Room that is promised; given back when this is dropped.
+/// Reserved space on a volume. Dropping it releases the space.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub volume: Arc<Volume>,
@@ -151,28 +152,28 @@ pub(crate) struct Reservation {
 }
 
 impl Reservation {
-    /// The promise itself. The caller has made sure that there is room.
+    /// Records a reservation. The caller has checked that the space is available.
     pub fn new(volume: &Arc<Volume>, bytes: u64) -> Self {
         volume.space.reserved_bytes.fetch_add(bytes, Relaxed);
         volume.space.unwritten_bytes.fetch_add(bytes, Relaxed);
         Self { volume: volume.clone(), bytes: AtomicU64::new(bytes), unwritten: AtomicU64::new(bytes) }
     }
 
-    /// `bytes` of it are on the disk now.
+    /// Records that `bytes` were written.
     pub fn written(&self, bytes: u64) {
         let before = self.unwritten.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
         let taken = before.unwrap_or(0).min(bytes);
         self.volume.space.unwritten_bytes.fetch_sub(taken, Relaxed);
     }
 
-    /// `bytes` of it are not needed: they turned out to be a hole.
+    /// Releases `bytes` that turned out to be a hole.
     pub fn not_needed(&self, bytes: u64) {
         self.written(bytes);
         let before = self.bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
         self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
     }
 
-    /// Adds another promise on the same volume to this one.
+    /// Merges another reservation on the same volume into this one.
     pub fn join(&self, other: Self) {
         let bytes = other.bytes.swap(0, Relaxed);
         let unwritten = other.unwritten.swap(0, Relaxed);
@@ -200,7 +201,7 @@ mod tests {
         let space = Space::new(dir.path());
         let path = dir.path().join("file");
         fs::write(&path, vec![7; 4 * MARGIN_BYTES as usize]).expect("room");
-        // While it is open, its space does not come back.
+        // An open file keeps its space.
         let open = fs::File::open(&path).expect("there");
         open.sync_all().expect("on the disk");
         space.remove(&path).expect("deleted");

@@ -16,12 +16,12 @@ use crate::space::Reservation;
 use crate::store::Inner;
 use crate::volume::Volume;
 
-/// A file in `staging/` that belongs to a put: removed when this is dropped.
+/// A temporary file in `staging/`. Dropping it deletes the file.
 #[derive(Debug)]
 pub(crate) struct Scratch(Option<PathBuf>, Arc<Volume>);
 
 impl Scratch {
-    /// Makes an empty one.
+    /// Creates an empty file.
     pub fn create(inner: &Inner, volume: &Arc<Volume>) -> Result<(Self, File), StoreError> {
         let path = volume.dir.put(inner.next_put());
         let file = OpenOptions::new()
@@ -34,8 +34,8 @@ impl Scratch {
         Ok((Self(Some(path), volume.clone()), file))
     }
 
-    /// Gives another name to a file that nobody may write to: only where it is this user's, in the file system of a volume that takes new content, and no
-    /// flush of it has failed.
+    /// Hard-links a read-only file. The file must belong to this user, be on the file system of a volume that
+    /// accepts content, and have had no failed flush.
     pub fn link(inner: &Inner, file: &File) -> Option<Self> {
         let found = file.metadata().ok()?;
         let ours = found.uid() == rustix::process::geteuid().as_raw();
@@ -55,7 +55,7 @@ impl Scratch {
         &self.1
     }
 
-    /// The error of a write to it.
+    /// Converts an error of a write to this file.
     pub fn failed(&self, inner: &Inner, error: std::io::Error, needed_bytes: u64) -> StoreError {
         inner.shared.volumes.io(Some(&self.1), error, self.path(), needed_bytes)
     }
@@ -64,7 +64,7 @@ impl Scratch {
         self.0.as_deref().unwrap_or(Path::new(""))
     }
 
-    /// Lets the file stay.
+    /// Returns the path and cancels the deletion.
     pub fn keep(mut self) -> PathBuf {
         self.0.take().unwrap_or_default()
     }
@@ -78,7 +78,7 @@ impl Drop for Scratch {
     }
 }
 
-/// A file that grows; see the module.
+/// An append-only temporary file that is hashed as it grows, for packs and streams.
 #[derive(Debug)]
 pub(crate) struct Spool {
     scratch: Scratch,
@@ -91,11 +91,11 @@ pub(crate) struct Spool {
     ends_in_hole: bool,
 }
 
-/// A whole content in a file of a put.
+/// A complete, hashed blob in a temporary file.
 #[derive(Debug)]
 pub(crate) struct Spooled {
     pub scratch: Scratch,
-    /// As it was written.
+    /// The descriptor that wrote the file. `None` for a hard link.
     pub file: Option<Arc<File>>,
     pub hashed: Hashed,
     pub size_bytes: u64,
@@ -103,7 +103,7 @@ pub(crate) struct Spooled {
 }
 
 impl Spool {
-    /// `expected_bytes` only decides on which disk it lies.
+    /// `expected_bytes` only affects the choice of the volume.
     pub fn new(inner: &Inner, expected_bytes: u64) -> Result<Self, StoreError> {
         let create =
             |reservation: Reservation| Ok((Scratch::create(inner, &reservation.volume)?, reservation));
@@ -167,7 +167,7 @@ impl Spool {
                 .map_err(|error| self.scratch.failed(inner, error, bytes.len() as u64))?;
             self.reservation.written(bytes.len() as u64);
         }
-        // Only now: where it failed, the same piece is written again.
+        // Advance only after success, so that a retry writes the same piece.
         self.values.push(chaining_value(index, bytes));
         self.filled = 0;
         Ok(())

@@ -26,7 +26,7 @@ use crate::{Durability, StageKind, StoreError};
 use velo_files::extents::punch;
 use velo_files::{DirectIo, PieceWriter, begin_writeback};
 
-/// Where a transfer stands.
+/// The lifecycle of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Open,
@@ -40,39 +40,39 @@ pub(crate) struct Progress {
     pub holes: PieceSet,
 }
 
-/// A blob that is being received. Shared by all who write it; it takes only [`Verified`] pieces.
+/// A blob that is being received. It is shared between threads and accepts only [`Verified`] pieces.
 #[derive(Debug)]
 pub struct Staging {
     id: BlobId,
     pieces: Pieces,
     kind: StageKind,
     outboard: Option<Outboard>,
-    /// None: the blob was here before.
+    /// `None` if the blob was already stored.
     file: Option<File>,
-    /// For readers; none where the file (a sink) cannot be read.
+    /// `None` for a write-only sink.
     reader: Option<Arc<File>>,
-    /// None: a sink.
+    /// `None` for a sink.
     map: Option<HaveMap>,
-    /// Where its files are. None: a sink, or the blob was here before.
+    /// `None` for a sink, or if the blob was already stored.
     volume: Option<Arc<Volume>>,
-    /// The file had other bytes where pieces are missing: a hole must be punched.
+    /// The file may have stale data in missing pieces, so holes must be punched.
     dirty: bool,
-    /// It will be flushed before it is committed: what has come begins its way to the disk at once.
+    /// The commit will flush the file, so writeback starts after each piece.
     flushed: bool,
-    /// None: the blob was here before.
+    /// `None` if the blob was already stored.
     writer: Option<PieceWriter>,
     /// Only for a sink.
     open_watch: Option<OpenWatch>,
     state: Mutex<Progress>,
     phase: Mutex<Phase>,
     reservation: Mutex<Option<Reservation>>,
-    /// What is still to be reserved when the size is proven.
+    /// Space to reserve once the size is proven.
     unreserved_bytes: Mutex<u64>,
     inner: Weak<Inner>,
     shared: Arc<Shared>,
 }
 
-/// What a staging is made of.
+/// The initial state of a [`Staging`].
 pub(crate) struct Made {
     pub id: BlobId,
     pub size_bytes: u64,
@@ -83,7 +83,7 @@ pub(crate) struct Made {
     pub map: Option<HaveMap>,
     pub dirty: bool,
     pub state: Progress,
-    /// Its volume is the one with the files.
+    /// Also determines the volume of the files.
     pub reservation: Option<Reservation>,
     pub unreserved_bytes: u64,
 }
@@ -133,27 +133,28 @@ impl Staging {
         self.id
     }
 
-    /// Its size.
+    /// The size of the blob.
     pub fn size_bytes(&self) -> u64 {
         self.pieces.size_bytes()
     }
 
-    /// What it is.
+    /// Whether the blob is a pack.
     pub fn kind(&self) -> StageKind {
         self.kind
     }
 
-    /// The outboard it is received under; none for a blob of one piece.
+    /// The outboard that verifies the pieces. `None` for a blob of one piece.
     pub fn outboard(&self) -> Option<Outboard> {
         self.outboard.clone()
     }
 
-    /// Whether it goes into a caller's file and is not kept.
+    /// Whether the destination is a caller's file instead of the store.
     pub fn is_sink(&self) -> bool {
         self.map.is_none() && self.file.is_some()
     }
 
-    /// After an error: whether its disk was at fault and another one may do. The transfer must then be abandoned, and the blob staged again.
+    /// Whether the disk caused the last error and another volume may work. The caller must then abandon the
+    /// transfer and stage the blob again.
     pub fn is_stranded(&self) -> bool {
         self.volume.as_ref().is_some_and(|volume| self.shared.volumes.has_better_than(volume))
     }
@@ -162,12 +163,12 @@ impl Staging {
         self.volume.as_ref().is_some_and(|volume| volume.failure().is_some())
     }
 
-    /// The pieces that are here, holes among them.
+    /// The received pieces, including holes.
     pub fn have(&self) -> PieceSet {
         lock(&self.state).have.clone()
     }
 
-    /// Those that are holes.
+    /// The received pieces that are holes.
     pub fn holes(&self) -> PieceSet {
         lock(&self.state).holes.clone()
     }
@@ -188,17 +189,17 @@ impl Staging {
         lock(&self.state).have.contains_all(self.pieces.covering(range))
     }
 
-    /// Whether its size is known for certain: it was when it began, or the last piece has proven it.
+    /// Whether the outboard was confirmed from the start, or the last piece has proven the size.
     pub(crate) fn size_is_proven(&self) -> bool {
         self.outboard.as_ref().is_some_and(Outboard::is_confirmed) || self.has(self.pieces.last())
     }
 
-    /// Its pieces are read as soon as they are written, so direct I/O would only delay them.
+    /// Turns direct I/O off, for pieces that are read as soon as they are written.
     pub(crate) fn use_page_cache(&self) {
         self.writer.iter().for_each(PieceWriter::use_page_cache);
     }
 
-    /// Somebody reads it while it arrives.
+    /// Records that the partial file has a reader.
     pub(crate) fn note_reader(&self) {
         self.writer.iter().for_each(PieceWriter::note_reader);
     }
@@ -207,12 +208,13 @@ impl Staging {
         self.reader.clone()
     }
 
-    /// Writes a piece; of a hole only the state is written. Any thread may call it, for any piece, at any time.
-    /// False where the piece was here already.
+    /// Writes a piece, or records a hole. Pieces may be written concurrently and in any order. Returns false
+    /// for a duplicate.
     ///
     /// # Errors
-    /// [`StoreError::Stranger`] for a piece of something else, [`StoreError::Ended`], [`StoreError::Full`] (for the last
-    /// piece also where a size that nothing else had proven turns out not to fit), [`StoreError::Io`]. After an error the piece is missing, as before.
+    /// [`StoreError::Stranger`] for a piece of another blob, [`StoreError::Ended`], [`StoreError::Full`]
+    /// (also if the last piece proves a size that does not fit), [`StoreError::Io`]. The piece stays missing
+    /// then.
     pub fn write<B: AsRef<[u8]>>(&self, piece: &Verified<B>) -> Result<bool, StoreError> {
         let index = piece.index();
         let len = piece.len() as u64;
@@ -226,7 +228,7 @@ impl Staging {
         }
         let (file, writer) = match (self.file.as_ref().zip(self.writer.as_ref()), *lock(&self.phase)) {
             (Some(open), Phase::Open) => open,
-            // It came by another way.
+            // The blob was stored from another source.
             (_, Phase::Committed) => {
                 self.shared.counts.duplicate_pieces.fetch_add(1, Relaxed);
                 return Ok(false);
@@ -267,7 +269,7 @@ impl Staging {
         Ok(fresh)
     }
 
-    /// The size is proven: room is set aside, and made, for all of it.
+    /// Reserves the remaining space once the size is proven.
     fn reserve_rest(&self) -> Result<(), StoreError> {
         let mut rest = lock(&self.unreserved_bytes);
         if let Some(volume) = self.volume.as_ref().filter(|_| *rest > 0) {
@@ -281,13 +283,13 @@ impl Staging {
         Ok(())
     }
 
-    /// Makes the whole blob durable, then visible. A pack's contents are hashed and indexed. A sink is only let go:
-    /// whoever owns the file flushes it. Calling it again does nothing.
+    /// Makes the blob durable, then visible. The entries of a pack are verified and indexed. A sink is not
+    /// flushed; that is up to its owner. Idempotent.
     ///
     /// # Errors
-    /// [`StoreError::Incomplete`] while pieces are missing, [`StoreError::Ended`] where it was abandoned,
-    /// [`StoreError::Pack`] where the bytes are no pack, [`StoreError::Full`], [`StoreError::Io`]. The transfer is
-    /// then as it was. After [`StoreError::Lost`] it is abandoned, and all pieces must be fetched again.
+    /// [`StoreError::Incomplete`], [`StoreError::Ended`] if it was abandoned, [`StoreError::Pack`],
+    /// [`StoreError::Full`], [`StoreError::Io`]. The commit can then be retried. After [`StoreError::Lost`],
+    /// or if another program changed the sink, the transfer is abandoned.
     pub fn commit(&self) -> Result<(), StoreError> {
         let inner = self.inner.upgrade().ok_or(StoreError::Closed)?;
         let mut phase = lock(&self.phase);
@@ -315,7 +317,7 @@ impl Staging {
             && inner.pieces_match(&self.id, file, self.pieces, self.outboard.as_ref(), &all)?)
     }
 
-    /// What is to be published; none for a sink, and for what was committed before.
+    /// Returns the file to publish. `None` for a sink or a committed transfer.
     fn arrival(&self, inner: &Inner, phase: Phase) -> Result<Option<Arrival>, StoreError> {
         match phase {
             Phase::Committed => return Ok(None),
@@ -353,7 +355,7 @@ impl Staging {
             return;
         }
         if let Some(volume) = &self.volume {
-            // While the transfer is still known: from then on these names may be those of another one.
+            // Delete before releasing the slot. Afterwards these paths may belong to a new transfer.
             for part in [Part::Map, Part::Outboard] {
                 if let Err(error) = remove_file(&volume.dir.staged(&self.id, part)) {
                     tracing::warn!(blob = %self.id, %error, "it is committed; what is left of its transfer is deleted later");
@@ -364,7 +366,7 @@ impl Staging {
         if self.is_sink()
             && let Some(file) = &self.reader
         {
-            // Until its owner has named it, peers and other transfers find it here.
+            // Peers and other transfers can read the file until its owner registers it.
             inner.references.hold(self.id, file.clone(), self.outboard.as_ref());
         }
         *phase = Phase::Committed;
@@ -372,8 +374,7 @@ impl Staging {
         drop(inner.reclaim(self));
     }
 
-    /// Gives up and deletes what has arrived (of a sink: nothing, the file is the caller's). Nothing happens where it
-    /// was committed.
+    /// Cancels the transfer and deletes its files, except a sink. Does nothing after a commit.
     ///
     /// # Errors
     /// [`StoreError::Io`].

@@ -26,8 +26,8 @@ use crate::volumes::Volumes;
 use crate::{Counters, DiskUsage, Durability, MAX_DIRS, Recovery, StoreError, StoreOptions};
 use velo_files::cores::Buffers;
 
-/// The L1 store: complete blobs and packs, transfers that are under way, pins, the book. Cheap to clone; every method
-/// may be called from any thread, and may block on the disk.
+/// The L1 store: complete blobs and packs, running transfers, pins and metadata. It is cheap to clone. Every
+/// method is thread-safe and may block on disk I/O.
 #[derive(Debug, Clone)]
 pub struct Store(pub(crate) Arc<Inner>);
 
@@ -49,7 +49,7 @@ pub(crate) struct Counts {
     pub scrub_completed_s: AtomicU64,
 }
 
-/// What transfers need of the store while they run.
+/// The state that open transfers share with the store. It may outlive the store.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub volumes: Volumes,
@@ -57,7 +57,7 @@ pub(crate) struct Shared {
     pub arrivals: Arrivals,
 }
 
-/// A transfer: on the volume with this number only, in the hands of one thread (see [`crate::slots`]), or with a [`Staging`].
+/// The state of a transfer: only on the volume with this number, claimed by one thread, or open.
 #[derive(Debug, Clone)]
 pub(crate) enum Slot {
     Parked(u8),
@@ -109,11 +109,11 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Store {
-    /// Opens the store in `options.dir`, or makes one. After an unclean end it recovers by itself: transfers stay,
-    /// leftovers of puts go, the index is rebuilt.
+    /// Opens or creates the store in `options.dir`. After an unclean shutdown it keeps transfers, deletes
+    /// uncommitted puts and rebuilds the index.
     ///
     /// # Errors
-    /// [`StoreError::Locked`] where another process has it, [`StoreError::Io`], [`StoreError::Database`].
+    /// [`StoreError::Locked`] if another process has it open, [`StoreError::Io`], [`StoreError::Database`].
     pub fn open(options: StoreOptions) -> Result<(Self, Recovery), StoreError> {
         if options.content_dirs.len() > MAX_DIRS {
             return Err(StoreError::TooManyDirs);
@@ -190,8 +190,8 @@ impl Store {
         Ok((Self(inner), recovery))
     }
 
-    /// Flushes the index and marks a clean end, so that the next start need not rebuild it. Later calls that write
-    /// give [`StoreError::Closed`]; transfers go on at the next start.
+    /// Flushes the index and records a clean shutdown, so that the next start need not rebuild it. Later
+    /// writes fail with [`StoreError::Closed`]. Transfers resume at the next start.
     ///
     /// # Errors
     /// [`StoreError::Io`], [`StoreError::Database`]: the next start then recovers.
@@ -208,7 +208,7 @@ impl Store {
         inner.index.flush()?;
         inner.files.clear();
         if inner.durability == Durability::Process {
-            // What was committed has never been flushed, and the next start will believe that it is there.
+            // Commits were not flushed, and the next start will trust them.
             for volume in in_use.iter() {
                 if let Err(error) = inner.flush_committed(volume) {
                     note_failed(&inner.book, volume, true)?;
@@ -224,12 +224,12 @@ impl Store {
         Volumes::mark_clean(&in_use, inner.durability)
     }
 
-    /// Refs, pins, policies, jobs: what files cannot give back.
+    /// Returns the metadata database.
     pub fn metadata(&self) -> &MetadataDb {
         &self.0.book
     }
 
-    /// What has happened since the store was opened.
+    /// Returns the counters since the store was opened.
     pub fn counters(&self) -> Counters {
         let counts = &self.0.shared.counts;
         Counters {
@@ -254,30 +254,30 @@ impl Store {
         self.0.shared.volumes.usage()
     }
 
-    /// The checked table of a tree that is here.
+    /// Reads and validates the table of a stored tree.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], [`StoreError::Tree`] where the blob is no table, [`StoreError::Damaged`].
+    /// [`StoreError::NotFound`], [`StoreError::Tree`] if the blob is not a tree, [`StoreError::Damaged`].
     pub fn tree(&self, id: &BlobId) -> Result<Tree<Vec<u8>>, StoreError> {
         self.0.tree(id)
     }
 }
 
 impl Drop for Inner {
-    /// Transfers and threads may keep volumes for a while. They must not keep the next process out.
+    /// Releases the lock files, because transfers and threads may keep the volumes alive for a while.
     fn drop(&mut self) {
         self.shared.volumes.all().iter().for_each(|volume| volume.close());
     }
 }
 
 impl Inner {
-    /// Refuses to change a closed store.
+    /// Fails if the store is closed.
     pub fn writable(&self) -> Result<(), StoreError> {
         if self.closed.load(Relaxed) { Err(StoreError::Closed) } else { Ok(()) }
     }
 
-    /// The right to change which complete files are here. Only whoever has it writes to the index, and nobody after the
-    /// store was closed: the index is marked as clean then.
+    /// Takes the lock, retires failed volumes and retries failed deletions. Fails once the store is closed,
+    /// because the index is marked as clean then.
     pub fn change(&self) -> Result<MutexGuard<'_, Vec<Arc<Volume>>>, StoreError> {
         let mut in_use = lock(&self.changing);
         self.writable()?;
@@ -292,17 +292,17 @@ impl Inner {
         self.shared.volumes.get(record.volume)
     }
 
-    /// Where a complete blob or pack lies.
+    /// The path of a complete blob or pack.
     pub fn path(&self, id: &BlobId, record: &FileRecord) -> PathBuf {
         self.volume(record).dir.file(id, record.kind)
     }
 
-    /// Where its outboard lies.
     pub fn outboard_path(&self, id: &BlobId, record: &FileRecord) -> PathBuf {
         self.volume(record).dir.outboard(id, record.kind)
     }
 
-    /// A step of the recovery for each volume that works. An error of the home volume or of a database ends it. Any other takes its volume out of use.
+    /// Runs a recovery step on each working volume. An error of the home volume or of a database is returned.
+    /// Any other error marks its volume as failed.
     pub fn on_each_volume<T>(
         &self,
         mut step: impl FnMut(&Arc<Volume>) -> Result<T, StoreError>,
@@ -320,7 +320,7 @@ impl Inner {
         Ok(done)
     }
 
-    /// Says that index and files may differ from now on.
+    /// Makes the next start rebuild the index, because it may no longer match the files.
     pub fn differs(&self) {
         self.differing.store(true, Relaxed);
     }

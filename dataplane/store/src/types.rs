@@ -1,4 +1,4 @@
-//! What the store takes and gives: options, states, figures. Values only.
+//! The options, results and statistics of the public API.
 
 use std::fs::File;
 use std::num::NonZeroU64;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use velo_object::{BlobId, PieceSet};
 
-/// What an acknowledged blob survives.
+/// The failures that an acknowledged blob survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
     /// A crash of the machine: every commit is flushed before it is acknowledged.
@@ -18,26 +18,26 @@ pub enum Durability {
     Process,
 }
 
-/// How a store is opened.
+/// Options for opening a store.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
-    /// Its directory; made if it is not there.
+    /// The store's directory. It is created if missing.
     pub dir: PathBuf,
-    /// The directories that take new content, each on a disk of its own; at most [`crate::MAX_DIRS`]. Each is made if the one above it exists.
-    /// Empty: `dir`. What `dir` has stays in use in either case.
+    /// Up to [`crate::MAX_DIRS`] directories for new content, one per disk. Each is created if its parent
+    /// exists. If the list is empty, `dir` is used. Content in `dir` stays available in either case.
     pub content_dirs: Vec<PathBuf>,
-    /// The most bytes it may take on disk; none: what the disk has.
+    /// Maximum disk usage. `None` means that only the disks limit it.
     pub capacity_bytes: Option<u64>,
-    /// What a commit survives.
+    /// The durability of commits.
     pub durability: Durability,
     /// When large transfers bypass the page cache.
     pub direct_io: velo_files::DirectIo,
-    /// Threads that hash and copy at once; 0: one for each core.
+    /// Number of threads for hashing and copying. 0 means one per core.
     pub threads: usize,
 }
 
 impl StoreOptions {
-    /// A store in `dir`: no capacity of its own, flushed commits, all cores.
+    /// Returns the defaults: no capacity limit, flushed commits, all cores.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -68,22 +68,22 @@ pub struct Location {
     pub available: bool,
 }
 
-/// What opening a store found.
+/// The result of recovery when a store is opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recovery {
-    /// Whether the last process closed it.
+    /// Whether the previous process shut down cleanly.
     pub clean: bool,
     /// Whether the index was rebuilt from the files.
     pub rebuilt: bool,
     /// Whether everything was hashed again (the machine crashed, and commits were not flushed).
     pub rehashed: bool,
-    /// Complete blobs and packs, in files.
+    /// Number of loose blobs and packs.
     pub files: u64,
-    /// Transfers that can go on where they were.
+    /// Number of resumable transfers.
     pub resumable: u64,
-    /// What puts that were never committed had left; removed.
+    /// Number of deleted files of uncommitted puts.
     pub orphans: u64,
-    /// Files that were not what their name says; now in quarantine.
+    /// Files that were quarantined.
     pub damaged: Vec<BlobId>,
 }
 
@@ -98,16 +98,16 @@ pub struct Ingested {
     pub known: bool,
 }
 
-/// What a received blob is.
+/// The kind of a received blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StageKind {
-    /// Any blob.
+    /// A plain blob.
     Blob,
     /// A pack: its contents are hashed and indexed when it is committed.
     Pack,
 }
 
-/// What of a blob is read.
+/// The part of a blob to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum What {
     /// Its bytes.
@@ -116,34 +116,34 @@ pub enum What {
     Outboard,
 }
 
-/// Where bytes to serve are.
+/// The source of served bytes.
 #[derive(Debug, Clone)]
 pub enum ServedContent {
     /// In a file, from this offset on.
     File {
         /// The file; open for reading.
         file: Arc<File>,
-        /// Where in the file the range begins.
+        /// Start of the range in the file.
         offset_bytes: u64,
     },
     /// In memory; exactly the range.
     Bytes(Arc<[u8]>),
 }
 
-/// Verified bytes to send to somebody.
+/// A range to send to a peer.
 #[derive(Debug, Clone)]
 pub struct Served {
-    /// Where they are.
+    /// The source of the bytes.
     pub content: ServedContent,
-    /// How many: less than asked for where the range goes beyond the end.
+    /// The length, clamped to the end of the blob.
     pub len_bytes: u64,
-    /// Keeps them from eviction.
+    /// Protects the file from eviction.
     pub lease: Lease,
-    /// Whether they are a file's that somebody else may change while they are read.
+    /// Whether the file is outside the store, so that its owner may change it during the read.
     pub foreign: bool,
 }
 
-/// As long as it exists, the blob it came with is not evicted.
+/// Protects a file from eviction until it is dropped.
 #[derive(Debug, Clone, Default)]
 pub struct Lease(
     #[expect(dead_code, reason = "held, never read")] pub(crate) Option<Arc<crate::files::OpenFile>>,
@@ -154,50 +154,50 @@ pub struct Lease(
 pub struct BlobFile {
     /// Opened for reading only: it may be handed to another process.
     pub file: File,
-    /// Where in the file the blob begins (small ones lie in packs).
+    /// Start of the blob in the file, which may be a pack.
     pub offset_bytes: u64,
     /// The blob's size.
     pub size_bytes: u64,
-    /// Whether all of it is there; if not, only ranges that [`crate::Store::wait`] has confirmed may be read.
+    /// If false, only ranges that [`crate::Store::wait`] has confirmed may be read.
     pub complete: bool,
-    /// Keeps it from eviction. (An open file stays readable all the same.)
+    /// Protects the blob from eviction. The open file stays readable without it.
     pub lease: Lease,
 }
 
-/// What is here of a blob.
+/// The available pieces of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Have {
-    /// The blob's size; of a partial one as its outboard states it.
+    /// The blob's size. For a partial blob, the size that its outboard claims.
     pub size_bytes: u64,
-    /// Pieces that are here, holes among them.
+    /// Available pieces, including holes.
     pub have: PieceSet,
-    /// Those of them that are known to be holes.
+    /// Pieces that are known to be holes.
     pub holes: PieceSet,
 }
 
-/// What is known of a blob.
+/// The status of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlobStat {
     /// Its size.
     pub size_bytes: u64,
-    /// Whether all of it is here.
+    /// Whether all pieces are available.
     pub complete: bool,
-    /// Pieces that are here, holes among them.
+    /// Available pieces, including holes.
     pub have: PieceSet,
     /// Whether a pin keeps it.
     pub pinned: bool,
-    /// Bytes it takes in the store: none where it is a file outside of it.
+    /// Disk usage in the store. 0 for a file outside it.
     pub stored_bytes: u64,
 }
 
-/// What a removal did.
+/// The result of a removal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Removed {
     /// Files removed: blobs, packs, tables.
     pub blobs: u64,
     /// Bytes freed on disk.
     pub bytes: u64,
-    /// Blobs that other pinned roots still name.
+    /// Files that were kept because they are pinned or held.
     pub kept: u64,
 }
 
@@ -206,24 +206,24 @@ pub struct Removed {
 pub struct Damage {
     /// The blob or pack; it is in quarantine now.
     pub blob: BlobId,
-    /// Pieces whose bytes are not what they were; empty where the file could not be read or has another size.
+    /// Indexes of the damaged pieces. Empty if they are unknown, as for a missing or truncated file.
     pub pieces: Vec<u64>,
-    /// Contents that were lost with a pack.
+    /// Number of blobs that were lost with a pack.
     pub contents: u64,
-    /// Whether a pin named it: fetch it again.
+    /// Whether the file was pinned, and should be fetched again.
     pub pinned: bool,
 }
 
-/// How far a verification is.
+/// The progress or result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verification {
     /// Files hashed: blobs and packs.
     pub blobs: u64,
     /// Bytes hashed.
     pub bytes: u64,
-    /// Bytes to hash in all.
+    /// Total bytes to hash.
     pub total_bytes: u64,
-    /// What was found damaged so far.
+    /// Damage found so far.
     pub damaged: Vec<Damage>,
 }
 
@@ -232,38 +232,38 @@ pub struct Verification {
 pub struct DiskUsage {
     /// The directory.
     pub dir: PathBuf,
-    /// What complete blobs and packs take in it.
+    /// Disk usage of complete blobs and packs.
     pub used_bytes: u64,
-    /// What its file system has free.
+    /// Free space of the file system.
     pub free_bytes: u64,
-    /// Why it is out of use.
+    /// The reason if the disk is out of use.
     pub failure: Option<String>,
-    /// How a write has failed lately. New content goes to other disks meanwhile, if it fits there.
+    /// A recent write error. New content goes to other disks meanwhile, if it fits there.
     pub refusal: Option<String>,
 }
 
-/// What is in the store.
+/// Space usage and object counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The most it may take; none: what the disk has.
+    /// The configured limit, if any.
     pub capacity_bytes: Option<u64>,
-    /// What complete blobs and packs take on disk.
+    /// Disk usage of complete blobs and packs.
     pub used_bytes: u64,
-    /// Of these, what pins keep.
+    /// The pinned part of `used_bytes`.
     pub pinned_bytes: u64,
-    /// What transfers and puts that are under way have reserved.
+    /// Space reserved by running transfers and puts.
     pub staged_bytes: u64,
-    /// What the disks for new content have free.
+    /// Free space of the disks for new content.
     pub disk_free_bytes: u64,
     /// Complete blobs in files of their own.
     pub blobs: u64,
-    /// Of these, files outside the store that it refers to: they take no room in it.
+    /// The number of `blobs` that are in files outside the store.
     pub in_place: u64,
     /// Packs.
     pub packs: u64,
-    /// Small contents in packs.
+    /// Blobs in packs.
     pub packed: u64,
-    /// Blobs that are partly here.
+    /// Partial blobs.
     pub partial: u64,
     /// Blobs outside the store of which no file can be read now.
     pub unavailable: u64,
@@ -278,9 +278,9 @@ pub struct Usage {
 pub struct Counters {
     /// Bytes ingested by puts.
     pub ingested_bytes: u64,
-    /// Pieces received and written, holes among them.
+    /// Pieces received and written, including holes.
     pub received_pieces: u64,
-    /// Pieces that were received though they were here already.
+    /// Pieces that were received more than once.
     pub duplicate_pieces: u64,
     /// Blobs and packs committed.
     pub committed: u64,
@@ -292,14 +292,14 @@ pub struct Counters {
     pub quarantined: u64,
     /// Blobs and packs that were on a disk when it failed.
     pub lost: u64,
-    /// Operations refused because there was no room.
+    /// Operations that failed for lack of space.
     pub full: u64,
     /// Bytes hashed again because timestamps did not prove that a file was unchanged.
     pub rechecked_bytes: u64,
     /// Bytes hashed by the background scrub.
     pub scrub_bytes: u64,
-    /// Damaged files that it found.
+    /// Damaged files that the scrub found.
     pub scrub_damaged: u64,
-    /// Passes that it completed.
+    /// Completed scrub passes.
     pub scrub_passes: u64,
 }

@@ -25,11 +25,11 @@ use crate::{Damage, StoreError, Verification};
 use velo_files::cores::on_all_cores;
 use velo_files::stamp::Stamp;
 
-/// While a larger file is hashed, it is told how far that is.
+/// Minimum size of a file for which progress is reported during hashing.
 const WATCHED_BYTES: u64 = 64 << 20;
 const TELL_EVERY: Duration = Duration::from_millis(100);
 
-/// How far the hashing of one file is. Whoever watches it may stop it.
+/// Progress, cancellation and rate limit for the hashing of one file.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     bytes: AtomicU64,
@@ -45,9 +45,11 @@ impl Watch {
 }
 
 impl Store {
-    /// Hashes every complete blob and pack again. What is damaged moves to `quarantine/` and is not here any more (so
-    /// it can be fetched again); a pack takes its contents with it. Files outside the store are checked, too, and stay where they are. `progress` is called after each file, and again and
-    /// again while a large one is hashed; it may stop it. What arrives or is removed meanwhile is left out.
+    /// Hashes all complete blobs and packs. A damaged file moves to `quarantine/`, so that its blobs can be
+    /// fetched again. Files outside the store are checked too, but never moved. Files that are added or
+    /// removed meanwhile are skipped.
+    ///
+    /// `progress` is called after each file and periodically during a large one. It can cancel the run.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
@@ -143,7 +145,7 @@ impl Scrubbed {
     }
 }
 
-/// Does a job on another thread, and something else on this one before it begins and again and again until it is done.
+/// Runs `job` on another thread. Calls `meanwhile` before it starts, and periodically until it ends.
 fn watched<T: Send>(job: impl FnOnce() -> T + Send, mut meanwhile: impl FnMut()) -> T {
     meanwhile();
     std::thread::scope(|scope| {
@@ -162,7 +164,7 @@ fn watched<T: Send>(job: impl FnOnce() -> T + Send, mut meanwhile: impl FnMut())
 }
 
 impl Inner {
-    /// Hashes a file again; what of it is damaged, if anything is. It is in quarantine then.
+    /// Hashes a stored file. If it is damaged, quarantines it and returns the damage.
     pub fn scrub(&self, id: BlobId, record: FileRecord, watch: &Watch) -> Result<Option<Damage>, StoreError> {
         match self.find_damage(&id, record, watch) {
             Ok(None) => Ok(None),
@@ -189,7 +191,7 @@ impl Inner {
         let (id, size_bytes) = (reference.id, reference.size_bytes());
         let record = FileRecord { kind: FileKind::Loose, volume: HOME, size_bytes, stored_bytes: 0, used: 0 };
         let pieces = self.damaged_pieces(&id, &file, record, self.references.outboard(reference), watch)?;
-        // One that was changed meanwhile is not damaged.
+        // A file that its owner changed meanwhile does not count as damaged.
         if pieces.is_empty() || reference.state() != State::Same {
             return Ok(None);
         }
@@ -218,7 +220,7 @@ impl Inner {
         tracing::error!(blob = %id, ?pieces, "a stored file is damaged or missing; moving it to quarantine");
         let contents = if record.kind == FileKind::Pack { self.index.contents(&id)? } else { Vec::new() };
         let gone = [Indexed { id, record, contents }];
-        // Moved first: a damaged file that kept its name would be taken for content when the index is made anew.
+        // Move the file first, or an index rebuild would accept it again.
         self.quarantine(&id, &record)?;
         self.index.remove(&gone).inspect_err(|_| self.differs())?;
         let space = &self.volume(&record).space;
@@ -229,14 +231,15 @@ impl Inner {
             self.note_lost([id].into());
             self.pinned_lost(&[id].into());
         }
-        // After a power loss the file must not have its name again.
+        // The rename must survive a power loss.
         let folder = self.path(&id, &record).parent().map(Into::into);
         self.flush_folders(self.volume(&record), folder.into_iter().collect())?;
         let contents = gone[0].contents.len() as u64;
         Ok(Some(Damage { blob: id, pieces, contents, pinned }))
     }
 
-    /// What [`Inner::damaged_pieces`] finds in a stored file; no pieces where it is missing, and none where it is sound.
+    /// Returns the result of [`Hasher::damaged_pieces`] for a damaged file, an empty list for a missing one,
+    /// and `None` for an intact one.
     fn find_damage(
         &self,
         id: &BlobId,
@@ -257,14 +260,14 @@ impl Inner {
         Ok((!pieces.is_empty()).then_some(pieces))
     }
 
-    /// The outboard that lies beside a file of the store, if it is sound.
+    /// Reads the outboard of a stored file. Returns `None` if it is missing or invalid.
     pub fn outboard_beside(&self, id: &BlobId, record: FileRecord) -> Option<Outboard> {
         let stored = std::fs::read(self.outboard_path(id, &record)).ok()?;
         Outboard::decode(*id, &stored).ok().filter(|outboard| outboard.size_bytes() == record.size_bytes)
     }
 
-    /// What of a file is not what its id says: indexes of pieces, or one none for the file as a whole. It moves the
-    /// file's position.
+    /// Returns the indexes of the damaged pieces, or a single `None` if the damage cannot be located. Moves
+    /// the file position.
     pub fn damaged_pieces(
         &self,
         id: &BlobId,
@@ -323,7 +326,7 @@ impl Inner {
                 .map(|(index, _)| Some(*index))
                 .collect()),
             _ if !unreadable.is_empty() => Ok(unreadable),
-            // Without an outboard only the whole can be checked.
+            // Without an outboard, only the root hash can be checked.
             _ => {
                 let found = values.into_iter().filter_map(|(_, value)| value).collect();
                 let sound = Outboard::from_values(*id, size_bytes, found).is_ok();
@@ -333,12 +336,12 @@ impl Inner {
     }
 }
 
-/// Reads once more where it fails: only what cannot be read again either is damaged.
+/// Reads with one retry, so that a transient error does not count as damage.
 pub(crate) fn read_twice(file: &File, bytes: &mut [u8], offset_bytes: u64) -> io::Result<()> {
     file.read_exact_at(bytes, offset_bytes).or_else(|_| file.read_exact_at(bytes, offset_bytes))
 }
 
-/// Whether the content is at fault, not what surrounds it.
+/// Whether a read error means that the file is damaged.
 pub(crate) fn is_damage(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::UnexpectedEof || error.raw_os_error() == Some(Errno::IO.raw_os_error())
 }

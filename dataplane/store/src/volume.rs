@@ -22,9 +22,9 @@ use crate::{Durability, StoreError};
 /// The number of the home volume.
 pub(crate) const HOME: u8 = 0;
 
-/// How long new content avoids a volume after a write to it has failed.
+/// Time for which new content avoids a volume after a write error.
 const AVOIDED: Duration = Duration::from_secs(600);
-/// The pause before a failed test is repeated.
+/// Delay before a failed health check is repeated.
 const PROBE_AGAIN: Duration = Duration::from_millis(250);
 
 /// The descriptors of a volume. Those of a failed one are closed, so that its file system can be unmounted.
@@ -36,9 +36,9 @@ pub(crate) struct Opened {
 
 #[derive(Debug)]
 pub(crate) struct Volume {
-    /// What the index calls it. It is valid as long as the seal is (see [`crate::volumes`]).
+    /// Identifies the volume in the index. Valid as long as the seal is (see [`crate::volumes`]).
     pub number: u8,
-    /// What the book calls it (see [`crate::known`]). Empty for the home volume.
+    /// Identifies the volume in the metadata database (see [`super::registry`]). Empty for the home volume.
     pub id: String,
     pub dir: Dir,
     pub space: Space,
@@ -46,7 +46,7 @@ pub(crate) struct Volume {
     /// Device and inode of its lock file.
     pub identity: (u64, u64),
     opened: Mutex<Option<Arc<Opened>>>,
-    /// Told when it fails and when it is closed.
+    /// Notified when the volume fails or is closed.
     changed: Condvar,
     failure: OnceLock<String>,
     /// The last write that failed, and when.
@@ -54,7 +54,7 @@ pub(crate) struct Volume {
 }
 
 impl Volume {
-    /// Locks the directory and makes what is missing in it.
+    /// Locks the directory and creates its layout.
     pub fn open(number: u8, root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
         let (lock, last) = Lock::take(root, durability)?;
         let disk = Disk::open(root)?;
@@ -97,7 +97,7 @@ impl Volume {
         self.changed.notify_all();
     }
 
-    /// Why it is out of use.
+    /// Returns the reason if the volume is out of use.
     pub fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }
@@ -112,7 +112,8 @@ impl Volume {
         }
     }
 
-    /// Takes it out of use. It takes no lock of the store, so it may be called anywhere; [`crate::failure`] does the rest.
+    /// Takes the volume out of use. This takes no store-wide lock, so any thread may call it.
+    /// [`crate::change_lock`] removes the volume's files from the index later.
     pub fn fail(&self, reason: String) {
         if self.failure.set(reason).is_ok() {
             let (dir, reason) = (self.dir.root().display(), self.failure());
@@ -121,12 +122,13 @@ impl Volume {
         }
     }
 
-    /// Notes a write that failed. A disk can pass its test and still take nothing new: it may lack inodes, quota or thinly provisioned blocks.
+    /// Records a write error. A disk can pass its health check and still lack inodes, quota or thinly
+    /// provisioned blocks.
     pub fn refused(&self, reason: &dyn std::fmt::Display) {
         *lock(&self.refusal) = Some((reason.to_string(), Instant::now()));
     }
 
-    /// How a write has failed lately.
+    /// Returns the last write error, if it is recent.
     pub fn refusal(&self) -> Option<String> {
         lock(&self.refusal)
             .as_ref()
@@ -134,7 +136,8 @@ impl Volume {
             .map(|(reason, _)| reason.clone())
     }
 
-    /// Tests the disk, and takes it out of use if it fails twice. An error of one operation does not show this: it may concern one file.
+    /// Probes the disk, and takes it out of use after two failures. The error of a single operation is not
+    /// enough, because it may concern only one file.
     pub fn check(&self) -> Result<(), StoreError> {
         self.usable()?;
         if self.number != HOME
@@ -148,7 +151,7 @@ impl Volume {
         self.usable()
     }
 
-    /// Waits, at most this long, while the volume is open. Gives whether it still is.
+    /// Waits up to `period` for the volume to close. Returns whether it is still open.
     pub fn stays_open(&self, period: Duration) -> bool {
         let waited = self.changed.wait_timeout_while(lock(&self.opened), period, |opened| opened.is_some());
         waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
@@ -176,7 +179,7 @@ impl Volume {
     }
 }
 
-/// Whether room, memory or descriptors ran out. The disk works then.
+/// Whether space, memory or descriptors ran out, which is no disk failure.
 fn is_shortage(error: &io::Error) -> bool {
     let shortages = [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE, Errno::NOMEM];
     Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))

@@ -1,8 +1,13 @@
-//! All volumes of a store: opening them, their sums, and the seal.
+//! The volumes of a store: one directory per disk, with one index and one metadata database for all.
 //!
-//! The index says on which volume a file is. It is valid only if the same volumes return in the same order, and nobody has used one in between.
-//! So a store with several volumes writes a *seal* into each lock file when it closes: a token of this run, the volume's number, and how many there
-//! are. Releases that know only one volume take a sealed lock file for an unclean end, and rebuild the index from the files that they know.
+//! A file is received on the volume where it stays, so a commit is a rename. Files are never split across
+//! disks, because a reader gets one descriptor per blob.
+//!
+//! The index records the volume number of each file. It is valid only if the same volumes return in the same
+//! order, and no other process has used one in between. A store with several volumes therefore writes a
+//! *seal* into each lock file when it closes: a token of this run, the volume's number and the volume count.
+//! Releases that support only one volume treat a sealed lock file as an unclean shutdown, and rebuild the
+//! index.
 
 use std::collections::HashSet;
 use std::io;
@@ -22,16 +27,16 @@ pub const MAX_DIRS: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Volumes {
-    /// By their numbers.
+    /// Indexed by volume number.
     all: Vec<Arc<Volume>>,
-    /// Those that take new content, in the order of [`StoreOptions::content_dirs`].
+    /// The volumes for new content, in the order of [`StoreOptions::content_dirs`].
     listed: Vec<Arc<Volume>>,
     pub capacity_bytes: Option<u64>,
-    /// Operations that were refused for lack of room.
+    /// Number of operations that failed for lack of space.
     pub refused: AtomicU64,
 }
 
-/// What the last process left on all volumes.
+/// The recovery that the volumes need after the previous run.
 #[derive(Debug)]
 pub(crate) struct Left {
     /// Whether the index describes these volumes.
@@ -84,7 +89,8 @@ impl Volumes {
         Ok((Self { all, listed, capacity_bytes: options.capacity_bytes, refused: AtomicU64::new(0) }, left))
     }
 
-    /// Marks a clean end on these volumes, the home volume last. The index must describe exactly these, and must have been flushed.
+    /// Records a clean shutdown on these volumes, the home volume last. The index must describe exactly these
+    /// volumes, and must have been flushed.
     pub fn mark_clean(volumes: &[Arc<Volume>], durability: Durability) -> Result<(), StoreError> {
         let token = token();
         volumes.iter().rev().try_for_each(|volume| {
@@ -105,12 +111,12 @@ impl Volumes {
         &self.all
     }
 
-    /// Those that have not failed.
+    /// Returns the volumes that have not failed.
     pub fn working(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.all.iter().filter(|volume| volume.failure().is_none())
     }
 
-    /// Those that take new content.
+    /// Returns the working volumes that accept new content.
     pub fn taking(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.listed.iter().filter(|volume| volume.failure().is_none())
     }
@@ -121,12 +127,12 @@ impl Volumes {
             || volume.refusal().is_some() && self.taking().any(|other| other.refusal().is_none())
     }
 
-    /// The sum of a figure over the volumes that work.
+    /// Sums a counter over the working volumes.
     pub fn sum(&self, of: fn(&Space) -> &AtomicU64) -> u64 {
         self.working().map(|volume| of(&volume.space).load(Relaxed)).sum()
     }
 
-    /// The most that eviction can free.
+    /// Returns the bytes of unpinned files.
     pub fn unpinned_bytes(&self) -> u64 {
         self.working().map(|volume| volume.space.unpinned_bytes()).sum()
     }
@@ -145,7 +151,7 @@ impl Volumes {
         distinct.filter_map(|volume| volume.space.disk_bytes().ok()).collect()
     }
 
-    /// What the file systems that take new content have free.
+    /// Returns the free space of the file systems for new content.
     pub fn free_bytes(&self) -> u64 {
         self.file_systems().iter().map(|(free, _)| free).sum()
     }
@@ -165,7 +171,8 @@ impl Volumes {
         self.listed.iter().map(usage).collect()
     }
 
-    /// The error that names the sizes. A file lies on one disk, so it names the most that one disk has free.
+    /// Builds a [`StoreError::Full`]. It reports the largest free space of one disk, because a file cannot
+    /// span disks.
     pub fn full(&self, needed_bytes: u64) -> StoreError {
         self.refused.fetch_add(1, Relaxed);
         let systems = self.file_systems();

@@ -22,7 +22,7 @@ const MAX_WATCHES: usize = 2048;
 const TICK: Duration = Duration::from_millis(500);
 /// Blobs that the sweep probes in one tick.
 const SWEPT: usize = 64;
-/// Updating the watches takes at most one part in so many of the time.
+/// Limits watch updates to 1/50 of the thread's time.
 const UPDATE_SHARE: u32 = 50;
 /// An unavailable location of an unpinned blob is removed after this time.
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -93,7 +93,7 @@ impl Watches {
         }
     }
 
-    /// The blobs that events have concerned since the last call.
+    /// Returns the blobs with events since the last call.
     fn changed(&self) -> HashSet<BlobId> {
         let mut changed = HashSet::new();
         let Some(fd) = &self.fd else { return changed };
