@@ -15,50 +15,80 @@
 //! - A file lies on one volume. The failure of a volume costs only its files, unless it is the one with the databases.
 #![deny(unsafe_code)]
 
+#[path = "notifier.rs"]
 mod arrivals;
+#[path = "metadata.rs"]
 mod book;
+#[path = "hashing/pass.rs"]
 mod copy;
+#[path = "copier.rs"]
 mod copying;
 mod dir;
 mod error;
+#[path = "change_lock.rs"]
 mod failure;
+#[path = "open_files.rs"]
 mod files;
 mod flush;
+#[path = "staging/have_map.rs"]
 mod have_map;
 mod hold;
+#[path = "catalog/index.rs"]
 mod index;
+#[path = "ingest/source.rs"]
 mod ingest;
+#[path = "verifier.rs"]
 mod integrity;
+#[path = "volumes/registry.rs"]
 mod known;
 mod leftovers;
 mod lmdb;
+#[path = "pins/incomplete.rs"]
 mod losses;
 mod maintenance;
+#[path = "staging/open_watch.rs"]
 mod open_watch;
+#[path = "serve/outboard_cache.rs"]
 mod outboards;
 mod pins;
 mod publish;
 mod put;
+#[path = "store/query.rs"]
 mod query;
+#[path = "in_place/recheck.rs"]
 mod recheck;
+#[path = "catalog/rebuild.rs"]
 mod recover;
+#[path = "in_place.rs"]
 mod refer;
+#[path = "references/reference.rs"]
 mod reference;
 mod references;
+#[path = "transfers.rs"]
 mod resume;
+#[path = "allocator.rs"]
 mod room;
+#[path = "maintenance/scrub.rs"]
 mod scrub;
 mod serve;
+#[path = "staging/slots.rs"]
 mod slots;
+#[path = "volumes/space.rs"]
 mod space;
+#[path = "pins/spare.rs"]
 mod spare;
+#[path = "ingest/spool.rs"]
 mod spool;
+#[path = "staging.rs"]
 mod stage;
 mod store;
 mod types;
+#[path = "checker.rs"]
 mod verify;
+#[path = "volumes/volume.rs"]
 mod volume;
 mod volumes;
+#[path = "maintenance/watcher.rs"]
 mod watcher;
 
 pub use book::{Entries, MetadataDb};

@@ -1,10 +1,10 @@
 //! A transfer bypasses the page cache until somebody reads it.
 
-mod bench;
+mod fixtures;
 
 use std::process::Command;
 
-use bench::*;
+use fixtures::*;
 use velo_files::DirectIo;
 use velo_object::{Expected, PIECE_BYTES, PageBuffer, Verified};
 use velo_store::{StageKind, Store, StoreOptions, What};

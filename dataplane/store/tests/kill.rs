@@ -1,6 +1,6 @@
 //! A process that puts and receives is killed at random moments: what it acknowledged is there, what is there is whole.
 
-mod bench;
+mod fixtures;
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use bench::*;
+use fixtures::*;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PieceSet, TreeBuilder};
 use velo_store::{StageKind, Store, StoreOptions};
 

@@ -1,12 +1,12 @@
 //! Puts: what goes in comes out, sparse stays sparse, nothing half-done is visible.
 
-mod bench;
+mod fixtures;
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::time::{Duration, Instant};
 
-use bench::*;
+use fixtures::*;
 use velo_object::{
     BlobId, EntryKind, Named, ObjectId, ObjectKind, Outboard, PIECE_BYTES, TreeBuilder, TreeError,
 };

@@ -1,11 +1,11 @@
 //! Starts after every kind of end, the lock, and the book.
 
-mod bench;
+mod fixtures;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use bench::*;
+use fixtures::*;
 use velo_object::{BlobId, EntryKind, IdPrefix, ObjectId, ObjectKind, TreeBuilder};
 use velo_store::{Store, StoreError};
 

@@ -1,11 +1,11 @@
 //! Transfers that an earlier process left: after a kill, after a crash of the machine, damaged, or garbage.
 
-mod bench;
+mod fixtures;
 
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-use bench::*;
+use fixtures::*;
 use velo_object::{BlobId, Expected, Verified};
 use velo_store::{StageKind, StoreError};
 

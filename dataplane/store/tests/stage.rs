@@ -1,6 +1,6 @@
 //! Transfers: pieces in any order from many threads, resume after a kill, reads while they arrive, sinks.
 
-mod bench;
+mod fixtures;
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom};
@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bench::*;
+use fixtures::*;
 use proptest::prelude::*;
 use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, PackBuilder, PackStep, PieceSet, Verified};
 use velo_store::{StageKind, Store, StoreError, StoreOptions, What};

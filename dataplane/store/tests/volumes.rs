@@ -1,6 +1,6 @@
 //! A store on several disks: where content goes, and what remains when a disk fails, returns or is replaced.
 
-mod bench;
+mod fixtures;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bench::{
+use fixtures::{
     blob_root, cache_blob, file_of, named, noise, outboard_of, piece, put_blob, read, stage_all, tempdir,
 };
 use tempfile::TempDir;

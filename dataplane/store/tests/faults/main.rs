@@ -5,9 +5,9 @@
 //!
 //! A few hundred of all failures are tried; with `VELO_FULL` set, every call fails.
 
-#[path = "../bench/mod.rs"]
-mod bench;
-mod victim;
+#[path = "../fixtures/mod.rs"]
+mod fixtures;
+mod workload;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -18,7 +18,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use bench::read;
+use fixtures::read;
 use tempfile::TempDir;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_store::Store;
@@ -75,8 +75,8 @@ const CALLS: &[(&str, &[&str])] = &[
 fn the_victim() {
     let Some(dir) = std::env::var_os(DIR) else { return };
     match std::env::var_os(MANY) {
-        Some(_) => victim::run_many(Path::new(&dir)),
-        None => victim::run(Path::new(&dir)),
+        Some(_) => workload::run_many(Path::new(&dir)),
+        None => workload::run(Path::new(&dir)),
     }
     // What the test's own process does at its end must not fail.
     std::process::exit(0);
@@ -116,7 +116,7 @@ impl Bench {
         let new = |dir: &Path| tempfile::Builder::new().prefix("velo-faults-").tempdir_in(dir);
         let scratch =
             new(Path::new("/dev/shm")).or_else(|_| new(&std::env::temp_dir())).expect("a directory");
-        let tree = victim::prepare(&scratch.path().join("before"));
+        let tree = workload::prepare(&scratch.path().join("before"));
         Self { scratch, tree }
     }
 
@@ -151,10 +151,10 @@ impl Bench {
     fn check(&self, run: &Run, what: &str) {
         let Run { status, said, errors, dir } = run;
         assert!(status.success(), "{what}: the victim ended with {status}: {said:#?}\n{errors}");
-        let opened = Store::open(victim::options(dir));
+        let opened = Store::open(workload::options(dir));
         let (store, recovery) =
             opened.unwrap_or_else(|error| panic!("{what}: the store does not open: {error}"));
-        let damaged = BlobId::of(&victim::damaged());
+        let damaged = BlobId::of(&workload::damaged());
         assert_eq!(recovery.damaged, [], "{what}");
         let report = store.verify(|_| ControlFlow::Continue(())).expect("readable");
         for damage in &report.damaged {
@@ -165,7 +165,7 @@ impl Bench {
             assert_eq!(name.to_str(), Some(&*damaged.to_hex()), "{what}: it was whole");
         }
         let mut trees = vec![self.tree.blob];
-        let mut pinned = vec![BlobId::of(victim::TINY)];
+        let mut pinned = vec![BlobId::of(workload::TINY)];
         for line in said {
             let id = |hex| BlobId::from_hex(hex).expect("an id");
             match line.split_once(' ') {
@@ -214,7 +214,7 @@ impl Bench {
 fn count(log: &str) -> BTreeMap<String, RangeInclusive<u32>> {
     let mut calls =
         log.lines().filter_map(|line| line.split_once(' ')).map(|(thread, call)| (thread, call.trim_start()));
-    let victim = calls.clone().find(|(_, call)| call.contains(victim::BEGIN)).expect("the victim begins").0;
+    let victim = calls.clone().find(|(_, call)| call.contains(workload::BEGIN)).expect("the victim begins").0;
     let mut others = HashMap::<(&str, &str), u32>::new();
     let mut counts = BTreeMap::<&str, (u32, u32)>::new();
     let mut begun = false;
@@ -227,8 +227,8 @@ fn count(log: &str) -> BTreeMap<String, RangeInclusive<u32>> {
         let (before, until) = counts.entry(name).or_default();
         *until += 1;
         *before += u32::from(!begun);
-        begun |= call.contains(victim::BEGIN);
-        if call.contains(victim::END) {
+        begun |= call.contains(workload::BEGIN);
+        if call.contains(workload::END) {
             break;
         }
     }
@@ -280,7 +280,7 @@ fn a_store_outlives_the_failure_of_any_call() {
     // One that this machine does not know is left out.
     let names: Vec<String> = CALLS.iter().map(|(call, _)| format!("?{call}")).collect();
     let (run, traced) = trace("store", &["-e", &format!("trace={}", names.join(","))]);
-    if !traced.contains(victim::BEGIN) {
+    if !traced.contains(workload::BEGIN) {
         skip("failing system calls of the store: strace is missing, or may not trace here");
         return;
     }

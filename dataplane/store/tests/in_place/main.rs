@@ -1,7 +1,7 @@
 //! Files outside the store that it refers to: what is read from them is what was verified, or nothing.
 
-#[path = "../bench/mod.rs"]
-mod bench;
+#[path = "../fixtures/mod.rs"]
+mod fixtures;
 mod integrity;
 
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use bench::*;
+use fixtures::*;
 use tempfile::TempDir;
 use velo_object::{BlobId, ObjectId, ObjectKind, TreeBuilder};
 use velo_store::{Offered, StageKind, Store, StoreError, What};

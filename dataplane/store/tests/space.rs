@@ -1,6 +1,6 @@
 //! Room: pins, removal, eviction, a full disk; and the scrub.
 
-mod bench;
+mod fixtures;
 
 use std::fs;
 use std::io::Write as _;
@@ -10,7 +10,7 @@ use std::panic::UnwindSafe;
 use std::path::PathBuf;
 use std::process::Command;
 
-use bench::*;
+use fixtures::*;
 use tempfile::TempDir;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Outboard, TreeBuilder};
 use velo_store::{StageKind, Store, StoreError, StoreOptions, What};

@@ -13,7 +13,7 @@ use rustix::fs::SeekFrom;
 use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, Outboard, TreeBuilder, Verified};
 use velo_store::{ServedContent, StageKind, Store, StoreError, StoreOptions, What};
 
-use crate::bench::*;
+use crate::fixtures::*;
 
 /// Nobody has these files: that they are looked for says in a trace where the store's calls begin and end.
 pub const BEGIN: &str = "/velo-faults-begin";
