@@ -1,16 +1,21 @@
-//! Making room: a volume is chosen for what arrives, and cache is evicted for it.
+//! Space allocation: chooses the volume for a new file, reserves space on it, and evicts in LRU order.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use parking_lot::Mutex;
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::index::{FileRecord, Indexed};
-use crate::publish::DELETED_AT_ONCE;
-use crate::space::Reservation;
-use crate::store::{Inner, Store, lock};
-use crate::volume::Volume;
+use crate::catalog::Catalog;
+use crate::catalog::index::{FileRecord, Indexed};
+use crate::change_lock::ChangeLock;
+use crate::pins::Pins;
+use crate::pins::spare::Spares;
+use crate::remove::{DELETED_AT_ONCE, Remover};
+use crate::shared::Shared;
+use crate::volumes::reservation::Reservation;
+use crate::volumes::volume::Volume;
 
 /// Maximum number of bytes that eviction frees beyond the request.
 const SLACK_BYTES: u64 = 64 << 20;
@@ -18,26 +23,56 @@ const SLACK_BYTES: u64 = 64 << 20;
 /// hard links frees nothing.
 const EVICTIONS: usize = 3;
 
-impl Store {
-    /// Whether `bytes` would fit after eviction. Does not wait for space.
-    pub fn may_fit(&self, bytes: u64) -> bool {
-        let volumes = &self.0.shared.volumes;
-        let fits = |volume: &Arc<Volume>| {
-            bytes <= volume.space.disk_bytes().map_or(0, |(free, _)| free) + self.0.evictable_bytes(volume)
-        };
-        let below_capacity = |capacity: u64| bytes <= capacity.saturating_sub(self.0.pinned_bytes());
-        volumes.taking().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
-    }
+/// Grants space reservations.
+#[derive(Debug)]
+pub(crate) struct Allocator {
+    /// Held from checking the free space until it is reserved.
+    reserving: Mutex<()>,
+    shared: Arc<Shared>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+    spares: Arc<Spares>,
+    change_lock: Arc<ChangeLock>,
+    remover: Arc<Remover>,
 }
 
-impl Inner {
+impl Allocator {
+    pub fn new(
+        shared: &Arc<Shared>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+        spares: &Arc<Spares>,
+        change_lock: &Arc<ChangeLock>,
+        remover: &Arc<Remover>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            reserving: Mutex::default(),
+            shared: shared.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+            spares: spares.clone(),
+            change_lock: change_lock.clone(),
+            remover: remover.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::may_fit`].
+    pub fn may_fit(&self, bytes: u64) -> bool {
+        let volumes = &self.shared.volumes;
+        let fits = |volume: &Arc<Volume>| {
+            bytes <= volume.space.disk_bytes().map_or(0, |(free, _)| free) + self.evictable_bytes(volume)
+        };
+        let below_capacity = |capacity: u64| bytes <= capacity.saturating_sub(self.pinned_bytes());
+        volumes.taking().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
+    }
+
     /// The bytes that pins keep from eviction.
     pub fn pinned_bytes(&self) -> u64 {
-        self.shared.volumes.sum(|space| &space.pinned_bytes).saturating_sub(self.spare_bytes(None))
+        self.shared.volumes.sum(|space| &space.pinned_bytes).saturating_sub(self.spares.spare_bytes(None))
     }
 
     fn evictable_bytes(&self, volume: &Volume) -> u64 {
-        volume.space.unpinned_bytes() + self.spare_bytes(Some(volume.number))
+        volume.space.unpinned_bytes() + self.spares.spare_bytes(Some(volume.number))
     }
 
     /// Chooses a volume for a file of about `expected_bytes`, reserves `bytes` on it, and calls `make` to
@@ -49,8 +84,8 @@ impl Inner {
         mut make: impl FnMut(Reservation) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         loop {
-            self.writable()?;
-            let reserving = lock(&self.reserving);
+            self.change_lock.writable()?;
+            let reserving = self.reserving.lock();
             let volume = self.choose(expected_bytes, bytes.max(1))?;
             let reservation = self.promise(&volume, bytes);
             drop(reserving);
@@ -65,8 +100,8 @@ impl Inner {
 
     /// Reserves space on a volume, evicting files if necessary.
     pub fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
-        self.writable()?;
-        let _reserving = lock(&self.reserving);
+        self.change_lock.writable()?;
+        let _reserving = self.reserving.lock();
         self.promise(volume, bytes)
     }
 
@@ -107,7 +142,7 @@ impl Inner {
 
     fn make_room(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
         let volumes = &self.shared.volumes;
-        let commit = || self.end_transaction(volume);
+        let commit = || self.shared.volumes.end_transaction(volume);
         for evictions in 0..=EVICTIONS {
             let over = volumes.over_capacity(bytes);
             let short = volume.space.short_of(bytes, (over == 0).then_some(&commit))?;
@@ -115,7 +150,7 @@ impl Inner {
                 return Ok(());
             }
             // Evict nothing for a request that cannot fit anyway.
-            let possible = over <= volumes.unpinned_bytes() + self.spare_bytes(None)
+            let possible = over <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
                 && short <= self.evictable_bytes(volume);
             if evictions == EVICTIONS || !possible || self.evict(over, (volume.number, short))? == 0 {
                 break;
@@ -126,14 +161,9 @@ impl Inner {
 
     /// Returns the files that no pin needs, least recently used first.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
-        let used = self.files.used();
-        let mut files = {
-            let pins = lock(&self.pins);
-            let mut files = self.index.files(None, usize::MAX)?;
-            files.retain(|(id, _)| !pins.protects(id));
-            files
-        };
-        files.extend(self.spare_copies().into_iter().filter(|(id, _)| !self.must_keep(id)));
+        let used = self.catalog.files.used();
+        let mut files = self.pins.unprotected_files()?;
+        files.extend(self.spares.spare_copies().into_iter().filter(|(id, _)| !self.spares.must_keep(id)));
         files.sort_by_cached_key(|(id, record)| (used.get(id).copied().unwrap_or(record.used), *id));
         Ok(files)
     }
@@ -144,8 +174,8 @@ impl Inner {
         // The slack avoids a scan of all files for every small blob.
         let slack =
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
-        let _changing = self.change()?;
-        self.learn_unread();
+        let _changing = self.change_lock.acquire()?;
+        self.pins.learn_unread();
         let (mut freed, mut gone, mut rest) = (0, Vec::new(), Vec::new());
         let mut forget_all = || {
             for (id, record) in self.evictable()? {
@@ -165,7 +195,7 @@ impl Inner {
         };
         let forgotten = forget_all();
         // Files that have left the index are deleted even after an error.
-        self.delete_files(&gone)?;
+        self.remover.delete_files(&gone)?;
         forgotten.map(|()| freed)
     }
 
@@ -173,15 +203,15 @@ impl Inner {
     /// deletion.
     fn evict_one(&self, id: BlobId, record: FileRecord, gone: &mut Vec<Indexed>) -> Result<u64, StoreError> {
         // Read the pack index before locking the open files, which blocks all readers.
-        let file = [self.indexed(id, record)?];
-        if !self.files.forget_if_idle(&id, || self.index.remove(&file))? {
+        let file = [self.catalog.indexed(id, record)?];
+        if !self.catalog.files.forget_if_idle(&id, || self.catalog.index.remove(&file))? {
             return Ok(0);
         }
         gone.extend(file);
         self.shared.counts.evicted.fetch_add(1, Relaxed);
         self.shared.counts.evicted_bytes.fetch_add(record.stored_bytes, Relaxed);
         if gone.len() == DELETED_AT_ONCE {
-            self.delete_files(&std::mem::take(gone))?;
+            self.remover.delete_files(&std::mem::take(gone))?;
         }
         Ok(record.stored_bytes)
     }
@@ -198,7 +228,7 @@ mod tests {
         let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("room");
         store.close().expect("flushed");
         // Simulates a reservation that started just before the store was closed.
-        assert!(matches!(store.0.evict(1 << 20, (0, 0)), Err(StoreError::Closed)));
+        assert!(matches!(store.0.allocator.evict(1 << 20, (0, 0)), Err(StoreError::Closed)));
         assert!(store.has(&cached.blob).expect("index"));
     }
 }

@@ -1,50 +1,125 @@
-//! What follows when a volume fails: its files leave the index, its transfers end, and the pins that lost something are counted.
+//! The change lock, which serialises all changes to the index and to the pins, and the shutdown.
 //!
-//! Nothing on the volume is changed. If it works again at the next start, its files are hashed and used again.
+//! Taking the lock also runs deferred work. Any thread can flag a volume as failed without a lock. The next
+//! holder *retires* it: its files leave the index, its transfers end, and pins that lost content are
+//! recorded. Nothing on the volume is changed. If it works at the next start, its files are hashed and used
+//! again.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::StoreError;
-use crate::error::At;
-use crate::known::note_failed;
-use crate::store::{Inner, Slot, lock};
-use crate::volume::{HOME, Volume};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::catalog::Catalog;
+use crate::error::At as _;
+use crate::metadata::MetadataDb;
+use crate::pins::Pins;
+use crate::pins::incomplete::IncompletePins;
+use crate::references::References;
+use crate::shared::Shared;
+use crate::slots::TransferSlots;
+use crate::volumes::Volumes;
+use crate::volumes::registry::note_failed;
+use crate::volumes::volume::{HOME, Leftover, Volume};
+use crate::{Durability, StoreError};
 
 /// Interval between health checks of a disk.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Checks a volume until it fails or the store is dropped. Each volume has its own thread, because a check
-/// may hang.
-fn watch(volume: &Volume, inner: &Weak<Inner>) {
-    while volume.stays_open(CHECK_EVERY) && volume.check().is_ok() {}
-    while let Some(inner) = volume.failure().and_then(|_| inner.upgrade()) {
-        // Acquiring the lock retires the volume.
-        match inner.change().map(drop) {
-            Ok(()) | Err(StoreError::Closed) => return,
-            Err(error) => {
-                tracing::warn!(%error, "cannot remove the files of a failed disk from the index yet")
-            }
-        }
-        drop(inner);
-        std::thread::sleep(CHECK_EVERY);
-    }
+/// The store's writer lock and its closed flag.
+#[derive(Debug)]
+pub(crate) struct ChangeLock {
+    /// The volumes whose files are in the index.
+    changing: Mutex<Vec<Arc<Volume>>>,
+    closed: AtomicBool,
+    shared: Arc<Shared>,
+    references: Arc<References>,
+    book: Arc<MetadataDb>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+    incomplete: Arc<IncompletePins>,
+    slots: Arc<TransferSlots>,
 }
 
-impl Inner {
+impl ChangeLock {
+    pub fn new(
+        shared: &Arc<Shared>,
+        references: &Arc<References>,
+        book: &Arc<MetadataDb>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+        incomplete: &Arc<IncompletePins>,
+        slots: &Arc<TransferSlots>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            changing: Mutex::new(shared.volumes.working().cloned().collect()),
+            closed: AtomicBool::new(false),
+            shared: shared.clone(),
+            references: references.clone(),
+            book: book.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+            incomplete: incomplete.clone(),
+            slots: slots.clone(),
+        })
+    }
+
+    /// Fails if the store is closed.
+    pub fn writable(&self) -> Result<(), StoreError> {
+        if self.closed.load(Relaxed) { Err(StoreError::Closed) } else { Ok(()) }
+    }
+
+    /// Takes the lock, retires failed volumes and retries failed deletions. Fails once the store is closed,
+    /// because the index is marked as clean then.
+    pub fn acquire(&self) -> Result<MutexGuard<'_, Vec<Arc<Volume>>>, StoreError> {
+        let mut in_use = self.changing.lock();
+        self.writable()?;
+        self.retire_failed(&mut in_use)?;
+        in_use.iter().for_each(|volume| self.delete_leftovers(volume));
+        self.references.delete_leftovers();
+        Ok(in_use)
+    }
+
+    /// Implements [`crate::Store::close`].
+    pub fn close(&self) -> Result<(), StoreError> {
+        let mut in_use = self.changing.lock();
+        if self.closed.swap(true, Relaxed) {
+            return Ok(());
+        }
+        self.retire_failed(&mut in_use)?;
+        self.incomplete.note_lost(self.references.take_lost());
+        self.catalog.close()?;
+        if self.shared.volumes.durability == Durability::Process {
+            // Commits were not flushed, and the next start will trust them.
+            for volume in in_use.iter() {
+                if let Err(error) = self.catalog.flush_committed(volume) {
+                    note_failed(&self.book, volume, true)?;
+                    volume.opened()?.lock.mark_suspect(self.shared.volumes.durability)?;
+                    return Err(error);
+                }
+            }
+        }
+        if self.catalog.is_stale() {
+            tracing::warn!("an operation failed midway: the next start rebuilds the index");
+            return Ok(());
+        }
+        Volumes::mark_clean(&in_use, self.shared.volumes.durability)
+    }
+
     /// Starts the health check threads.
     pub fn watch_volumes(self: &Arc<Self>) -> Result<(), StoreError> {
         for volume in self.shared.volumes.working().filter(|volume| volume.number != HOME) {
-            let (volume, inner) = (volume.clone(), Arc::downgrade(self));
+            let (volume, change_lock) = (volume.clone(), Arc::downgrade(self));
             let thread = std::thread::Builder::new().name("velo-disk".into());
-            thread.spawn(move || watch(&volume, &inner)).at("a thread")?;
+            thread.spawn(move || watch(&volume, &change_lock)).at("a thread")?;
         }
         Ok(())
     }
 
     /// Retires the volumes that have failed since the last call.
-    pub fn retire_failed(&self, in_use: &mut Vec<Arc<Volume>>) -> Result<(), StoreError> {
+    fn retire_failed(&self, in_use: &mut Vec<Arc<Volume>>) -> Result<(), StoreError> {
         while let Some(at) = in_use.iter().position(|volume| volume.failure().is_some()) {
             self.retire(&in_use[at])?;
             in_use.remove(at);
@@ -54,17 +129,51 @@ impl Inner {
 
     fn retire(&self, volume: &Volume) -> Result<(), StoreError> {
         note_failed(&self.book, volume, true)?;
-        let gone = self.index.remove_volume(volume.number)?;
-        gone.iter().for_each(|id| self.files.close(id));
-        lock(&self.stagings).retain(|_, slot| match slot {
-            Slot::Parked(number) => *number != volume.number,
-            Slot::Active(staging) => !staging.has_failed_disk(),
-            Slot::Busy => true,
-        });
-        self.pinned_lost(&gone.iter().copied().collect());
-        self.note_incomplete_pins();
+        let gone = self.catalog.index.remove_volume(volume.number)?;
+        gone.iter().for_each(|id| self.catalog.files.close(id));
+        self.slots.remove_volume(volume);
+        self.pins.pinned_lost(&gone.iter().copied().collect());
+        self.incomplete.note_incomplete_pins();
         self.shared.counts.lost.fetch_add(gone.len() as u64, Relaxed);
-        self.shared.arrivals.announce();
+        self.shared.arrivals.notify();
         Ok(())
+    }
+
+    /// Deletes the leftovers of a volume, until one deletion fails.
+    fn delete_leftovers(&self, volume: &Volume) {
+        let (leftovers, mut refuses) = (volume.take_leftovers(), false);
+        for leftover in leftovers {
+            let deleted = match &leftover {
+                _ if refuses => None,
+                Leftover::Put(path) => Some(volume.space.remove(path)),
+                Leftover::Staged(id) => {
+                    self.slots.with_slot(id, |slot| slot.is_none().then(|| volume.delete_staged(id)))
+                }
+                // A new transfer may have written its outboard already.
+                Leftover::Unindexed(id, _) if self.slots.with_slot(id, |slot| slot.is_some()) => None,
+                Leftover::Unindexed(id, kind) => Some(self.catalog.delete_unindexed(volume, id, *kind)),
+            };
+            refuses |= matches!(deleted, Some(Err(_)));
+            if !matches!(deleted, Some(Ok(()))) {
+                volume.delete_later(leftover);
+            }
+        }
+    }
+}
+
+/// Checks a volume until it fails or the store is dropped. Each volume has its own thread, because a check
+/// may hang.
+fn watch(volume: &Volume, change_lock: &Weak<ChangeLock>) {
+    while volume.stays_open(CHECK_EVERY) && volume.check().is_ok() {}
+    while let Some(change_lock) = volume.failure().and_then(|_| change_lock.upgrade()) {
+        // Acquiring the lock retires the volume.
+        match change_lock.acquire().map(drop) {
+            Ok(()) | Err(StoreError::Closed) => return,
+            Err(error) => {
+                tracing::warn!(%error, "cannot remove the files of a failed disk from the index yet")
+            }
+        }
+        drop(change_lock);
+        std::thread::sleep(CHECK_EVERY);
     }
 }

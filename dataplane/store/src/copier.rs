@@ -1,5 +1,8 @@
-//! Copies of references for local readers. A reader gets the file of the copy at once, like that of a transfer. The pieces that it waits for are
-//! copied first, and one thread copies the rest. Every piece is verified on the way.
+//! Copies referenced blobs into the store, for pins and for local readers.
+//!
+//! Local readers never get a referenced file, because its owner can change it. The reader of a large blob
+//! gets the incomplete copy at once, as during a transfer. The pieces that it waits for are copied first, and
+//! a background thread copies the rest. Every piece is verified.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -8,68 +11,167 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use velo_files::cores::on_all_cores;
-use velo_object::{BlobId, Expected, PieceSet, Pieces, Verified};
+use velo_object::{BlobId, Expected, ObjectId, PieceSet, Pieces, Verified};
 
-use crate::error::At;
-use crate::query::holes;
-use crate::reference::Reference;
-use crate::stage::Staging;
-use crate::store::{Inner, Store, lock};
+use crate::catalog::Catalog;
+use crate::change_lock::ChangeLock;
+use crate::error::At as _;
+use crate::hashing::{Hasher, holes};
+use crate::hold::Hold;
+use crate::ingest::Ingester;
+use crate::pins::Pins;
+use crate::pins::spare::Spares;
+use crate::references::References;
+use crate::references::reference::Reference;
+use crate::slots::TransferSlots;
+use crate::staging::Staging;
+use crate::transfers::Transfers;
+use crate::verifier::AT_ONCE_BYTES;
 use crate::{StageKind, StoreError};
 
-/// Maximum size of a file that is copied or verified completely before its reader gets it.
-pub(crate) const AT_ONCE_BYTES: u64 = 16 << 20;
 /// Number of pieces copied between two checks of the deadline and of the reference.
 const STEP: usize = 32;
 
-/// The copies that the thread has yet to complete. The thread runs while there is one, and works on the first.
-pub(crate) type Copies = VecDeque<BlobId>;
+/// The running copies.
+#[derive(Debug)]
+pub(crate) struct Copier {
+    /// Serialises synchronous copies, because several callers may need the same blob.
+    bringing: Mutex<()>,
+    /// Background copies. The thread works on the first, and ends when there is none.
+    copies: Mutex<VecDeque<BlobId>>,
+    references: Arc<References>,
+    hasher: Arc<Hasher>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+    spares: Arc<Spares>,
+    slots: Arc<TransferSlots>,
+    change_lock: Arc<ChangeLock>,
+    transfers: Arc<Transfers>,
+    ingester: Arc<Ingester>,
+}
 
-impl Store {
+impl Copier {
+    #[expect(clippy::too_many_arguments, reason = "one for each dependency")]
+    pub fn new(
+        references: &Arc<References>,
+        hasher: &Arc<Hasher>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+        spares: &Arc<Spares>,
+        slots: &Arc<TransferSlots>,
+        change_lock: &Arc<ChangeLock>,
+        transfers: &Arc<Transfers>,
+        ingester: &Arc<Ingester>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            bringing: Mutex::default(),
+            copies: Mutex::default(),
+            references: references.clone(),
+            hasher: hasher.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+            spares: spares.clone(),
+            slots: slots.clone(),
+            change_lock: change_lock.clone(),
+            transfers: transfers.clone(),
+            ingester: ingester.clone(),
+        })
+    }
+
+    /// Makes permanent copies of the referenced blobs of a root, and adds all its files to `hold`.
+    pub fn bring_in_all(&self, root: ObjectId, hold: &mut Hold) -> Result<(), StoreError> {
+        for id in self.pins.files_of(root)? {
+            hold.add(id);
+            if self.catalog.index.file(&id)?.is_none() {
+                self.bring_in(&id)?;
+            }
+            // Do this after the copy, during which a reader may have marked the blob as spare.
+            self.spares.set_spare(&id, false)?;
+        }
+        Ok(())
+    }
+
+    /// Copies a referenced blob into the store. Returns false if it is neither stored nor referenced.
+    pub fn bring_in(&self, id: &BlobId) -> Result<bool, StoreError> {
+        if self.catalog.index.file(id)?.is_some() {
+            return Ok(true);
+        }
+        self.references.find(id).map_or(Ok(false), |reference| self.copy_referred(&reference))
+    }
+
+    /// Implements [`crate::Store::keep_received`].
+    pub fn keep_received(&self, id: &BlobId) -> Result<bool, StoreError> {
+        self.references.held(id).map_or(Ok(false), |held| self.copy_referred(&held))
+    }
+
+    /// Copies the blob of this reference into the store. Returns false if no location has it.
+    pub fn copy_referred(&self, reference: &Reference) -> Result<bool, StoreError> {
+        let (id, alone) = (&reference.id, self.bringing.lock());
+        // A copy that readers use is completed and not replaced.
+        self.copy_range(id, 0..u64::MAX, None)?;
+        if self.catalog.index.file(id)?.is_some() {
+            return Ok(true);
+        }
+        tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
+        match reference.open().and_then(|file| self.ingester.copy_in(&file, *id)) {
+            Ok(()) => {
+                // This copy was requested, so a file that was just received must not replace it.
+                self.references.let_go(&[*id]);
+                Ok(true)
+            }
+            Err(StoreError::NotFound(_)) => Ok(false),
+            Err(StoreError::Mismatch { .. } | StoreError::SourceChanged { .. }) => {
+                self.references.remove(reference);
+                drop(alone);
+                self.bring_in(id)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// Starts or joins the background copy of a large reference. Returns `None` for a small one, and while a
     /// transfer writes the blob into a sink.
-    pub(crate) fn begin_copy(&self, reference: &Reference) -> Result<Option<Arc<Staging>>, StoreError> {
+    pub fn begin_copy(self: &Arc<Self>, reference: &Reference) -> Result<Option<Arc<Staging>>, StoreError> {
         let (id, size_bytes) = (reference.id, reference.size_bytes());
         if size_bytes <= AT_ONCE_BYTES {
             return Ok(None);
         }
-        let outboard = self.0.referred_outboard(reference)?;
-        let staging = match self.stage(id, size_bytes, outboard, None, StageKind::Blob) {
+        let outboard = self.references.referred_outboard(reference)?;
+        let staging = match self.transfers.stage(id, size_bytes, outboard, None, StageKind::Blob) {
             Ok(staging) if staging.reader().is_some() && staging.size_is_proven() => staging,
             // A sparse file may fit although its size does not.
             Ok(_) | Err(StoreError::InUse(_) | StoreError::Full { .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
         staging.use_page_cache();
-        let mut copies = lock(&self.0.copies);
+        let mut copies = self.copies.lock();
         if copies.contains(&id) {
             return Ok(Some(staging));
         }
-        tracing::info!(blob = %id, path = %reference.path().display(), "the store gets a copy of this file");
+        tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
         if copies.is_empty() {
-            let store = self.clone();
+            let copier = self.clone();
             let thread = std::thread::Builder::new().name("velo-copy".into());
-            thread.spawn(move || store.complete_copies()).at("a thread")?;
+            thread.spawn(move || copier.complete_copies()).at("a thread")?;
         }
         copies.push_back(id);
         Ok(Some(staging))
     }
 
     fn complete_copies(&self) {
-        let mut next = lock(&self.0.copies).front().copied();
+        let mut next = self.copies.lock().front().copied();
         while let Some(id) = next {
-            if let Err(error) = self.0.copy_range(&id, 0..u64::MAX, None) {
+            if let Err(error) = self.copy_range(&id, 0..u64::MAX, None) {
                 tracing::warn!(blob = %id, %error, "cannot complete the copy of a file outside the store");
             }
-            let mut copies = lock(&self.0.copies);
+            let mut copies = self.copies.lock();
             copies.pop_front();
             next = copies.front().copied();
         }
     }
-}
 
-impl Inner {
     /// Copies the missing pieces of a range, if the blob has both a reference and a partial file in the
     /// store. Returns early at the deadline, or if the referenced file has changed. A transfer can then fetch
     /// the rest.
@@ -79,7 +181,9 @@ impl Inner {
         range: Range<u64>,
         deadline: Option<Instant>,
     ) -> Result<(), StoreError> {
-        let Some(staging) = self.open_staging(id).filter(|staging| !staging.is_sink()) else { return Ok(()) };
+        let Some(staging) = self.slots.open_staging(id).filter(|staging| !staging.is_sink()) else {
+            return Ok(());
+        };
         let Some(reference) = self.references.find(id).or_else(|| self.references.held(id)) else {
             return Ok(());
         };
@@ -88,7 +192,7 @@ impl Inner {
         let sparse = if missing.is_empty() { None } else { reference.open_sparse() };
         let holes = sparse.and_then(|file| holes(&file, reference.size_bytes()).ok());
         for step in missing.chunks(STEP) {
-            self.writable()?;
+            self.change_lock.writable()?;
             match self.copy_step(&reference, &staging, step, holes.as_ref()) {
                 Err(StoreError::Damaged(_)) => {
                     self.references.remove(&reference);
@@ -138,6 +242,6 @@ impl Inner {
             };
             staging.write(&verified.ok_or_else(damaged)?).map(drop)
         };
-        on_all_cores(step.len() as u64, self.threads, &self.buffers, &copy).map(drop)
+        on_all_cores(step.len() as u64, self.hasher.threads, &self.hasher.buffers, &copy).map(drop)
     }
 }

@@ -14,14 +14,14 @@
 //! | `probe`, `owner` | other volumes only: the target of health checks, and the ids of store and volume |
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::io::{ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
 use velo_object::BlobId;
 
-use crate::error::At;
+use crate::error::At as _;
 use crate::flush::{flush_folder, syncfs_reports};
 use crate::{Durability, StoreError};
 
@@ -255,5 +255,63 @@ impl Lock {
         file.write_all(text.as_bytes()).at(&self.path)?;
         file.set_len(text.len() as u64).at(&self.path)?;
         file.sync_all().at(&self.path)
+    }
+}
+
+/// Returns the hash of the kernel's boot id.
+pub(crate) fn boot() -> [u8; 32] {
+    *blake3::hash(boot_id().as_bytes()).as_bytes()
+}
+
+/// Whether a file exists. Errors are not treated as absence, because callers delete related files then.
+pub(crate) fn is_there(path: &Path) -> Result<bool, StoreError> {
+    path.try_exists().at(path)
+}
+
+/// Lists a directory. Skips names that are not UTF-8, which the store never creates.
+pub(crate) fn names(folder: &Path) -> Result<Vec<String>, StoreError> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(folder).at(folder)? {
+        names.extend(entry.at(folder)?.file_name().into_string().ok());
+    }
+    Ok(names)
+}
+
+/// Deletes the files of uncommitted puts, and of transfers without data or have-map. Returns the number of
+/// put files.
+pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
+    let mut removed = 0;
+    let staging = dir.folder("staging");
+    for name in names(&staging)? {
+        let useful = match name.split_once('.') {
+            Some((hex, "part" | "map" | "ob")) => match BlobId::from_hex(hex) {
+                Ok(id) => is_there(&dir.staged(&id, Part::Data))? && is_there(&dir.staged(&id, Part::Map))?,
+                Err(_) => false,
+            },
+            _ => false,
+        };
+        if !useful {
+            let path = staging.join(&name);
+            if path.is_file() {
+                remove_file(&path)?;
+                removed += u64::from(name.starts_with("put-"));
+            }
+        }
+    }
+    Ok(removed)
+}
+
+/// Ids with data and a have-map in `staging/`.
+pub(crate) fn staged_ids(dir: &Dir) -> Result<Vec<BlobId>, StoreError> {
+    let names = names(&dir.folder("staging"))?;
+    Ok(names.iter().filter_map(|name| BlobId::from_hex(name.strip_suffix(".map")?).ok()).collect())
+}
+
+/// Deletes an index that may be damaged, unopened.
+pub(crate) fn drop_index(dir: &Dir) -> Result<(), StoreError> {
+    let path = dir.folder("index");
+    match fs::remove_dir_all(&path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path),
+        _ => Ok(()),
     }
 }

@@ -47,7 +47,7 @@ pub enum StoreError {
     },
     /// The disk or the configured capacity is full, and eviction cannot free enough.
     #[error(
-        "no room for {needed_bytes} bytes: {used_bytes} are used, of them {pinned_bytes} pinned and {staged_bytes} \
+        "no room for {needed_bytes} bytes: {used_bytes} are used, with {pinned_bytes} pinned and {staged_bytes} \
          arriving; the capacity is {capacity_bytes}, the disk has {disk_free_bytes} free: remove or unpin something, \
          or raise `store.capacity` if the disk has room"
     )]
@@ -135,7 +135,7 @@ pub enum StoreError {
     #[error("{0} stays here because a policy needs this copy: `velo replicate rm {0}` removes the policy")]
     Kept(ObjectId),
     /// The blob is too large for a pack.
-    #[error("a content of {0} bytes is too long for a pack")]
+    #[error("a blob of {0} bytes is too large for a pack")]
     NotSmall(u64),
     /// A compare-and-swap in the metadata database found another value.
     #[error("the entry in `{table}` was changed concurrently: read it again")]
@@ -144,7 +144,7 @@ pub enum StoreError {
         table: String,
     },
     /// A table name or key has an invalid length.
-    #[error("a key of the book has at most {most} bytes with its table, and a table's name 1 to 64")]
+    #[error("a metadata table name must have 1 to 64 bytes, and at most {most} together with its key")]
     Key {
         /// Maximum combined length in bytes.
         most: usize,

@@ -5,25 +5,20 @@
 //! never flushed again.
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
-use velo_files::cores::on_all_cores;
+use parking_lot::Mutex;
 
-use crate::error::At;
-use crate::publish::Arrival;
-use crate::store::{Inner, lock};
-use crate::volume::Volume;
-use crate::{Durability, StoreError};
+use crate::StoreError;
+use crate::error::At as _;
 
 /// Number of files from which one `syncfs` is faster than flushing each file.
-const FLUSH_ALL_FROM: usize = 64;
-
+pub(crate) const FLUSH_ALL_FROM: usize = 64;
 /// The first Linux whose `syncfs` reports lost writes. On overlayfs it never does.
 const REPORTING_LINUX: (u32, u32) = (5, 8);
 const OVERLAYFS: i64 = 0x794c_7630;
@@ -35,8 +30,8 @@ pub(crate) struct Disk {
     /// opened.
     root: File,
     lost: AtomicBool,
-    /// Device and inode of linked files whose flush has failed. The store removes its own name of such a file, but the
-    /// file stays, and a second flush of it would succeed.
+    /// Device and inode of linked files whose flush has failed. The store removes its own name of such a
+    /// file, but the file stays, and a second flush of it would succeed.
     lost_links: Mutex<HashSet<(u64, u64)>>,
 }
 
@@ -55,25 +50,30 @@ impl Disk {
         Ok(result?)
     }
 
+    /// Whether [`Self::flush`] reports lost writes.
+    pub fn reports_errors(&self) -> bool {
+        syncfs_reports(&self.root)
+    }
+
     /// Whether a flush of the whole file system has ever failed.
     pub fn has_lost(&self) -> bool {
         self.lost.load(Relaxed)
     }
 
     /// Flushes a file that also has a name outside the store.
-    fn flush_link(&self, path: &Path) -> Result<(), StoreError> {
+    pub fn flush_link(&self, path: &Path) -> Result<(), StoreError> {
         let file = File::open(path).at(path)?;
         // Before the flush: afterwards, a failure here would hide which file is lost.
         let found = file.metadata().at(path)?;
         let flushed = file.sync_all();
         flushed
-            .inspect_err(|_| _ = lock(&self.lost_links).insert((found.dev(), found.ino())))
-            .map_err(lost(path))
+            .inspect_err(|_| _ = self.lost_links.lock().insert((found.dev(), found.ino())))
+            .map_err(lost_write(path))
     }
 
     /// Whether a flush of this linked file has failed.
     pub fn has_lost_link(&self, found: &Metadata) -> bool {
-        lock(&self.lost_links).contains(&(found.dev(), found.ino()))
+        self.lost_links.lock().contains(&(found.dev(), found.ino()))
     }
 }
 
@@ -97,7 +97,7 @@ fn reports(release: &str) -> bool {
 /// Returns how many directories still need their own flush after a successful `syncfs`. One is needed even if
 /// `syncfs` reports lost writes: before Linux 5.17 it ignores journal errors, which the flush of any
 /// directory reports.
-fn left_to_flush(folders: usize, reports: bool) -> usize {
+pub(crate) fn left_to_flush(folders: usize, reports: bool) -> usize {
     if reports { folders.min(1) } else { folders }
 }
 
@@ -106,96 +106,14 @@ pub(crate) fn same(error: &io::Error) -> io::Error {
     error.raw_os_error().map_or_else(|| error.kind().into(), io::Error::from_raw_os_error)
 }
 
-fn lost(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+pub(crate) fn lost_write(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |error| StoreError::Lost { path, error }
 }
 
-impl Inner {
-    /// Flushes files and their outboards. Returns the index and the error of each failure.
-    pub fn flush(&self, arrivals: &[Arrival]) -> Vec<(usize, StoreError)> {
-        if self.durability == Durability::Process {
-            return Vec::new();
-        }
-        for volume in self.shared.volumes.working() {
-            let count = arrivals.iter().filter(|arrival| arrival.volume.number == volume.number).count();
-            if count >= FLUSH_ALL_FROM {
-                // This only speeds up the flushes below. Its error does not identify the affected file.
-                let _ = volume.opened().map(|opened| opened.disk.flush());
-            }
-        }
-        let flush = |_: &mut [u8], index: u64| -> Result<_, Infallible> {
-            let arrival = &arrivals[index as usize];
-            Ok(flush_arrival(arrival)
-                .inspect_err(|error| {
-                    arrival.volume.refused(error);
-                    _ = arrival.volume.check();
-                })
-                .err())
-        };
-        let Ok(flushed) = on_all_cores(arrivals.len() as u64, 8, &self.buffers, &flush);
-        flushed.into_iter().filter_map(|(index, error)| Some((index as usize, error?))).collect()
-    }
-
-    /// Flushes directories of one volume.
-    pub fn flush_folders(&self, volume: &Volume, mut folders: Vec<PathBuf>) -> Result<(), StoreError> {
-        if self.durability == Durability::Process {
-            return Ok(());
-        }
-        folders.sort();
-        folders.dedup();
-        let disk = &volume.opened()?.disk;
-        if folders.len() >= FLUSH_ALL_FROM && disk.flush().is_ok() {
-            folders.truncate(left_to_flush(folders.len(), syncfs_reports(&disk.root)));
-        }
-        folders.iter().try_for_each(|folder| flush_folder(folder)).inspect_err(|error| volume.refused(error))
-    }
-
-    /// Commits the file system's transaction, because btrfs frees deleted space only then. This consumes any
-    /// pending write error, so the volume is marked as suspect if it has unflushed commits.
-    pub fn end_transaction(&self, volume: &Volume) {
-        if let Ok(opened) = volume.opened()
-            && opened.disk.flush().is_err()
-            && self.durability == Durability::Process
-            && let Err(error) = opened.lock.mark_suspect(self.durability)
-        {
-            tracing::warn!(%error, "a flush failed, and the failure cannot be recorded for the next start");
-        }
-    }
-
-    /// Flushes everything that was committed on a volume without a flush of its own.
-    pub fn flush_committed(&self, volume: &Volume) -> Result<(), StoreError> {
-        let (root, disk) = (volume.dir.folder(""), &volume.opened()?.disk);
-        disk.flush().map_err(lost(&root))?;
-        if disk.has_lost() {
-            return Err(StoreError::Lost { path: root, error: io::ErrorKind::Other.into() });
-        }
-        if !syncfs_reports(&disk.root) {
-            let files = self.index.files(None, usize::MAX)?;
-            for (id, record) in files.iter().filter(|(_, record)| record.volume == volume.number) {
-                let path = self.path(id, record);
-                File::open(&path).at(&path)?.sync_all().map_err(lost(&path))?;
-            }
-        }
-        Ok(())
-    }
-}
-
-fn flush_arrival(arrival: &Arrival) -> Result<(), StoreError> {
-    match &arrival.file {
-        Some(file) => file.sync_all().map_err(lost(&arrival.path)),
-        None => arrival.volume.opened()?.disk.flush_link(&arrival.path),
-    }?;
-    if arrival.outboard.is_some() {
-        let path = arrival.volume.dir.outboard(&arrival.id, arrival.kind);
-        File::open(&path).at(&path)?.sync_all().map_err(lost(&path))?;
-    }
-    Ok(())
-}
-
 /// Flushes the entries of a directory.
 pub(crate) fn flush_folder(path: &Path) -> Result<(), StoreError> {
-    File::open(path).at(path)?.sync_all().map_err(lost(path))
+    File::open(path).at(path)?.sync_all().map_err(lost_write(path))
 }
 
 #[cfg(test)]

@@ -4,32 +4,29 @@ use std::sync::Arc;
 
 use velo_object::BlobId;
 
-use crate::store::{Inner, Store};
+use crate::catalog::Catalog;
 
 /// Protects files from eviction until it is dropped, including files that have not arrived yet.
 #[derive(Debug)]
 pub struct Hold {
-    inner: Arc<Inner>,
+    catalog: Arc<Catalog>,
     ids: Vec<BlobId>,
 }
 
-impl Store {
-    /// Returns an empty hold.
-    pub fn hold(&self) -> Hold {
-        Hold { inner: self.0.clone(), ids: Vec::new() }
-    }
-}
-
 impl Hold {
+    pub(crate) fn new(catalog: &Arc<Catalog>) -> Self {
+        Self { catalog: catalog.clone(), ids: Vec::new() }
+    }
+
     /// Adds a blob or pack.
     pub fn add(&mut self, id: BlobId) {
-        self.inner.files.hold(id);
+        self.catalog.files.hold(id);
         self.ids.push(id);
     }
 
     /// Releases all files.
     pub fn release(&mut self) {
-        self.ids.drain(..).for_each(|id| self.inner.files.release(&id));
+        self.ids.drain(..).for_each(|id| self.catalog.files.release(&id));
     }
 }
 

@@ -1,108 +1,128 @@
-//! The L1 store of Velo: blobs and packs in files, an index to find them, transfers that go on after a kill.
+//! Velo's L1 store: blobs and packs in files on one or more disks, with resumable transfers, pins and
+//! eviction.
 //!
-//! [`Store`] is the whole of it. A blob comes in by a [`Put`] (from this host; pinned) or a [`Staging`] (from peers;
-//! cache), and both end in the same two steps: durable, then visible. What is on disk where, and in which format,
-//! stands at the head of the modules `dir`, `have_map`, `index`, `book`, `volumes` and `known`.
+//! [`Store`] is the facade. Local content enters through a [`Put`] and is pinned. Content from peers enters
+//! through a [`Staging`] and is evictable. A blob is *loose* (a file of its own), *packed*, or *referenced*
+//! (in place in a user's file). A *sink* is a caller's file that a transfer writes instead of the store. A
+//! *stamp* is the inode, size and timestamps of a file.
 //!
-//! **Architecture invariants**
-//! - A [`Staging`] takes only [`velo_object::Verified`] pieces, and only whole, verified content becomes a blob.
-//! - A crash at any instruction leaves a transfer that can go on, or a complete blob; never a part under a final name.
-//! - The files are the truth: the index is rebuilt from them. Only the book cannot be, so it is always flushed.
-//! - What a flush reports as lost is given up and never flushed again: Linux reports a lost write once.
-//! - Files of other owners, to which the store refers, are only read. Their bytes leave the store verified or go to peers, who verify them.
+//! # Parts
+//!
+//! Each part holds only the parts that it calls, and `store/parts.rs` builds them in dependency order. The
+//! only call in the other direction is from a [`Staging`] to its `StagingOwner`.
+//!
+//! | part | owns |
+//! |---|---|
+//! | [`MetadataDb`] | durable tables: pins, delta chains, known disks, and the tables of clients |
+//! | `Volumes` | the directories, their lock files, space accounting and failure flags |
+//! | `Hasher` | the thread limit and the buffer pool |
+//! | `Catalog` | the index, the open files, leases, holds and the LRU clock |
+//! | `References` | the locations of blobs outside the store |
+//! | `Pins`, `Spares`, `IncompletePins` | protected files; evictable copies of them; pins that lost content |
+//! | `TransferSlots` | the table of transfers |
+//! | `ChangeLock` | the writer lock, the volumes in use and the closed flag |
+//! | `Allocator` | the reservation lock; it chooses volumes and evicts |
+//! | `Verifier` | the running outboard rebuild; it checks stamps and quarantines |
+//! | `Transfers` | the inotify watches of sinks; it starts and resumes transfers |
+//! | `Spooler` | the names of temporary files |
+//! | `Copier` | the running copies of referenced blobs |
+//! | `Server` | the outboard cache for peers |
+//!
+//! The other parts have no state. Each implements one procedure: `Publisher` (the commit protocol),
+//! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Reader`, `Exporter`, `Checker` and `Scrubber`.
+//!
+//! Calls run on the caller's thread. Background threads check each additional disk, finish copies and rebuild
+//! outboards. [`Store::maintain`] adds queued checks, the file watcher and the scrub.
+//!
+//! # Lock order
+//!
+//! 1. The copy lock of the `Copier`, or the `checking` lock of one reference.
+//! 2. The phase of a [`Staging`] (several in id order), or its unreserved size.
+//! 3. The claim of a transfer slot.
+//! 4. The reservation lock of the `Allocator`.
+//! 5. The `ChangeLock`.
+//! 6. The set of `IncompletePins`, or the verification progress of an open file.
+//! 7. One of the tables of pins, spares, slots, references or open files.
+//! 8. Database transactions, and the remaining locks of a single volume, transfer or reference.
+//!
+//! # Crashes
+//!
+//! | event | lost |
+//! |---|---|
+//! | the process crashes | uncommitted puts, the LRU order, and the stamps of verified files |
+//! | the machine crashes | also unflushed pieces of transfers; the others are hashed and kept |
+//! | the same with [`Durability::Process`] | also unflushed blobs, and references made in that mode |
+//! | an additional disk fails | its files, until it returns |
+//!
+//! The index is rebuilt from the files after any crash. The metadata database cannot be rebuilt, so every
+//! change to it is flushed. The store does not survive the loss of the disk with the databases.
+//!
+//! # Invariants
+//!
+//! - A [`Staging`] accepts only [`velo_object::Verified`] pieces. Only complete, verified content gets a
+//!   final path.
+//! - Data whose flush failed is discarded and never flushed again, because Linux reports a lost write only
+//!   once. `tests/faults` makes each system call fail.
+//! - Referenced files are only read. Their bytes are verified here, or by the peer that receives them.
 //! - Local readers get only bytes that were verified since the stamp of their file last changed.
-//! - Eviction never takes what is pinned, leased, part of a put, or arriving. No room is an error of one operation.
-//! - A file lies on one volume. The failure of a volume costs only its files, unless it is the one with the databases.
+//! - Eviction skips files that a pin needs, and leased, held or partial files. Lack of space fails only one
+//!   operation.
+//!
+//! Each on-disk format is described in the header of its module. Start with `dir`.
 #![deny(unsafe_code)]
 
-#[path = "notifier.rs"]
-mod arrivals;
-#[path = "metadata.rs"]
-mod book;
-#[path = "hashing/pass.rs"]
-mod copy;
-#[path = "copier.rs"]
-mod copying;
+mod allocator;
+mod catalog;
+mod change_lock;
+mod check_queue;
+mod checker;
+mod copier;
 mod dir;
 mod error;
-#[path = "change_lock.rs"]
-mod failure;
-#[path = "open_files.rs"]
-mod files;
+mod export;
 mod flush;
-#[path = "staging/have_map.rs"]
-mod have_map;
+mod hashing;
 mod hold;
-#[path = "catalog/index.rs"]
-mod index;
-#[path = "ingest/source.rs"]
+mod in_place;
 mod ingest;
-#[path = "verifier.rs"]
-mod integrity;
-#[path = "volumes/registry.rs"]
-mod known;
-mod leftovers;
+mod inotify;
 mod lmdb;
-#[path = "pins/incomplete.rs"]
-mod losses;
+mod lookup;
 mod maintenance;
-#[path = "staging/open_watch.rs"]
-mod open_watch;
-#[path = "serve/outboard_cache.rs"]
-mod outboards;
+mod metadata;
+mod notifier;
+mod open_files;
 mod pins;
 mod publish;
 mod put;
-#[path = "store/query.rs"]
-mod query;
-#[path = "in_place/recheck.rs"]
-mod recheck;
-#[path = "catalog/rebuild.rs"]
-mod recover;
-#[path = "in_place.rs"]
-mod refer;
-#[path = "references/reference.rs"]
-mod reference;
+mod reader;
 mod references;
-#[path = "transfers.rs"]
-mod resume;
-#[path = "allocator.rs"]
-mod room;
-#[path = "maintenance/scrub.rs"]
-mod scrub;
+mod remove;
 mod serve;
-#[path = "staging/slots.rs"]
+mod shared;
 mod slots;
-#[path = "volumes/space.rs"]
-mod space;
-#[path = "pins/spare.rs"]
-mod spare;
-#[path = "ingest/spool.rs"]
-mod spool;
-#[path = "staging.rs"]
-mod stage;
+mod staged_file;
+mod staging;
 mod store;
+mod transfers;
 mod types;
-#[path = "checker.rs"]
-mod verify;
-#[path = "volumes/volume.rs"]
-mod volume;
+mod verifier;
 mod volumes;
-#[path = "maintenance/watcher.rs"]
-mod watcher;
 
-pub use book::{Entries, MetadataDb};
 pub use error::StoreError;
 pub use flush::reports_lost_writes;
 pub use hold::Hold;
+pub use in_place::Offered;
 pub use maintenance::Maintenance;
-pub use pins::ChainPin;
+pub use metadata::{Entries, MetadataDb};
+pub use pins::chains::ChainPin;
 pub use put::Put;
-pub use refer::Offered;
-pub use stage::Staging;
+pub use staging::Staging;
 pub use store::Store;
 pub use types::{
     BlobFile, BlobStat, Counters, Damage, DiskUsage, Durability, Have, Ingested, Lease, Location, Recovery,
     Removed, ScrubOptions, Served, ServedContent, StageKind, StoreOptions, Usage, Verification, What,
 };
-pub use volumes::MAX_DIRS;
+
+/// Maximum number of content directories.
+pub const MAX_DIRS: usize = 64;

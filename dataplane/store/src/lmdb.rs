@@ -1,23 +1,25 @@
 //! Opening LMDB: the only `unsafe` of this crate.
 //!
-//! The index is written without flushing (it is rebuilt from the files after an unclean start), but not through a
-//! writable mapping: on a full disk that would kill the process with SIGBUS instead of failing one operation.
+//! The index is written without flushing (it is rebuilt from the files after an unclean start), but not
+//! through a writable mapping: on a full disk that would kill the process with SIGBUS instead of failing one
+//! operation.
 #![allow(unsafe_code)]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{PoisonError, RwLock};
 
 use heed::{EnvFlags, EnvOpenOptions, MdbError, WithoutTls};
+use parking_lot::RwLock;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use crate::StoreError;
-use crate::error::At;
+use crate::error::At as _;
 
-/// The least disk space that is allocated behind the last page. A removal writes pages too, and must succeed on a full disk.
+/// The least disk space that is allocated behind the last page. A removal writes pages too, and must succeed
+/// on a full disk.
 const RESERVE_BYTES: u64 = 256 << 10;
 /// A file system refuses writes before its last block is used.
 const FULL_BELOW_BYTES: u64 = 1 << 20;
@@ -72,11 +74,11 @@ impl<T> Environment<T> {
     /// Runs `job` on the tables, reopening the environment if necessary.
     pub fn run<R>(&self, job: impl FnOnce(&Env, &T) -> heed::Result<R>) -> Result<R, StoreError> {
         let failed = |error| StoreError::Database { name: self.name, error: self.cause(error) };
-        let mut open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.read();
         while open.is_none() {
             drop(open);
             self.open_again()?;
-            open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+            open = self.open.read();
         }
         let (env, tables) = open.as_ref().expect("the loop has ended");
         let result = job(env, tables);
@@ -88,8 +90,8 @@ impl<T> Environment<T> {
         result.map_err(failed)
     }
 
-    /// Renews the reserve behind the last page. Returns false if the disk is too full for that. A file system that cannot allocate ahead gets no
-    /// reserve.
+    /// Renews the reserve behind the last page. Returns false if the disk is too full for that. A file system
+    /// that cannot allocate ahead gets no reserve.
     pub fn renew_reserve(&self, env: &Env) -> bool {
         let used_bytes = (env.info().last_page_number as u64 + 1) * u64::from(env.stat().page_size);
         if used_bytes + RESERVE_BYTES <= self.allocated_bytes.load(Relaxed) {
@@ -125,14 +127,14 @@ impl<T> Environment<T> {
             .is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail * disk.f_frsize < bytes)
     }
 
-    /// Frees the copies of all pages that transactions have changed. LMDB keeps them for reuse until it is closed, so it is closed here. The next
-    /// access opens it.
+    /// Frees the copies of all pages that transactions have changed. LMDB keeps them for reuse until it is
+    /// closed, so it is closed here. The next access opens it.
     pub fn release_memory(&self) {
-        *self.open.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.open.write() = None;
     }
 
     fn open_again(&self) -> Result<(), StoreError> {
-        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.write();
         if open.as_ref().is_some_and(|(env, _)| !gave_up(env)) {
             return Ok(());
         }
@@ -155,8 +157,9 @@ impl<T> Environment<T> {
                 options.flags(EnvFlags::NO_SYNC | EnvFlags::NO_META_SYNC);
             }
         }
-        // SAFETY: the files are mapped, so nobody else may change them while the environment is open. The store holds an
-        // exclusive lock on its directory, opens each environment once, and no other code of it touches these files.
+        // SAFETY: the files are mapped, so nobody else may change them while the environment is open. The
+        // store holds an exclusive lock on its directory, opens each environment once, and no other code of
+        // it touches these files.
         unsafe { options.open(&self.path) }.map_err(|error| StoreError::Database { name: self.name, error })
     }
 }

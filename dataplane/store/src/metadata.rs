@@ -6,16 +6,16 @@
 
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use heed::Database;
 use heed::types::Bytes;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::StoreError;
 use crate::flush::{flush_folder, same};
 use crate::lmdb::{Env, Environment, Flush};
-use crate::store::lock;
 
 const MAP_BYTES: usize = 4 << 30;
 /// LMDB's key size limit.
@@ -125,21 +125,21 @@ impl MetadataDb {
             expect: expect.map(|expected| expected.map(<[u8]>::to_vec)),
             done: Mutex::default(),
         });
-        lock(&self.waiting).push(change.clone());
+        self.waiting.lock().push(change.clone());
         // Group commit: the next writer commits all queued changes with one flush.
-        let _writing = lock(&self.writing);
-        if lock(&change.done).is_none() {
-            let changes = std::mem::take(&mut *lock(&self.waiting));
+        let _writing = self.writing.lock();
+        if change.done.lock().is_none() {
+            let changes = std::mem::take(&mut *self.waiting.lock());
             self.write(&changes);
         }
-        lock(&change.done).take().unwrap_or(Err(StoreError::Closed))
+        change.done.lock().take().unwrap_or(Err(StoreError::Closed))
     }
 
     /// Writes changes in one transaction and stores the result in each.
     fn write(&self, changes: &[Arc<Change>]) {
         let mut written = self.try_write(changes).map(Vec::into_iter);
         for change in changes {
-            *lock(&change.done) = match &mut written {
+            *change.done.lock() = match &mut written {
                 Ok(results) => results.next(),
                 Err(error) => Some(Err(again(error))),
             };

@@ -1,43 +1,47 @@
 //! Wakes the threads that wait for content. All of them share one condition variable.
 
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
 
+use parking_lot::{Condvar, Mutex};
+
 #[derive(Debug, Default)]
-pub(crate) struct Arrivals {
-    listeners: AtomicUsize,
-    lock: Mutex<u64>,
-    bell: Condvar,
+pub(crate) struct Notifier {
+    waiters: AtomicUsize,
+    generation: Mutex<u64>,
+    changed: Condvar,
 }
 
-impl Arrivals {
+impl Notifier {
     /// Wakes all waiters. Costs one atomic load if there are none.
-    pub fn announce(&self) {
-        if self.listeners.load(SeqCst) > 0 {
-            *self.lock.lock().unwrap_or_else(PoisonError::into_inner) += 1;
-            self.bell.notify_all();
+    pub fn notify(&self) {
+        if self.waiters.load(SeqCst) > 0 {
+            *self.generation.lock() += 1;
+            self.changed.notify_all();
         }
     }
 
-    /// Polls `arrived` after each notification until it returns a value. Returns `None` at the deadline.
-    pub fn wait<T>(&self, deadline: Instant, mut arrived: impl FnMut() -> Option<T>) -> Option<T> {
-        self.listeners.fetch_add(1, SeqCst);
-        let result = self.wait_counted(deadline, &mut arrived);
-        self.listeners.fetch_sub(1, SeqCst);
+    /// Calls `poll` after each notification until it returns a value. Returns `None` at the deadline.
+    pub fn wait<T>(&self, deadline: Instant, poll: impl FnMut() -> Option<T>) -> Option<T> {
+        self.waiters.fetch_add(1, SeqCst);
+        let result = self.poll_until(deadline, poll);
+        self.waiters.fetch_sub(1, SeqCst);
         result
     }
 
-    fn wait_counted<T>(&self, deadline: Instant, arrived: &mut impl FnMut() -> Option<T>) -> Option<T> {
+    fn poll_until<T>(&self, deadline: Instant, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
         loop {
-            let seen = *self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(value) = arrived() {
+            let polled_at = *self.generation.lock();
+            if let Some(value) = poll() {
                 return Some(value);
             }
-            let mut count = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-            while *count == seen {
-                let left = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())?;
-                count = self.bell.wait_timeout(count, left).unwrap_or_else(PoisonError::into_inner).0;
+            let mut generation = self.generation.lock();
+            while *generation == polled_at {
+                if Instant::now() >= deadline {
+                    return None;
+                }
+                self.changed.wait_until(&mut generation, deadline);
             }
         }
     }

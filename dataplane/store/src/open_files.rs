@@ -5,13 +5,15 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
-use velo_object::BlobId;
+use parking_lot::Mutex;
+use velo_files::stamp::Stamp;
+use velo_object::{BlobId, Outboard, PieceSet};
 
 use crate::StoreError;
-use crate::integrity::Progress;
 
 /// Number of open files above which idle ones are closed.
 const MOST_IDLE: usize = 512;
@@ -23,6 +25,14 @@ pub(crate) struct OpenFile {
     pub size_bytes: u64,
     /// Set while the file is partly verified.
     pub progress: Mutex<Option<Arc<Progress>>>,
+}
+
+/// The progress of the verification of one version of a file.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    pub stamp: Stamp,
+    pub outboard: Option<Outboard>,
+    pub verified: Mutex<PieceSet>,
 }
 
 #[derive(Debug, Default)]
@@ -44,10 +54,6 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Advances the clock and returns the new time.
     pub fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Relaxed) + 1
@@ -61,7 +67,7 @@ impl Files {
     /// The open file, if it is open.
     pub fn get(&self, id: &BlobId) -> Option<Arc<OpenFile>> {
         let now = self.tick();
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let (file, used) = table.open.get_mut(id)?;
         *used = now;
         Some(file.clone())
@@ -77,10 +83,10 @@ impl Files {
         if let Some(file) = self.get(id) {
             return Ok(file);
         }
-        let mut closings = self.table().closings;
+        let mut closings = self.table.lock().closings;
         let (file, mut table) = loop {
             let file = Arc::new(open()?);
-            let table = self.table();
+            let table = self.table.lock();
             if table.closings == closings {
                 break (file, table);
             }
@@ -97,12 +103,12 @@ impl Files {
 
     /// Protects a file from eviction until the matching [`OpenFiles::release`].
     pub fn hold(&self, id: BlobId) {
-        *self.table().held.entry(id).or_default() += 1;
+        *self.table.lock().held.entry(id).or_default() += 1;
     }
 
     /// Ends a hold.
     pub fn release(&self, id: &BlobId) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if let Some(count) = table.held.get_mut(id) {
             *count -= 1;
             if *count == 0 {
@@ -116,14 +122,14 @@ impl Files {
     pub fn forget_if_idle(
         &self,
         id: &BlobId,
-        forget: impl FnOnce() -> Result<(), StoreError>,
+        unindex: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<bool, StoreError> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let leased = table.open.get(id).is_some_and(|(file, _)| Arc::strong_count(file) > 1);
         if leased || table.held.contains_key(id) {
             return Ok(false);
         }
-        forget()?;
+        unindex()?;
         table.forget(id);
         Ok(true)
     }
@@ -132,23 +138,23 @@ impl Files {
     pub fn forget_unless_held(
         &self,
         id: &BlobId,
-        forget: impl FnOnce() -> Result<(), StoreError>,
+        unindex: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<bool, StoreError> {
-        let table = self.table();
+        let table = self.table.lock();
         if table.held.contains_key(id) {
             return Ok(false);
         }
-        forget().map(|()| true)
+        unindex().map(|()| true)
     }
 
     /// Drops a removed file from the cache. Existing leases stay readable.
     pub fn close(&self, id: &BlobId) {
-        self.table().forget(id);
+        self.table.lock().forget(id);
     }
 
     /// Returns the last use of each file that was used since the start.
     pub fn used(&self) -> HashMap<BlobId, u64> {
-        let table = self.table();
+        let table = self.table.lock();
         let mut used = table.closed.clone();
         used.extend(table.open.iter().map(|(id, (_, used))| (*id, *used)));
         used
@@ -156,7 +162,7 @@ impl Files {
 
     /// Empties the cache at shutdown.
     pub fn clear(&self) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         table.open.clear();
         table.closed.clear();
     }
@@ -224,7 +230,7 @@ mod tests {
             };
             assert!(files.forget_if_idle(&id, forget).expect("infallible"));
         });
-        let held = |forget: &dyn Fn() -> Result<(), StoreError>| {
+        let held = |unindex: &dyn Fn() -> Result<(), StoreError>| {
             let idle = files.forget_if_idle(&id, forget).expect("not asked");
             idle || files.forget_unless_held(&id, forget).expect("not asked")
         };

@@ -1,57 +1,42 @@
-//! Durable, then visible: how arrived files become blobs.
+//! The commit protocol, which turns staged files into blobs: first durable, then visible.
 //!
-//! Order, so that a crash at any instruction leaves either what was staged or a complete blob:
+//! A crash between any two steps leaves either the staged file or a complete blob:
 //!
-//! 1. The bytes are flushed, and the outboard.
-//! 2. The file gets its name under `blobs/` or `packs/`.
-//! 3. The directory is flushed.
-//! 4. The index is told.
-//! 5. A pin, where there is one, is written into the book.
+//! 1. Flush the file and its outboard.
+//! 2. Rename the file into `blobs/` or `packs/`.
+//! 3. Flush the directory.
+//! 4. Add the file to the index.
+//! 5. Write the pin, if there is one.
 //!
-//! Eviction waits meanwhile. The outboard beside the file is checked whenever it is read, and made anew from the bytes
-//! where it is damaged: that takes long, so it is flushed though nothing would be lost with it.
+//! Steps 2 to 5 hold the change lock, so eviction cannot intervene. A damaged outboard could be rebuilt from
+//! the blob, but that is slow, so it is flushed too.
 
 use std::collections::{BTreeMap, HashSet};
+use std::convert::Infallible;
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use velo_object::pack::{PACK_TRAILER_BYTES, PackError};
-use velo_object::{BlobId, ObjectId, PIECE_BYTES, PackEntry, PackIndex};
-
-use crate::StoreError;
-use crate::dir::{FileKind, Part, remove_file};
-use crate::error::At;
-use crate::index::{FileRecord, Indexed};
-use crate::leftovers::Leftover;
-use crate::store::{Inner, Store, lock};
-use crate::volume::Volume;
 use velo_files::cores::on_all_cores;
 use velo_files::stamp::Stamp;
+use velo_object::{BlobId, ObjectId, PackEntry};
 
-/// Number of files deleted per flush. Each needs a descriptor until the flush.
-pub(crate) const DELETED_AT_ONCE: usize = 128;
-
-/// A complete, verified file in `staging/`.
-#[derive(Debug)]
-pub(crate) struct Arrival {
-    pub id: BlobId,
-    pub kind: FileKind,
-    pub volume: Arc<Volume>,
-    pub path: PathBuf,
-    /// Opened before the data was written, so that its flush reports every lost write. If `None`, the file is
-    /// opened for the flush.
-    pub file: Option<Arc<File>>,
-    pub size_bytes: u64,
-    /// The encoded outboard. `None` for a blob of one piece.
-    pub outboard: Option<Vec<u8>>,
-    /// The verified entries of a pack.
-    pub contents: Vec<PackEntry>,
-    /// An earlier process wrote a part of it, which may have changed since.
-    pub resumed: bool,
-}
+use crate::catalog::Catalog;
+use crate::catalog::index::{FileRecord, Indexed};
+use crate::change_lock::ChangeLock;
+use crate::dir::{FileKind, Part, remove_file};
+use crate::error::At as _;
+use crate::flush::FLUSH_ALL_FROM;
+use crate::hashing::Hasher;
+use crate::pins::{BY_CALLER, Pins};
+use crate::remove::Remover;
+use crate::shared::Shared;
+use crate::slots::TransferSlots;
+use crate::staged_file::Arrival;
+use crate::volumes::volume::Leftover;
+use crate::{Durability, StoreError};
 
 /// A root to pin together with a commit.
 #[derive(Debug)]
@@ -61,12 +46,44 @@ pub(crate) struct Pinned<'a> {
     pub known: &'a [BlobId],
 }
 
-impl Inner {
+/// Commits the files of puts and transfers.
+#[derive(Debug)]
+pub(crate) struct Publisher {
+    shared: Arc<Shared>,
+    hasher: Arc<Hasher>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+    slots: Arc<TransferSlots>,
+    change_lock: Arc<ChangeLock>,
+    remover: Arc<Remover>,
+}
+
+impl Publisher {
+    pub fn new(
+        shared: &Arc<Shared>,
+        hasher: &Arc<Hasher>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+        slots: &Arc<TransferSlots>,
+        change_lock: &Arc<ChangeLock>,
+        remover: &Arc<Remover>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shared: shared.clone(),
+            hasher: hasher.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+            slots: slots.clone(),
+            change_lock: change_lock.clone(),
+            remover: remover.clone(),
+        })
+    }
+
     /// Makes all files durable, then visible, and pins the root if there is one.
     ///
     /// After [`StoreError::Lost`] the caller must discard the files.
     pub fn publish(&self, arrivals: &[Arrival], pinned: Option<Pinned<'_>>) -> Result<(), StoreError> {
-        self.writable()?;
+        self.change_lock.writable()?;
         arrivals.iter().try_for_each(|arrival| self.prepare(arrival))?;
         match self.flush(arrivals).into_iter().next() {
             Some((_, error)) => Err(error),
@@ -92,18 +109,45 @@ impl Inner {
         })
     }
 
+    /// Flushes files and their outboards. Returns the index and the error of each failure.
+    pub fn flush(&self, arrivals: &[Arrival]) -> Vec<(usize, StoreError)> {
+        if self.shared.volumes.durability == Durability::Process {
+            return Vec::new();
+        }
+        for volume in self.shared.volumes.working() {
+            let count = arrivals.iter().filter(|arrival| arrival.volume.number == volume.number).count();
+            if count >= FLUSH_ALL_FROM {
+                // This only speeds up the flushes below. Its error does not identify the affected file.
+                let _ = volume.opened().map(|opened| opened.disk.flush());
+            }
+        }
+        let flush = |_: &mut [u8], index: u64| -> Result<_, Infallible> {
+            let arrival = &arrivals[index as usize];
+            Ok(arrival
+                .flush()
+                .inspect_err(|error| {
+                    arrival.volume.refused(error);
+                    _ = arrival.volume.check();
+                })
+                .err())
+        };
+        let Ok(flushed) = on_all_cores(arrivals.len() as u64, 8, &self.hasher.buffers, &flush);
+        flushed.into_iter().filter_map(|(index, error)| Some((index as usize, error?))).collect()
+    }
+
     /// Renames and indexes files that were flushed.
     pub fn show(&self, arrivals: &[Arrival], pinned: Option<Pinned<'_>>) -> Result<(), StoreError> {
         if arrivals.is_empty() && pinned.is_none() {
             return Ok(());
         }
-        let changing = self.change()?;
+        let changing = self.change_lock.acquire()?;
         arrivals.iter().try_for_each(|arrival| arrival.volume.usable())?;
         if let Some(Pinned { root, known }) = &pinned {
             self.still_here(*root, known)?;
         }
         let mut added = Vec::with_capacity(arrivals.len());
-        let named = self.name(arrivals, &mut added).and_then(|stamps| self.index.add(&added, &stamps));
+        let named =
+            self.name(arrivals, &mut added).and_then(|stamps| self.catalog.index.add(&added, &stamps));
         let new: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
         if let Err(error) = named {
             // Roll back, so that the commit can be retried.
@@ -111,7 +155,7 @@ impl Inner {
                 let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
                 if fs::rename(&path, &arrival.path).is_err() {
                     // `prepare` reports this file as lost in the next attempt.
-                    self.differs();
+                    self.catalog.differs();
                     arrival.volume.delete_later(Leftover::Unindexed(arrival.id, arrival.kind));
                 }
             }
@@ -122,11 +166,11 @@ impl Inner {
             return Err(self.no_room(error));
         }
         for Indexed { record, .. } in &added {
-            self.volume(record).space.used_bytes.fetch_add(record.stored_bytes, Relaxed);
+            self.catalog.volume(record).space.used_bytes.fetch_add(record.stored_bytes, Relaxed);
         }
-        self.pinned_arrived(&added);
-        if let Some(Err(error)) = pinned.map(|pinned| self.pin_for_caller(pinned.root)) {
-            self.unpublish(&added)?;
+        self.pins.pinned_arrived(&added);
+        if let Some(Err(error)) = pinned.map(|pinned| self.pins.pin(pinned.root, BY_CALLER)) {
+            self.remover.unpublish(&added)?;
             return Err(self.no_room(error));
         }
         self.shared.counts.committed.fetch_add(added.len() as u64, Relaxed);
@@ -143,18 +187,18 @@ impl Inner {
                     };
                     arrival.volume.delete_later(leftover);
                 }
-                let kept = self.index.file(&arrival.id).ok().flatten();
+                let kept = self.catalog.index.file(&arrival.id).ok().flatten();
                 if kept.is_some_and(|record| record.volume != arrival.volume.number) {
                     let _ = remove_file(&arrival.volume.dir.outboard(&arrival.id, arrival.kind));
                 }
             }
             if arrival.path != arrival.volume.dir.staged(&arrival.id, Part::Data)
-                && let Err(error) = self.supersede(&arrival.id)
+                && let Err(error) = self.slots.supersede(&arrival.id)
             {
                 tracing::warn!(blob = %arrival.id, %error, "the blob is stored; leftover transfer files remain until the next start");
             }
         }
-        self.shared.arrivals.announce();
+        self.shared.arrivals.notify();
         Ok(())
     }
 
@@ -162,7 +206,7 @@ impl Inner {
     fn still_here(&self, root: ObjectId, known: &[BlobId]) -> Result<(), StoreError> {
         let mut missing = Vec::new();
         for id in known {
-            if self.locate(id)?.is_none() {
+            if self.catalog.locate(id)?.is_none() {
                 missing.push(*id);
             }
         }
@@ -182,7 +226,7 @@ impl Inner {
         let mut stamps = Vec::new();
         let mut folders: BTreeMap<u8, Vec<PathBuf>> = BTreeMap::new();
         for arrival in arrivals {
-            if let Some(record) = self.index.file(&arrival.id)? {
+            if let Some(record) = self.catalog.index.file(&arrival.id)? {
                 if (record.kind, arrival.kind) == (FileKind::Loose, FileKind::Pack) {
                     self.become_pack(arrival.id, record, arrival.contents.clone())?;
                 }
@@ -199,14 +243,32 @@ impl Inner {
                 volume: arrival.volume.number,
                 size_bytes: arrival.size_bytes,
                 stored_bytes,
-                used: self.files.tick(),
+                used: self.catalog.files.tick(),
             };
             added.push(Indexed { id: arrival.id, record, contents: arrival.contents.clone() });
         }
-        folders
-            .into_iter()
-            .try_for_each(|(volume, folders)| self.flush_folders(self.shared.volumes.get(volume), folders))?;
+        folders.into_iter().try_for_each(|(volume, folders)| {
+            self.shared.volumes.flush_folders(self.shared.volumes.get(volume), folders)
+        })?;
         Ok(stamps)
+    }
+
+    /// Implements [`crate::Store::index_pack`].
+    pub fn index_pack(&self, id: &BlobId) -> Result<bool, StoreError> {
+        let Some(record) = self.catalog.index.file(id)? else { return Ok(false) };
+        if record.kind == FileKind::Pack {
+            return Ok(true);
+        }
+        self.change_lock.writable()?;
+        let path = self.catalog.path(id, &record);
+        let contents = self.hasher.check_pack(id, &File::open(&path).at(&path)?, record.size_bytes)?;
+        let _changing = self.change_lock.acquire()?;
+        match self.catalog.index.file(id)? {
+            Some(record) if record.kind == FileKind::Loose => self.become_pack(*id, record, contents)?,
+            Some(_) => {}
+            None => return Ok(false),
+        }
+        Ok(true)
     }
 
     /// Turns a loose blob into a pack and indexes its entries. The caller holds the change lock. The file has
@@ -218,7 +280,7 @@ impl Inner {
         contents: Vec<PackEntry>,
     ) -> Result<(), StoreError> {
         let kinds = [FileKind::Loose, FileKind::Pack];
-        let volume = self.volume(&record);
+        let volume = self.catalog.volume(&record);
         let file = kinds.map(|kind| volume.dir.file(&id, kind));
         let outboard = kinds.map(|kind| volume.dir.outboard(&id, kind));
         for [from, to] in [&outboard, &file] {
@@ -231,16 +293,21 @@ impl Inner {
         }
         let folders = file[1].parent().map(Path::to_owned).into_iter().collect();
         let added = [Indexed { id, record: FileRecord { kind: FileKind::Pack, ..record }, contents }];
-        if let Err(error) = self.flush_folders(volume, folders).and_then(|()| self.index.add(&added, &[])) {
+        if let Err(error) = self
+            .shared
+            .volumes
+            .flush_folders(volume, folders)
+            .and_then(|()| self.catalog.index.add(&added, &[]))
+        {
             for [_, to] in [&outboard, &file] {
                 let _ = remove_file(to);
             }
             return Err(self.no_room(error));
         }
-        self.roots_arrived(&added);
+        self.pins.roots_arrived(&added);
         // If the old path remains, the index rebuild at the next start removes it.
         if [&file[0], &outboard[0]].into_iter().any(|path| remove_file(path).is_err()) {
-            self.differs();
+            self.catalog.differs();
         }
         Ok(())
     }
@@ -256,165 +323,4 @@ impl Inner {
             other => other,
         }
     }
-
-    /// Removes files from the index and deletes them. The caller holds the change lock.
-    pub fn unpublish(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
-        self.index.remove(gone)?;
-        self.delete_files(gone)
-    }
-
-    /// Deletes files that have left the index, continuing after errors, and returns the bytes freed. The
-    /// caller holds the change lock.
-    pub fn delete_files(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
-        let (mut freed, mut failed) = (0, None);
-        for volume in self.shared.volumes.all() {
-            let here: Vec<&Indexed> =
-                gone.iter().filter(|indexed| indexed.record.volume == volume.number).collect();
-            for some in here.chunks(DELETED_AT_ONCE) {
-                let (bytes, error) = self.delete_from(volume, some);
-                freed += bytes;
-                // Errors of a failed disk do not matter: all its files leave the store.
-                failed = error.filter(|_| volume.check().is_ok()).or(failed);
-            }
-        }
-        if let Some(error) = failed {
-            self.differs();
-            return Err(error);
-        }
-        Ok(freed)
-    }
-
-    /// Deletes files of one volume durably. Returns the bytes freed and the last error.
-    fn delete_from(&self, volume: &Volume, gone: &[&Indexed]) -> (u64, Option<StoreError>) {
-        let space = &volume.space;
-        let free_before = space.disk_bytes().map_or(0, |(free, _)| free);
-        let (mut freed, mut failed, mut folder) = (0, None, None);
-        // ext4 with `data=writeback` reuses the blocks of a deleted file before the deletion is durable. After a power loss the file would be
-        // back with other bytes. An open file keeps its blocks, and the flush of any folder commits the journal.
-        let mut open = Vec::new();
-        for Indexed { id, record, .. } in gone {
-            space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
-            if lock(&self.pins).protects(id) {
-                space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
-            }
-            let path = self.path(id, record);
-            open.push(File::open(&path));
-            let removed = remove_file(&path);
-            // Close after the unlink, or a reader could put the file back into the cache.
-            self.files.close(id);
-            match removed.and_then(|()| remove_file(&self.outboard_path(id, record))) {
-                Ok(()) => freed += record.stored_bytes,
-                Err(error) => failed = Some(error),
-            }
-            folder = path.parent().map(Path::to_owned);
-        }
-        failed = self.flush_folders(volume, folder.into_iter().collect()).err().or(failed);
-        drop(open);
-        space.deleted(freed, free_before);
-        (freed, failed)
-    }
-
-    /// An entry of the index with the contents of the pack, if it is one.
-    pub fn indexed(&self, id: BlobId, record: FileRecord) -> Result<Indexed, StoreError> {
-        let contents = match record.kind {
-            FileKind::Loose => Vec::new(),
-            FileKind::Pack => {
-                let file = File::open(self.path(&id, &record)).ok();
-                match file.and_then(|file| pack_index(&id, &file, record.size_bytes).ok()) {
-                    Some(contents) => contents,
-                    None => self.index.contents(&id)?,
-                }
-            }
-        };
-        Ok(Indexed { id, record, contents })
-    }
-}
-
-impl Store {
-    /// Whether a blob is stored in its own file, and not only in a pack.
-    ///
-    /// # Errors
-    /// [`StoreError::Database`].
-    pub fn has_file(&self, id: &BlobId) -> Result<bool, StoreError> {
-        Ok(self.0.index.file(id)?.is_some())
-    }
-
-    /// Whether a pack is stored and its entries are indexed.
-    ///
-    /// # Errors
-    /// [`StoreError::Database`].
-    pub fn has_pack(&self, id: &BlobId) -> Result<bool, StoreError> {
-        Ok(self.0.index.file(id)?.is_some_and(|record| record.kind == FileKind::Pack))
-    }
-
-    /// Indexes the entries of a pack that may have been stored as a loose blob. Returns false if it is
-    /// absent.
-    ///
-    /// # Errors
-    /// [`StoreError::Pack`] if the blob is not a pack, [`StoreError::Database`], [`StoreError::Io`].
-    pub fn index_pack(&self, id: &BlobId) -> Result<bool, StoreError> {
-        let inner = &self.0;
-        let Some(record) = inner.index.file(id)? else { return Ok(false) };
-        if record.kind == FileKind::Pack {
-            return Ok(true);
-        }
-        inner.writable()?;
-        let path = inner.path(id, &record);
-        let contents = check_pack(inner, id, &File::open(&path).at(&path)?, record.size_bytes)?;
-        let _changing = inner.change()?;
-        match inner.index.file(id)? {
-            Some(record) if record.kind == FileKind::Loose => inner.become_pack(*id, record, contents)?,
-            Some(_) => {}
-            None => return Ok(false),
-        }
-        Ok(true)
-    }
-}
-
-/// The checked index of a pack file.
-pub(crate) fn pack_index(id: &BlobId, file: &File, size_bytes: u64) -> Result<Vec<PackEntry>, StoreError> {
-    let not_a_pack = |error| StoreError::Pack { pack: *id, error };
-    let mut trailer = [0; PACK_TRAILER_BYTES as usize];
-    let at =
-        size_bytes.checked_sub(PACK_TRAILER_BYTES).ok_or_else(|| not_a_pack(PackError::Size(size_bytes)))?;
-    file.read_exact_at(&mut trailer, at).at(id.to_string())?;
-    let range = PackIndex::range(size_bytes, &trailer).map_err(not_a_pack)?;
-    let mut bytes = vec![0; (range.end - range.start) as usize];
-    file.read_exact_at(&mut bytes, range.start).at(id.to_string())?;
-    Ok(PackIndex::parse(size_bytes, range, &bytes).map_err(not_a_pack)?.into_entries())
-}
-
-/// Verifies every blob in a received pack, and returns the entries.
-pub(crate) fn check_pack(
-    inner: &Inner,
-    id: &BlobId,
-    file: &File,
-    size_bytes: u64,
-) -> Result<Vec<PackEntry>, StoreError> {
-    let entries = pack_index(id, file, size_bytes)?;
-    // Entries are contiguous, so as many as fit in a buffer are read and hashed together.
-    let mut groups = Vec::new();
-    let mut rest = &entries[..];
-    while let Some(first) = rest.first() {
-        let fits = |entry: &&PackEntry| u64::from(entry.end_bytes() - first.offset_bytes) <= PIECE_BYTES;
-        let (group, others) = rest.split_at(rest.iter().take_while(fits).count());
-        groups.push(group);
-        rest = others;
-    }
-    let check = |buffer: &mut [u8], index: u64| {
-        let group = groups[index as usize];
-        let start = group[0].offset_bytes;
-        let bytes = &mut buffer[..(group[group.len() - 1].end_bytes() - start) as usize];
-        file.read_exact_at(bytes, start.into()).at(id.to_string())?;
-        let content = |entry: &PackEntry| {
-            &bytes[(entry.offset_bytes - start) as usize..(entry.end_bytes() - start) as usize]
-        };
-        let found = BlobId::of_many(&group.iter().map(content).collect::<Vec<_>>());
-        match group.iter().zip(found).find(|(entry, found)| entry.blob != *found) {
-            Some((entry, _)) => Err(StoreError::Pack { pack: *id, error: PackError::Mismatch(entry.blob) }),
-            None => Ok(()),
-        }
-    };
-    on_all_cores(groups.len() as u64, inner.threads, &inner.buffers, &check)?;
-    Ok(entries)
 }

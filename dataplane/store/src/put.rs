@@ -1,39 +1,85 @@
-//! Puts: content from this host goes in, and becomes visible and pinned all at once.
+//! Puts: transactions that store local content, then make it visible and pin it in one step.
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::Read;
 use std::sync::Arc;
 
+use velo_files::cores::on_all_cores;
 use velo_object::pack::MAX_PACK_BYTES;
 use velo_object::{
     BlobId, ObjectId, ObjectKind, Outboard, PACKED_FILE_BYTES, PIECE_BYTES, PackBuilder, PackEntry, PackStep,
-    PageBuffer, Tree,
+    Tree,
 };
 
+use crate::catalog::Catalog;
+use crate::copier::Copier;
 use crate::dir::FileKind;
-use crate::error::At;
-use crate::ingest::{ReadIn, SIDE_BY_SIDE_BYTES, TOGETHER, adopt, read_all_in, read_in, size_of};
-use crate::publish::{Arrival, Pinned};
-use crate::refer::New;
-use crate::space::Reservation;
-use crate::spool::{Spool, Spooled};
-use crate::store::{Inner, Store};
+use crate::hashing::Hasher;
+use crate::in_place::{InPlace, New};
+use crate::ingest::source::{ReadIn, SIDE_BY_SIDE_BYTES, TOGETHER, read_all_in, read_in, size_of};
+use crate::ingest::spool::{Spool, Spooled, Spooler};
+use crate::pins::spare::Spares;
+use crate::publish::{Pinned, Publisher};
+use crate::references::References;
+use crate::shared::Shared;
+use crate::staged_file::Arrival;
+use crate::verifier::Verifier;
+use crate::volumes::reservation::Reservation;
 use crate::{Ingested, StoreError};
-use velo_files::cores::on_all_cores;
 
 /// Maximum number of files that a put keeps open until their flush. For further files, a lost write is
 /// reported only while the kernel caches their inodes.
 const KEPT_OPEN: usize = 64;
 
-/// Assumed size of a stream of unknown length, for choosing its volume.
-const UNKNOWN_BYTES: u64 = 1 << 30;
+/// The parts of the store that a put uses.
+#[derive(Debug)]
+pub(crate) struct PutContext {
+    shared: Arc<Shared>,
+    references: Arc<References>,
+    hasher: Arc<Hasher>,
+    catalog: Arc<Catalog>,
+    spares: Arc<Spares>,
+    publisher: Arc<Publisher>,
+    verifier: Arc<Verifier>,
+    spooler: Arc<Spooler>,
+    in_place: Arc<InPlace>,
+    copier: Arc<Copier>,
+}
+
+impl PutContext {
+    #[expect(clippy::too_many_arguments, reason = "one for each dependency")]
+    pub fn new(
+        shared: &Arc<Shared>,
+        references: &Arc<References>,
+        hasher: &Arc<Hasher>,
+        catalog: &Arc<Catalog>,
+        spares: &Arc<Spares>,
+        publisher: &Arc<Publisher>,
+        verifier: &Arc<Verifier>,
+        spooler: &Arc<Spooler>,
+        in_place: &Arc<InPlace>,
+        copier: &Arc<Copier>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shared: shared.clone(),
+            references: references.clone(),
+            hasher: hasher.clone(),
+            catalog: catalog.clone(),
+            spares: spares.clone(),
+            publisher: publisher.clone(),
+            verifier: verifier.clone(),
+            spooler: spooler.clone(),
+            in_place: in_place.clone(),
+            copier: copier.clone(),
+        })
+    }
+}
 
 /// A put in progress. Its content is neither visible nor evictable before the commit. Dropping it without a
 /// commit deletes its files.
 #[derive(Debug)]
 pub struct Put {
-    inner: Arc<Inner>,
+    context: Arc<PutContext>,
     arrivals: Vec<Arrival>,
     /// One for each volume with staged files.
     reservations: Vec<Reservation>,
@@ -48,18 +94,14 @@ pub struct Put {
     made_packs: Vec<Ingested>,
     /// Files that stay where they are.
     in_place: Vec<New>,
+    /// The loose blobs, packs and references of this put.
     large: HashSet<BlobId>,
 }
 
-impl Store {
-    /// Begins a put.
-    ///
-    /// # Errors
-    /// [`StoreError::Closed`].
-    pub fn begin_put(&self) -> Result<Put, StoreError> {
-        self.0.writable()?;
-        Ok(Put {
-            inner: self.0.clone(),
+impl Put {
+    pub(crate) fn new(context: &Arc<PutContext>) -> Self {
+        Self {
+            context: context.clone(),
             arrivals: Vec::new(),
             reservations: Vec::new(),
             held: HashSet::new(),
@@ -69,98 +111,10 @@ impl Store {
             spool: None,
             made_packs: Vec::new(),
             in_place: Vec::new(),
-            large: Default::default(),
-        })
-    }
-
-    /// Stores a stream as a loose blob, without adding a pin. Stores nothing unless it hashes to `id`.
-    ///
-    /// # Errors
-    /// [`StoreError::Mismatch`], [`StoreError::Full`], [`StoreError::Io`].
-    pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
-        // An existing pin must protect this copy, even if the content is also kept in place.
-        self.0.set_spare(&id, false)?;
-        if let Some(record) = self.0.sound_file(&id)? {
-            return Ok(Ingested { blob: id, size_bytes: record.size_bytes, known: true });
+            large: HashSet::new(),
         }
-        self.ingest(reader, UNKNOWN_BYTES, |spooled| match spooled.hashed.id {
-            found if found != id => Err(StoreError::Mismatch { expected: id, found }),
-            _ => Ok(()),
-        })
     }
 
-    /// Stores a stream of unknown id as a loose blob, without adding a pin. Stores nothing unless it has
-    /// exactly `size_bytes`, so the writer can cancel by closing the stream early.
-    ///
-    /// # Errors
-    /// [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
-    pub fn ingest_sized(&self, reader: &mut dyn Read, size_bytes: u64) -> Result<Ingested, StoreError> {
-        self.ingest(reader, size_bytes, |spooled| match spooled.size_bytes {
-            after_bytes if after_bytes != size_bytes => {
-                Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes })
-            }
-            _ => Ok(()),
-        })
-    }
-
-    fn ingest(
-        &self,
-        reader: &mut dyn Read,
-        expected_bytes: u64,
-        check: impl FnOnce(&Spooled) -> Result<(), StoreError>,
-    ) -> Result<Ingested, StoreError> {
-        let inner = &self.0;
-        let mut spool = Spool::new(inner, expected_bytes)?;
-        let mut buffer = PageBuffer::new(256 << 10);
-        loop {
-            match reader.read(&mut buffer) {
-                Ok(0) => break,
-                Ok(read) => spool.append(inner, &buffer[..read])?,
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error).at("the source"),
-            }
-        }
-        let spooled = spool.finish(inner)?;
-        check(&spooled)?;
-        inner.count_ingested(spooled.size_bytes);
-        inner.keep_spooled(spooled)
-    }
-
-    /// Stores an immutable file as a loose blob, without adding a pin. The file is hard-linked if it has mode
-    /// 0444, belongs to the store's user and is on the file system of a volume. Otherwise it is copied.
-    ///
-    /// # Errors
-    /// [`StoreError::NotAFile`], [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
-    pub fn adopt(&self, file: &File, size_bytes: u64) -> Result<Ingested, StoreError> {
-        self.0.keep_spooled(adopt(&self.0, file, size_bytes)?)
-    }
-}
-
-impl Inner {
-    /// Commits a temporary file as a loose blob, unless the store has an intact copy.
-    pub fn keep_spooled(&self, spooled: Spooled) -> Result<Ingested, StoreError> {
-        let (id, size_bytes) = (spooled.hashed.id, spooled.size_bytes);
-        if self.sound_file(&id)?.is_some() {
-            return Ok(Ingested { blob: id, size_bytes, known: true });
-        }
-        let Spooled { scratch, file, hashed, .. } = &spooled;
-        let arrival = Arrival {
-            id,
-            kind: FileKind::Loose,
-            volume: scratch.volume().clone(),
-            path: scratch.path().to_owned(),
-            file: file.clone(),
-            size_bytes,
-            outboard: hashed.outboard.as_ref().map(Outboard::encode),
-            contents: Vec::new(),
-            resumed: false,
-        };
-        self.publish(&[arrival], None)?;
-        Ok(Ingested { blob: id, size_bytes, known: false })
-    }
-}
-
-impl Put {
     /// Ingests an entire regular file, regardless of its position. Call this in tree order, because files up
     /// to [`PACKED_FILE_BYTES`] are appended to the packs.
     ///
@@ -170,7 +124,7 @@ impl Put {
     /// [`StoreError::PutBroken`] from then on.
     pub fn file(&mut self, file: &File) -> Result<Ingested, StoreError> {
         let size_bytes = size_of(file)?;
-        let read = read_in(&self.inner, file, size_bytes, self.inner.threads)?;
+        let read = read_in(&self.context.spooler, file, size_bytes, self.context.hasher.threads)?;
         self.take_read(read)
     }
 
@@ -179,7 +133,6 @@ impl Put {
     /// # Errors
     /// Those of [`Put::file`]. Some of the other files may have been ingested.
     pub fn files(&mut self, files: &[File]) -> Result<Vec<Ingested>, StoreError> {
-        let inner = self.inner.clone();
         let sizes = files.iter().map(size_of).collect::<Result<Vec<u64>, _>>()?;
         let mut ingested = Vec::with_capacity(files.len());
         let mut at = 0;
@@ -191,14 +144,19 @@ impl Put {
                 at += 1;
                 continue;
             }
-            let together = run.div_ceil(inner.threads).min(TOGETHER);
+            let together = run.div_ceil(self.context.hasher.threads).min(TOGETHER);
             let groups: Vec<_> =
                 files[at..at + run].chunks(together).zip(sizes[at..at + run].chunks(together)).collect();
             let read = |_: &mut [u8], index: u64| {
                 let (files, sizes) = groups[index as usize];
-                read_all_in(&inner, files, sizes)
+                read_all_in(&self.context.spooler, files, sizes)
             };
-            let mut all = on_all_cores(groups.len() as u64, inner.threads, &inner.buffers, &read)?;
+            let mut all = on_all_cores(
+                groups.len() as u64,
+                self.context.hasher.threads,
+                &self.context.hasher.buffers,
+                &read,
+            )?;
             all.sort_by_key(|(index, _)| *index);
             for read in all.into_iter().flat_map(|(_, group)| group) {
                 ingested.push(self.take_read(read)?);
@@ -229,15 +187,15 @@ impl Put {
     }
 
     fn file_in_place(&mut self, file: &File) -> Result<Ingested, StoreError> {
-        let Some(new) = self.inner.referring_unknown(file)? else { return self.file(file) };
+        let Some(new) = self.context.in_place.referring_unknown(file)? else { return self.file(file) };
         let (blob, size_bytes) = (new.id(), new.size_bytes());
         self.hold(blob);
-        let stored = self.inner.sound_file(&blob)?.is_some();
+        let stored = self.context.verifier.sound_file(&blob)?.is_some();
         if stored {
             self.known.insert(blob);
         }
         let known = !self.large.insert(blob) || stored;
-        if !stored || !self.inner.references.locations(&blob).is_empty() {
+        if !stored || !self.context.references.locations(&blob).is_empty() {
             self.in_place.push(new);
         }
         Ok(Ingested { blob, size_bytes, known })
@@ -253,7 +211,8 @@ impl Put {
     /// Ingests a small blob from memory, such as the target of a symbolic link. Call this in tree order.
     ///
     /// # Errors
-    /// [`StoreError::NotSmall`]; [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from then on.
+    /// [`StoreError::NotSmall`]; [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from
+    /// then on.
     pub fn small(&mut self, content: &[u8]) -> Result<Ingested, StoreError> {
         self.smalls(&[content]).map(|ingested| ingested[0])
     }
@@ -277,15 +236,16 @@ impl Put {
     fn lay(&mut self, blob: BlobId, content: &[u8]) -> Result<Ingested, StoreError> {
         self.check_whole()?;
         let size_bytes = content.len() as u64;
-        let Self { inner, packs, broken, spool, .. } = self;
+        let Self { context, packs, broken, spool, .. } = self;
         let Some(builder) = packs.as_mut() else { return Err(StoreError::Ended(blob)) };
         let mut closed = Vec::new();
-        let pushed = builder.push(blob, content, |step| pack_step(inner, spool, &mut closed, step));
+        let pushed =
+            builder.push(blob, content, |step| pack_step(&context.spooler, spool, &mut closed, step));
         let fresh = pushed.inspect_err(|_| *broken = true)?;
         for (spooled, entries) in closed {
             self.take_pack(spooled, entries)?;
         }
-        self.inner.count_ingested(size_bytes);
+        self.context.shared.count_ingested(size_bytes);
         Ok(Ingested { blob, size_bytes, known: !fresh })
     }
 
@@ -302,8 +262,8 @@ impl Put {
         self.check_whole()?;
         if let Some(builder) = self.packs.take() {
             let mut closed = Vec::new();
-            let Self { inner, broken, spool, .. } = self;
-            let finished = builder.finish(|step| pack_step(inner, spool, &mut closed, step));
+            let Self { context, broken, spool, .. } = self;
+            let finished = builder.finish(|step| pack_step(&context.spooler, spool, &mut closed, step));
             finished.inspect_err(|_| *broken = true)?;
             for (spooled, entries) in closed {
                 self.take_pack(spooled, entries)?;
@@ -326,16 +286,17 @@ impl Put {
             return Err(StoreError::Missing { root, first: root.blob, count: 1 });
         }
         let known: Vec<BlobId> = self.known.iter().copied().collect();
-        let in_place = self.inner.write_down(std::mem::take(&mut self.in_place))?;
-        self.inner.publish(&self.arrivals, Some(Pinned { root, known: &known })).inspect_err(|_| {
-            in_place.iter().for_each(|reference| self.inner.references.remove(reference));
-        })?;
+        let in_place = self.context.in_place.write_down(std::mem::take(&mut self.in_place))?;
+        self.context.publisher.publish(&self.arrivals, Some(Pinned { root, known: &known })).inspect_err(
+            |_| {
+                in_place.iter().for_each(|reference| self.context.references.remove(reference));
+            },
+        )?;
         self.arrivals.clear();
         Ok(())
     }
 
     fn check_tree(&mut self, root: ObjectId, table: Option<&[u8]>) -> Result<(), StoreError> {
-        let inner = self.inner.clone();
         let missing = {
             let kept;
             let bytes = match table {
@@ -350,7 +311,7 @@ impl Put {
                     if !self.has(&root.blob)? {
                         return Err(StoreError::NotFound(root.blob));
                     }
-                    kept = inner.tree(&root.blob)?.into_bytes();
+                    kept = self.context.catalog.tree(&root.blob)?.into_bytes();
                     &kept[..]
                 }
             };
@@ -368,12 +329,12 @@ impl Put {
         }
         let Some(bytes) = table else { return Ok(()) };
         self.hold(root.blob);
-        if inner.sound_file(&root.blob)?.is_some() {
+        if self.context.verifier.sound_file(&root.blob)?.is_some() {
             self.known.insert(root.blob);
         } else if !self.large.contains(&root.blob) {
-            let mut spool = Spool::new(&inner, bytes.len() as u64)?;
-            spool.append(&inner, bytes)?;
-            let spooled = spool.finish(&inner)?;
+            let mut spool = Spool::new(&self.context.spooler, bytes.len() as u64)?;
+            spool.append(&self.context.spooler, bytes)?;
+            let spooled = spool.finish(&self.context.spooler)?;
             self.take(spooled, FileKind::Loose, Vec::new())?;
         }
         Ok(())
@@ -392,15 +353,15 @@ impl Put {
     /// Whether the blob is stored, loose or packed. The lookup is repeated after taking the hold, because the
     /// file could be evicted in between. A referenced blob is copied into the store.
     fn has_stored(&mut self, id: &BlobId) -> Result<bool, StoreError> {
-        self.inner.set_spare(id, false)?;
+        self.context.spares.set_spare(id, false)?;
         loop {
-            match self.inner.locate(id)? {
+            match self.context.catalog.locate(id)? {
                 Some(located) if !self.hold(located.file) => {
                     self.known.insert(*id);
                     return Ok(true);
                 }
                 Some(_) => {}
-                None if self.inner.bring_in(id)? => {}
+                None if self.context.copier.bring_in(id)? => {}
                 None => return Ok(false),
             }
         }
@@ -410,7 +371,7 @@ impl Put {
     fn hold(&mut self, file: BlobId) -> bool {
         let fresh = self.held.insert(file);
         if fresh {
-            self.inner.files.hold(file);
+            self.context.catalog.files.hold(file);
         }
         fresh
     }
@@ -434,8 +395,8 @@ impl Put {
         // Hold before the lookup, so that the file cannot be evicted in between.
         self.hold(blob);
         // A loose copy does not replace a pack, because its entries are not indexed.
-        let found = self.inner.sound_file(&blob)?;
-        self.inner.set_spare(&blob, false)?;
+        let found = self.context.verifier.sound_file(&blob)?;
+        self.context.spares.set_spare(&blob, false)?;
         let stored = found.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
         if kind == FileKind::Pack
             && let Some(pending) = self.arrivals.iter_mut().find(|arrival| arrival.id == blob)
@@ -470,7 +431,7 @@ impl Put {
 }
 
 fn pack_step(
-    inner: &Inner,
+    spooler: &Spooler,
     spool: &mut Option<Spool>,
     closed: &mut Vec<(Spooled, Vec<PackEntry>)>,
     step: PackStep<'_>,
@@ -479,13 +440,13 @@ fn pack_step(
         PackStep::Append(bytes) => {
             let open = match spool {
                 Some(open) => open,
-                None => spool.insert(Spool::new(inner, MAX_PACK_BYTES)?),
+                None => spool.insert(Spool::new(spooler, MAX_PACK_BYTES)?),
             };
-            open.append(inner, bytes)
+            open.append(spooler, bytes)
         }
         PackStep::Close(entries) => {
             if let Some(open) = spool.take() {
-                closed.push((open.finish(inner)?, entries));
+                closed.push((open.finish(spooler)?, entries));
             }
             Ok(())
         }
@@ -498,7 +459,7 @@ impl Drop for Put {
             arrival.volume.discard(&arrival.path);
         }
         for id in &self.held {
-            self.inner.files.release(id);
+            self.context.catalog.files.release(id);
         }
     }
 }

@@ -1,11 +1,12 @@
 //! The table of references: complete blobs that are files of other owners, outside the store.
 //!
 //! A blob has one reference for each of its locations. The store checks a location before each use. An absent
-//! file stays in the table, because its disk may return. The store never writes, moves or deletes such a file.
+//! file stays in the table, because its disk may return. The store never writes, moves or deletes such a
+//! file.
 //!
 //! | file in `references/` | content |
 //! |---|---|
-//! | `<hex>` | the location in slot 0 (see [`crate::reference`]); releases up to 0.14.0 read only this one |
+//! | `<hex>` | the location in slot 0 (see [`mod@reference`]); releases up to 0.14.0 read only this one |
 //! | `<hex>.<slot>` | a further location |
 //! | `<hex>.ob` | the outboard, for more than one piece |
 //! | `<number>.new` | a file that is being written |
@@ -13,24 +14,26 @@
 //! A file that a transfer has just received is held open until its owner registers it under its final path,
 //! so that peers and other transfers can read it meanwhile.
 
+pub(crate) mod reference;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
+use parking_lot::Mutex;
 use velo_files::stamp::Stamp;
-use velo_object::{BlobId, Outboard};
+use velo_object::{BlobId, Outboard, Pieces};
 
-use crate::StoreError;
-use crate::dir::{Dir, remove_file};
-use crate::error::At;
-use crate::maintenance::CheckQueue;
-use crate::recover::names;
-use crate::reference::{Reference, ReferencedFile, State};
-use crate::store::lock;
+use crate::check_queue::CheckQueue;
+use crate::dir::{Dir, names, remove_file};
+use crate::error::At as _;
+use crate::references::reference::{Reference, ReferencedFile, State};
+use crate::{Location, StoreError};
 
 /// Maximum number of held files. The CLI registers them after each job, which has at most 250.
 const MAX_HELD: usize = 4096;
@@ -90,7 +93,7 @@ pub(crate) struct Prepared<'a> {
 impl Drop for Prepared<'_> {
     fn drop(&mut self) {
         for path in self.record.take().into_iter().chain(self.outboard.take()) {
-            lock(&self.references.table).delete(path);
+            self.references.table.lock().delete(path);
         }
     }
 }
@@ -146,7 +149,7 @@ impl References {
     /// All locations of a blob, the available ones first. Their files are not checked.
     pub fn locations(&self, id: &BlobId) -> Vec<Arc<Reference>> {
         let mut all: Vec<_> =
-            lock(&self.table).named.get(id).into_iter().flat_map(Slots::values).cloned().collect();
+            self.table.lock().named.get(id).into_iter().flat_map(Slots::values).cloned().collect();
         all.sort_by_cached_key(|reference| !reference.is_available());
         all
     }
@@ -163,7 +166,7 @@ impl References {
 
     /// Returns a received file that its owner has not registered yet.
     pub fn held(&self, id: &BlobId) -> Option<Arc<Reference>> {
-        let reference = lock(&self.table).held.get(id).map(|(_, reference)| reference.clone())?;
+        let reference = self.table.lock().held.get(id).map(|(_, reference)| reference.clone())?;
         self.probe(&reference).is_usable().then_some(reference)
     }
 
@@ -182,10 +185,10 @@ impl References {
             }
         }
         match state {
-            State::Absent => _ = lock(&self.table).lost.insert(id),
+            State::Absent => _ = self.table.lock().lost.insert(id),
             State::Touched | State::Suspect if reference.is_check_due() => self.checks.push(id),
             // The last check could not clear it.
-            State::Suspect => _ = lock(&self.table).lost.insert(id),
+            State::Suspect => _ = self.table.lock().lost.insert(id),
             _ => {}
         }
         state
@@ -193,13 +196,13 @@ impl References {
 
     /// The blobs that were found to lack a location since the last call.
     pub fn take_lost(&self) -> HashSet<BlobId> {
-        std::mem::take(&mut lock(&self.table).lost)
+        std::mem::take(&mut self.table.lock().lost)
     }
 
     /// Removes all locations of a blob. False if it had none.
     pub fn forget(&self, id: &BlobId) -> bool {
         let was_held = self.let_go(std::slice::from_ref(id));
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let Some(slots) = table.named.remove(id) else { return was_held };
         slots.keys().rev().for_each(|slot| table.delete(self.record_path(id, *slot)));
         table.delete(self.outboard_path(id));
@@ -210,7 +213,7 @@ impl References {
 
     /// Removes one location.
     pub fn remove(&self, reference: &Reference) {
-        let (mut table, id) = (lock(&self.table), &reference.id);
+        let (mut table, id) = (self.table.lock(), &reference.id);
         if table.held.get(id).is_some_and(|(_, held)| std::ptr::eq(Arc::as_ptr(held), reference)) {
             table.held.remove(id);
         }
@@ -238,7 +241,7 @@ impl References {
 
     /// Retries failed deletions, until one fails again.
     pub fn delete_leftovers(&self) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         while table.undeleted.first().is_some_and(|path| remove_file(path).is_ok()) {
             table.undeleted.pop_first();
         }
@@ -249,7 +252,7 @@ impl References {
         let Ok(found) = file.metadata() else { return };
         let outboard = outboard.map(|outboard| outboard.encode().into());
         let held = Reference::new(id, Stamp::of(&found), ReferencedFile::Held { file, outboard });
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.held.insert(id, (self.serial.fetch_add(1, Relaxed), Arc::new(held)));
         if table.held.len() > MAX_HELD
             && let Some(oldest) = table.held.iter().min_by_key(|(_, (number, _))| *number).map(|(id, _)| *id)
@@ -260,7 +263,7 @@ impl References {
 
     /// Closes held files. Returns whether there were any.
     pub fn let_go(&self, ids: &[BlobId]) -> bool {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let before = table.held.len();
         ids.iter().for_each(|id| drop(table.held.remove(id)));
         table.held.len() < before
@@ -269,7 +272,7 @@ impl References {
     /// The outboard, if any, of a held file that has this stamp now. `mtime_ns` is the modification time that
     /// its owner has set since, or 0. None if no transfer has verified this file.
     pub fn received(&self, id: &BlobId, now: &Stamp, mtime_ns: u64) -> Option<Option<Arc<[u8]>>> {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         let (_, held) = table.held.get(id)?;
         let ReferencedFile::Held { outboard, .. } = &held.file else { return None };
         let given = ((mtime_ns / 1_000_000_000) as i64, (mtime_ns % 1_000_000_000) as i64);
@@ -307,7 +310,7 @@ impl References {
         replaces: Option<&Reference>,
         prepared: &mut Prepared<'_>,
     ) -> Result<bool, StoreError> {
-        let (mut table, id) = (lock(&self.table), reference.id);
+        let (mut table, id) = (self.table.lock(), reference.id);
         if replaces.is_some_and(|old| table.slot_of(old).is_none()) {
             return Ok(false);
         }
@@ -353,27 +356,50 @@ impl References {
     pub fn ids(&self, after: Option<BlobId>) -> impl Iterator<Item = BlobId> + '_ {
         let next = move |after: Option<BlobId>| {
             let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            lock(&self.table).named.range(range).next().map(|(id, _)| *id)
+            self.table.lock().named.range(range).next().map(|(id, _)| *id)
         };
         std::iter::successors(next(after), move |id| next(Some(*id)))
     }
 
     /// All locations of all blobs. Their files are not checked.
     pub fn all(&self) -> Vec<Arc<Reference>> {
-        lock(&self.table).named.values().flat_map(Slots::values).cloned().collect()
+        self.table.lock().named.values().flat_map(Slots::values).cloned().collect()
     }
 
     /// Ids from `first` on, at most `limit`.
-    pub fn from(&self, first: &BlobId, limit: usize) -> Vec<BlobId> {
-        lock(&self.table).named.range(first..).take(limit).map(|(id, _)| *id).collect()
+    pub fn ids_from(&self, first: &BlobId, limit: usize) -> Vec<BlobId> {
+        self.table.lock().named.range(first..).take(limit).map(|(id, _)| *id).collect()
     }
 
     /// The numbers of blobs with and without an available location.
     pub fn count(&self) -> (u64, u64) {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         let available =
             table.named.values().filter(|slots| slots.values().any(|one| one.is_available())).count();
         (available as u64, (table.named.len() - available) as u64)
+    }
+
+    /// Returns the outboard of a referenced blob. Removes the blob's references if the outboard is damaged,
+    /// because they are useless without it.
+    pub fn referred_outboard(&self, reference: &Reference) -> Result<Option<Outboard>, StoreError> {
+        if Pieces::new(reference.size_bytes()).count() == 1 {
+            return Ok(None);
+        }
+        let outboard = self.outboard(reference);
+        if outboard.is_none() {
+            tracing::warn!(blob = %reference.id, "the outboard of this file is damaged: put it in place again");
+            self.forget(&reference.id);
+        }
+        outboard.map(Some).ok_or(StoreError::NotFound(reference.id))
+    }
+
+    /// Implements [`crate::Store::locations`].
+    pub fn describe_locations(&self, id: &BlobId) -> Vec<Location> {
+        let describe = |reference: Arc<Reference>| match self.probe(&reference) {
+            State::Changed => None,
+            state => Some(Location { path: reference.path().to_owned(), available: state.is_usable() }),
+        };
+        self.locations(id).into_iter().filter_map(describe).collect()
     }
 }
 

@@ -1,32 +1,52 @@
-//! Handing out bytes: ranges to send to peers, read-only files for local readers.
+//! Serves ranges of blobs and outboards to peers, which verify them.
 
-use std::fs::File;
+pub(crate) mod outboard_cache;
+
 use std::ops::Range;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use velo_object::{BlobId, Outboard, Pieces};
 
-use crate::copying::AT_ONCE_BYTES;
-use crate::error::At;
-use crate::integrity::ALL;
-use crate::query::{Found, Located};
-use crate::reference::Reference;
-use crate::stage::Staging;
-use crate::store::{Inner, Store, lock};
-use crate::{BlobFile, Lease, Served, ServedContent, StoreError, What};
+use crate::catalog::Catalog;
+use crate::lookup::{Found, Lookup};
+use crate::references::References;
+use crate::references::reference::Reference;
+use crate::serve::outboard_cache::Outboards;
+use crate::slots::TransferSlots;
+use crate::staging::Staging;
+use crate::verifier::Verifier;
+use crate::{Lease, Served, ServedContent, StoreError, What};
 
-impl Store {
-    /// Returns a range of a complete or partial blob, or of its outboard, for a peer. The range is clamped to
-    /// the end. The result's lease protects the blob from eviction.
-    ///
-    /// This never waits for hashing. For a partial blob the entire range must be present, and a transfer of
-    /// an earlier process must have been loaded, for example by [`Store::have`].
-    ///
-    /// # Errors
-    /// [`StoreError::NotFound`], [`StoreError::NotHere`] (also while a damaged outboard is rebuilt),
-    /// [`StoreError::Io`].
+/// The read path for peers.
+#[derive(Debug)]
+pub(crate) struct Server {
+    outboards: Outboards,
+    references: Arc<References>,
+    catalog: Arc<Catalog>,
+    slots: Arc<TransferSlots>,
+    verifier: Arc<Verifier>,
+    lookup: Arc<Lookup>,
+}
+
+impl Server {
+    pub fn new(
+        references: &Arc<References>,
+        catalog: &Arc<Catalog>,
+        slots: &Arc<TransferSlots>,
+        verifier: &Arc<Verifier>,
+        lookup: &Arc<Lookup>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            outboards: Outboards::default(),
+            references: references.clone(),
+            catalog: catalog.clone(),
+            slots: slots.clone(),
+            verifier: verifier.clone(),
+            lookup: lookup.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::serve`].
     pub fn serve(&self, id: &BlobId, what: What, range: Range<u64>) -> Result<Served, StoreError> {
         match what {
             What::Blob => self.serve_blob(id, range),
@@ -48,22 +68,22 @@ impl Store {
     fn encoded_outboard(&self, id: &BlobId) -> Result<Arc<[u8]>, StoreError> {
         let encode =
             |outboard: Option<Outboard>| outboard.map(|o| o.encode()).ok_or(StoreError::NotFound(*id));
-        match self.0.find_to_serve(id, || self.0.open_staging(id))? {
-            Some(Found::Complete(located)) => self.0.outboards.get_or_make(id, located.size_bytes, || {
-                let stored = self.0.stored_outboard(id, &located);
+        match self.lookup.find(id, || self.slots.open_staging(id))? {
+            Some(Found::Complete(located)) => self.outboards.get_or_make(id, located.size_bytes, || {
+                let stored = self.catalog.stored_outboard(id, &located);
                 if stored.is_none() && Pieces::new(located.size_bytes).count() > 1 {
-                    self.0.mend_outboard(id, &located);
+                    self.verifier.mend_outboard(id, &located);
                     return Err(StoreError::NotHere { blob: *id, start: 0, end: 0 });
                 }
                 encode(stored)
             }),
             Some(Found::Referred(reference)) => {
-                self.0
-                    .outboards
-                    .get_or_make(id, reference.size_bytes(), || encode(self.0.referred_outboard(&reference)?))
+                self.outboards.get_or_make(id, reference.size_bytes(), || {
+                    encode(self.references.referred_outboard(&reference)?)
+                })
             }
             Some(Found::Partial(staging)) => {
-                self.0.outboards.get_or_make(id, staging.size_bytes(), || encode(staging.outboard()))
+                self.outboards.get_or_make(id, staging.size_bytes(), || encode(staging.outboard()))
             }
             None => Err(StoreError::NotFound(*id)),
         }
@@ -71,14 +91,14 @@ impl Store {
 
     fn serve_blob(&self, id: &BlobId, range: Range<u64>) -> Result<Served, StoreError> {
         // Fast path: an open file needs no index lookup.
-        let (open, base, size_bytes) = match self.0.files.get(id) {
+        let (open, base, size_bytes) = match self.catalog.files.get(id) {
             Some(open) => {
                 let size_bytes = open.size_bytes;
                 (open, 0, size_bytes)
             }
-            None => match self.0.find_to_serve(id, || self.0.open_staging(id))? {
+            None => match self.lookup.find(id, || self.slots.open_staging(id))? {
                 Some(Found::Complete(located)) => {
-                    (self.0.open_located(&located)?, located.offset_bytes, located.size_bytes)
+                    (self.catalog.open_located(&located)?, located.offset_bytes, located.size_bytes)
                 }
                 Some(Found::Referred(reference)) => return serve_referred(&reference, range),
                 Some(Found::Partial(staging)) => return serve_partial(&staging, id, range),
@@ -90,80 +110,6 @@ impl Store {
         let len_bytes = range.end - range.start;
         Ok(Served { content, len_bytes, lease: Lease(Some(open)), foreign: false })
     }
-
-    /// Opens a blob read-only for a local reader. A file outside the store is copied first, because its owner
-    /// could change it. A stored file that has changed since its verification is hashed first.
-    ///
-    /// With `partial`, large files are returned as incomplete instead, as is a running transfer once its size
-    /// is proven. [`Store::wait`] then confirms each range. Received holes read as zeros.
-    ///
-    /// # Errors
-    /// [`StoreError::NotFound`], [`StoreError::Io`].
-    pub fn open_blob(&self, id: &BlobId, partial: bool) -> Result<BlobFile, StoreError> {
-        let inner = &self.0;
-        // After one copy turns out to be damaged, another pack or a file outside the store may have the blob.
-        if let Some(located) = inner.locate(id)? {
-            match inner.open_complete(&located, partial) {
-                Err(StoreError::NotFound(_)) => {}
-                opened => return opened,
-            }
-        }
-        let staging = match inner.find_to_serve(id, || partial.then(|| self.staging(id)).flatten())? {
-            Some(Found::Complete(located)) => return inner.open_complete(&located, partial),
-            Some(Found::Referred(reference)) => {
-                if partial && lock(&inner.pins).protects(id) {
-                    inner.set_spare(id, true)?;
-                }
-                let copy = if partial { self.begin_copy(&reference)? } else { None };
-                let Some(staging) = copy else {
-                    inner.copy_referred(&reference)?;
-                    return inner
-                        .open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
-                };
-                staging
-            }
-            Some(Found::Partial(staging)) => staging,
-            None => return Err(StoreError::NotFound(*id)),
-        };
-        let Some(reader) = staging.reader().filter(|_| !staging.is_sink() && staging.size_is_proven()) else {
-            return Err(StoreError::NotFound(*id));
-        };
-        staging.note_reader();
-        let file = open_again(&reader)?;
-        if file.metadata().at(staging.path())?.nlink() == 0 {
-            // The transfer just ended, possibly because the blob was stored from another source.
-            return inner.open_complete(&inner.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
-        }
-        Ok(BlobFile {
-            file,
-            offset_bytes: 0,
-            size_bytes: staging.size_bytes(),
-            complete: false,
-            lease: Lease(None),
-        })
-    }
-}
-
-impl Inner {
-    fn open_complete(&self, located: &Located, partial: bool) -> Result<BlobFile, StoreError> {
-        let range = if partial && located.size_bytes > AT_ONCE_BYTES { 0..0 } else { ALL };
-        let (open, complete) =
-            self.verify_range(located, range)?.ok_or(StoreError::NotFound(located.file))?;
-        Ok(BlobFile {
-            file: open_again(&open.file)?,
-            offset_bytes: located.offset_bytes,
-            size_bytes: located.size_bytes,
-            complete,
-            lease: Lease(Some(open)),
-        })
-    }
-}
-
-/// Reopens a file read-only through `/proc`. A duplicated descriptor would share the file position, and the
-/// path changes when a transfer is committed.
-fn open_again(file: &File) -> Result<File, StoreError> {
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    File::open(&path).at(&path)
 }
 
 /// Serves a file outside the store. It may change while it is sent, but the receiver verifies it.

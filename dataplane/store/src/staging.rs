@@ -1,43 +1,51 @@
-//! Transfers: a blob that arrives piece by piece, from many threads, and can be read while it does.
+//! One open transfer: a blob that many threads write piece by piece, and that can be read meanwhile.
 
-use std::cmp::Reverse;
-use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::OpenOptionsExt;
+pub(crate) mod have_map;
+pub(crate) mod open_watch;
+
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
-use rustix::fs::OFlags;
-use velo_object::{BlobId, Outboard, PieceSet, Pieces, Verified};
-
-use crate::dir::{FileKind, Part, remove_file};
-use crate::error::At;
-use crate::flush::same;
-use crate::have_map::HaveMap;
-use crate::leftovers::Leftover;
-use crate::open_watch::OpenWatch;
-use crate::publish::{Arrival, check_pack};
-use crate::slots::remove_staged;
-use crate::space::Reservation;
-use crate::store::{Inner, Shared, Store};
-use crate::volume::Volume;
-use crate::{Durability, StageKind, StoreError};
+use parking_lot::{Mutex, MutexGuard};
 use velo_files::extents::punch;
 use velo_files::{DirectIo, PieceWriter, begin_writeback};
+use velo_object::{BlobId, Outboard, PieceSet, Pieces, Verified};
+
+use crate::dir::{FileKind, Part};
+use crate::error::At as _;
+use crate::hashing::Hasher;
+use crate::shared::Shared;
+use crate::staged_file::Arrival;
+use crate::staging::have_map::HaveMap;
+use crate::staging::open_watch::{OpenWatch, OpenWatches};
+use crate::volumes::reservation::Reservation;
+use crate::volumes::volume::Volume;
+use crate::{Durability, StageKind, StoreError};
 
 /// The lifecycle of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+pub(crate) enum Phase {
     Open,
     Committed,
     Abandoned,
 }
 
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ReceivedPieces {
     pub have: PieceSet,
     pub holes: PieceSet,
+}
+
+/// The operations of a transfer that affect the rest of the store.
+pub(crate) trait StagingOwner: Send + Sync {
+    /// Reserves more space, evicting files if necessary.
+    fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError>;
+    /// See [`Staging::commit`].
+    fn commit(&self, staging: &Staging) -> Result<(), StoreError>;
+    /// Releases the space, the files and the slot of a transfer that has ended without a commit.
+    fn discard(&self, staging: &Staging) -> Result<(), StoreError>;
 }
 
 /// A blob that is being received. It is shared between threads and accepts only [`Verified`] pieces.
@@ -63,12 +71,12 @@ pub struct Staging {
     writer: Option<PieceWriter>,
     /// Only for a sink.
     open_watch: Option<OpenWatch>,
-    state: Mutex<Progress>,
+    state: Mutex<ReceivedPieces>,
     phase: Mutex<Phase>,
     reservation: Mutex<Option<Reservation>>,
     /// Space to reserve once the size is proven.
     unreserved_bytes: Mutex<u64>,
-    inner: Weak<Inner>,
+    owner: Weak<dyn StagingOwner>,
     shared: Arc<Shared>,
 }
 
@@ -82,22 +90,24 @@ pub(crate) struct Made {
     pub reader: Option<Arc<File>>,
     pub map: Option<HaveMap>,
     pub dirty: bool,
-    pub state: Progress,
+    pub state: ReceivedPieces,
     /// Also determines the volume of the files.
     pub reservation: Option<Reservation>,
     pub unreserved_bytes: u64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Staging {
-    pub(crate) fn new(inner: &Arc<Inner>, made: Made) -> Arc<Self> {
+    pub(crate) fn new(
+        made: Made,
+        shared: &Arc<Shared>,
+        owner: Weak<dyn StagingOwner>,
+        direct_io: DirectIo,
+        open_watches: &Arc<Mutex<OpenWatches>>,
+    ) -> Arc<Self> {
         let committed = made.file.is_none();
-        let flushed = inner.durability == Durability::Fsync;
+        let flushed = shared.volumes.durability == Durability::Fsync;
         // A pack is read again when it is committed.
-        let direct_io = if made.kind == StageKind::Blob { inner.direct_io } else { DirectIo::Never };
+        let direct_io = if made.kind == StageKind::Blob { direct_io } else { DirectIo::Never };
         Arc::new(Self {
             id: made.id,
             pieces: Pieces::new(made.size_bytes),
@@ -112,7 +122,7 @@ impl Staging {
                 .file
                 .as_ref()
                 .filter(|_| made.map.is_none())
-                .and_then(|sink| OpenWatch::new(&inner.open_watches, sink)),
+                .and_then(|sink| OpenWatch::new(open_watches, sink)),
             file: made.file,
             reader: made.reader,
             map: made.map,
@@ -123,8 +133,8 @@ impl Staging {
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
             reservation: Mutex::new(made.reservation),
             unreserved_bytes: Mutex::new(made.unreserved_bytes),
-            inner: Arc::downgrade(inner),
-            shared: inner.shared.clone(),
+            owner,
+            shared: shared.clone(),
         })
     }
 
@@ -165,28 +175,28 @@ impl Staging {
 
     /// The received pieces, including holes.
     pub fn have(&self) -> PieceSet {
-        lock(&self.state).have.clone()
+        self.state.lock().have.clone()
     }
 
     /// The received pieces that are holes.
     pub fn holes(&self) -> PieceSet {
-        lock(&self.state).holes.clone()
+        self.state.lock().holes.clone()
     }
 
     /// Whether piece `index` is here.
     pub fn has(&self, index: u64) -> bool {
-        lock(&self.state).have.contains(index)
+        self.state.lock().have.contains(index)
     }
 
     /// Pieces still missing.
     pub fn remaining(&self) -> u64 {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.have.len() - state.have.count()
     }
 
     /// Whether all pieces of a byte range are here.
     pub(crate) fn covers(&self, range: std::ops::Range<u64>) -> bool {
-        lock(&self.state).have.contains_all(self.pieces.covering(range))
+        self.state.lock().have.contains_all(self.pieces.covering(range))
     }
 
     /// Whether the outboard was confirmed from the start, or the last piece has proven the size.
@@ -226,7 +236,7 @@ impl Staging {
             self.shared.counts.duplicate_pieces.fetch_add(1, Relaxed);
             return Ok(false);
         }
-        let (file, writer) = match (self.file.as_ref().zip(self.writer.as_ref()), *lock(&self.phase)) {
+        let (file, writer) = match (self.file.as_ref().zip(self.writer.as_ref()), *self.phase.lock()) {
             (Some(open), Phase::Open) => open,
             // The blob was stored from another source.
             (_, Phase::Committed) => {
@@ -252,11 +262,11 @@ impl Staging {
         if self.flushed && !hole {
             begin_writeback(file, offset, len);
         }
-        if let Some(reservation) = &*lock(&self.reservation) {
+        if let Some(reservation) = &*self.reservation.lock() {
             if hole { reservation.not_needed(len) } else { reservation.written(len) }
         }
         let fresh = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if hole {
                 state.holes.insert(index);
             }
@@ -265,17 +275,17 @@ impl Staging {
         let counter =
             if fresh { &self.shared.counts.received_pieces } else { &self.shared.counts.duplicate_pieces };
         counter.fetch_add(1, Relaxed);
-        self.shared.arrivals.announce();
+        self.shared.arrivals.notify();
         Ok(fresh)
     }
 
     /// Reserves the remaining space once the size is proven.
     fn reserve_rest(&self) -> Result<(), StoreError> {
-        let mut rest = lock(&self.unreserved_bytes);
+        let mut rest = self.unreserved_bytes.lock();
         if let Some(volume) = self.volume.as_ref().filter(|_| *rest > 0) {
-            let inner = self.inner.upgrade().ok_or(StoreError::Closed)?;
-            let more = inner.reserve(volume, *rest).inspect_err(|_| _ = volume.check())?;
-            if let Some(reservation) = &*lock(&self.reservation) {
+            let owner = self.owner.upgrade().ok_or(StoreError::Closed)?;
+            let more = owner.reserve(volume, *rest).inspect_err(|_| _ = volume.check())?;
+            if let Some(reservation) = &*self.reservation.lock() {
                 reservation.join(more);
             }
             *rest = 0;
@@ -291,34 +301,41 @@ impl Staging {
     /// [`StoreError::Full`], [`StoreError::Io`]. The commit can then be retried. After [`StoreError::Lost`],
     /// or if another program changed the sink, the transfer is abandoned.
     pub fn commit(&self) -> Result<(), StoreError> {
-        let inner = self.inner.upgrade().ok_or(StoreError::Closed)?;
-        let mut phase = lock(&self.phase);
-        if let Some(arrival) = self.arrival(&inner, *phase)? {
-            inner.publish(&[arrival], None).inspect_err(|error| {
-                if error.is_lost() {
-                    self.lose(&inner, &mut phase);
-                }
-            })?;
-        } else if *phase == Phase::Open && !self.sink_is_intact(&inner)? {
-            self.lose(&inner, &mut phase);
-            let reason = "another program changed the file while it arrived: repeat the command";
-            return Err(std::io::Error::other(reason)).at(self.path());
-        }
-        self.committed(&inner, &mut phase);
-        Ok(())
+        self.owner.upgrade().ok_or(StoreError::Closed)?.commit(self)
+    }
+
+    /// Locks the phase, which excludes other commits and [`Self::abandon`].
+    pub(crate) fn lock_phase(&self) -> MutexGuard<'_, Phase> {
+        self.phase.lock()
+    }
+
+    pub(crate) fn volume(&self) -> Option<&Volume> {
+        self.volume.as_deref()
+    }
+
+    pub(crate) fn release_space(&self) {
+        self.reservation.lock().take();
+    }
+
+    /// Marks all pieces as missing. This includes the have-map on disk, so that the next start distrusts the
+    /// files even if they cannot be deleted.
+    pub(crate) fn invalidate(&self) -> Result<(), StoreError> {
+        let count = self.pieces.count();
+        *self.state.lock() = ReceivedPieces { have: PieceSet::new(count), holes: PieceSet::new(count) };
+        self.map.as_ref().map_or(Ok(()), HaveMap::void).at(self.path())
     }
 
     /// Hashes a complete sink again if another program may have written to it.
-    fn sink_is_intact(&self, inner: &Inner) -> Result<bool, StoreError> {
+    pub(crate) fn sink_is_intact(&self, hasher: &Hasher) -> Result<bool, StoreError> {
         let is_quiet = self.open_watch.as_ref().is_some_and(OpenWatch::is_quiet);
         let Some(file) = self.reader.as_ref().filter(|_| !is_quiet) else { return Ok(true) };
         let all: Vec<u64> = (0..self.pieces.count()).collect();
         Ok(file.metadata().at(self.path())?.len() == self.size_bytes()
-            && inner.pieces_match(&self.id, file, self.pieces, self.outboard.as_ref(), &all)?)
+            && hasher.pieces_match(&self.id, file, self.pieces, self.outboard.as_ref(), &all)?)
     }
 
     /// Returns the file to publish. `None` for a sink or a committed transfer.
-    fn arrival(&self, inner: &Inner, phase: Phase) -> Result<Option<Arrival>, StoreError> {
+    pub(crate) fn staged_file(&self, hasher: &Hasher, phase: Phase) -> Result<Option<Arrival>, StoreError> {
         match phase {
             Phase::Committed => return Ok(None),
             Phase::Abandoned => return Err(StoreError::Ended(self.id)),
@@ -334,7 +351,7 @@ impl Staging {
             StageKind::Blob => (FileKind::Loose, Vec::new()),
             StageKind::Pack => (
                 FileKind::Pack,
-                check_pack(inner, &self.id, file, self.size_bytes()).inspect_err(|_| _ = volume.check())?,
+                hasher.check_pack(&self.id, file, self.size_bytes()).inspect_err(|_| _ = volume.check())?,
             ),
         };
         Ok(Some(Arrival {
@@ -350,30 +367,6 @@ impl Staging {
         }))
     }
 
-    fn committed(&self, inner: &Inner, phase: &mut Phase) {
-        if *phase != Phase::Open {
-            return;
-        }
-        if let Some(volume) = &self.volume {
-            // Delete before releasing the slot. Afterwards these paths may belong to a new transfer.
-            for part in [Part::Map, Part::Outboard] {
-                if let Err(error) = remove_file(&volume.dir.staged(&self.id, part)) {
-                    tracing::warn!(blob = %self.id, %error, "it is committed; what is left of its transfer is deleted later");
-                    volume.delete_later(Leftover::Staged(self.id));
-                }
-            }
-        }
-        if self.is_sink()
-            && let Some(file) = &self.reader
-        {
-            // Peers and other transfers can read the file until its owner registers it.
-            inner.references.hold(self.id, file.clone(), self.outboard.as_ref());
-        }
-        *phase = Phase::Committed;
-        lock(&self.reservation).take();
-        drop(inner.reclaim(self));
-    }
-
     /// Cancels the transfer and deletes its files, except a sink. Does nothing after a commit.
     ///
     /// # Errors
@@ -382,106 +375,23 @@ impl Staging {
         self.delete(Phase::Abandoned)
     }
 
-    /// Another file has become the blob: this one goes, and who reads it must open the blob again. To whom it is
-    /// received, it is as if it had been committed.
+    /// Deletes this transfer because the blob was committed from another file. Writers see it as committed.
+    /// Readers must open the blob again.
     pub(crate) fn supersede(&self) -> Result<(), StoreError> {
         if self.is_sink() { Ok(()) } else { self.delete(Phase::Committed) }
     }
 
     fn delete(&self, end: Phase) -> Result<(), StoreError> {
-        let mut phase = lock(&self.phase);
+        let mut phase = self.phase.lock();
         if *phase != Phase::Open {
             return Ok(());
         }
         *phase = end;
-        let Some(inner) = self.inner.upgrade() else { return Ok(()) };
-        self.end(&inner)
-    }
-
-    /// Gives up all that has arrived, because its file is gone or a flush failed. Another flush would succeed, though the disk does not have it.
-    fn lose(&self, inner: &Inner, phase: &mut Phase) {
-        *phase = Phase::Abandoned;
-        {
-            let mut state = lock(&self.state);
-            let count = state.have.len();
-            *state = Progress { have: PieceSet::new(count), holes: PieceSet::new(count) };
-        }
-        // Also where no file can be deleted the next start must not believe it.
-        let voided = self.map.as_ref().map_or(Ok(()), HaveMap::void).at(self.path());
-        for error in [voided.err(), self.end(inner).err()].into_iter().flatten() {
-            tracing::error!(blob = %self.id, %error, "what was received and lost could not be deleted");
-        }
-    }
-
-    /// Deletes the files of a transfer that has ended.
-    fn end(&self, inner: &Inner) -> Result<(), StoreError> {
-        lock(&self.reservation).take();
-        // While the slot is ours: from then on these names may be those of another transfer.
-        let Some(_ours) = inner.reclaim(self) else { return Ok(()) };
-        self.volume.as_ref().map_or(Ok(()), |volume| remove_staged(volume, &self.id))
+        self.owner.upgrade().map_or(Ok(()), |owner| owner.discard(self))
     }
 
     pub(crate) fn path(&self) -> PathBuf {
         let staged = |volume: &Arc<Volume>| volume.dir.staged(&self.id, Part::Data);
         self.volume.as_ref().map_or_else(|| PathBuf::from("the destination"), staged)
     }
-}
-
-impl Store {
-    /// Commits many transfers at once, which costs little more flushing than one. Gives for each what
-    /// [`Staging::commit`] would have given.
-    pub fn commit_all(&self, stagings: &[Arc<Staging>]) -> Vec<Result<(), StoreError>> {
-        let inner = &*self.0;
-        // Locked in one order, whoever commits.
-        let mut order: Vec<&Arc<Staging>> = stagings.iter().collect();
-        order.sort_by_key(|staging| (staging.id, Arc::as_ptr(staging)));
-        order.dedup_by_key(|staging| Arc::as_ptr(staging));
-        let mut phases: Vec<MutexGuard<'_, Phase>> =
-            order.iter().map(|staging| lock(&staging.phase)).collect();
-        let (mut arrivals, mut ready) = (Vec::new(), Vec::new());
-        for (staging, phase) in order.iter().zip(&mut phases) {
-            // What cannot be published says so below, by itself.
-            if let Ok(Some(arrival)) = staging.arrival(inner, **phase)
-                && inner.prepare(&arrival).is_ok()
-            {
-                arrivals.push(arrival);
-                ready.push((staging, phase));
-            }
-        }
-        let mut lost = HashMap::new();
-        let mut failed = inner.flush(&arrivals);
-        // From the last to the first, so that the places of the others stay.
-        failed.sort_by_key(|(at, _)| Reverse(*at));
-        for (at, error) in failed {
-            arrivals.swap_remove(at);
-            let (staging, phase) = ready.swap_remove(at);
-            if error.is_lost() {
-                staging.lose(inner, phase);
-                lost.insert(staging.id, error);
-            }
-        }
-        match inner.show(&arrivals, None) {
-            Ok(()) => ready.into_iter().for_each(|(staging, phase)| staging.committed(inner, phase)),
-            Err(StoreError::Lost { path, error }) => {
-                for (staging, phase) in ready {
-                    staging.lose(inner, phase);
-                    lost.insert(staging.id, StoreError::Lost { path: path.clone(), error: same(&error) });
-                }
-            }
-            Err(_) => {}
-        }
-        drop(phases);
-        let result = |staging: &Arc<Staging>| lost.remove(&staging.id).map_or_else(|| staging.commit(), Err);
-        stagings.iter().map(result).collect()
-    }
-}
-
-/// Whether a descriptor can be read.
-pub(crate) fn is_readable(file: &File) -> bool {
-    rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE != OFlags::WRONLY)
-}
-
-/// Opens the data of a transfer.
-pub(crate) fn open_data(path: &std::path::Path, create: bool) -> Result<File, StoreError> {
-    OpenOptions::new().read(true).write(true).create(create).truncate(create).mode(0o600).open(path).at(path)
 }

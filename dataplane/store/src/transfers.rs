@@ -1,38 +1,74 @@
-//! Beginning a transfer, or going on with one that an earlier process left.
+//! Starts transfers, and resumes those of an earlier process.
 
-use std::fs::{self, File};
+pub(crate) mod commit;
+
+use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
-use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, PieceSet, Pieces, Verified};
-
-use crate::dir::{Part, remove_file};
-use crate::error::At;
-use crate::have_map::HaveMap;
-use crate::slots::{Claimed, remove_staged};
-use crate::space::Reservation;
-use crate::stage::{Made, Progress, Staging, is_readable, open_data};
-use crate::store::{Inner, Slot, Store, lock};
-use crate::volume::Volume;
-use crate::{StageKind, StoreError};
-use velo_files::cores::on_all_cores;
+use parking_lot::Mutex;
+use rustix::fs::OFlags;
+use velo_files::DirectIo;
 use velo_files::extents::data_ranges;
+use velo_object::{BlobId, Outboard, PIECE_BYTES, PieceSet, Pieces};
 
-impl Store {
-    /// Starts or resumes the transfer of a blob, also from an earlier process. [`Staging::have`] returns the
-    /// pieces that need not be fetched. For a stored blob, the transfer is already complete.
-    ///
-    /// Space is reserved for the missing pieces. With an unconfirmed outboard, only one piece is reserved
-    /// until the last piece proves the size, so that a false size cannot cause eviction.
-    ///
-    /// `outboard` may be `None` for a blob of one piece, or if the transfer exists. With a `sink`, the blob
-    /// is written to that file instead of the store. Valid pieces in the sink count as received.
-    ///
-    /// # Errors
-    /// [`StoreError::NoOutboard`], [`StoreError::SizeConflict`], [`StoreError::InUse`] if the blob is being
-    /// received into another file, [`StoreError::Full`], [`StoreError::Io`].
+use crate::allocator::Allocator;
+use crate::catalog::Catalog;
+use crate::change_lock::ChangeLock;
+use crate::dir::{Part, remove_file};
+use crate::error::At as _;
+use crate::hashing::Hasher;
+use crate::shared::Shared;
+use crate::slots::{Claimed, Slot, TransferSlots};
+use crate::staging::have_map::HaveMap;
+use crate::staging::open_watch::OpenWatches;
+use crate::staging::{Made, ReceivedPieces, Staging};
+use crate::transfers::commit::Committer;
+use crate::volumes::reservation::Reservation;
+use crate::volumes::volume::{Volume, remove_staged};
+use crate::{StageKind, StoreError};
+
+/// Creates and loads [`Staging`]s.
+#[derive(Debug)]
+pub(crate) struct Transfers {
+    direct_io: DirectIo,
+    open_watches: Arc<Mutex<OpenWatches>>,
+    shared: Arc<Shared>,
+    hasher: Arc<Hasher>,
+    catalog: Arc<Catalog>,
+    slots: Arc<TransferSlots>,
+    change_lock: Arc<ChangeLock>,
+    allocator: Arc<Allocator>,
+    committer: Arc<Committer>,
+}
+
+impl Transfers {
+    #[expect(clippy::too_many_arguments, reason = "one for each dependency")]
+    pub fn new(
+        direct_io: DirectIo,
+        shared: &Arc<Shared>,
+        hasher: &Arc<Hasher>,
+        catalog: &Arc<Catalog>,
+        slots: &Arc<TransferSlots>,
+        change_lock: &Arc<ChangeLock>,
+        allocator: &Arc<Allocator>,
+        committer: &Arc<Committer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            direct_io,
+            open_watches: Arc::default(),
+            shared: shared.clone(),
+            hasher: hasher.clone(),
+            catalog: catalog.clone(),
+            slots: slots.clone(),
+            change_lock: change_lock.clone(),
+            allocator: allocator.clone(),
+            committer: committer.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::stage`].
     pub fn stage(
         &self,
         id: BlobId,
@@ -41,14 +77,13 @@ impl Store {
         sink: Option<File>,
         kind: StageKind,
     ) -> Result<Arc<Staging>, StoreError> {
-        let inner = &self.0;
-        inner.writable()?;
+        self.change_lock.writable()?;
         let outboard = outboard.filter(|outboard| outboard.id() == id && outboard.size_bytes() == size_bytes);
         let claim = loop {
-            let claimed = inner.claim(&id)?;
-            if sink.is_none() && inner.index.file(&id)?.is_some() {
+            let claimed = self.claim(&id)?;
+            if sink.is_none() && self.catalog.index.file(&id)?.is_some() {
                 drop(claimed);
-                return inner.ended(id, size_bytes, kind);
+                return self.ended(id, size_bytes, kind);
             }
             let present = match claimed {
                 Claimed::Vacant(claim) => break claim,
@@ -81,52 +116,91 @@ impl Store {
             return Err(StoreError::NoOutboard(id));
         }
         let made = match sink {
-            Some(sink) => inner.stage_sink(id, size_bytes, outboard, sink, kind)?,
+            Some(sink) => self.stage_sink(id, size_bytes, outboard, sink, kind)?,
             None => {
                 let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
                 let reserved_bytes = if proven { size_bytes } else { size_bytes.min(PIECE_BYTES) };
                 let stage = |reservation: Reservation| {
                     let volume = Arc::clone(&reservation.volume);
-                    let made = inner.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
+                    let made = self.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
                     made.inspect_err(|_| _ = volume.discard_staged(&id))
                 };
-                let made = inner.place(size_bytes, reserved_bytes, stage)?;
+                let made = self.allocator.place(size_bytes, reserved_bytes, stage)?;
                 Made { unreserved_bytes: size_bytes - reserved_bytes, ..made }
             }
         };
-        let staging = Staging::new(inner, made);
+        let staging = self.new_staging(made);
         claim.settle(&staging);
         Ok(staging)
     }
-}
 
-impl Inner {
+    /// Implements [`crate::Store::staging`].
+    pub fn staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
+        match self.claim(id) {
+            Ok(Claimed::Present(staging)) => Some(staging),
+            Ok(Claimed::Vacant(_)) => None,
+            Err(error) => {
+                tracing::warn!(blob = %id, %error, "cannot read the data of an earlier transfer");
+                None
+            }
+        }
+    }
+
+    /// Like [`Self::staging`], but returns `None` while another thread has claimed the slot.
+    pub fn staging_unless_busy(&self, id: &BlobId) -> Option<Arc<Staging>> {
+        let found = self.slots.with_slot(id, |slot| slot.cloned());
+        match found {
+            Some(Slot::Active(staging)) => Some(staging),
+            Some(Slot::Parked(_)) => self.staging(id),
+            Some(Slot::Busy) | None => None,
+        }
+    }
+
+    /// Returns the transfer of `id`, loading it if it is parked. Claims the slot if there is none.
+    fn claim(&self, id: &BlobId) -> Result<Claimed<'_>, StoreError> {
+        let mut claim = match self.slots.claim(id) {
+            Claimed::Vacant(claim) => claim,
+            present => return Ok(present),
+        };
+        let Some(volume) = claim.parked_on().map(|number| self.shared.volumes.get(number)) else {
+            return Ok(Claimed::Vacant(claim));
+        };
+        let loaded = match volume.usable().and_then(|()| self.load_staging(volume, *id)) {
+            Err(_) if volume.check().is_err() => None,
+            loaded => loaded?,
+        };
+        let Some(made) = loaded else {
+            claim.clear();
+            return Ok(Claimed::Vacant(claim));
+        };
+        let staging = self.new_staging(made);
+        claim.settle(&staging);
+        Ok(Claimed::Present(staging))
+    }
+
+    fn new_staging(&self, made: Made) -> Arc<Staging> {
+        let owner = Arc::downgrade(&self.committer);
+        Staging::new(made, &self.shared, owner, self.direct_io, &self.open_watches)
+    }
+
     /// Returns a completed transfer for a blob that is already stored.
-    fn ended(
-        self: &Arc<Self>,
-        id: BlobId,
-        size_bytes: u64,
-        kind: StageKind,
-    ) -> Result<Arc<Staging>, StoreError> {
+    fn ended(&self, id: BlobId, size_bytes: u64, kind: StageKind) -> Result<Arc<Staging>, StoreError> {
         let count = Pieces::new(size_bytes).count();
-        let state = Progress { have: PieceSet::full(count), holes: PieceSet::new(count) };
-        let outboard = self.outboard(&id)?;
-        Ok(Staging::new(
-            self,
-            Made {
-                id,
-                size_bytes,
-                kind,
-                outboard,
-                file: None,
-                reader: None,
-                map: None,
-                dirty: false,
-                state,
-                reservation: None,
-                unreserved_bytes: 0,
-            },
-        ))
+        let state = ReceivedPieces { have: PieceSet::full(count), holes: PieceSet::new(count) };
+        let outboard = self.catalog.outboard(&id)?;
+        Ok(self.new_staging(Made {
+            id,
+            size_bytes,
+            kind,
+            outboard,
+            file: None,
+            reader: None,
+            map: None,
+            dirty: false,
+            state,
+            reservation: None,
+            unreserved_bytes: 0,
+        }))
     }
 
     fn stage_file(
@@ -161,7 +235,7 @@ impl Inner {
             reader: Some(Arc::new(File::open(&path).at(&path)?)),
             map: Some(map),
             dirty: false,
-            state: Progress { have: PieceSet::new(count), holes: PieceSet::new(count) },
+            state: ReceivedPieces { have: PieceSet::new(count), holes: PieceSet::new(count) },
             reservation: Some(reservation),
             unreserved_bytes: 0,
         })
@@ -187,10 +261,17 @@ impl Inner {
             for range in data_ranges(&sink, size_bytes).at(name)? {
                 Pieces::new(size_bytes).covering(range).for_each(|index| _ = claimed.insert(index));
             }
-            have = self.proven(id, &sink, size_bytes, outboard.as_ref(), &claimed, &PieceSet::new(count))?;
+            have = self.hasher.proven(
+                id,
+                &sink,
+                size_bytes,
+                outboard.as_ref(),
+                &claimed,
+                &PieceSet::new(count),
+            )?;
         }
         let reader = if readable { Some(Arc::new(sink.try_clone().at(name)?)) } else { None };
-        let state = Progress { have, holes: PieceSet::new(count) };
+        let state = ReceivedPieces { have, holes: PieceSet::new(count) };
         Ok(Made {
             id,
             size_bytes,
@@ -207,7 +288,7 @@ impl Inner {
     }
 
     /// Loads a transfer of an earlier process. Deletes it and returns `None` if it is unusable.
-    pub fn load_staging(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<Made>, StoreError> {
+    fn load_staging(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<Made>, StoreError> {
         let made = self.try_load(volume, id);
         match made {
             Ok(Some(made)) => Ok(Some(made)),
@@ -255,7 +336,7 @@ impl Inner {
         }
         if !loaded.same_boot {
             let proven =
-                self.proven(id, &file, size_bytes, outboard.as_ref(), &loaded.have, &loaded.holes)?;
+                self.hasher.proven(id, &file, size_bytes, outboard.as_ref(), &loaded.have, &loaded.holes)?;
             let lost: Vec<u64> = loaded.have.iter().filter(|index| !proven.contains(*index)).collect();
             loaded.map.clear(&lost).at(&map_path)?;
             loaded.map.renew(loaded.kind, size_bytes, loaded.proven).at(&map_path)?;
@@ -277,72 +358,19 @@ impl Inner {
             reader: Some(Arc::new(File::open(&path).at(&path)?)),
             map: Some(loaded.map),
             dirty: true,
-            state: Progress { have: loaded.have, holes: loaded.holes },
+            state: ReceivedPieces { have: loaded.have, holes: loaded.holes },
             reservation: Some(reservation),
             unreserved_bytes: 0,
         }))
     }
+}
 
-    /// Returns those of the `claimed` pieces that are valid in `file`.
-    fn proven(
-        &self,
-        id: BlobId,
-        file: &File,
-        size_bytes: u64,
-        outboard: Option<&Outboard>,
-        claimed: &PieceSet,
-        holes: &PieceSet,
-    ) -> Result<PieceSet, StoreError> {
-        let pieces = Pieces::new(size_bytes);
-        let indexes: Vec<u64> = claimed.iter().collect();
-        let check = |buffer: &mut [u8], at: u64| -> Result<bool, StoreError> {
-            let index = indexes[at as usize];
-            let range = pieces.range(index);
-            let len = (range.end - range.start) as usize;
-            let bytes = &mut buffer[..len];
-            if file.read_exact_at(bytes, range.start).is_err() {
-                return Ok(false);
-            }
-            let expected = outboard.map_or(Expected::Whole(id), |outboard| Expected::Piece(outboard, index));
-            let verified = Verified::check(&*bytes, len, expected).is_ok();
-            Ok(verified && (!holes.contains(index) || velo_simd::is_zero(bytes)))
-        };
-        let results = on_all_cores(indexes.len() as u64, self.threads, &self.buffers, &check)?;
-        let mut proven = PieceSet::new(claimed.len());
-        for (at, good) in results {
-            if good {
-                proven.insert(indexes[at as usize]);
-            }
-        }
-        Ok(proven)
-    }
+/// Whether a descriptor can be read.
+pub(crate) fn is_readable(file: &File) -> bool {
+    rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE != OFlags::WRONLY)
+}
 
-    /// Registers the transfers on disk as parked, and returns their number.
-    pub fn load_stagings(&self) -> Result<u64, StoreError> {
-        let mut slots = lock(&self.stagings);
-        self.on_each_volume(|volume| {
-            for id in crate::recover::staged_ids(&volume.dir)? {
-                let committed = self.index.file(&id)?.map(|record| self.path(&id, &record));
-                // The blob was committed, or another disk has a transfer of it.
-                if committed.is_some_and(|path| path.exists()) || slots.contains_key(&id) {
-                    remove_staged(volume, &id)?;
-                    continue;
-                }
-                slots.insert(id, Slot::Parked(volume.number));
-            }
-            Ok(())
-        })?;
-        Ok(slots.len() as u64)
-    }
-
-    /// Initialises the space accounting and the LRU clock from the index. Returns the number of files.
-    pub fn load_figures(&self) -> Result<u64, StoreError> {
-        let files = self.index.files(None, usize::MAX)?;
-        for volume in self.shared.volumes.all() {
-            let here = files.iter().filter(|(_, record)| record.volume == volume.number);
-            volume.space.used_bytes.store(here.map(|(_, record)| record.stored_bytes).sum(), Relaxed);
-        }
-        self.files.wind(files.iter().map(|(_, record)| record.used).max().unwrap_or(0));
-        Ok(files.len() as u64)
-    }
+/// Opens the data of a transfer.
+pub(crate) fn open_data(path: &std::path::Path, create: bool) -> Result<File, StoreError> {
+    OpenOptions::new().read(true).write(true).create(create).truncate(create).mode(0o600).open(path).at(path)
 }

@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use velo_object::{BlobId, PieceSet};
 
+use crate::open_files::OpenFile;
+
 /// The failures that an acknowledged blob survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
     /// A crash of the machine: every commit is flushed before it is acknowledged.
     #[default]
     Fsync,
-    /// A crash of the process only. After a crash of the machine everything is hashed again at the next start.
+    /// A crash of the process only. After a crash of the machine everything is hashed again at the next
+    /// start.
     Process,
 }
 
@@ -145,9 +148,7 @@ pub struct Served {
 
 /// Protects a file from eviction until it is dropped.
 #[derive(Debug, Clone, Default)]
-pub struct Lease(
-    #[expect(dead_code, reason = "held, never read")] pub(crate) Option<Arc<crate::files::OpenFile>>,
-);
+pub struct Lease(#[expect(dead_code, reason = "held, never read")] pub(crate) Option<Arc<OpenFile>>);
 
 /// A blob as a read-only file.
 #[derive(Debug)]

@@ -6,36 +6,35 @@
 //! finds the blob absent and fetches it.
 
 use std::fs::{self, File, Metadata};
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 
-use velo_files::cores::on_all_cores;
+use parking_lot::Mutex;
 use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
-use velo_object::{BlobId, Expected, Outboard, PieceSet, Pieces, Verified};
+use velo_object::{BlobId, PieceSet, Pieces};
 
-use crate::StoreError;
-use crate::error::At;
-use crate::files::OpenFile;
-use crate::index::FileRecord;
-use crate::query::Located;
-use crate::store::{Inner, Store, lock};
-use crate::verify::{Watch, is_damage, read_twice};
+use crate::catalog::index::{FileRecord, Indexed};
+use crate::catalog::{Catalog, Located};
+use crate::change_lock::ChangeLock;
+use crate::dir::FileKind;
+use crate::error::At as _;
+use crate::hashing::{Hasher, Watch};
+use crate::open_files::{OpenFile, Progress};
+use crate::pins::Pins;
+use crate::pins::incomplete::IncompletePins;
+use crate::shared::Shared;
+use crate::{Damage, StoreError};
 
 /// Pieces that are hashed before the progress is shared with other readers.
 const STEP: u64 = 64;
-
 /// The range that covers any file.
 pub(crate) const ALL: Range<u64> = 0..u64::MAX;
-
-/// The progress of the verification of one version of a file.
-#[derive(Debug)]
-pub(crate) struct Progress {
-    stamp: Stamp,
-    outboard: Option<Outboard>,
-    verified: Mutex<PieceSet>,
-}
+/// Maximum size of a file that is copied or verified completely before its reader gets it.
+pub(crate) const AT_ONCE_BYTES: u64 = 16 << 20;
 
 /// Whether each later change of a stored file changes its stamp. Only a hard link lets users write to it.
 pub(crate) fn has_reliable_stamp(file: &File, metadata: &Metadata) -> bool {
@@ -43,38 +42,43 @@ pub(crate) fn has_reliable_stamp(file: &File, metadata: &Metadata) -> bool {
     metadata.nlink() <= 1 || (can_tell(file) && !is_in_memory(file) && !is_written_to(file))
 }
 
-impl Store {
-    /// Hashes the files of a blob that show signs of a write, so that [`Store::has`] is right afterwards.
-    ///
-    /// # Errors
-    /// [`StoreError::Database`], [`StoreError::Io`].
-    pub fn confirm(&self, id: &BlobId) -> Result<(), StoreError> {
-        let inner = &self.0;
-        if let Some(Located { file, record, .. }) = inner.locate(id)? {
-            let verified = inner.index.verified(&file)?;
-            let is_plausible = fs::metadata(inner.path(&file, &record)).is_ok_and(|found| {
-                found.len() == record.size_bytes
-                    && verified.is_none_or(|stamp| stamp.has_content_of(&Stamp::of(&found)))
-            });
-            if is_plausible || inner.sound_file(&file)?.is_some() {
-                return Ok(());
-            }
-        }
-        for reference in inner.references.locations(id) {
-            if inner.references.find(id).is_some() {
-                break;
-            }
-            inner.recheck(&reference);
-        }
-        Ok(())
-    }
+/// Verifies stored files and quarantines damaged ones.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    /// Set while a thread rebuilds an outboard.
+    mending: AtomicBool,
+    shared: Arc<Shared>,
+    hasher: Arc<Hasher>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+    incomplete: Arc<IncompletePins>,
+    change_lock: Arc<ChangeLock>,
 }
 
-impl Inner {
+impl Verifier {
+    pub fn new(
+        shared: &Arc<Shared>,
+        hasher: &Arc<Hasher>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+        incomplete: &Arc<IncompletePins>,
+        change_lock: &Arc<ChangeLock>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            mending: AtomicBool::new(false),
+            shared: shared.clone(),
+            hasher: hasher.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+            incomplete: incomplete.clone(),
+            change_lock: change_lock.clone(),
+        })
+    }
+
     /// The record of a stored file whose content is verified. Good bytes must not be dropped in favour of a
     /// damaged file.
     pub fn sound_file(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
-        let Some(record) = self.index.file(id)? else { return Ok(None) };
+        let Some(record) = self.catalog.index.file(id)? else { return Ok(None) };
         let located = Located { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes };
         Ok(self.verify_range(&located, ALL)?.map(|_| record))
     }
@@ -97,15 +101,15 @@ impl Inner {
 
     fn check_range(&self, located: &Located, range: Range<u64>) -> Result<(Arc<OpenFile>, bool), StoreError> {
         let (id, size_bytes) = (&located.file, located.record.size_bytes);
-        let path = self.path(id, &located.record);
-        let mut open = self.open_located(located)?;
+        let path = self.catalog.path(id, &located.record);
+        let mut open = self.catalog.open_located(located)?;
         let mut metadata = open.file.metadata().at(&path)?;
-        if self.index.verified(id)? == Some(Stamp::of(&metadata)) {
+        if self.catalog.index.verified(id)? == Some(Stamp::of(&metadata)) {
             return Ok((open, true));
         }
         if !fs::metadata(&path).is_ok_and(|named| named.ino() == metadata.ino()) {
-            self.files.close(id);
-            open = self.open_located(located)?;
+            self.catalog.files.close(id);
+            open = self.catalog.open_located(located)?;
             metadata = open.file.metadata().at(&path)?;
         }
         if metadata.len() != size_bytes {
@@ -118,12 +122,12 @@ impl Inner {
         let wanted = if range == ALL { 0..pieces.count() } else { wanted };
         for first in wanted.clone().step_by(STEP as usize) {
             let mut step: Vec<u64> = (first..wanted.end.min(first + STEP)).collect();
-            step.retain(|index| !is_reliable || !lock(&progress.verified).contains(*index));
-            if !self.pieces_match(id, &open.file, pieces, progress.outboard.as_ref(), &step)? {
+            step.retain(|index| !is_reliable || !progress.verified.lock().contains(*index));
+            if !self.hasher.pieces_match(id, &open.file, pieces, progress.outboard.as_ref(), &step)? {
                 return Err(StoreError::Damaged(*id));
             }
             if is_reliable {
-                step.into_iter().for_each(|index| _ = lock(&progress.verified).insert(index));
+                step.into_iter().for_each(|index| _ = progress.verified.lock().insert(index));
             }
         }
         let after = Stamp::of(&open.file.metadata().at(&path)?);
@@ -133,57 +137,137 @@ impl Inner {
                 after_bytes: after.size_bytes,
             });
         }
-        let is_verified = is_reliable && lock(&progress.verified).is_full();
+        let is_verified = is_reliable && progress.verified.lock().is_full();
         if is_verified && self.record_verified(id, stamp) {
-            lock(&open.progress).take();
+            open.progress.lock().take();
         } else if is_reliable && !is_verified {
             // Readers get passthrough and long `sendfile` calls back when the rest is verified.
-            self.checks.push(*id);
+            self.shared.checks.push(*id);
         }
         Ok((open, is_verified || range == ALL))
     }
 
     fn progress(&self, id: &BlobId, open: &OpenFile, stamp: Stamp) -> Result<Arc<Progress>, StoreError> {
-        let mut current = lock(&open.progress);
+        let mut current = open.progress.lock();
         if let Some(progress) = current.as_ref().filter(|progress| progress.stamp == stamp) {
             return Ok(progress.clone());
         }
         let verified = Mutex::new(PieceSet::new(Pieces::new(stamp.size_bytes).count()));
-        Ok(current.insert(Arc::new(Progress { stamp, outboard: self.outboard(id)?, verified })).clone())
+        Ok(current
+            .insert(Arc::new(Progress { stamp, outboard: self.catalog.outboard(id)?, verified }))
+            .clone())
     }
 
     /// Records the stamp of a verified file. A failure only costs another verification.
-    pub fn record_verified(&self, id: &BlobId, stamp: Stamp) -> bool {
-        self.index.verified(id).is_ok_and(|recorded| recorded == Some(stamp))
-            || self.change().and_then(|_changing| self.index.set_verified(id, stamp)).is_ok()
+    fn record_verified(&self, id: &BlobId, stamp: Stamp) -> bool {
+        self.catalog.index.verified(id).is_ok_and(|recorded| recorded == Some(stamp))
+            || self
+                .change_lock
+                .acquire()
+                .and_then(|_changing| self.catalog.index.set_verified(id, stamp))
+                .is_ok()
     }
 
-    /// Whether these pieces of a file belong to the blob. Stops at the first that does not.
-    pub fn pieces_match(
+    /// Hashes a stored file. If it is damaged, quarantines it and returns the damage.
+    pub fn scrub(&self, id: BlobId, record: FileRecord, watch: &Watch) -> Result<Option<Damage>, StoreError> {
+        match self.find_damage(&id, record, watch) {
+            Ok(None) => Ok(None),
+            Ok(Some(pieces)) => self.remove_damaged(id, record, pieces.into_iter().flatten().collect()),
+            Err(_) if self.catalog.volume(&record).check().is_err() => {
+                self.change_lock.acquire().map(|_| None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the result of [`Hasher::damaged_pieces`] for a damaged file, an empty list for a missing one,
+    /// and `None` for an intact one.
+    fn find_damage(
         &self,
         id: &BlobId,
-        file: &File,
-        pieces: Pieces,
-        outboard: Option<&Outboard>,
-        indexes: &[u64],
-    ) -> Result<bool, StoreError> {
-        let check = |buffer: &mut [u8], at: u64| {
-            if self.checks.is_closed() {
-                return Err(StoreError::Closed);
-            }
-            let index = indexes[at as usize];
-            let bytes = &mut buffer[..pieces.len(index) as usize];
-            match read_twice(file, bytes, pieces.range(index).start) {
-                Err(error) if is_damage(&error) => return Err(StoreError::Damaged(*id)),
-                read => read.at(id.to_string())?,
-            }
-            self.shared.counts.rechecked_bytes.fetch_add(bytes.len() as u64, Relaxed);
-            let expected = outboard.map_or(Expected::Whole(*id), |outboard| Expected::Piece(outboard, index));
-            Verified::check(&*bytes, bytes.len(), expected).map(drop).map_err(|_| StoreError::Damaged(*id))
+        record: FileRecord,
+        watch: &Watch,
+    ) -> Result<Option<Vec<Option<u64>>>, StoreError> {
+        let path = self.catalog.path(id, &record);
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some(Vec::new())),
+            opened => opened.at(&path)?,
         };
-        match on_all_cores(indexes.len() as u64, self.threads, &self.buffers, &check) {
-            Err(StoreError::Damaged(_)) => Ok(false),
-            checked => checked.map(|_| true),
+        let metadata = file.metadata().at(&path)?;
+        let is_reliable = has_reliable_stamp(&file, &metadata);
+        let pieces = self.hasher.damaged_pieces(
+            id,
+            &file,
+            record.size_bytes,
+            self.catalog.outboard_beside(id, record),
+            watch,
+        )?;
+        if pieces.is_empty() && is_reliable {
+            self.record_verified(id, Stamp::of(&metadata));
+        }
+        Ok((!pieces.is_empty()).then_some(pieces))
+    }
+
+    /// Quarantines a damaged file, and removes it or a missing one from the index.
+    fn remove_damaged(
+        &self,
+        id: BlobId,
+        record: FileRecord,
+        pieces: Vec<u64>,
+    ) -> Result<Option<Damage>, StoreError> {
+        // The files of a failed disk leave the store together, and stay where they are.
+        if self.catalog.volume(&record).check().is_err() {
+            return self.change_lock.acquire().map(|_| None);
+        }
+        let _changing = self.change_lock.acquire()?;
+        // It may have been removed meanwhile.
+        if self.catalog.index.file(&id)? != Some(record) {
+            return Ok(None);
+        }
+        tracing::error!(blob = %id, ?pieces, "a stored file is damaged or missing; moving it to quarantine");
+        let contents =
+            if record.kind == FileKind::Pack { self.catalog.index.contents(&id)? } else { Vec::new() };
+        let gone = [Indexed { id, record, contents }];
+        // Move the file first, or an index rebuild would accept it again.
+        self.catalog.quarantine(&id, &record)?;
+        self.catalog.index.remove(&gone).inspect_err(|_| self.catalog.differs())?;
+        let space = &self.catalog.volume(&record).space;
+        space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
+        let pinned = self.pins.protects(&id);
+        if pinned {
+            space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+            self.incomplete.note_lost([id].into());
+            self.pins.pinned_lost(&[id].into());
+        }
+        // The rename must survive a power loss.
+        let folder = self.catalog.path(&id, &record).parent().map(Into::into);
+        self.shared.volumes.flush_folders(self.catalog.volume(&record), folder.into_iter().collect())?;
+        let contents = gone[0].contents.len() as u64;
+        Ok(Some(Damage { blob: id, pieces, contents, pinned }))
+    }
+
+    /// Rebuilds an outboard in the background, unless another rebuild is running. Requests for it fail
+    /// meanwhile. A damaged blob is quarantined, so that it is not hashed for each request.
+    pub fn mend_outboard(self: &Arc<Self>, id: &BlobId, located: &Located) {
+        if self.mending.swap(true, Relaxed) {
+            return;
+        }
+        let (verifier, id, located) = (self.clone(), *id, *located);
+        let mend = move || {
+            let mended = match verifier.catalog.outboard(&id) {
+                Err(StoreError::Damaged(_)) if located.file == id => {
+                    verifier.scrub(id, located.record, &Watch::default()).map(drop)
+                }
+                made => made.map(drop),
+            };
+            if let Err(error) = mended {
+                tracing::warn!(blob = %id, %error, "cannot rebuild an outboard");
+            }
+            verifier.mending.store(false, Relaxed);
+        };
+        if let Err(error) = std::thread::Builder::new().name("velo-outboard".into()).spawn(mend) {
+            tracing::warn!(blob = %id, %error, "cannot start a thread to rebuild an outboard");
+            self.mending.store(false, Relaxed);
         }
     }
 }

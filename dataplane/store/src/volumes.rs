@@ -9,21 +9,25 @@
 //! Releases that support only one volume treat a sealed lock file as an unclean shutdown, and rebuild the
 //! index.
 
+pub(crate) mod registry;
+pub(crate) mod reservation;
+pub(crate) mod space;
+pub(crate) mod volume;
+
 use std::collections::HashSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
-use crate::book::MetadataDb;
 use crate::dir::LastRun;
-use crate::known::{open_other, token};
-use crate::space::Space;
-use crate::volume::{HOME, Volume};
+use crate::flush::{FLUSH_ALL_FROM, flush_folder, left_to_flush};
+use crate::metadata::MetadataDb;
+use crate::volumes::registry::{open_other, token};
+use crate::volumes::space::Space;
+use crate::volumes::volume::{HOME, Volume};
 use crate::{DiskUsage, Durability, StoreError, StoreOptions};
-
-/// The most directories for content.
-pub const MAX_DIRS: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Volumes {
@@ -32,6 +36,7 @@ pub(crate) struct Volumes {
     /// The volumes for new content, in the order of [`StoreOptions::content_dirs`].
     listed: Vec<Arc<Volume>>,
     pub capacity_bytes: Option<u64>,
+    pub durability: Durability,
     /// Number of operations that failed for lack of space.
     pub refused: AtomicU64,
 }
@@ -86,7 +91,8 @@ impl Volumes {
             index_is_valid: lasts.iter().all(is_sealed),
             suspect: lasts.iter().filter(|(_, last)| last.suspect).map(|(number, _)| *number).collect(),
         };
-        Ok((Self { all, listed, capacity_bytes: options.capacity_bytes, refused: AtomicU64::new(0) }, left))
+        let StoreOptions { capacity_bytes, durability, .. } = *options;
+        Ok((Self { all, listed, capacity_bytes, durability, refused: AtomicU64::new(0) }, left))
     }
 
     /// Records a clean shutdown on these volumes, the home volume last. The index must describe exactly these
@@ -186,7 +192,8 @@ impl Volumes {
         }
     }
 
-    /// An error of a write: with the sizes if the disk is full, and [`StoreError::DiskFailed`] if the volume has failed.
+    /// An error of a write: with the sizes if the disk is full, and [`StoreError::DiskFailed`] if the volume
+    /// has failed.
     pub fn io(
         &self,
         volume: Option<&Volume>,
@@ -203,5 +210,50 @@ impl Volumes {
         }
         let failed = volume.and_then(|volume| volume.check().err());
         failed.unwrap_or_else(|| StoreError::Io { path: path.to_owned(), error })
+    }
+
+    /// Runs a recovery step on each working volume. An error of the home volume or of a database is returned.
+    /// Any other error marks its volume as failed.
+    pub fn on_each_volume<T>(
+        &self,
+        mut step: impl FnMut(&Arc<Volume>) -> Result<T, StoreError>,
+    ) -> Result<Vec<T>, StoreError> {
+        let mut done = Vec::new();
+        for volume in self.working() {
+            match step(volume) {
+                Ok(result) => done.push(result),
+                Err(error) if volume.number == HOME || matches!(error, StoreError::Database { .. }) => {
+                    return Err(error);
+                }
+                Err(error) => volume.fail(error.to_string()),
+            }
+        }
+        Ok(done)
+    }
+
+    /// Flushes directories of one volume.
+    pub fn flush_folders(&self, volume: &Volume, mut folders: Vec<PathBuf>) -> Result<(), StoreError> {
+        if self.durability == Durability::Process {
+            return Ok(());
+        }
+        folders.sort();
+        folders.dedup();
+        let disk = &volume.opened()?.disk;
+        if folders.len() >= FLUSH_ALL_FROM && disk.flush().is_ok() {
+            folders.truncate(left_to_flush(folders.len(), disk.reports_errors()));
+        }
+        folders.iter().try_for_each(|folder| flush_folder(folder)).inspect_err(|error| volume.refused(error))
+    }
+
+    /// Commits the file system's transaction, because btrfs frees deleted space only then. This consumes any
+    /// pending write error, so the volume is marked as suspect if it has unflushed commits.
+    pub fn end_transaction(&self, volume: &Volume) {
+        if let Ok(opened) = volume.opened()
+            && opened.disk.flush().is_err()
+            && self.durability == Durability::Process
+            && let Err(error) = opened.lock.mark_suspect(self.durability)
+        {
+            tracing::warn!(%error, "a flush failed, and the failure cannot be recorded for the next start");
+        }
     }
 }

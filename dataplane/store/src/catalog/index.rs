@@ -11,6 +11,7 @@
 //! Releases up to 0.14.0 ignore `verified`. An entry that they leave behind matches no file.
 
 use std::collections::HashMap;
+use std::ops::Bound;
 use std::path::Path;
 
 use heed::types::Bytes;
@@ -24,7 +25,6 @@ use crate::lmdb::{Env, Environment, Flush};
 
 /// Maximum size of the index. This reserves address space, not memory.
 const MAP_BYTES: usize = 16 << 30;
-
 /// Number of changed entries from which LMDB's page copies are freed. It keeps up to one page per entry.
 const MANY_ENTRIES: usize = 1024;
 
@@ -265,7 +265,6 @@ impl Index {
         after: Option<&BlobId>,
         limit: usize,
     ) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
-        use std::ops::Bound;
         self.read(|tables, txn| {
             let lower: Bound<&[u8]> =
                 after.map_or(Bound::Unbounded, |id| Bound::Excluded(id.as_bytes().as_slice()));
@@ -297,7 +296,6 @@ impl Index {
         limit: usize,
         matches: impl Fn(&BlobId) -> bool,
     ) -> Result<Vec<BlobId>, StoreError> {
-        use std::ops::Bound;
         self.read(|tables, txn| {
             let range = (Bound::Included(first.as_bytes().as_slice()), Bound::<&[u8]>::Unbounded);
             let mut found = Vec::new();

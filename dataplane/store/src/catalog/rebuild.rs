@@ -1,10 +1,9 @@
-//! What happens at the start: leftovers go, transfers are found, the index is made anew from the files.
+//! Rebuilds the index from the files after an unclean shutdown.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fs::{self, File};
-use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -12,109 +11,36 @@ use rustix::fs::Advice;
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::dir::{Dir, FileKind, Part, remove_file};
-use crate::error::At;
-use crate::index::{FileRecord, Indexed};
-use crate::publish::pack_index;
-use crate::store::{Inner, Store};
-use crate::verify::{Watch, is_damage};
-use crate::volume::Volume;
+use crate::catalog::Catalog;
+use crate::catalog::index::{FileRecord, Indexed};
+use crate::dir::{Dir, FileKind, is_there, names, remove_file};
+use crate::error::At as _;
+use crate::hashing::{Watch, is_damage, pack_index};
+use crate::volumes::volume::Volume;
 
-/// Deletes the files of uncommitted puts, and of transfers without data or have-map. Returns the number of
-/// put files.
-pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
-    let mut removed = 0;
-    let staging = dir.folder("staging");
-    for name in names(&staging)? {
-        let useful = match name.split_once('.') {
-            Some((hex, "part" | "map" | "ob")) => match BlobId::from_hex(hex) {
-                Ok(id) => is_there(&dir.staged(&id, Part::Data))? && is_there(&dir.staged(&id, Part::Map))?,
-                Err(_) => false,
-            },
-            _ => false,
-        };
-        if !useful {
-            let path = staging.join(&name);
-            if path.is_file() {
-                remove_file(&path)?;
-                removed += u64::from(name.starts_with("put-"));
-            }
-        }
-    }
-    Ok(removed)
-}
-
-/// Ids with data and a have-map in `staging/`.
-pub(crate) fn staged_ids(dir: &Dir) -> Result<Vec<BlobId>, StoreError> {
-    let names = names(&dir.folder("staging"))?;
-    Ok(names.iter().filter_map(|name| BlobId::from_hex(name.strip_suffix(".map")?).ok()).collect())
-}
-
-/// Deletes an index that may be damaged, unopened.
-pub(crate) fn drop_index(dir: &Dir) -> Result<(), StoreError> {
-    let path = dir.folder("index");
-    match fs::remove_dir_all(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path),
-        _ => Ok(()),
-    }
-}
-
-/// Whether a file exists. Errors are not treated as absence, because callers delete related files then.
-fn is_there(path: &Path) -> Result<bool, StoreError> {
-    path.try_exists().at(path)
-}
-
-/// Whether an error means that the file is damaged, rather than inaccessible.
-fn is_of_content(error: &StoreError) -> bool {
-    match error {
-        StoreError::Damaged(_) | StoreError::Pack { .. } => true,
-        StoreError::Io { error, .. } => is_damage(error),
-        _ => false,
-    }
-}
-
-/// Lists a directory. Skips names that are not UTF-8, which the store never creates.
-pub(crate) fn names(folder: &Path) -> Result<Vec<String>, StoreError> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(folder).at(folder)? {
-        names.extend(entry.at(folder)?.file_name().into_string().ok());
-    }
-    Ok(names)
-}
-
-fn folders(dir: &Dir) -> Vec<(FileKind, std::path::PathBuf)> {
-    let blobs = dir.folder("blobs");
-    let mut folders: Vec<_> =
-        (0..=255u8).map(|first| (FileKind::Loose, blobs.join(format!("{first:02x}")))).collect();
-    folders.push((FileKind::Pack, dir.folder("packs")));
-    folders
-}
-
-impl Store {
-    /// Rebuilds the index from the files, and returns the malformed packs that it quarantined. The metadata
-    /// database is kept. Use [`Store::verify`] to check file contents.
-    ///
-    /// # Errors
-    /// [`StoreError::Io`], [`StoreError::Database`].
-    pub fn rebuild(&self) -> Result<Vec<BlobId>, StoreError> {
-        let _changing = self.0.change()?;
-        let damaged = self.0.rebuild_index(&[]).inspect_err(|_| self.0.differs())?;
-        self.0.load_figures()?;
-        self.0.load_pins()?;
-        Ok(damaged)
-    }
-}
-
-impl Inner {
+impl Catalog {
     /// Rebuilds the index, and hashes the files of the volumes in `hashed`. Returns the quarantined ids.
     pub fn rebuild_index(&self, hashed: &[u8]) -> Result<Vec<BlobId>, StoreError> {
         let mut damaged = Vec::new();
-        let found =
-            self.on_each_volume(|volume| self.scan(volume, hashed.contains(&volume.number), &mut damaged))?;
+        let found = self
+            .shared
+            .volumes
+            .on_each_volume(|volume| self.scan(volume, hashed.contains(&volume.number), &mut damaged))?;
         let found = self.without_doubles(found, hashed);
         self.index.replace(&found)?;
         self.index.flush()?;
         Ok(damaged)
+    }
+
+    /// Initialises the space accounting and the LRU clock from the index. Returns the number of files.
+    pub fn load_figures(&self) -> Result<u64, StoreError> {
+        let files = self.index.files(None, usize::MAX)?;
+        for volume in self.shared.volumes.all() {
+            let here = files.iter().filter(|(_, record)| record.volume == volume.number);
+            volume.space.used_bytes.store(here.map(|(_, record)| record.stored_bytes).sum(), Relaxed);
+        }
+        self.files.wind(files.iter().map(|(_, record)| record.used).max().unwrap_or(0));
+        Ok(files.len() as u64)
     }
 
     /// Keeps one intact file per id and deletes the others. Duplicates occur if a disk returns after its
@@ -216,7 +142,12 @@ impl Inner {
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
         }
         let outboard = || self.outboard_beside(id, record);
-        if hash && !self.damaged_pieces(id, &file, record, outboard(), &Watch::default())?.is_empty() {
+        if hash
+            && !self
+                .hasher
+                .damaged_pieces(id, &file, record.size_bytes, outboard(), &Watch::default())?
+                .is_empty()
+        {
             return Err(StoreError::Damaged(*id));
         }
         match record.kind {
@@ -224,19 +155,21 @@ impl Inner {
             FileKind::Loose => Ok(Vec::new()),
         }
     }
+}
 
-    /// Moves a damaged file to `quarantine/` if it exists. Does not update the index.
-    pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<(), StoreError> {
-        let path = self.path(id, record);
-        match fs::rename(&path, self.volume(record).dir.quarantined(id)) {
-            Ok(()) => _ = self.shared.counts.quarantined.fetch_add(1, Relaxed),
-            Err(error) if error.kind() == ErrorKind::NotFound && !is_there(&path)? => {}
-            Err(error) => return Err(error).at(&path),
-        }
-        // Close after the rename, or a reader could put the file back into the cache.
-        self.files.close(id);
-        // A leftover outboard is harmless, because outboards are validated on each read.
-        let _ = remove_file(&self.outboard_path(id, record));
-        Ok(())
+fn folders(dir: &Dir) -> Vec<(FileKind, std::path::PathBuf)> {
+    let blobs = dir.folder("blobs");
+    let mut folders: Vec<_> =
+        (0..=255u8).map(|first| (FileKind::Loose, blobs.join(format!("{first:02x}")))).collect();
+    folders.push((FileKind::Pack, dir.folder("packs")));
+    folders
+}
+
+/// Whether an error means that the file is damaged, rather than inaccessible.
+fn is_of_content(error: &StoreError) -> bool {
+    match error {
+        StoreError::Damaged(_) | StoreError::Pack { .. } => true,
+        StoreError::Io { error, .. } => is_damage(error),
+        _ => false,
     }
 }

@@ -7,33 +7,21 @@ use std::time::Duration;
 use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
 use velo_object::{BlobId, Pieces};
 
-use crate::error::At;
-use crate::refer::New;
-use crate::reference::{Reference, State};
-use crate::store::{Inner, Store, lock};
-use crate::{Location, StoreError};
+use crate::error::At as _;
+use crate::hashing::Watch;
+use crate::in_place::{InPlace, New};
+use crate::references::reference::{Reference, State};
+use crate::{Damage, StoreError};
 
 /// The pause before the next background check of a file that is open for writing.
 const RETRY_BUSY: Duration = Duration::from_secs(2);
 /// The pause after an error, which may have come at the end of a long read.
 const RETRY_FAILED: Duration = Duration::from_secs(300);
 
-impl Store {
-    /// The files outside the store that hold a blob, or held it when they were last available.
-    pub fn locations(&self, id: &BlobId) -> Vec<Location> {
-        let references = &self.0.references;
-        let describe = |reference: Arc<Reference>| match references.probe(&reference) {
-            State::Changed => None,
-            state => Some(Location { path: reference.path().to_owned(), available: state.is_usable() }),
-        };
-        references.locations(id).into_iter().filter_map(describe).collect()
-    }
-}
-
-impl Inner {
+impl InPlace {
     /// Hashes a file whose stamp has changed. It gets a new stamp if it still holds the blob.
     pub fn recheck(&self, reference: &Arc<Reference>) {
-        let _checking = lock(&reference.checking);
+        let _checking = reference.checking.lock();
         let is_current =
             self.references.locations(&reference.id).iter().any(|one| Arc::ptr_eq(one, reference));
         if !is_current || !matches!(self.references.probe(reference), State::Touched | State::Suspect) {
@@ -73,9 +61,10 @@ impl Inner {
     }
 
     fn holds_blob(&self, reference: &Reference, file: &File) -> Result<bool, StoreError> {
-        let (pieces, outboard) = (Pieces::new(reference.size_bytes()), self.referred_outboard(reference)?);
+        let (pieces, outboard) =
+            (Pieces::new(reference.size_bytes()), self.references.referred_outboard(reference)?);
         let all: Vec<u64> = (0..pieces.count()).collect();
-        self.pieces_match(&reference.id, file, pieces, outboard.as_ref(), &all)
+        self.hasher.pieces_match(&reference.id, file, pieces, outboard.as_ref(), &all)
     }
 
     /// Whether this very file is a location of the blob and still holds it. The file is hashed if its stamp
@@ -95,5 +84,33 @@ impl Inner {
             self.references.remove(&reference);
         }
         holds.unwrap_or(false)
+    }
+
+    /// Hashes a file outside the store again. A damaged one is no longer used, and stays where it is.
+    pub fn scrub_reference(
+        &self,
+        reference: &Arc<Reference>,
+        watch: &Watch,
+    ) -> Result<Option<Damage>, StoreError> {
+        if self.references.probe(reference) != State::Same {
+            self.recheck(reference);
+            return Ok(None);
+        }
+        let file = match reference.open() {
+            Err(StoreError::NotFound(_)) => return Ok(None),
+            opened => opened?,
+        };
+        let (id, size_bytes) = (reference.id, reference.size_bytes());
+
+        let pieces =
+            self.hasher.damaged_pieces(&id, &file, size_bytes, self.references.outboard(reference), watch)?;
+        // A file that its owner changed meanwhile does not count as damaged.
+        if pieces.is_empty() || reference.state() != State::Same {
+            return Ok(None);
+        }
+        tracing::error!(blob = %id, path = %reference.path().display(), "a file outside the store is damaged");
+        self.references.remove(reference);
+        let pinned = self.pins.protects(&id);
+        Ok(Some(Damage { blob: id, pieces: pieces.into_iter().flatten().collect(), contents: 0, pinned }))
     }
 }

@@ -1,19 +1,19 @@
-//! Reading one file of this host into the store: small ones into memory, others into a file of the put.
+//! Reads and hashes local source files: small ones into memory, others into a temporary file.
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use velo_object::{BlobId, PACKED_FILE_BYTES, PIECE_BYTES};
 
-use crate::copy::{CopyError, Hashed, copy_and_hash, hash};
-use crate::error::At;
-use crate::space::Reservation;
-use crate::spool::{Scratch, Spooled};
-use crate::store::Inner;
+use crate::error::At as _;
+use crate::hashing::pass::{CopyError, Hashed, copy_and_hash, hash};
+use crate::ingest::spool::{Scratch, Spooled, Spooler};
+use crate::volumes::reservation::Reservation;
 use crate::{Durability, StoreError};
 
 /// Maximum size of files that are read concurrently, one per core.
@@ -39,7 +39,7 @@ pub(crate) fn size_of(file: &File) -> Result<u64, StoreError> {
 
 /// Reads a file of `size_bytes` and hashes it, on up to `threads` threads.
 pub(crate) fn read_in(
-    inner: &Inner,
+    spooler: &Spooler,
     file: &File,
     size_bytes: u64,
     threads: usize,
@@ -47,7 +47,7 @@ pub(crate) fn read_in(
     let read = if size_bytes <= PACKED_FILE_BYTES {
         read_small(file, size_bytes).map(|content| ReadIn::Small(BlobId::of(&content), content))
     } else {
-        read_large(inner, file, size_bytes, threads).map(ReadIn::Large)
+        read_large(spooler, file, size_bytes, threads).map(ReadIn::Large)
     };
     unchanged(file, size_bytes, read)
 }
@@ -63,25 +63,29 @@ pub(crate) fn source_error(error: CopyError) -> Option<StoreError> {
 }
 
 /// Hard-links an immutable file and hashes it. Copies it if it cannot be linked.
-pub(crate) fn adopt(inner: &Inner, file: &File, size_bytes: u64) -> Result<Spooled, StoreError> {
-    let linked = Scratch::link(inner, file).map(|scratch| {
-        let hashed = hash(file, size_bytes, inner.pass(inner.threads));
+pub(crate) fn adopt(spooler: &Spooler, file: &File, size_bytes: u64) -> Result<Spooled, StoreError> {
+    let linked = Scratch::link(spooler, file).map(|scratch| {
+        let hashed = hash(file, size_bytes, spooler.hasher.pass(spooler.hasher.threads));
         let hashed = hashed.map_err(source_error)?;
-        let reservation = inner.reserve(scratch.volume(), 0).map_err(Some)?;
+        let reservation = spooler.allocator.reserve(scratch.volume(), 0).map_err(Some)?;
         Ok(Spooled { scratch, file: None, hashed, size_bytes, reservation })
     });
-    let read = linked.unwrap_or_else(|| read_large(inner, file, size_bytes, inner.threads));
+    let read = linked.unwrap_or_else(|| read_large(spooler, file, size_bytes, spooler.hasher.threads));
     unchanged(file, size_bytes, read)
 }
 
 /// Copies a file and hashes it, whatever its size.
-pub(crate) fn read_whole_file(inner: &Inner, file: &File) -> Result<Spooled, StoreError> {
+pub(crate) fn read_whole_file(spooler: &Spooler, file: &File) -> Result<Spooled, StoreError> {
     let size_bytes = size_of(file)?;
-    unchanged(file, size_bytes, read_large(inner, file, size_bytes, inner.threads))
+    unchanged(file, size_bytes, read_large(spooler, file, size_bytes, spooler.hasher.threads))
 }
 
 /// Calls [`read_source`] for each file on this thread, but hashes the small files as a batch.
-pub(crate) fn read_all_in(inner: &Inner, files: &[File], sizes: &[u64]) -> Result<Vec<ReadIn>, StoreError> {
+pub(crate) fn read_all_in(
+    spooler: &Spooler,
+    files: &[File],
+    sizes: &[u64],
+) -> Result<Vec<ReadIn>, StoreError> {
     let mut smalls = Vec::new();
     let mut read = Vec::with_capacity(files.len());
     for (file, &size_bytes) in files.iter().zip(sizes) {
@@ -89,7 +93,7 @@ pub(crate) fn read_all_in(inner: &Inner, files: &[File], sizes: &[u64]) -> Resul
             smalls.push(unchanged(file, size_bytes, read_small(file, size_bytes))?);
             read.push(None);
         } else {
-            read.push(Some(read_in(inner, file, size_bytes, 1)?));
+            read.push(Some(read_in(spooler, file, size_bytes, 1)?));
         }
     }
     let ids = BlobId::of_many(&smalls.iter().map(Vec::as_slice).collect::<Vec<_>>());
@@ -121,7 +125,7 @@ fn read_small(file: &File, size_bytes: u64) -> Result<Vec<u8>, Option<StoreError
 }
 
 fn read_large(
-    inner: &Inner,
+    spooler: &Spooler,
     file: &File,
     size_bytes: u64,
     threads: usize,
@@ -130,23 +134,23 @@ fn read_large(
     // Zeros between the blocks of a sparse file may cost a piece more.
     let needed_bytes = size_bytes.min(allocated + PIECE_BYTES);
     let copy = |reservation: Reservation| {
-        let (scratch, target) = Scratch::create(inner, &reservation.volume)?;
-        match copy_flushing(inner, file, &target, size_bytes, threads, &reservation) {
+        let (scratch, target) = Scratch::create(spooler, &reservation.volume)?;
+        match copy_flushing(spooler, file, &target, size_bytes, threads, &reservation) {
             Ok(hashed) => {
                 Ok(Some(Spooled { scratch, file: Some(Arc::new(target)), hashed, size_bytes, reservation }))
             }
             Err(CopyError::Short) => Ok(None),
             Err(CopyError::Read(error)) => Err(error).at("the source"),
-            Err(CopyError::Write(error)) => Err(scratch.failed(inner, error, needed_bytes)),
+            Err(CopyError::Write(error)) => Err(scratch.failed(spooler, error, needed_bytes)),
         }
     };
-    inner.place(needed_bytes, needed_bytes, copy)?.ok_or(None)
+    spooler.allocator.place(needed_bytes, needed_bytes, copy)?.ok_or(None)
 }
 
-/// Copies and hashes; a large file is flushed while the rest of it is still being copied, so that the disk is busy
-/// from the beginning.
+/// Copies and hashes; a large file is flushed while the rest of it is still being copied, so that the disk is
+/// busy from the beginning.
 fn copy_flushing(
-    inner: &Inner,
+    spooler: &Spooler,
     source: &File,
     target: &File,
     size_bytes: u64,
@@ -158,8 +162,8 @@ fn copy_flushing(
         copied.fetch_add(bytes, Relaxed);
         reservation.written(bytes);
     };
-    let copy = || copy_and_hash(source, target, size_bytes, inner.pass(threads), &written);
-    if inner.durability == Durability::Process || size_bytes < 2 * FLUSH_BYTES {
+    let copy = || copy_and_hash(source, target, size_bytes, spooler.hasher.pass(threads), &written);
+    if spooler.shared.volumes.durability == Durability::Process || size_bytes < 2 * FLUSH_BYTES {
         return copy();
     }
     flushing_meanwhile(&copied, &|| target.sync_data(), copy)

@@ -1,20 +1,47 @@
-//! Files that a put writes: removed unless they are kept. One kind grows by appending and knows its id at the end:
-//! packs, and streams of unknown length.
+//! The temporary files of puts.
 
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::fs::CWD;
 use velo_files::link_open_file;
 use velo_object::{BlobId, OutboardBuilder, PIECE_BYTES, PageBuffer, chaining_value};
 
 use crate::StoreError;
-use crate::copy::Hashed;
-use crate::space::Reservation;
-use crate::store::Inner;
-use crate::volume::Volume;
+use crate::allocator::Allocator;
+use crate::hashing::Hasher;
+use crate::hashing::pass::Hashed;
+use crate::shared::Shared;
+use crate::volumes::reservation::Reservation;
+use crate::volumes::volume::Volume;
+
+/// Provides names, space and buffers for temporary files.
+#[derive(Debug)]
+pub(crate) struct Spooler {
+    next_put: AtomicU64,
+    pub(super) shared: Arc<Shared>,
+    pub(super) hasher: Arc<Hasher>,
+    pub(super) allocator: Arc<Allocator>,
+}
+
+impl Spooler {
+    pub fn new(shared: &Arc<Shared>, hasher: &Arc<Hasher>, allocator: &Arc<Allocator>) -> Arc<Self> {
+        Arc::new(Self {
+            next_put: AtomicU64::new(0),
+            shared: shared.clone(),
+            hasher: hasher.clone(),
+            allocator: allocator.clone(),
+        })
+    }
+
+    fn next_put(&self) -> u64 {
+        self.next_put.fetch_add(1, Relaxed)
+    }
+}
 
 /// A temporary file in `staging/`. Dropping it deletes the file.
 #[derive(Debug)]
@@ -22,29 +49,29 @@ pub(crate) struct Scratch(Option<PathBuf>, Arc<Volume>);
 
 impl Scratch {
     /// Creates an empty file.
-    pub fn create(inner: &Inner, volume: &Arc<Volume>) -> Result<(Self, File), StoreError> {
-        let path = volume.dir.put(inner.next_put());
+    pub fn create(spooler: &Spooler, volume: &Arc<Volume>) -> Result<(Self, File), StoreError> {
+        let path = volume.dir.put(spooler.next_put());
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(&path)
-            .map_err(|error| inner.shared.volumes.io(Some(volume), error, &path, 0))?;
+            .map_err(|error| spooler.shared.volumes.io(Some(volume), error, &path, 0))?;
         Ok((Self(Some(path), volume.clone()), file))
     }
 
     /// Hard-links a read-only file. The file must belong to this user, be on the file system of a volume that
     /// accepts content, and have had no failed flush.
-    pub fn link(inner: &Inner, file: &File) -> Option<Self> {
+    pub fn link(spooler: &Spooler, file: &File) -> Option<Self> {
         let found = file.metadata().ok()?;
         let ours = found.uid() == rustix::process::geteuid().as_raw();
         let fixed = found.is_file() && found.mode() & 0o7777 == 0o444;
         if !fixed || !ours {
             return None;
         }
-        inner.shared.volumes.taking().find_map(|volume| {
-            let path = volume.dir.put(inner.next_put());
+        spooler.shared.volumes.taking().find_map(|volume| {
+            let path = volume.dir.put(spooler.next_put());
             let linked =
                 !volume.opened().ok()?.disk.has_lost_link(&found) && link_open_file(file, CWD, &path).is_ok();
             linked.then(|| Self(Some(path), volume.clone()))
@@ -56,8 +83,8 @@ impl Scratch {
     }
 
     /// Converts an error of a write to this file.
-    pub fn failed(&self, inner: &Inner, error: std::io::Error, needed_bytes: u64) -> StoreError {
-        inner.shared.volumes.io(Some(&self.1), error, self.path(), needed_bytes)
+    pub fn failed(&self, spooler: &Spooler, error: std::io::Error, needed_bytes: u64) -> StoreError {
+        spooler.shared.volumes.io(Some(&self.1), error, self.path(), needed_bytes)
     }
 
     pub fn path(&self) -> &Path {
@@ -104,25 +131,25 @@ pub(crate) struct Spooled {
 
 impl Spool {
     /// `expected_bytes` only affects the choice of the volume.
-    pub fn new(inner: &Inner, expected_bytes: u64) -> Result<Self, StoreError> {
+    pub fn new(spooler: &Spooler, expected_bytes: u64) -> Result<Self, StoreError> {
         let create =
-            |reservation: Reservation| Ok((Scratch::create(inner, &reservation.volume)?, reservation));
-        let ((scratch, file), reservation) = inner.place(expected_bytes, 0, create)?;
+            |reservation: Reservation| Ok((Scratch::create(spooler, &reservation.volume)?, reservation));
+        let ((scratch, file), reservation) = spooler.allocator.place(expected_bytes, 0, create)?;
         Ok(Self {
             scratch,
             file,
             reservation,
-            buffer: inner.buffers.take(),
+            buffer: spooler.hasher.buffers.take(),
             filled: 0,
             values: Vec::new(),
             ends_in_hole: false,
         })
     }
 
-    pub fn append(&mut self, inner: &Inner, mut bytes: &[u8]) -> Result<(), StoreError> {
+    pub fn append(&mut self, spooler: &Spooler, mut bytes: &[u8]) -> Result<(), StoreError> {
         while !bytes.is_empty() {
             if self.filled == self.buffer.len() {
-                self.write_piece(inner)?;
+                self.write_piece(spooler)?;
             }
             let taken = bytes.len().min(self.buffer.len() - self.filled);
             self.buffer[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
@@ -132,28 +159,28 @@ impl Spool {
         Ok(())
     }
 
-    pub fn finish(mut self, inner: &Inner) -> Result<Spooled, StoreError> {
+    pub fn finish(mut self, spooler: &Spooler) -> Result<Spooled, StoreError> {
         let size_bytes = self.values.len() as u64 * PIECE_BYTES + self.filled as u64;
         let hashed = if size_bytes <= PIECE_BYTES {
             let id = BlobId::of(&self.buffer[..self.filled]);
-            self.write_piece(inner)?;
+            self.write_piece(spooler)?;
             Hashed { id, outboard: None }
         } else {
-            self.write_piece(inner)?;
+            self.write_piece(spooler)?;
             let mut builder = OutboardBuilder::new(size_bytes);
             self.values.iter().enumerate().for_each(|(index, value)| builder.set(index as u64, *value));
             let outboard = builder.finish();
             Hashed { id: outboard.id(), outboard: Some(outboard) }
         };
         if self.ends_in_hole {
-            self.file.set_len(size_bytes).map_err(|error| self.scratch.failed(inner, error, 0))?;
+            self.file.set_len(size_bytes).map_err(|error| self.scratch.failed(spooler, error, 0))?;
         }
-        inner.buffers.put(self.buffer);
+        spooler.hasher.buffers.put(self.buffer);
         let file = Some(Arc::new(self.file));
         Ok(Spooled { scratch: self.scratch, file, hashed, size_bytes, reservation: self.reservation })
     }
 
-    fn write_piece(&mut self, inner: &Inner) -> Result<(), StoreError> {
+    fn write_piece(&mut self, spooler: &Spooler) -> Result<(), StoreError> {
         let bytes = &self.buffer[..self.filled];
         let index = self.values.len() as u64;
         if bytes.is_empty() {
@@ -161,10 +188,10 @@ impl Spool {
         }
         self.ends_in_hole = velo_simd::is_zero(bytes);
         if !self.ends_in_hole {
-            self.reservation.join(inner.reserve(self.scratch.volume(), bytes.len() as u64)?);
+            self.reservation.join(spooler.allocator.reserve(self.scratch.volume(), bytes.len() as u64)?);
             self.file
                 .write_all_at(bytes, index * PIECE_BYTES)
-                .map_err(|error| self.scratch.failed(inner, error, bytes.len() as u64))?;
+                .map_err(|error| self.scratch.failed(spooler, error, bytes.len() as u64))?;
             self.reservation.written(bytes.len() as u64);
         }
         // Advance only after success, so that a retry writes the same piece.

@@ -1,21 +1,22 @@
 //! Notices changes of files outside the store before a reader does.
 //!
 //! inotify reports most of them. A slow sweep over all files finds the rest: directories beyond the limit,
-//! renamed ancestors, and disks that return. Each use of a file probes it anyway, so a missed event is harmless.
+//! renamed ancestors, and disks that return. Each use of a file probes it anyway, so a missed event is
+//! harmless.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::{OsStr, OsString};
-use std::mem::MaybeUninit;
+use std::ffi::OsString;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::fs::inotify::{self, WatchFlags};
 use velo_object::BlobId;
 
+use crate::check_queue::CheckQueue;
+use crate::inotify::{OVERFLOW, drain_events, open_inotify};
+use crate::pins::Pins;
 use crate::references::References;
-use crate::store::{Inner, lock};
 
 /// The user's other programs share the kernel's limit, which is at least 8192.
 const MAX_WATCHES: usize = 2048;
@@ -26,26 +27,6 @@ const SWEPT: usize = 64;
 const UPDATE_SHARE: u32 = 50;
 /// An unavailable location of an unpinned blob is removed after this time.
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// The watch descriptor of the event that reports lost events.
-pub(crate) const OVERFLOW: i32 = -1;
-
-pub(crate) fn open_inotify() -> rustix::io::Result<OwnedFd> {
-    inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)
-}
-
-/// Passes the watch descriptor and the file name of each queued event to `handle`.
-pub(crate) fn drain_events(fd: &OwnedFd, mut handle: impl FnMut(i32, Option<&OsStr>)) {
-    let mut buffer = [MaybeUninit::uninit(); 4096];
-    let mut reader = inotify::Reader::new(fd, &mut buffer);
-    loop {
-        match reader.next() {
-            Ok(event) => handle(event.wd(), event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()))),
-            Err(rustix::io::Errno::AGAIN) => return,
-            Err(_) => return handle(OVERFLOW, None),
-        }
-    }
-}
 
 /// The blobs of one directory by file name.
 type Directory = HashMap<OsString, Vec<BlobId>>;
@@ -110,10 +91,10 @@ impl Watches {
 }
 
 /// Runs until the maintenance ends.
-pub(crate) fn run(inner: &Inner) {
-    let (references, mut watches) = (&inner.references, Watches::default());
+pub(crate) fn run(references: &References, pins: &Pins, checks: &CheckQueue) {
+    let mut watches = Watches::default();
     let (mut generation, mut next_update, mut cursor) = (None, Instant::now(), None);
-    while inner.checks.sleep(TICK) {
+    while checks.sleep(TICK) {
         let (mut changed, now) = (watches.changed(), Instant::now());
         if generation != Some(references.generation()) && now >= next_update {
             generation = Some(references.generation());
@@ -125,7 +106,7 @@ pub(crate) fn run(inner: &Inner) {
         changed.extend(swept);
         for reference in changed.iter().flat_map(|id| references.locations(id)) {
             references.probe(&reference);
-            if reference.unavailable_for() > EXPIRY && !lock(&inner.pins).protects(&reference.id) {
+            if reference.unavailable_for() > EXPIRY && !pins.protects(&reference.id) {
                 references.remove(&reference);
             }
         }

@@ -1,14 +1,16 @@
 //! Dependencies of pinned versions that are stored as deltas.
 //!
 //! The pin of such a version protects its whole chain. The table `store.chains` maps the version's 32-byte id
-//! to the ids of its chain: the complete base image, then each delta followed by the version that it produces.
-//! A record is self-contained and lives as long as the pin, so releasing one version never affects another.
+//! to the ids of its chain: the complete base image, then each delta followed by the version that it
+//! produces. A record is self-contained and lives as long as the pin, so releasing one version never affects
+//! another.
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
-use super::{BY_CALLER, BY_WATCH, LISTS, Named, key};
+use super::{LISTS, key};
 use crate::StoreError;
-use crate::store::{Inner, Store, lock};
+use crate::pins::set::Named;
+use crate::pins::{BY_CALLER, BY_WATCH, Pins};
 
 /// Clients read this table, too.
 const CHAINS: &str = "store.chains";
@@ -16,69 +18,48 @@ const CHAINS: &str = "store.chains";
 /// The pin that is set together with a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainPin {
-    /// The same pin as [`Store::pin`].
+    /// The same pin as [`crate::Store::pin`].
     Caller,
-    /// A pin that [`Store::unpin_watched`] releases without affecting the others.
+    /// A pin that [`crate::Store::unpin_watched`] releases without affecting the others.
     Watch,
     /// No new pin. The chain is recorded only if the version is pinned already.
     Existing,
 }
 
-fn root(blob: BlobId) -> ObjectId {
+pub(crate) fn blob_root(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
 }
 
-impl Store {
-    /// Pins the version that `steps` (each a delta and its result) produce from `base`, and replaces its
-    /// chain. Without steps the version is `base` itself, and has no dependencies.
-    ///
-    /// # Errors
-    /// [`StoreError::NotFound`] if the base or a delta is neither here nor pinned; nothing changes then.
-    /// Otherwise as for [`Store::pin`].
+impl Pins {
+    /// Implements [`crate::Store::pin_chain`].
     pub fn pin_chain(
         &self,
         base: BlobId,
         steps: &[(BlobId, BlobId)],
         pin: ChainPin,
     ) -> Result<(), StoreError> {
-        let inner = &self.0;
-        let version = root(steps.last().map_or(base, |(_, target)| *target));
-        let needed = || steps.iter().map(|(delta, _)| *delta).chain([base]);
-        let mut hold = self.hold();
-        needed().try_for_each(|id| inner.bring_in_all(root(id), &mut hold))?;
-        let _changing = inner.change()?;
-        for id in needed() {
-            if inner.locate(&id)?.is_none() && !lock(&inner.pins).protects(&id) {
+        let version = blob_root(steps.last().map_or(base, |(_, target)| *target));
+        for id in steps.iter().map(|(delta, _)| *delta).chain([base]) {
+            if self.catalog.locate(&id)?.is_none() && !self.protects(&id) {
                 return Err(StoreError::NotFound(id));
             }
         }
         let by = match pin {
             ChainPin::Caller => BY_CALLER,
             ChainPin::Watch => BY_WATCH,
-            ChainPin::Existing if lock(&inner.pins).by.contains_key(&version) => 0,
+            ChainPin::Existing if self.set.lock().by.contains_key(&version) => 0,
             ChainPin::Existing => return Ok(()),
         };
         if steps.is_empty() {
-            inner.drop_dependencies(version)?;
+            self.drop_dependencies(version)?;
         } else {
             let ids = std::iter::once(base).chain(steps.iter().flat_map(|(delta, target)| [*delta, *target]));
             let record: Vec<u8> = ids.flat_map(|id| *id.as_bytes()).collect();
-            inner.book.put_if(CHAINS, version.blob.as_bytes(), Some(&record), None)?;
+            self.book.put_if(CHAINS, version.blob.as_bytes(), Some(&record), None)?;
         }
-        inner.pin(version, by)
+        self.pin(version, by)
     }
 
-    /// Releases a [`ChainPin::Watch`], if the version has one.
-    ///
-    /// # Errors
-    /// [`StoreError::Closed`], [`StoreError::Database`].
-    pub fn unpin_watched(&self, version: BlobId) -> Result<(), StoreError> {
-        let _changing = self.0.change()?;
-        self.0.unpin(root(version), BY_WATCH).map(drop)
-    }
-}
-
-impl Inner {
     /// The files of a version with a recorded chain: its complete image if that is here, its deltas from the
     /// last to the first, and its base.
     pub(super) fn chain_files(&self, root: ObjectId) -> Result<Option<Named>, StoreError> {
@@ -88,10 +69,10 @@ impl Inner {
         let record = self.book.get(CHAINS, root.blob.as_bytes())?.unwrap_or_default();
         let Some((base, steps)) = record.as_chunks::<32>().0.split_first() else { return Ok(None) };
         let mut files: Vec<BlobId> =
-            self.locate(&root.blob)?.map(|located| located.file).into_iter().collect();
+            self.catalog.locate(&root.blob)?.map(|located| located.file).into_iter().collect();
         let (own, mut known) = (files.len() + 1, true);
         for id in steps.iter().step_by(2).rev().chain([base]).map(|id| BlobId::from_bytes(*id)) {
-            let located = self.locate(&id)?;
+            let located = self.catalog.locate(&id)?;
             known &= located.is_some();
             files.push(located.map_or(id, |located| located.file));
         }
@@ -113,8 +94,8 @@ impl Inner {
     /// Deletes chains without a pin, which a crash or an earlier release can leave.
     pub(super) fn drop_unpinned_chains(&self) -> Result<(), StoreError> {
         for (key, _) in self.book.scan(CHAINS, None, usize::MAX)? {
-            let Ok(version) = key.try_into().map(BlobId::from_bytes).map(root) else { continue };
-            if !lock(&self.pins).by.contains_key(&version) {
+            let Ok(version) = key.try_into().map(BlobId::from_bytes).map(blob_root) else { continue };
+            if !self.set.lock().by.contains_key(&version) {
                 self.drop_dependencies(version)?;
             }
         }

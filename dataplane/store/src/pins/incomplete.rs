@@ -1,57 +1,85 @@
-//! Pinned roots that have lost content. The book lists them until they are complete again or unpinned.
+//! Pinned roots that have lost content. The metadata database lists them until they are complete again or
+//! unpinned.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use velo_object::{BlobId, ObjectId};
 
 use crate::StoreError;
-use crate::store::{Inner, Store, lock};
+use crate::catalog::Catalog;
+use crate::metadata::MetadataDb;
+use crate::pins::Pins;
+use crate::references::References;
 
 const TABLE: &str = "store.incomplete";
 
-impl Store {
-    /// The pinned roots that have lost content: by damage, with a disk, or with a file outside the store.
-    pub fn incomplete_pins(&self) -> Vec<ObjectId> {
-        let inner = &self.0;
-        inner.note_lost(inner.references.take_lost());
-        let mut roots = lock(&inner.incomplete);
+/// The pinned roots that may have lost content.
+#[derive(Debug)]
+pub(crate) struct IncompletePins {
+    roots: Mutex<BTreeSet<ObjectId>>,
+    references: Arc<References>,
+    book: Arc<MetadataDb>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+}
+
+impl IncompletePins {
+    pub fn new(
+        references: &Arc<References>,
+        book: &Arc<MetadataDb>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            roots: Mutex::default(),
+            references: references.clone(),
+            book: book.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::incomplete_pins`].
+    pub fn list(&self) -> Vec<ObjectId> {
+        self.note_lost(self.references.take_lost());
+        let mut roots = self.roots.lock();
         roots.retain(|root| {
-            let is_incomplete = inner.lacks_something(root);
+            let is_incomplete = self.lacks_something(root);
             if !is_incomplete {
-                inner.record_incomplete(root, false);
+                self.record_incomplete(root, false);
             }
             is_incomplete
         });
         roots.iter().copied().collect()
     }
-}
 
-impl Inner {
     pub fn load_incomplete_pins(&self) -> Result<(), StoreError> {
         let keys = self.book.scan(TABLE, None, usize::MAX)?.into_iter();
         let roots = keys.filter_map(|(key, _)| String::from_utf8(key).ok()?.parse::<ObjectId>().ok());
-        lock(&self.incomplete).extend(roots);
+        self.roots.lock().extend(roots);
         Ok(())
     }
 
     /// Marks all pinned roots as possibly incomplete. [`Self::list`] drops those that are complete.
     pub fn note_incomplete_pins(&self) {
-        let roots = lock(&self.pins).roots();
-        lock(&self.incomplete).extend(roots);
+        let roots = self.pins.set.lock().roots();
+        self.roots.lock().extend(roots);
     }
 
     /// Records the pinned roots that need one of these blobs, unless the node has another copy.
     pub fn note_lost(&self, mut blobs: HashSet<BlobId>) {
-        blobs.retain(|id| lock(&self.pins).protects(id));
+        blobs.retain(|id| self.pins.protects(id));
         blobs.retain(|id| self.lacks(id));
         if blobs.is_empty() {
             return;
         }
-        let roots = lock(&self.pins).roots();
+        let roots = self.pins.set.lock().roots();
         for root in roots {
-            let (files, _) = lock(&self.pins).files(&root);
+            let (files, _) = self.pins.set.lock().files(&root);
             if files.iter().any(|id| blobs.contains(id)) {
-                let mut incomplete = lock(&self.incomplete);
+                let mut incomplete = self.roots.lock();
                 incomplete.insert(root);
                 self.record_incomplete(&root, true);
             }
@@ -68,15 +96,17 @@ impl Inner {
     }
 
     fn lacks(&self, id: &BlobId) -> bool {
-        !matches!(self.locate(id), Ok(Some(_))) && !self.references.is_available(id)
+        !matches!(self.catalog.locate(id), Ok(Some(_))) && !self.references.is_available(id)
     }
 
     fn lacks_something(&self, root: &ObjectId) -> bool {
         // A stored image does not depend on its chain of deltas.
-        if root.kind == velo_object::ObjectKind::Blob && matches!(self.locate(&root.blob), Ok(Some(_))) {
+        if root.kind == velo_object::ObjectKind::Blob
+            && matches!(self.catalog.locate(&root.blob), Ok(Some(_)))
+        {
             return false;
         }
-        let (files, is_unread) = lock(&self.pins).files(root);
+        let (files, is_unread) = self.pins.set.lock().files(root);
         is_unread || files.iter().any(|id| self.lacks(id))
     }
 }

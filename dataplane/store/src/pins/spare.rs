@@ -1,23 +1,55 @@
-//! Spare copies: the store's copies of pinned files outside it, made only for a reader.
+//! Spare copies: stored copies of pinned files outside the store, made only for a reader.
 //!
-//! A spare copy is cache while the file outside is unchanged. Otherwise it is the only copy, and the pin keeps
-//! it. The book lists these blobs. A pin or a put asks for a lasting copy and removes the entry.
+//! A spare copy is evictable while the file outside is unchanged. Otherwise it is the only copy, and the pin
+//! protects it. A pin or a put requests a permanent copy and clears the mark.
 
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::index::FileRecord;
-use crate::reference::State;
-use crate::store::{Inner, lock};
+use crate::catalog::Catalog;
+use crate::catalog::index::FileRecord;
+use crate::metadata::MetadataDb;
+use crate::pins::Pins;
+use crate::references::References;
+use crate::references::reference::State;
 
 const TABLE: &str = "store.spare";
 
-impl Inner {
+/// The blobs that are marked as spare, mirrored in the metadata database.
+#[derive(Debug)]
+pub(crate) struct Spares {
+    ids: Mutex<HashSet<BlobId>>,
+    references: Arc<References>,
+    book: Arc<MetadataDb>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+}
+
+impl Spares {
+    pub fn new(
+        references: &Arc<References>,
+        book: &Arc<MetadataDb>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            ids: Mutex::default(),
+            references: references.clone(),
+            book: book.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+        })
+    }
+
     /// Reads the list, without the blobs that have no file outside the store any more.
     pub fn load_spares(&self) -> Result<(), StoreError> {
         for (key, _) in self.book.scan(TABLE, None, usize::MAX)? {
             let Ok(id) = key.try_into().map(BlobId::from_bytes) else { continue };
-            lock(&self.spares).insert(id);
+            self.ids.lock().insert(id);
             if self.references.locations(&id).is_empty() {
                 // A full disk must not keep the store from starting.
                 let _ = self.set_spare(&id, false);
@@ -27,27 +59,32 @@ impl Inner {
     }
 
     pub fn set_spare(&self, id: &BlobId, spare: bool) -> Result<(), StoreError> {
-        if lock(&self.spares).contains(id) != spare {
+        if self.ids.lock().contains(id) != spare {
             self.book.put_if(TABLE, id.as_bytes(), spare.then_some(&[]), None)?;
-            let mut spares = lock(&self.spares);
+            let mut spares = self.ids.lock();
             _ = if spare { spares.insert(*id) } else { spares.remove(id) };
         }
         Ok(())
     }
 
+    /// Marks the copy that a reader is about to get as spare, if a pin would otherwise protect it.
+    pub fn mark_if_pinned(&self, id: &BlobId) -> Result<(), StoreError> {
+        if self.pins.protects(id) { self.set_spare(id, true) } else { Ok(()) }
+    }
+
     /// Whether a pin needs the store's own file of this blob.
     pub fn must_keep(&self, id: &BlobId) -> bool {
-        let is_pinned = lock(&self.pins).protects(id);
-        let is_listed = lock(&self.spares).contains(id);
+        let is_pinned = self.pins.protects(id);
+        let is_listed = self.ids.lock().contains(id);
         is_pinned
             && !(is_listed && self.references.locations(id).iter().any(|one| one.state() == State::Same))
     }
 
     /// The spare copies as of the last probe of their files. The volumes count them as pinned.
     pub fn spare_copies(&self) -> Vec<(BlobId, FileRecord)> {
-        let mut ids: Vec<BlobId> = lock(&self.spares).iter().copied().collect();
-        ids.retain(|id| self.references.is_available(id) && lock(&self.pins).protects(id));
-        ids.into_iter().filter_map(|id| Some((id, self.index.file(&id).ok()??))).collect()
+        let mut ids: Vec<BlobId> = self.ids.lock().iter().copied().collect();
+        ids.retain(|id| self.references.is_available(id) && self.pins.protects(id));
+        ids.into_iter().filter_map(|id| Some((id, self.catalog.index.file(&id).ok()??))).collect()
     }
 
     /// The bytes of the spare copies on one volume, or on all.

@@ -20,17 +20,17 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat};
 use velo_files::stamp::Stamp;
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::error::At;
-use crate::have_map::boot;
-use crate::store::lock;
+use crate::dir::boot;
+use crate::error::At as _;
 
 const MAGIC: [u8; 4] = *b"VRF1";
 const HEADER_BYTES: usize = 88;
@@ -110,16 +110,16 @@ impl Reference {
 
     /// Whether the file was usable at its last probe.
     pub fn is_available(&self) -> bool {
-        lock(&self.observed).unavailable_since.is_none()
+        self.observed.lock().unavailable_since.is_none()
     }
 
     pub fn unavailable_for(&self) -> Duration {
-        lock(&self.observed).unavailable_since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.observed.lock().unavailable_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Records the result of a probe, and returns whether it differs from the last one.
     pub fn set_available(&self, available: bool) -> bool {
-        let mut observed = lock(&self.observed);
+        let mut observed = self.observed.lock();
         let differs = observed.unavailable_since.is_none() != available;
         if differs {
             observed.unavailable_since = (!available).then(Instant::now);
@@ -128,16 +128,16 @@ impl Reference {
     }
 
     pub fn is_check_due(&self) -> bool {
-        lock(&self.observed).next_check.is_none_or(|at| Instant::now() >= at)
+        self.observed.lock().next_check.is_none_or(|at| Instant::now() >= at)
     }
 
     pub fn delay_check(&self, delay: Duration) {
-        lock(&self.observed).next_check = Some(Instant::now() + delay);
+        self.observed.lock().next_check = Some(Instant::now() + delay);
     }
 
     /// Records that the file with this stamp does not hold the blob.
     pub fn reject(&self, stamp: Stamp) {
-        lock(&self.observed).rejected = Some(stamp);
+        self.observed.lock().rejected = Some(stamp);
     }
 
     pub fn size_bytes(&self) -> u64 {
@@ -164,7 +164,7 @@ impl Reference {
         let Some(found) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) else {
             return State::Absent;
         };
-        let (found, rejected) = (Stamp::of(&found), lock(&self.observed).rejected);
+        let (found, rejected) = (Stamp::of(&found), self.observed.lock().rejected);
         if found == self.stamp {
             State::Same
         } else if found.size_bytes != self.size_bytes() {

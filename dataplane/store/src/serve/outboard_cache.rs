@@ -2,8 +2,9 @@
 //! long outboard in many parts.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use velo_object::BlobId;
 
 use crate::StoreError;
@@ -33,11 +34,11 @@ impl Outboards {
         size_bytes: u64,
         make: impl FnOnce() -> Result<Vec<u8>, StoreError>,
     ) -> Result<Arc<[u8]>, StoreError> {
-        if let Some(bytes) = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&(*id, size_bytes)) {
+        if let Some(bytes) = self.0.lock().get(&(*id, size_bytes)) {
             return Ok(bytes);
         }
         let bytes: Arc<[u8]> = make()?.into();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).put((*id, size_bytes), bytes.clone());
+        self.0.lock().put((*id, size_bytes), bytes.clone());
         Ok(bytes)
     }
 }

@@ -19,13 +19,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use velo_object::{MAX_BLOB_BYTES, PieceSet, Pieces};
 
 use crate::StageKind;
-use crate::dir::boot_id;
+use crate::dir::boot;
 
 const MAGIC: [u8; 4] = *b"VHM1";
 const HEADER_BYTES: usize = 48;
@@ -50,11 +50,6 @@ pub(crate) struct Loaded {
     pub holes: PieceSet,
     /// Written under this boot, so it can be trusted.
     pub same_boot: bool,
-}
-
-/// Returns the hash of the kernel's boot id.
-pub(crate) fn boot() -> [u8; 32] {
-    *blake3::hash(boot_id().as_bytes()).as_bytes()
 }
 
 fn header(kind: StageKind, size_bytes: u64, proven: bool) -> [u8; HEADER_BYTES] {

@@ -1,17 +1,17 @@
 //! Detects that another program opens a destination file while a transfer writes it.
 //!
-//! The transfer's own writes hide a foreign one from the timestamps. A file that was opened, or that cannot be
-//! watched, is hashed again at the end.
+//! The transfer's own writes hide a foreign one from the timestamps. A file that was opened, or that cannot
+//! be watched, is hashed again at the end.
 
 use std::collections::HashSet;
 use std::fs::File;
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::fs::inotify::{self, WatchFlags};
 
-use crate::store::lock;
-use crate::watcher::{OVERFLOW, drain_events, open_inotify};
+use crate::inotify::{OVERFLOW, drain_events, open_inotify};
 
 /// The watches of one store.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ pub(crate) struct OpenWatch {
 impl OpenWatch {
     /// None if the file cannot be watched.
     pub fn new(watches: &Arc<Mutex<OpenWatches>>, file: &File) -> Option<Self> {
-        let mut all = lock(watches);
+        let mut all = watches.lock();
         all.drain();
         if all.fd.is_none() {
             all.fd = open_inotify().ok();
@@ -55,7 +55,7 @@ impl OpenWatch {
 
     /// Whether nobody has opened the file, or closed it after writing, since the watch began.
     pub fn is_quiet(&self) -> bool {
-        let mut all = lock(&self.watches);
+        let mut all = self.watches.lock();
         all.drain();
         all.quiet.contains(&self.watch)
     }
@@ -63,7 +63,7 @@ impl OpenWatch {
 
 impl Drop for OpenWatch {
     fn drop(&mut self) {
-        let mut all = lock(&self.watches);
+        let mut all = self.watches.lock();
         all.quiet.remove(&self.watch);
         // The kernel has already removed a watch that had its event.
         all.fd.iter().for_each(|fd| _ = inotify::remove_watch(fd, self.watch));

@@ -19,11 +19,11 @@ use std::time::SystemTime;
 
 use velo_object::BlobId;
 
-use crate::book::MetadataDb;
 use crate::dir::{LastRun, boot_id};
-use crate::error::At;
+use crate::error::At as _;
 use crate::flush::flush_folder;
-use crate::volume::Volume;
+use crate::metadata::MetadataDb;
+use crate::volumes::volume::Volume;
 use crate::{Durability, StoreError};
 
 const ID: &str = "store.id";

@@ -3,15 +3,15 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::StoreError;
 use crate::dir::remove_file;
-use crate::error::At;
-use crate::store::lock;
-use crate::volume::Volume;
+use crate::error::At as _;
 
 /// Space kept free for the databases and the file system's metadata.
 const MARGIN_BYTES: u64 = 4 << 20;
@@ -24,8 +24,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 const LOOKS_UNTIL_COMMIT: u32 = 25;
 const MOST_LOOKS: u32 = 150;
 
-/// Deleted space that the file system has not released yet: XFS does so in the background, btrfs with its next
-/// transaction.
+/// Deleted space that the file system has not released yet: XFS does so in the background, btrfs with its
+/// next transaction.
 #[derive(Debug, Clone, Copy)]
 struct Releasing {
     /// Expected free space after the release.
@@ -44,7 +44,7 @@ pub(crate) struct Space {
     /// Reserved for transfers and puts, written or not.
     pub reserved_bytes: AtomicU64,
     /// The part of `reserved_bytes` that the file system still counts as free.
-    unwritten_bytes: AtomicU64,
+    pub(super) unwritten_bytes: AtomicU64,
     releasing: Mutex<Option<Releasing>>,
 }
 
@@ -78,7 +78,7 @@ impl Space {
         let wanted = self.unwritten_bytes.load(Relaxed) + more + MARGIN_BYTES;
         let free = || self.disk_bytes().map(|(free, _)| free);
         // Wait only once: later writes make the expected value obsolete.
-        let releasing = lock(&self.releasing).take();
+        let releasing = self.releasing.lock().take();
         let free = match releasing.zip(commit) {
             Some((expected, commit)) => wait_for_release(expected, wanted, &free, commit)?,
             None => free()?,
@@ -90,7 +90,7 @@ impl Space {
     pub fn deleted(&self, bytes: u64, free_before_bytes: u64) {
         let Ok((free, _)) = self.disk_bytes() else { return };
         let now = Instant::now();
-        let mut releasing = lock(&self.releasing);
+        let mut releasing = self.releasing.lock();
         let expected =
             releasing.filter(|expected| now < expected.until).map_or(0, |expected| expected.free_bytes);
         let free_bytes = free_before_bytes.max(expected).saturating_add(bytes);
@@ -143,52 +143,6 @@ fn wait_for_release(
     }
 }
 
-/// Reserved space on a volume. Dropping it releases the space.
-#[derive(Debug)]
-pub(crate) struct Reservation {
-    pub volume: Arc<Volume>,
-    bytes: AtomicU64,
-    unwritten: AtomicU64,
-}
-
-impl Reservation {
-    /// Records a reservation. The caller has checked that the space is available.
-    pub fn new(volume: &Arc<Volume>, bytes: u64) -> Self {
-        volume.space.reserved_bytes.fetch_add(bytes, Relaxed);
-        volume.space.unwritten_bytes.fetch_add(bytes, Relaxed);
-        Self { volume: volume.clone(), bytes: AtomicU64::new(bytes), unwritten: AtomicU64::new(bytes) }
-    }
-
-    /// Records that `bytes` were written.
-    pub fn written(&self, bytes: u64) {
-        let before = self.unwritten.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
-        let taken = before.unwrap_or(0).min(bytes);
-        self.volume.space.unwritten_bytes.fetch_sub(taken, Relaxed);
-    }
-
-    /// Releases `bytes` that turned out to be a hole.
-    pub fn not_needed(&self, bytes: u64) {
-        self.written(bytes);
-        let before = self.bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
-        self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
-    }
-
-    /// Merges another reservation on the same volume into this one.
-    pub fn join(&self, other: Self) {
-        let bytes = other.bytes.swap(0, Relaxed);
-        let unwritten = other.unwritten.swap(0, Relaxed);
-        self.bytes.fetch_add(bytes, Relaxed);
-        self.unwritten.fetch_add(unwritten, Relaxed);
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.volume.space.reserved_bytes.fetch_sub(*self.bytes.get_mut(), Relaxed);
-        self.volume.space.unwritten_bytes.fetch_sub(*self.unwritten.get_mut(), Relaxed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -205,7 +159,7 @@ mod tests {
         let open = fs::File::open(&path).expect("there");
         open.sync_all().expect("on the disk");
         space.remove(&path).expect("deleted");
-        assert!(!path.exists() && lock(&space.releasing).is_some());
+        assert!(!path.exists() && space.releasing.lock().is_some());
     }
 
     #[test]

@@ -1,31 +1,45 @@
 //! A volume: one directory with complete files and transfers, on one disk.
 //!
-//! The store's own directory is the *home* volume. It also has the databases, so the store does not survive its failure. Each other volume can fail
-//! by itself. It then stays out of use until the store is opened again.
+//! The store's own directory is the *home* volume. It also has the databases, so the store does not survive
+//! its failure. Each other volume can fail by itself. It then stays out of use until the store is opened
+//! again.
 
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
-use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
+use velo_object::BlobId;
 
-use crate::dir::{Dir, LastRun, Lock};
+use crate::dir::{Dir, FileKind, LastRun, Lock, Part};
 use crate::flush::Disk;
-use crate::leftovers::Leftover;
-use crate::space::Space;
-use crate::store::lock;
+use crate::volumes::space::Space;
 use crate::{Durability, StoreError};
 
 /// The number of the home volume.
 pub(crate) const HOME: u8 = 0;
-
 /// Time for which new content avoids a volume after a write error.
 const AVOIDED: Duration = Duration::from_secs(600);
 /// Delay before a failed health check is repeated.
 const PROBE_AGAIN: Duration = Duration::from_millis(250);
+/// Maximum number of leftovers per volume. The next start deletes any others.
+const MOST: usize = 10_000;
+
+/// A temporary file whose deletion failed. Each later change of the store retries it.
+#[derive(Debug)]
+pub(crate) enum Leftover {
+    /// A file of a put. Its name is never used again.
+    Put(PathBuf),
+    /// The files of a transfer. A new transfer of this blob uses the same names.
+    Staged(BlobId),
+    /// A complete file that has its final name and did not enter the index. A later commit of this blob uses
+    /// the same name.
+    Unindexed(BlobId, FileKind),
+}
 
 /// The descriptors of a volume. Those of a failed one are closed, so that its file system can be unmounted.
 #[derive(Debug)]
@@ -42,7 +56,7 @@ pub(crate) struct Volume {
     pub id: String,
     pub dir: Dir,
     pub space: Space,
-    pub leftovers: Mutex<Vec<Leftover>>,
+    leftovers: Mutex<Vec<Leftover>>,
     /// Device and inode of its lock file.
     pub identity: (u64, u64),
     opened: Mutex<Option<Arc<Opened>>>,
@@ -88,12 +102,12 @@ impl Volume {
     /// Its descriptors, unless it has failed or was closed.
     pub fn opened(&self) -> Result<Arc<Opened>, StoreError> {
         self.usable()?;
-        lock(&self.opened).clone().ok_or(StoreError::Closed)
+        self.opened.lock().clone().ok_or(StoreError::Closed)
     }
 
     /// Closes its descriptors, which releases its lock.
     pub fn close(&self) {
-        lock(&self.opened).take();
+        self.opened.lock().take();
         self.changed.notify_all();
     }
 
@@ -125,12 +139,13 @@ impl Volume {
     /// Records a write error. A disk can pass its health check and still lack inodes, quota or thinly
     /// provisioned blocks.
     pub fn refused(&self, reason: &dyn std::fmt::Display) {
-        *lock(&self.refusal) = Some((reason.to_string(), Instant::now()));
+        *self.refusal.lock() = Some((reason.to_string(), Instant::now()));
     }
 
     /// Returns the last write error, if it is recent.
     pub fn refusal(&self) -> Option<String> {
-        lock(&self.refusal)
+        self.refusal
+            .lock()
             .as_ref()
             .filter(|(_, at)| at.elapsed() < AVOIDED)
             .map(|(reason, _)| reason.clone())
@@ -153,8 +168,9 @@ impl Volume {
 
     /// Waits up to `period` for the volume to close. Returns whether it is still open.
     pub fn stays_open(&self, period: Duration) -> bool {
-        let waited = self.changed.wait_timeout_while(lock(&self.opened), period, |opened| opened.is_some());
-        waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
+        let mut opened = self.opened.lock();
+        self.changed.wait_while_for(&mut opened, |opened| opened.is_some(), period);
+        opened.is_some()
     }
 
     /// Checks that the directory is still the one that was opened, and that a write reaches the disk.
@@ -176,6 +192,43 @@ impl Volume {
             Err(error) if is_shortage(&error) => Ok(()),
             probed => probed,
         }
+    }
+
+    pub fn take_leftovers(&self) -> Vec<Leftover> {
+        std::mem::take(&mut self.leftovers.lock())
+    }
+
+    /// Deletes a file of a put, now or later.
+    pub fn discard(&self, path: &Path) {
+        if self.space.remove(path).is_err() {
+            self.delete_later(Leftover::Put(path.to_owned()));
+        }
+    }
+
+    /// Deletes the files of a transfer, now or later. The map goes first: without it the next start deletes
+    /// the rest.
+    pub fn discard_staged(&self, id: &BlobId) -> Result<(), StoreError> {
+        self.delete_staged(id).inspect_err(|_| self.delete_later(Leftover::Staged(*id)))
+    }
+
+    pub fn delete_later(&self, leftover: Leftover) {
+        let mut leftovers = self.leftovers.lock();
+        if leftovers.len() < MOST {
+            leftovers.push(leftover);
+        }
+    }
+
+    pub fn delete_staged(&self, id: &BlobId) -> Result<(), StoreError> {
+        let parts = [Part::Map, Part::Data, Part::Outboard];
+        parts.into_iter().try_for_each(|part| self.space.remove(&self.dir.staged(id, part)))
+    }
+}
+
+/// Deletes the files of a transfer. On a failed disk they stay.
+pub(crate) fn remove_staged(volume: &Volume, id: &BlobId) -> Result<(), StoreError> {
+    match volume.discard_staged(id) {
+        Err(_) if volume.check().is_err() => Ok(()),
+        removed => removed,
     }
 }
 

@@ -1,0 +1,279 @@
+//! The catalog of complete files: finds, opens and reads stored blobs and packs.
+//!
+//! Methods that change the index or move files require the [change lock](crate::change_lock), except while
+//! the store is being opened.
+
+pub(crate) mod index;
+mod rebuild;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use velo_files::cores::on_all_cores;
+use velo_object::tree::MAX_TABLE_BYTES;
+use velo_object::{BlobId, Outboard, OutboardBuilder, PieceSet, Pieces, Tree, TreeError, chaining_value};
+
+use crate::StoreError;
+use crate::catalog::index::{FileRecord, Index, Indexed};
+use crate::dir::{FileKind, is_there, remove_file};
+use crate::error::At as _;
+use crate::flush::lost_write;
+use crate::hashing::{Hasher, holes, pack_index};
+use crate::open_files::{Files, OpenFile};
+use crate::shared::Shared;
+use crate::volumes::volume::Volume;
+
+/// The location of a complete blob in the store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Located {
+    /// The file: the blob itself, or its pack.
+    pub file: BlobId,
+    pub record: FileRecord,
+    pub offset_bytes: u64,
+    pub size_bytes: u64,
+}
+
+/// The index and the open files. The store's directories stay locked until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Catalog {
+    pub index: Index,
+    pub files: Files,
+    /// Set if an operation failed midway, so that the index may not match the files.
+    differing: AtomicBool,
+    shared: Arc<Shared>,
+    hasher: Arc<Hasher>,
+}
+
+impl Catalog {
+    pub fn new(index: Index, shared: &Arc<Shared>, hasher: &Arc<Hasher>) -> Arc<Self> {
+        Arc::new(Self {
+            index,
+            files: Files::default(),
+            differing: AtomicBool::new(false),
+            shared: shared.clone(),
+            hasher: hasher.clone(),
+        })
+    }
+
+    /// The volume that has a file.
+    pub fn volume(&self, record: &FileRecord) -> &Arc<Volume> {
+        self.shared.volumes.get(record.volume)
+    }
+
+    /// The path of a complete blob or pack.
+    pub fn path(&self, id: &BlobId, record: &FileRecord) -> PathBuf {
+        self.volume(record).dir.file(id, record.kind)
+    }
+
+    pub fn outboard_path(&self, id: &BlobId, record: &FileRecord) -> PathBuf {
+        self.volume(record).dir.outboard(id, record.kind)
+    }
+
+    /// The file that has a complete blob: its own, or else a pack.
+    pub fn locate(&self, id: &BlobId) -> Result<Option<Located>, StoreError> {
+        if let Some(record) = self.index.file(id)? {
+            return Ok(Some(Located { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes }));
+        }
+        Ok(self.index.locate(id)?.map(|(location, record)| Located {
+            file: location.pack,
+            record,
+            offset_bytes: u64::from(location.offset_bytes),
+            size_bytes: u64::from(location.len),
+        }))
+    }
+
+    /// The open file of a located blob.
+    pub fn open_located(&self, located: &Located) -> Result<Arc<OpenFile>, StoreError> {
+        self.files.get_or_open(&located.file, || {
+            self.volume(&located.record).usable().map_err(|_| StoreError::NotFound(located.file))?;
+            let open = |kind| File::open(self.volume(&located.record).dir.file(&located.file, kind));
+            let mut opened = open(located.record.kind);
+            if opened.is_err() && located.record.kind == FileKind::Loose {
+                // It may have become a pack just now.
+                opened = open(FileKind::Pack);
+            }
+            let file = match opened {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                    return Err(StoreError::NotFound(located.file));
+                }
+                result => result.at(self.path(&located.file, &located.record))?,
+            };
+            Ok(OpenFile {
+                file: Arc::new(file),
+                size_bytes: located.record.size_bytes,
+                progress: Default::default(),
+            })
+        })
+    }
+
+    /// Pieces of a complete blob that are holes in its file.
+    pub fn known_holes(&self, located: Located) -> Result<PieceSet, StoreError> {
+        let pieces = Pieces::new(located.size_bytes);
+        let own_file = located.record.size_bytes == located.size_bytes;
+        if !own_file || located.record.stored_bytes >= located.size_bytes {
+            return Ok(PieceSet::new(pieces.count()));
+        }
+        // Use a separate descriptor: seeking would move the position of the shared one.
+        let path = self.path(&located.file, &located.record);
+        holes(&File::open(&path).at(&path)?, located.size_bytes).at(&path)
+    }
+
+    /// The outboard of a complete blob.
+    pub fn outboard(&self, id: &BlobId) -> Result<Option<Outboard>, StoreError> {
+        let located = self.locate(id)?.ok_or(StoreError::NotFound(*id))?;
+        if Pieces::new(located.size_bytes).count() == 1 {
+            return Ok(None);
+        }
+        if let Some(outboard) = self.stored_outboard(id, &located) {
+            return Ok(Some(outboard));
+        }
+        let path = self.outboard_path(id, &located.record);
+        tracing::warn!(blob = %id, "an outboard is missing or damaged; rebuilding it");
+        let outboard = self.hash_again(id, &located)?;
+        if let Err(error) = fs::write(&path, outboard.encode()) {
+            tracing::warn!(path = %path.display(), %error, "the outboard could not be written");
+        }
+        Ok(Some(outboard))
+    }
+
+    /// Like [`Self::outboard_beside`], but confirms the size, which a complete blob has proven.
+    pub fn stored_outboard(&self, id: &BlobId, located: &Located) -> Option<Outboard> {
+        let mut outboard =
+            self.outboard_beside(id, FileRecord { size_bytes: located.size_bytes, ..located.record })?;
+        outboard.confirm();
+        Some(outboard)
+    }
+
+    /// Reads the outboard of a stored file. Returns `None` if it is missing or invalid.
+    pub fn outboard_beside(&self, id: &BlobId, record: FileRecord) -> Option<Outboard> {
+        let stored = std::fs::read(self.outboard_path(id, &record)).ok()?;
+        Outboard::decode(*id, &stored).ok().filter(|outboard| outboard.size_bytes() == record.size_bytes)
+    }
+
+    fn hash_again(&self, id: &BlobId, located: &Located) -> Result<Outboard, StoreError> {
+        let open = self.open_located(located)?;
+        let pieces = Pieces::new(located.size_bytes);
+        let hash = |buffer: &mut [u8], index: u64| {
+            let range = pieces.range(index);
+            let bytes = &mut buffer[..(range.end - range.start) as usize];
+            open.file.read_exact_at(bytes, range.start).map(|()| chaining_value(index, bytes))
+        };
+        let values = on_all_cores(pieces.count(), self.hasher.threads, &self.hasher.buffers, &hash)
+            .map_err(|_| StoreError::Damaged(*id))?;
+        let mut builder = OutboardBuilder::new(located.size_bytes);
+        values.into_iter().for_each(|(index, value)| builder.set(index, value));
+        let outboard = builder.finish();
+        if outboard.id() == *id { Ok(outboard) } else { Err(StoreError::Damaged(*id)) }
+    }
+
+    pub fn tree(&self, id: &BlobId) -> Result<Tree<Vec<u8>>, StoreError> {
+        let bytes = self.read_whole(id)?;
+        if BlobId::of(&bytes) != *id {
+            return Err(StoreError::Damaged(*id));
+        }
+        Tree::parse(bytes).map_err(|error| StoreError::Tree { tree: *id, error })
+    }
+
+    /// Reads the table of a tree. Checks the magic and the size first, because a huge sparse blob costs its
+    /// sender nothing.
+    fn read_whole(&self, id: &BlobId) -> Result<Vec<u8>, StoreError> {
+        let located = self.locate(id)?.ok_or(StoreError::NotFound(*id))?;
+        let open = self.open_located(&located)?;
+        let mut bytes = vec![0; located.size_bytes.min(4) as usize];
+        open.file.read_exact_at(&mut bytes, located.offset_bytes).at(id.to_string())?;
+        if !bytes.starts_with(b"VTR") {
+            return Err(StoreError::Tree { tree: *id, error: TreeError::Magic });
+        }
+        if located.size_bytes > MAX_TABLE_BYTES {
+            return Err(StoreError::Tree { tree: *id, error: TreeError::TooLarge(located.size_bytes) });
+        }
+        bytes.resize(located.size_bytes as usize, 0);
+        open.file.read_exact_at(&mut bytes, located.offset_bytes).at(id.to_string())?;
+        Ok(bytes)
+    }
+
+    /// An entry of the index with the contents of the pack, if it is one.
+    pub fn indexed(&self, id: BlobId, record: FileRecord) -> Result<Indexed, StoreError> {
+        let contents = match record.kind {
+            FileKind::Loose => Vec::new(),
+            FileKind::Pack => {
+                let file = File::open(self.path(&id, &record)).ok();
+                match file.and_then(|file| pack_index(&id, &file, record.size_bytes).ok()) {
+                    Some(contents) => contents,
+                    None => self.index.contents(&id)?,
+                }
+            }
+        };
+        Ok(Indexed { id, record, contents })
+    }
+
+    /// Moves a damaged file to `quarantine/` if it exists. Does not update the index.
+    pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<(), StoreError> {
+        let path = self.path(id, record);
+        match fs::rename(&path, self.volume(record).dir.quarantined(id)) {
+            Ok(()) => _ = self.shared.counts.quarantined.fetch_add(1, Relaxed),
+            Err(error) if error.kind() == ErrorKind::NotFound && !is_there(&path)? => {}
+            Err(error) => return Err(error).at(&path),
+        }
+        // Close after the rename, or a reader could put the file back into the cache.
+        self.files.close(id);
+        // A leftover outboard is harmless, because outboards are validated on each read.
+        let _ = remove_file(&self.outboard_path(id, record));
+        Ok(())
+    }
+
+    pub fn delete_unindexed(&self, volume: &Volume, id: &BlobId, kind: FileKind) -> Result<(), StoreError> {
+        if self.index.file(id)?.is_some_and(|record| (record.volume, record.kind) == (volume.number, kind)) {
+            return Ok(());
+        }
+        volume.space.remove(&volume.dir.file(id, kind))?;
+        volume.space.remove(&volume.dir.outboard(id, kind))
+    }
+
+    /// Flushes everything that was committed on a volume without a flush of its own.
+    pub fn flush_committed(&self, volume: &Volume) -> Result<(), StoreError> {
+        let (root, disk) = (volume.dir.folder(""), &volume.opened()?.disk);
+        disk.flush().map_err(lost_write(&root))?;
+        if disk.has_lost() {
+            return Err(StoreError::Lost { path: root, error: io::ErrorKind::Other.into() });
+        }
+        if !disk.reports_errors() {
+            let files = self.index.files(None, usize::MAX)?;
+            for (id, record) in files.iter().filter(|(_, record)| record.volume == volume.number) {
+                let path = self.path(id, record);
+                File::open(&path).at(&path)?.sync_all().map_err(lost_write(&path))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the next start rebuild the index, because it may no longer match the files.
+    pub fn differs(&self) {
+        self.differing.store(true, Relaxed);
+    }
+
+    pub fn is_stale(&self) -> bool {
+        self.differing.load(Relaxed)
+    }
+
+    /// Saves the LRU order, flushes the index and closes the cached files.
+    pub fn close(&self) -> Result<(), StoreError> {
+        let used: Vec<(BlobId, u64)> = self.files.used().into_iter().collect();
+        self.index.touch(&used)?;
+        self.index.flush()?;
+        self.files.clear();
+        Ok(())
+    }
+}
+
+impl Drop for Catalog {
+    /// Releases the lock files, because transfers and threads may keep the volumes alive for a while.
+    fn drop(&mut self) {
+        self.shared.volumes.all().iter().for_each(|volume| volume.close());
+    }
+}

@@ -1,0 +1,144 @@
+//! Copies complete blobs into files of callers, and verifies each piece.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use velo_files::PieceWriter;
+use velo_files::cores::on_all_cores;
+use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, Pieces, Verified};
+
+use crate::catalog::Catalog;
+use crate::error::At as _;
+use crate::hashing::{Hasher, Watch, holes};
+use crate::reader::Reader;
+use crate::references::References;
+use crate::references::reference::State;
+use crate::verifier::Verifier;
+use crate::{BlobFile, StoreError};
+
+/// A progress callback. It gets the length of each piece, and returns false to cancel.
+pub(crate) type Step<'a> = dyn Fn(u64) -> bool + Sync + 'a;
+
+/// A blob in a file, to be copied.
+struct Source<'a> {
+    file: &'a File,
+    range: std::ops::Range<u64>,
+    outboard: Option<Outboard>,
+    /// The stamp of the file is unchanged, so nobody has punched a hole.
+    trusts_holes: bool,
+}
+
+/// Writes a blob from the first intact copy on this node.
+#[derive(Debug)]
+pub(crate) struct Exporter {
+    references: Arc<References>,
+    hasher: Arc<Hasher>,
+    catalog: Arc<Catalog>,
+    verifier: Arc<Verifier>,
+    reader: Arc<Reader>,
+}
+
+impl Exporter {
+    pub fn new(
+        references: &Arc<References>,
+        hasher: &Arc<Hasher>,
+        catalog: &Arc<Catalog>,
+        verifier: &Arc<Verifier>,
+        reader: &Arc<Reader>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            references: references.clone(),
+            hasher: hasher.clone(),
+            catalog: catalog.clone(),
+            verifier: verifier.clone(),
+            reader: reader.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::copy_to`].
+    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &Step<'_>) -> Result<u64, StoreError> {
+        if let Some(located) = self.catalog.locate(id)? {
+            let copied = self.reader.open_blob(id, false).and_then(|opened| {
+                let BlobFile { file, offset_bytes, size_bytes, .. } = &opened;
+                let (outboard, range) =
+                    (self.catalog.outboard(id)?, *offset_bytes..offset_bytes + size_bytes);
+                self.copy_pieces(id, Source { file, range, outboard, trusts_holes: true }, sink, step)
+            });
+            match copied {
+                Err(StoreError::Damaged(_)) => {
+                    _ = self.verifier.scrub(located.file, located.record, &Watch::default())?
+                }
+                copied => return copied,
+            }
+        }
+        while let Some(reference) = self.references.find(id).or_else(|| self.references.held(id)) {
+            let file = reference.open()?;
+            let source = Source {
+                file: &file,
+                range: 0..reference.size_bytes(),
+                outboard: self.references.outboard(&reference),
+                trusts_holes: reference.state() == State::Same,
+            };
+            match self.copy_pieces(id, source, sink, step) {
+                Err(StoreError::Damaged(_)) => self.references.remove(&reference),
+                copied => return copied,
+            }
+        }
+        Err(StoreError::NotFound(*id))
+    }
+
+    /// Copies and verifies a blob on all cores, and returns its size. Holes stay holes.
+    fn copy_pieces(
+        &self,
+        id: &BlobId,
+        source: Source<'_>,
+        sink: &File,
+        step: &Step<'_>,
+    ) -> Result<u64, StoreError> {
+        let Source { file: from, range, outboard, trusts_holes } = source;
+        let (offset_bytes, size_bytes) = (range.start, range.end - range.start);
+        let (source, destination) = (id.to_string(), "the destination");
+        let pieces = Pieces::new(size_bytes);
+        let whole = offset_bytes == 0 && from.metadata().at(&source)?.len() == size_bytes;
+        let holes =
+            if whole && pieces.count() > 1 { Some(holes(from, size_bytes).at(&source)?) } else { None };
+        sink.set_len(0).and_then(|()| sink.set_len(size_bytes)).at(destination)?;
+        let writer = PieceWriter::new(sink, size_bytes);
+        let copy = |buffer: &mut [u8], index: u64| -> Result<(), StoreError> {
+            let range = pieces.range(index);
+            if !step(range.end - range.start) {
+                return Err(StoreError::Ended(*id));
+            }
+            let expected = outboard.as_ref().map_or(Expected::Whole(*id), |all| Expected::Piece(all, index));
+            if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
+                if !trusts_holes
+                    && Verified::<&[u8]>::check_hole(pieces.len(index) as usize, expected).is_err()
+                {
+                    return Err(StoreError::Damaged(*id));
+                }
+                return writer.hole(sink, range.start).at(destination);
+            }
+            let bytes = &mut buffer[..(range.end - range.start) as usize];
+            match from.read_exact_at(bytes, offset_bytes + range.start) {
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                    return Err(StoreError::Damaged(*id));
+                }
+                read => read.at(&source)?,
+            }
+            if Verified::check(&*bytes, bytes.len(), expected).is_err() {
+                return Err(StoreError::Damaged(*id));
+            }
+            writer.write(sink, bytes, range.start).at(destination)
+        };
+        on_all_cores(pieces.count(), self.hasher.threads, &self.hasher.buffers, &copy)?;
+        // The caller may register the file as a location next.
+        if size_bytes > PIECE_BYTES
+            && let Ok(sink) = sink.try_clone()
+        {
+            self.references.hold(*id, Arc::new(sink), outboard.as_ref());
+        }
+        Ok(size_bytes)
+    }
+}

@@ -1,0 +1,133 @@
+//! Stores single local files and streams as loose blobs, without a pin.
+
+pub(crate) mod source;
+pub(crate) mod spool;
+
+use std::fs::File;
+use std::io::Read;
+use std::sync::Arc;
+
+use velo_object::{BlobId, Outboard, PageBuffer};
+
+use crate::dir::FileKind;
+use crate::error::At as _;
+use crate::ingest::source::{adopt, read_whole_file};
+use crate::ingest::spool::{Spool, Spooled, Spooler};
+use crate::pins::spare::Spares;
+use crate::publish::Publisher;
+use crate::shared::Shared;
+use crate::staged_file::Arrival;
+use crate::verifier::Verifier;
+use crate::{Ingested, StoreError};
+
+/// Assumed size of a stream of unknown length, for choosing its volume.
+const UNKNOWN_BYTES: u64 = 1 << 30;
+
+/// Writes a blob to a temporary file and commits it.
+#[derive(Debug)]
+pub(crate) struct Ingester {
+    shared: Arc<Shared>,
+    spares: Arc<Spares>,
+    publisher: Arc<Publisher>,
+    verifier: Arc<Verifier>,
+    spooler: Arc<Spooler>,
+}
+
+impl Ingester {
+    pub fn new(
+        shared: &Arc<Shared>,
+        spares: &Arc<Spares>,
+        publisher: &Arc<Publisher>,
+        verifier: &Arc<Verifier>,
+        spooler: &Arc<Spooler>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shared: shared.clone(),
+            spares: spares.clone(),
+            publisher: publisher.clone(),
+            verifier: verifier.clone(),
+            spooler: spooler.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::ingest_expected`].
+    pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
+        // An existing pin must protect this copy, even if the content is also kept in place.
+        self.spares.set_spare(&id, false)?;
+        if let Some(record) = self.verifier.sound_file(&id)? {
+            return Ok(Ingested { blob: id, size_bytes: record.size_bytes, known: true });
+        }
+        self.ingest(reader, UNKNOWN_BYTES, |spooled| match spooled.hashed.id {
+            found if found != id => Err(StoreError::Mismatch { expected: id, found }),
+            _ => Ok(()),
+        })
+    }
+
+    /// Implements [`crate::Store::ingest_sized`].
+    pub fn ingest_sized(&self, reader: &mut dyn Read, size_bytes: u64) -> Result<Ingested, StoreError> {
+        self.ingest(reader, size_bytes, |spooled| match spooled.size_bytes {
+            after_bytes if after_bytes != size_bytes => {
+                Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes })
+            }
+            _ => Ok(()),
+        })
+    }
+
+    fn ingest(
+        &self,
+        reader: &mut dyn Read,
+        expected_bytes: u64,
+        check: impl FnOnce(&Spooled) -> Result<(), StoreError>,
+    ) -> Result<Ingested, StoreError> {
+        let mut spool = Spool::new(&self.spooler, expected_bytes)?;
+        let mut buffer = PageBuffer::new(256 << 10);
+        loop {
+            match reader.read(&mut buffer) {
+                Ok(0) => break,
+                Ok(read) => spool.append(&self.spooler, &buffer[..read])?,
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error).at("the source"),
+            }
+        }
+        let spooled = spool.finish(&self.spooler)?;
+        check(&spooled)?;
+        self.shared.count_ingested(spooled.size_bytes);
+        self.keep_spooled(spooled)
+    }
+
+    /// Implements [`crate::Store::adopt`].
+    pub fn adopt(&self, file: &File, size_bytes: u64) -> Result<Ingested, StoreError> {
+        self.keep_spooled(adopt(&self.spooler, file, size_bytes)?)
+    }
+
+    /// Copies a caller's file into the store, if it hashes to `id`.
+    pub fn copy_in(&self, file: &File, id: BlobId) -> Result<(), StoreError> {
+        let spooled = read_whole_file(&self.spooler, file)?;
+        if spooled.hashed.id != id {
+            return Err(StoreError::Mismatch { expected: id, found: spooled.hashed.id });
+        }
+        self.keep_spooled(spooled).map(drop)
+    }
+
+    /// Commits a temporary file as a loose blob, unless the store has an intact copy.
+    fn keep_spooled(&self, spooled: Spooled) -> Result<Ingested, StoreError> {
+        let (id, size_bytes) = (spooled.hashed.id, spooled.size_bytes);
+        if self.verifier.sound_file(&id)?.is_some() {
+            return Ok(Ingested { blob: id, size_bytes, known: true });
+        }
+        let Spooled { scratch, file, hashed, .. } = &spooled;
+        let arrival = Arrival {
+            id,
+            kind: FileKind::Loose,
+            volume: scratch.volume().clone(),
+            path: scratch.path().to_owned(),
+            file: file.clone(),
+            size_bytes,
+            outboard: hashed.outboard.as_ref().map(Outboard::encode),
+            contents: Vec::new(),
+            resumed: false,
+        };
+        self.publisher.publish(&[arrival], None)?;
+        Ok(Ingested { blob: id, size_bytes, known: false })
+    }
+}

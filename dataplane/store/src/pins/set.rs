@@ -1,0 +1,139 @@
+//! The in-memory table of pinned roots, with a reference count for each protected file.
+
+use std::collections::{HashMap, HashSet};
+
+use velo_object::{BlobId, ObjectId, ObjectKind};
+
+use crate::catalog::index::Indexed;
+
+/// The pinned roots and the files that they protect.
+#[derive(Debug, Default)]
+pub(crate) struct PinSet {
+    /// The owner bits of each root.
+    pub by: HashMap<ObjectId, u8>,
+    named: HashMap<ObjectId, Vec<BlobId>>,
+    counts: HashMap<BlobId, u32>,
+    /// Roots whose file list is incomplete, because the root or a part of its chain is absent or unreadable.
+    unresolved: HashSet<ObjectId>,
+    /// Roots that had a read error. They are read again before each eviction.
+    pub unread: HashSet<ObjectId>,
+}
+
+impl PinSet {
+    /// Whether a pin keeps this file.
+    pub fn protects(&self, file: &BlobId) -> bool {
+        self.counts.contains_key(file)
+    }
+
+    /// All pinned roots.
+    pub fn roots(&self) -> Vec<ObjectId> {
+        self.by.keys().copied().collect()
+    }
+
+    /// Returns the known files of a pinned root, and whether it is a tree whose table has not been read.
+    pub fn files(&self, root: &ObjectId) -> (Vec<BlobId>, bool) {
+        (
+            self.named.get(root).cloned().unwrap_or_default(),
+            self.unresolved.contains(root) && root.kind == ObjectKind::Tree,
+        )
+    }
+
+    /// Whether one of `ids` holds a root itself, or a part of its chain.
+    fn is_stored_in(&self, root: &ObjectId, ids: &HashSet<BlobId>) -> bool {
+        let count = if root.kind == ObjectKind::Tree { 1 } else { usize::MAX };
+        self.named.get(root).into_iter().flatten().take(count).any(|file| ids.contains(file))
+    }
+
+    pub fn protected_files(&self) -> Vec<BlobId> {
+        self.counts.keys().copied().collect()
+    }
+
+    /// Returns the roots whose table, image or chain is in one of these files.
+    pub fn roots_stored_in(&self, files: &HashSet<BlobId>) -> Vec<ObjectId> {
+        self.named.keys().filter(|root| self.is_stored_in(root, files)).copied().collect()
+    }
+
+    /// Returns the unresolved roots that these new files may resolve.
+    pub fn unresolved_in(&self, added: &[Indexed]) -> Vec<ObjectId> {
+        if self.unresolved.is_empty() {
+            return Vec::new();
+        }
+        let packed = added.iter().flat_map(|indexed| &indexed.contents).map(|entry| entry.blob);
+        let ids: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).chain(packed).collect();
+        self.unresolved
+            .iter()
+            .filter(|root| ids.contains(&root.blob) || self.is_stored_in(root, &ids))
+            .copied()
+            .collect()
+    }
+
+    /// Sets the file list of a root.
+    pub fn insert(&mut self, root: ObjectId, mut named: Named) -> Changed {
+        if !named.known {
+            // The previous files stay protected until the root can be read again.
+            let mut files: HashSet<BlobId> = named.files.iter().copied().collect();
+            let before = self.named.get(&root).into_iter().flatten();
+            named.files.extend(before.filter(|id| files.insert(**id)));
+        }
+        let mut more = Vec::new();
+        for id in &named.files {
+            let count = self.counts.entry(*id).or_default();
+            *count += 1;
+            if *count == 1 {
+                more.push(*id);
+            }
+        }
+        // Decrement last, so that a file in both lists is not reported as changed.
+        let less = self.drop_named(&root);
+        self.named.insert(root, named.files);
+        if !named.known {
+            self.unresolved.insert(root);
+        }
+        if named.unread {
+            self.unread.insert(root);
+        }
+        Changed { more, less }
+    }
+
+    /// Returns `None` if the root was not pinned.
+    pub fn remove(&mut self, root: &ObjectId) -> Option<Changed> {
+        self.named.contains_key(root).then(|| Changed { more: Vec::new(), less: self.drop_named(root) })
+    }
+
+    fn drop_named(&mut self, root: &ObjectId) -> Vec<BlobId> {
+        self.unresolved.remove(root);
+        self.unread.remove(root);
+        let mut less = Vec::new();
+        for id in self.named.remove(root).unwrap_or_default() {
+            if let Some(count) = self.counts.get_mut(&id) {
+                *count -= 1;
+                if *count == 0 {
+                    self.counts.remove(&id);
+                    less.push(id);
+                }
+            }
+        }
+        less
+    }
+}
+
+/// Files whose protection changed.
+#[derive(Debug, Default)]
+pub(crate) struct Changed {
+    pub more: Vec<BlobId>,
+    pub less: Vec<BlobId>,
+}
+
+/// The files that a root needs.
+pub(crate) struct Named {
+    /// The first one holds the root itself, or the last delta of a version.
+    pub files: Vec<BlobId>,
+    /// Whether the list is complete.
+    pub known: bool,
+    /// The root is stored, but reading it failed with an I/O error.
+    pub unread: bool,
+    /// The root is a tree whose table is not on the home volume.
+    pub elsewhere: bool,
+    /// The number of files at the end of `files` that belong to earlier versions in a chain.
+    pub inherited: usize,
+}

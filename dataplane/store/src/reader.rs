@@ -1,0 +1,160 @@
+//! Opens blobs for local readers, which get only verified bytes.
+//!
+//! A transfer can restart in another file, and a file on a failed disk cannot be deleted to signal that. The
+//! reader of an incomplete blob must therefore reopen it after each wait and compare the two files
+//! (`velo_socket::check_current`).
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
+use std::time::Instant;
+
+use velo_object::BlobId;
+
+use crate::catalog::{Catalog, Located};
+use crate::copier::Copier;
+use crate::error::At as _;
+use crate::lookup::{Found, Lookup};
+use crate::pins::spare::Spares;
+use crate::shared::Shared;
+use crate::slots::{Slot, TransferSlots};
+use crate::transfers::Transfers;
+use crate::verifier::{ALL, AT_ONCE_BYTES, Verifier};
+use crate::{BlobFile, Lease, StoreError};
+
+/// The read path for local processes.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    shared: Arc<Shared>,
+    catalog: Arc<Catalog>,
+    spares: Arc<Spares>,
+    slots: Arc<TransferSlots>,
+    verifier: Arc<Verifier>,
+    transfers: Arc<Transfers>,
+    copier: Arc<Copier>,
+    lookup: Arc<Lookup>,
+}
+
+impl Reader {
+    #[expect(clippy::too_many_arguments, reason = "one for each dependency")]
+    pub fn new(
+        shared: &Arc<Shared>,
+        catalog: &Arc<Catalog>,
+        spares: &Arc<Spares>,
+        slots: &Arc<TransferSlots>,
+        verifier: &Arc<Verifier>,
+        transfers: &Arc<Transfers>,
+        copier: &Arc<Copier>,
+        lookup: &Arc<Lookup>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shared: shared.clone(),
+            catalog: catalog.clone(),
+            spares: spares.clone(),
+            slots: slots.clone(),
+            verifier: verifier.clone(),
+            transfers: transfers.clone(),
+            copier: copier.clone(),
+            lookup: lookup.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::open_blob`].
+    pub fn open_blob(&self, id: &BlobId, partial: bool) -> Result<BlobFile, StoreError> {
+        // After one copy turns out to be damaged, another pack or a file outside the store may have the blob.
+        if let Some(located) = self.catalog.locate(id)? {
+            match self.open_complete(&located, partial) {
+                Err(StoreError::NotFound(_)) => {}
+                opened => return opened,
+            }
+        }
+        let staging = match self.lookup.find(id, || partial.then(|| self.transfers.staging(id)).flatten())? {
+            Some(Found::Complete(located)) => return self.open_complete(&located, partial),
+            Some(Found::Referred(reference)) => {
+                if partial {
+                    self.spares.mark_if_pinned(id)?;
+                }
+                let copy = if partial { self.copier.begin_copy(&reference)? } else { None };
+                let Some(staging) = copy else {
+                    self.copier.copy_referred(&reference)?;
+                    return self
+                        .open_complete(&self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
+                };
+                staging
+            }
+            Some(Found::Partial(staging)) => staging,
+            None => return Err(StoreError::NotFound(*id)),
+        };
+        let Some(reader) = staging.reader().filter(|_| !staging.is_sink() && staging.size_is_proven()) else {
+            return Err(StoreError::NotFound(*id));
+        };
+        staging.note_reader();
+        let file = open_again(&reader)?;
+        if file.metadata().at(staging.path())?.nlink() == 0 {
+            // The transfer just ended, possibly because the blob was stored from another source.
+            return self.open_complete(&self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
+        }
+        Ok(BlobFile {
+            file,
+            offset_bytes: 0,
+            size_bytes: staging.size_bytes(),
+            complete: false,
+            lease: Lease(None),
+        })
+    }
+
+    fn open_complete(&self, located: &Located, partial: bool) -> Result<BlobFile, StoreError> {
+        let range = if partial && located.size_bytes > AT_ONCE_BYTES { 0..0 } else { ALL };
+        let (open, complete) =
+            self.verifier.verify_range(located, range)?.ok_or(StoreError::NotFound(located.file))?;
+        Ok(BlobFile {
+            file: open_again(&open.file)?,
+            offset_bytes: located.offset_bytes,
+            size_bytes: located.size_bytes,
+            complete,
+            lease: Lease(Some(open)),
+        })
+    }
+
+    /// Implements [`crate::Store::wait`].
+    pub fn wait(&self, id: &BlobId, range: Range<u64>, deadline: Instant) -> Result<(), StoreError> {
+        // Load a parked transfer first, because the wait below only polls.
+        drop(self.transfers.staging_unless_busy(id));
+        self.copier.copy_range(id, range.clone(), Some(deadline))?;
+        let arrived = || match self.is_here(id, &range) {
+            Ok(false) => None,
+            Ok(true) => Some(Ok(())),
+            Err(error) => Some(Err(error)),
+        };
+        let timed_out = StoreError::TimedOut { blob: *id, start: range.start, end: range.end };
+        self.shared.arrivals.wait(deadline, arrived).unwrap_or(Err(timed_out))
+    }
+
+    /// Whether a range of the file from [`Self::open_blob`] may be read. A transfer takes precedence over
+    /// other copies, because the reader may have its file open.
+    pub fn is_here(&self, id: &BlobId, range: &Range<u64>) -> Result<bool, StoreError> {
+        let in_transfer = self.slots.with_slot(id, |slot| match slot? {
+            Slot::Active(staging) => (!staging.is_sink()).then(|| staging.covers(range.clone())),
+            Slot::Busy | Slot::Parked(_) => Some(false),
+        });
+        if let Some(is_readable) = in_transfer {
+            return Ok(is_readable);
+        }
+        if let Some(located) = self.catalog.locate(id)? {
+            let in_file = |at: u64| located.offset_bytes + at.min(located.size_bytes);
+            if self.verifier.verify_range(&located, in_file(range.start)..in_file(range.end))?.is_some() {
+                return Ok(true);
+            }
+        }
+        self.lookup.has(id)
+    }
+}
+
+/// Reopens a file read-only through `/proc`. A duplicated descriptor would share the file position, and the
+/// path changes when a transfer is committed.
+fn open_again(file: &File) -> Result<File, StoreError> {
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    File::open(&path).at(&path)
+}

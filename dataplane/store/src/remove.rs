@@ -1,0 +1,195 @@
+//! Removes complete files: first from the index, then durably from the disk.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use velo_object::{BlobId, ObjectId};
+
+use crate::catalog::Catalog;
+use crate::catalog::index::{FileRecord, Indexed};
+use crate::change_lock::ChangeLock;
+use crate::dir::remove_file;
+use crate::pins::spare::Spares;
+use crate::pins::{BY_POLICY, BY_USER, Pins};
+use crate::references::References;
+use crate::shared::Shared;
+use crate::volumes::volume::Volume;
+use crate::{Removed, StoreError};
+
+/// Number of files deleted per flush. Each needs a descriptor until the flush.
+pub(crate) const DELETED_AT_ONCE: usize = 128;
+
+/// The result of [`Remover::remove_root`].
+pub(crate) struct RootRemoval {
+    pub removed: Removed,
+    pub was_pinned: bool,
+    /// Unprotected blobs of the root that had no complete file, and may have a transfer.
+    pub absent: Vec<BlobId>,
+}
+
+/// Deletes files and updates the space accounting.
+#[derive(Debug)]
+pub(crate) struct Remover {
+    shared: Arc<Shared>,
+    references: Arc<References>,
+    catalog: Arc<Catalog>,
+    pins: Arc<Pins>,
+    spares: Arc<Spares>,
+    change_lock: Arc<ChangeLock>,
+}
+
+impl Remover {
+    pub fn new(
+        shared: &Arc<Shared>,
+        references: &Arc<References>,
+        catalog: &Arc<Catalog>,
+        pins: &Arc<Pins>,
+        spares: &Arc<Spares>,
+        change_lock: &Arc<ChangeLock>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shared: shared.clone(),
+            references: references.clone(),
+            catalog: catalog.clone(),
+            pins: pins.clone(),
+            spares: spares.clone(),
+            change_lock: change_lock.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::forget`].
+    pub fn remove_cached(&self, ids: &[BlobId]) -> Result<Removed, StoreError> {
+        self.references.let_go(ids);
+        let _changing = self.change_lock.acquire()?;
+        let mut removed = Removed::default();
+        let mut gone = Vec::new();
+        let forgotten = ids.iter().try_for_each(|id| {
+            let Some(record) = self.catalog.index.file(id)? else { return Ok(()) };
+            if self.spares.must_keep(id) {
+                removed.kept += 1;
+                return Ok(());
+            }
+            self.unindex(*id, record, &mut gone, &mut removed)
+        });
+        // Files that have left the index are deleted even after an error.
+        removed.blobs = gone.len() as u64;
+        removed.bytes = self.delete_files(&gone)?;
+        forgotten.map(|()| removed)
+    }
+
+    /// Unpins a root and deletes its complete files, except those that another pin needs.
+    pub fn remove_root(&self, root: ObjectId) -> Result<RootRemoval, StoreError> {
+        let _changing = self.change_lock.acquire()?;
+        if self.pins.is_pinned_by(&root, BY_POLICY) {
+            return Err(StoreError::Kept(root));
+        }
+        let mut named = self.pins.root_files(root)?;
+        // Earlier versions may have names. They become cache unless another pin needs them.
+        named.files.truncate(named.files.len() - named.inherited);
+        let was_pinned = self.pins.unpin(root, BY_USER)?;
+        let mut removed = Removed::default();
+        let mut gone: Vec<Indexed> = Vec::new();
+        let mut absent = Vec::new();
+        let mut in_place = 0;
+        let forgotten = named.files.into_iter().try_for_each(|id| {
+            if self.pins.protects(&id) {
+                removed.kept += 1;
+                return Ok(());
+            }
+            // The referenced file belongs to its owner and is not deleted.
+            let referred = self.references.forget(&id);
+            if let Some(record) = self.catalog.index.file(&id)? {
+                self.unindex(id, record, &mut gone, &mut removed)?;
+            } else if referred {
+                in_place += 1;
+            } else {
+                absent.push(id);
+            }
+            Ok(())
+        });
+        removed.blobs = gone.len() as u64 + in_place;
+        removed.bytes = self.delete_files(&gone)?;
+        forgotten.map(|()| RootRemoval { removed, was_pinned, absent })
+    }
+
+    /// Removes a file from the index, unless it is held.
+    fn unindex(
+        &self,
+        id: BlobId,
+        record: FileRecord,
+        gone: &mut Vec<Indexed>,
+        removed: &mut Removed,
+    ) -> Result<(), StoreError> {
+        let indexed = self.catalog.indexed(id, record)?;
+        if self
+            .catalog
+            .files
+            .forget_unless_held(&id, || self.catalog.index.remove(std::slice::from_ref(&indexed)))?
+        {
+            gone.push(indexed);
+        } else {
+            removed.kept += 1;
+        }
+        Ok(())
+    }
+
+    /// Removes files from the index and deletes them. The caller holds the change lock.
+    pub fn unpublish(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
+        self.catalog.index.remove(gone)?;
+        self.delete_files(gone)
+    }
+
+    /// Deletes files that have left the index, continuing after errors, and returns the bytes freed. The
+    /// caller holds the change lock.
+    pub fn delete_files(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
+        let (mut freed, mut failed) = (0, None);
+        for volume in self.shared.volumes.all() {
+            let here: Vec<&Indexed> =
+                gone.iter().filter(|indexed| indexed.record.volume == volume.number).collect();
+            for some in here.chunks(DELETED_AT_ONCE) {
+                let (bytes, error) = self.delete_from(volume, some);
+                freed += bytes;
+                // Errors of a failed disk do not matter: all its files leave the store.
+                failed = error.filter(|_| volume.check().is_ok()).or(failed);
+            }
+        }
+        if let Some(error) = failed {
+            self.catalog.differs();
+            return Err(error);
+        }
+        Ok(freed)
+    }
+
+    /// Deletes files of one volume durably. Returns the bytes freed and the last error.
+    fn delete_from(&self, volume: &Volume, gone: &[&Indexed]) -> (u64, Option<StoreError>) {
+        let space = &volume.space;
+        let free_before = space.disk_bytes().map_or(0, |(free, _)| free);
+        let (mut freed, mut failed, mut folder) = (0, None, None);
+        // ext4 with `data=writeback` reuses the blocks of a deleted file before the deletion is durable.
+        // After a power loss the file would be back with other bytes. An open file keeps its blocks, and the
+        // flush of any folder commits the journal.
+        let mut open = Vec::new();
+        for Indexed { id, record, .. } in gone {
+            space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
+            if self.pins.protects(id) {
+                space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+            }
+            let path = self.catalog.path(id, record);
+            open.push(File::open(&path));
+            let removed = remove_file(&path);
+            // Close after the unlink, or a reader could put the file back into the cache.
+            self.catalog.files.close(id);
+            match removed.and_then(|()| remove_file(&self.catalog.outboard_path(id, record))) {
+                Ok(()) => freed += record.stored_bytes,
+                Err(error) => failed = Some(error),
+            }
+            folder = path.parent().map(Path::to_owned);
+        }
+        failed = self.shared.volumes.flush_folders(volume, folder.into_iter().collect()).err().or(failed);
+        drop(open);
+        space.deleted(freed, free_before);
+        (freed, failed)
+    }
+}

@@ -1,0 +1,189 @@
+//! The table of transfers, with exclusive access to the files of each.
+//!
+//! Creating or loading a transfer can take minutes, because existing data is hashed. A thread therefore marks
+//! the slot as busy and unlocks the table, so that only threads that need the same transfer wait.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex};
+use velo_object::BlobId;
+
+use crate::StoreError;
+use crate::catalog::Catalog;
+use crate::dir::staged_ids;
+use crate::shared::Shared;
+use crate::staging::Staging;
+use crate::volumes::volume::{Volume, remove_staged};
+
+/// The state of a transfer: only on the volume with this number, claimed by one thread, or open.
+#[derive(Debug, Clone)]
+pub(crate) enum Slot {
+    Parked(u8),
+    Busy,
+    Active(Arc<Staging>),
+}
+
+/// Exclusive access to a slot. Dropping it sets the slot to `next`, or removes it.
+#[derive(Debug)]
+pub(crate) struct Claim<'a> {
+    slots: &'a TransferSlots,
+    id: BlobId,
+    leave: Option<Slot>,
+}
+
+/// The result of claiming a slot.
+#[derive(Debug)]
+pub(crate) enum Claimed<'a> {
+    Present(Arc<Staging>),
+    /// No transfer is open, and the caller may open or create one.
+    Vacant(Claim<'a>),
+}
+
+impl Claim<'_> {
+    /// Returns the number of the volume that has a parked transfer of this blob.
+    pub fn parked_on(&self) -> Option<u8> {
+        if let Some(Slot::Parked(volume)) = self.leave { Some(volume) } else { None }
+    }
+
+    /// Records that the parked transfer no longer exists.
+    pub fn clear(&mut self) {
+        self.leave = None;
+    }
+
+    /// Releases the claim and stores the transfer in the slot.
+    pub fn settle(mut self, staging: &Arc<Staging>) {
+        self.leave = Some(Slot::Active(staging.clone()));
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut slots = self.slots.table.lock();
+        match self.leave.take() {
+            Some(slot) => drop(slots.insert(self.id, slot)),
+            None => drop(slots.remove(&self.id)),
+        }
+        drop(slots);
+        self.slots.settled.notify_all();
+        self.slots.shared.arrivals.notify();
+    }
+}
+
+/// The transfers by blob id.
+#[derive(Debug)]
+pub(crate) struct TransferSlots {
+    table: Mutex<HashMap<BlobId, Slot>>,
+    /// Notified when a slot is no longer busy.
+    settled: Condvar,
+    shared: Arc<Shared>,
+    catalog: Arc<Catalog>,
+}
+
+impl TransferSlots {
+    pub fn new(shared: &Arc<Shared>, catalog: &Arc<Catalog>) -> Arc<Self> {
+        Arc::new(Self {
+            table: Mutex::default(),
+            settled: Condvar::new(),
+            shared: shared.clone(),
+            catalog: catalog.clone(),
+        })
+    }
+
+    /// Registers the transfers on disk as parked, and returns their number.
+    pub fn load_stagings(&self) -> Result<u64, StoreError> {
+        let mut slots = self.table.lock();
+        self.shared.volumes.on_each_volume(|volume| {
+            for id in staged_ids(&volume.dir)? {
+                let committed = self.catalog.index.file(&id)?.map(|record| self.catalog.path(&id, &record));
+                // The blob was committed, or another disk has a transfer of it.
+                if committed.is_some_and(|path| path.exists()) || slots.contains_key(&id) {
+                    remove_staged(volume, &id)?;
+                    continue;
+                }
+                slots.insert(id, Slot::Parked(volume.number));
+            }
+            Ok(())
+        })?;
+        Ok(slots.len() as u64)
+    }
+
+    pub fn count(&self) -> u64 {
+        self.table.lock().len() as u64
+    }
+
+    /// Returns the ids for which `matches` holds, in any order.
+    pub fn ids(&self, matches: impl Fn(&BlobId) -> bool) -> Vec<BlobId> {
+        self.table.lock().keys().copied().filter(matches).collect()
+    }
+
+    /// Calls `inspect` with the slot of `id`. No transfer can start or end meanwhile.
+    pub fn with_slot<T>(&self, id: &BlobId, inspect: impl FnOnce(Option<&Slot>) -> T) -> T {
+        inspect(self.table.lock().get(id))
+    }
+
+    /// The transfer of `id` if it is open; never waits.
+    pub fn open_staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
+        match self.table.lock().get(id) {
+            Some(Slot::Active(staging)) => Some(staging.clone()),
+            _ => None,
+        }
+    }
+
+    /// Returns the open transfer of `id`, or claims its slot. Waits while the slot is busy.
+    pub fn claim(&self, id: &BlobId) -> Claimed<'_> {
+        let mut slots = self.table.lock();
+        let parked = loop {
+            match slots.get(id) {
+                Some(Slot::Active(staging)) if staging.has_failed_disk() => break None,
+                Some(Slot::Active(staging)) => return Claimed::Present(staging.clone()),
+                Some(Slot::Busy) => self.settled.wait(&mut slots),
+                Some(Slot::Parked(volume)) => break Some(*volume),
+                None => break None,
+            }
+        };
+        slots.insert(*id, Slot::Busy);
+        Claimed::Vacant(Claim { slots: self, id: *id, leave: parked.map(Slot::Parked) })
+    }
+
+    /// Ends the transfer of a blob that was committed from another file.
+    pub fn supersede(&self, id: &BlobId) -> Result<(), StoreError> {
+        let mut slots = self.table.lock();
+        let found = slots.get(id).cloned();
+        match found {
+            Some(Slot::Active(staging)) => {
+                drop(slots);
+                staging.supersede()
+            }
+            Some(Slot::Parked(volume)) => {
+                slots.insert(*id, Slot::Busy);
+                drop(slots);
+                let _claim = Claim { slots: self, id: *id, leave: None };
+                remove_staged(self.shared.volumes.get(volume), id)
+            }
+            Some(Slot::Busy) | None => Ok(()),
+        }
+    }
+
+    /// Claims the slot of an ending transfer. Returns `None` if the slot no longer belongs to it.
+    pub fn reclaim(&self, staging: &Staging) -> Option<Claim<'_>> {
+        let id = staging.id();
+        let mut slots = self.table.lock();
+        match slots.get(&id) {
+            Some(Slot::Active(present)) if std::ptr::eq(Arc::as_ptr(present), staging) => {
+                slots.insert(id, Slot::Busy);
+                Some(Claim { slots: self, id, leave: None })
+            }
+            _ => None,
+        }
+    }
+
+    /// Drops the transfers of a failed volume.
+    pub fn remove_volume(&self, volume: &Volume) {
+        self.table.lock().retain(|_, slot| match slot {
+            Slot::Parked(number) => *number != volume.number,
+            Slot::Active(staging) => !staging.has_failed_disk(),
+            Slot::Busy => true,
+        });
+    }
+}

@@ -1,0 +1,47 @@
+//! The unit of a commit: a finished file of a put or a transfer.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use velo_object::{BlobId, PackEntry};
+
+use crate::StoreError;
+use crate::dir::FileKind;
+use crate::error::At as _;
+use crate::flush::lost_write;
+use crate::volumes::volume::Volume;
+
+/// A complete, verified file in `staging/`.
+#[derive(Debug)]
+pub(crate) struct Arrival {
+    pub id: BlobId,
+    pub kind: FileKind,
+    pub volume: Arc<Volume>,
+    pub path: PathBuf,
+    /// Opened before the data was written, so that its flush reports every lost write. If `None`, the file is
+    /// opened for the flush.
+    pub file: Option<Arc<File>>,
+    pub size_bytes: u64,
+    /// The encoded outboard. `None` for a blob of one piece.
+    pub outboard: Option<Vec<u8>>,
+    /// The verified entries of a pack.
+    pub contents: Vec<PackEntry>,
+    /// An earlier process wrote a part of it, which may have changed since.
+    pub resumed: bool,
+}
+
+impl Arrival {
+    /// Flushes the file and its outboard.
+    pub fn flush(&self) -> Result<(), StoreError> {
+        match &self.file {
+            Some(file) => file.sync_all().map_err(lost_write(&self.path)),
+            None => self.volume.opened()?.disk.flush_link(&self.path),
+        }?;
+        if self.outboard.is_some() {
+            let path = self.volume.dir.outboard(&self.id, self.kind);
+            File::open(&path).at(&path)?.sync_all().map_err(lost_write(&path))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+//! Constructs the parts of a store in dependency order.
+
+use std::sync::Arc;
+
+use crate::allocator::Allocator;
+use crate::catalog::Catalog;
+use crate::catalog::index::Index;
+use crate::change_lock::ChangeLock;
+use crate::check_queue::CheckQueue;
+use crate::checker::Checker;
+use crate::copier::Copier;
+use crate::export::Exporter;
+use crate::hashing::Hasher;
+use crate::in_place::InPlace;
+use crate::ingest::Ingester;
+use crate::ingest::spool::Spooler;
+use crate::lookup::Lookup;
+use crate::maintenance::scrub::Scrubber;
+use crate::metadata::MetadataDb;
+use crate::notifier::Notifier;
+use crate::pins::Pins;
+use crate::pins::incomplete::IncompletePins;
+use crate::pins::spare::Spares;
+use crate::publish::Publisher;
+use crate::put::PutContext;
+use crate::reader::Reader;
+use crate::references::References;
+use crate::remove::Remover;
+use crate::serve::Server;
+use crate::shared::{Counts, Shared};
+use crate::slots::TransferSlots;
+use crate::transfers::Transfers;
+use crate::transfers::commit::Committer;
+use crate::verifier::Verifier;
+use crate::volumes::Volumes;
+use crate::{StoreError, StoreOptions};
+
+/// The parts that the facade calls. No part has access to this struct.
+pub(crate) struct Parts {
+    pub shared: Arc<Shared>,
+    pub book: Arc<MetadataDb>,
+    pub references: Arc<References>,
+    pub hasher: Arc<Hasher>,
+    pub catalog: Arc<Catalog>,
+    pub pins: Arc<Pins>,
+    pub spares: Arc<Spares>,
+    pub incomplete: Arc<IncompletePins>,
+    pub slots: Arc<TransferSlots>,
+    pub change_lock: Arc<ChangeLock>,
+    pub remover: Arc<Remover>,
+    pub allocator: Arc<Allocator>,
+    pub publisher: Arc<Publisher>,
+    pub committer: Arc<Committer>,
+    pub transfers: Arc<Transfers>,
+    pub ingester: Arc<Ingester>,
+    pub in_place: Arc<InPlace>,
+    pub copier: Arc<Copier>,
+    pub put_context: Arc<PutContext>,
+    pub lookup: Arc<Lookup>,
+    pub server: Arc<Server>,
+    pub reader: Arc<Reader>,
+    pub exporter: Arc<Exporter>,
+    pub checker: Arc<Checker>,
+    pub scrubber: Arc<Scrubber>,
+}
+
+impl Parts {
+    /// Loads the references and opens the index. The caller runs the recovery.
+    pub fn open(volumes: Volumes, book: MetadataDb, options: &StoreOptions) -> Result<Self, StoreError> {
+        let threads = match options.threads {
+            0 => std::thread::available_parallelism().map_or(1, usize::from),
+            threads => threads,
+        };
+        let checks = Arc::new(CheckQueue::default());
+        let references = Arc::new(References::load(&volumes.home().dir, checks.clone())?);
+        let index = Index::open(&volumes.home().dir.folder("index"))?;
+        let book = Arc::new(book);
+        let shared =
+            Arc::new(Shared { volumes, counts: Counts::default(), arrivals: Notifier::default(), checks });
+
+        let hasher = Hasher::new(threads, &shared);
+        let catalog = Catalog::new(index, &shared, &hasher);
+        let pins = Pins::new(&shared, &book, &catalog);
+        let spares = Spares::new(&references, &book, &catalog, &pins);
+        let incomplete = IncompletePins::new(&references, &book, &catalog, &pins);
+        let slots = TransferSlots::new(&shared, &catalog);
+        let change_lock = ChangeLock::new(&shared, &references, &book, &catalog, &pins, &incomplete, &slots);
+        let remover = Remover::new(&shared, &references, &catalog, &pins, &spares, &change_lock);
+        let allocator = Allocator::new(&shared, &catalog, &pins, &spares, &change_lock, &remover);
+        let publisher = Publisher::new(&shared, &hasher, &catalog, &pins, &slots, &change_lock, &remover);
+        let verifier = Verifier::new(&shared, &hasher, &catalog, &pins, &incomplete, &change_lock);
+        let committer = Committer::new(&references, &hasher, &slots, &allocator, &publisher);
+        let transfers = Transfers::new(
+            options.direct_io,
+            &shared,
+            &hasher,
+            &catalog,
+            &slots,
+            &change_lock,
+            &allocator,
+            &committer,
+        );
+        let spooler = Spooler::new(&shared, &hasher, &allocator);
+        let ingester = Ingester::new(&shared, &spares, &publisher, &verifier, &spooler);
+        let in_place = InPlace::new(&shared, &references, &hasher, &pins, &change_lock, &verifier, &ingester);
+        let copier = Copier::new(
+            &references,
+            &hasher,
+            &catalog,
+            &pins,
+            &spares,
+            &slots,
+            &change_lock,
+            &transfers,
+            &ingester,
+        );
+        let put_context = PutContext::new(
+            &shared,
+            &references,
+            &hasher,
+            &catalog,
+            &spares,
+            &publisher,
+            &verifier,
+            &spooler,
+            &in_place,
+            &copier,
+        );
+        let lookup = Lookup::new(&references, &catalog);
+        let server = Server::new(&references, &catalog, &slots, &verifier, &lookup);
+        let reader = Reader::new(&shared, &catalog, &spares, &slots, &verifier, &transfers, &copier, &lookup);
+        let exporter = Exporter::new(&references, &hasher, &catalog, &verifier, &reader);
+        let checker = Checker::new(&shared, &references, &catalog, &change_lock, &verifier, &in_place);
+        let scrubber = Scrubber::new(&shared, &references, &book, &catalog, &verifier, &in_place);
+        Ok(Self {
+            shared,
+            book,
+            references,
+            hasher,
+            catalog,
+            pins,
+            spares,
+            incomplete,
+            slots,
+            change_lock,
+            remover,
+            allocator,
+            publisher,
+            committer,
+            transfers,
+            ingester,
+            in_place,
+            copier,
+            put_context,
+            lookup,
+            server,
+            reader,
+            exporter,
+            checker,
+            scrubber,
+        })
+    }
+}
+
+// A derived implementation would print each part once for every part that holds it.
+impl std::fmt::Debug for Parts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Parts").field("volumes", &self.shared.volumes).finish_non_exhaustive()
+    }
+}

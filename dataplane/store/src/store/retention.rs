@@ -1,0 +1,140 @@
+//! The retention API of [`Store`]: holds, pins and removal.
+
+use velo_object::{BlobId, ObjectId, ObjectKind};
+
+use crate::hold::Hold;
+use crate::pins::chains::{ChainPin, blob_root};
+use crate::pins::{BY_CALLER, BY_POLICY, BY_USER, BY_WATCH};
+use crate::remove::RootRemoval;
+use crate::store::Store;
+use crate::{Removed, StoreError};
+
+impl Store {
+    /// Returns an empty hold.
+    pub fn hold(&self) -> Hold {
+        Hold::new(&self.0.catalog)
+    }
+
+    /// Pins a root. Content that is absent is protected once it arrives. Content in files outside the store
+    /// is copied into the store first.
+    ///
+    /// # Errors
+    /// [`StoreError::Tree`] if the root is a stored tree with an invalid table; [`StoreError::Full`],
+    /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
+    pub fn pin(&self, root: ObjectId) -> Result<(), StoreError> {
+        self.pin_by(root, BY_CALLER)
+    }
+
+    /// Pins a root for a replication policy. [`Store::unpin`] and [`Store::remove`] do not remove this pin.
+    ///
+    /// # Errors
+    /// As for [`Store::pin`].
+    pub fn keep(&self, root: ObjectId) -> Result<(), StoreError> {
+        self.pin_by(root, BY_POLICY)
+    }
+
+    fn pin_by(&self, root: ObjectId, by: u8) -> Result<(), StoreError> {
+        // A file outside the store may disappear at any time.
+        let mut hold = self.hold();
+        self.0.copier.bring_in_all(root, &mut hold)?;
+        let _changing = self.0.change_lock.acquire()?;
+        if root.kind == ObjectKind::Tree && self.0.catalog.locate(&root.blob)?.is_some() {
+            self.0.catalog.tree(&root.blob)?;
+        }
+        self.0.pins.pin(root, by)
+    }
+
+    /// Pins the version that `steps` (each a delta and its result) produce from `base`, and replaces its
+    /// chain. Without steps the version is `base` itself, and has no dependencies.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the base or a delta is neither here nor pinned; nothing changes then.
+    /// Otherwise as for [`Store::pin`].
+    pub fn pin_chain(
+        &self,
+        base: BlobId,
+        steps: &[(BlobId, BlobId)],
+        pin: ChainPin,
+    ) -> Result<(), StoreError> {
+        let mut hold = self.hold();
+        for id in steps.iter().map(|(delta, _)| *delta).chain([base]) {
+            self.0.copier.bring_in_all(blob_root(id), &mut hold)?;
+        }
+        let _changing = self.0.change_lock.acquire()?;
+        self.0.pins.pin_chain(base, steps, pin)
+    }
+
+    /// Removes a user's pin, and returns whether there was one. Files without another pin become evictable.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn unpin(&self, root: ObjectId) -> Result<bool, StoreError> {
+        let _changing = self.0.change_lock.acquire()?;
+        self.0.pins.unpin(root, BY_USER)
+    }
+
+    /// Removes a policy's pin, and returns whether there was one.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn release(&self, root: ObjectId) -> Result<bool, StoreError> {
+        let _changing = self.0.change_lock.acquire()?;
+        self.0.pins.unpin(root, BY_POLICY)
+    }
+
+    /// Releases a [`ChainPin::Watch`], if the version has one.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn unpin_watched(&self, version: BlobId) -> Result<(), StoreError> {
+        let _changing = self.0.change_lock.acquire()?;
+        self.0.pins.unpin(blob_root(version), BY_WATCH).map(drop)
+    }
+
+    /// The roots that callers have pinned, in order.
+    ///
+    /// # Errors
+    /// None today.
+    pub fn pins(&self) -> Result<Vec<ObjectId>, StoreError> {
+        Ok(self.0.pins.pinned_by(BY_USER))
+    }
+
+    /// The roots that policies keep here, in order.
+    pub fn kept(&self) -> Vec<ObjectId> {
+        self.0.pins.pinned_by(BY_POLICY)
+    }
+
+    /// The pinned roots that have lost content: by damage, with a disk, or with a file outside the store.
+    pub fn incomplete_pins(&self) -> Vec<ObjectId> {
+        self.0.incomplete.list()
+    }
+
+    /// Deletes these loose blobs and packs, except those that are pinned, held or part of a put.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
+    pub fn forget(&self, ids: &[BlobId]) -> Result<Removed, StoreError> {
+        self.0.remover.remove_cached(ids)
+    }
+
+    /// Unpins a root and deletes its files and partial transfers, except those that another pin needs. Open
+    /// files stay readable.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the root is neither pinned, stored nor being received;
+    /// [`StoreError::Kept`] if a policy pins it; [`StoreError::Database`], [`StoreError::Io`].
+    pub fn remove(&self, root: ObjectId) -> Result<Removed, StoreError> {
+        let RootRemoval { removed, was_pinned, absent } = self.0.remover.remove_root(root)?;
+        let mut abandoned = false;
+        for id in absent {
+            if let Some(staging) = self.staging(&id).filter(|staging| !staging.is_sink()) {
+                staging.abandon()?;
+                abandoned = true;
+            }
+        }
+        if !was_pinned && removed.blobs == 0 && !abandoned && removed.kept == 0 {
+            return Err(StoreError::NotFound(root.blob));
+        }
+        Ok(removed)
+    }
+}

@@ -1,0 +1,130 @@
+//! The write API of [`Store`]: puts, streams, transfers and files in place.
+
+use std::fs::File;
+use std::io::Read;
+use std::sync::Arc;
+
+use velo_object::{BlobId, Outboard};
+
+use crate::in_place::Offered;
+use crate::put::Put;
+use crate::staging::Staging;
+use crate::store::Store;
+use crate::{Ingested, StageKind, StoreError};
+
+impl Store {
+    /// Begins a put.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`].
+    pub fn begin_put(&self) -> Result<Put, StoreError> {
+        self.0.change_lock.writable()?;
+        Ok(Put::new(&self.0.put_context))
+    }
+
+    /// Stores a stream as a loose blob, without adding a pin. Stores nothing unless it hashes to `id`.
+    ///
+    /// # Errors
+    /// [`StoreError::Mismatch`], [`StoreError::Full`], [`StoreError::Io`].
+    pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
+        self.0.ingester.ingest_expected(reader, id)
+    }
+
+    /// Stores a stream of unknown id as a loose blob, without adding a pin. Stores nothing unless it has
+    /// exactly `size_bytes`, so the writer can cancel by closing the stream early.
+    ///
+    /// # Errors
+    /// [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
+    pub fn ingest_sized(&self, reader: &mut dyn Read, size_bytes: u64) -> Result<Ingested, StoreError> {
+        self.0.ingester.ingest_sized(reader, size_bytes)
+    }
+
+    /// Stores an immutable file as a loose blob, without adding a pin. The file is hard-linked if it has mode
+    /// 0444, belongs to the store's user and is on the file system of a volume. Otherwise it is copied.
+    ///
+    /// # Errors
+    /// [`StoreError::NotAFile`], [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
+    pub fn adopt(&self, file: &File, size_bytes: u64) -> Result<Ingested, StoreError> {
+        self.0.ingester.adopt(file, size_bytes)
+    }
+
+    /// Whether `bytes` would fit after eviction. Does not wait for space.
+    pub fn may_fit(&self, bytes: u64) -> bool {
+        self.0.allocator.may_fit(bytes)
+    }
+
+    /// Starts or resumes the transfer of a blob, also from an earlier process. [`Staging::have`] returns the
+    /// pieces that need not be fetched. For a stored blob, the transfer is already complete.
+    ///
+    /// Space is reserved for the missing pieces. With an unconfirmed outboard, only one piece is reserved
+    /// until the last piece proves the size, so that a false size cannot cause eviction.
+    ///
+    /// `outboard` may be `None` for a blob of one piece, or if the transfer exists. With a `sink`, the blob
+    /// is written to that file instead of the store. Valid pieces in the sink count as received.
+    ///
+    /// # Errors
+    /// [`StoreError::NoOutboard`], [`StoreError::SizeConflict`], [`StoreError::InUse`] if the blob is being
+    /// received into another file, [`StoreError::Full`], [`StoreError::Io`].
+    pub fn stage(
+        &self,
+        id: BlobId,
+        size_bytes: u64,
+        outboard: Option<Outboard>,
+        sink: Option<File>,
+        kind: StageKind,
+    ) -> Result<Arc<Staging>, StoreError> {
+        self.0.transfers.stage(id, size_bytes, outboard, sink, kind)
+    }
+
+    /// Returns the running or resumable transfer of `id`. Loading one from disk can be slow after a reboot.
+    /// An unreadable transfer is logged and treated as absent.
+    pub fn staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
+        self.0.transfers.staging(id)
+    }
+
+    /// Commits a batch of transfers with shared flushes. Returns the result of [`Staging::commit`] for each.
+    pub fn commit_all(&self, stagings: &[Arc<Staging>]) -> Vec<Result<(), StoreError>> {
+        self.0.committer.commit_all(stagings)
+    }
+
+    /// Indexes the entries of a pack that may have been stored as a loose blob. Returns false if it is
+    /// absent.
+    ///
+    /// # Errors
+    /// [`StoreError::Pack`] if the blob is not a pack, [`StoreError::Database`], [`StoreError::Io`].
+    pub fn index_pack(&self, id: &BlobId) -> Result<bool, StoreError> {
+        self.0.publisher.index_pack(id)
+    }
+
+    /// Keeps blobs in a caller's files, and returns those that are now in place. This requires that the file
+    /// system records every change, and that this process can open the file by its path. Otherwise the blob
+    /// is copied into the store, as are blobs of one piece and pinned blobs without another location.
+    ///
+    /// # Errors
+    /// [`StoreError::Mismatch`] if a file has other content, [`StoreError::SourceChanged`],
+    /// [`StoreError::Full`], [`StoreError::Lost`], [`StoreError::Io`]. Some of the other files may have been
+    /// kept.
+    pub fn refer(&self, files: Vec<Offered>) -> Result<Vec<BlobId>, StoreError> {
+        self.0.in_place.refer(files)
+    }
+
+    /// Returns the blobs that this node keeps in exactly these files. A file is read only if its timestamps
+    /// do not prove that it is unchanged.
+    pub fn referred(&self, files: &[Offered]) -> Vec<BlobId> {
+        self.0.in_place.referred(files)
+    }
+
+    /// Copies a blob that was just received into a caller's file into the store. Returns false if there is no
+    /// such file.
+    ///
+    /// # Errors
+    /// [`StoreError::Full`], [`StoreError::Io`].
+    pub fn keep_received(&self, id: &BlobId) -> Result<bool, StoreError> {
+        self.0.copier.keep_received(id)
+    }
+
+    /// Closes received files that their callers will not register.
+    pub fn let_go(&self, blobs: &[BlobId]) {
+        self.0.references.let_go(blobs);
+    }
+}

@@ -1,0 +1,158 @@
+//! Ends transfers: commits them, alone or in batches, or discards them.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::MutexGuard;
+
+use crate::StoreError;
+use crate::allocator::Allocator;
+use crate::dir::{Part, remove_file};
+use crate::error::At as _;
+use crate::flush::same;
+use crate::hashing::Hasher;
+use crate::publish::Publisher;
+use crate::references::References;
+use crate::slots::TransferSlots;
+use crate::staging::{Phase, Staging, StagingOwner};
+use crate::volumes::reservation::Reservation;
+use crate::volumes::volume::{Leftover, Volume, remove_staged};
+
+/// The [`StagingOwner`] of all transfers.
+#[derive(Debug)]
+pub(crate) struct Committer {
+    references: Arc<References>,
+    hasher: Arc<Hasher>,
+    slots: Arc<TransferSlots>,
+    allocator: Arc<Allocator>,
+    publisher: Arc<Publisher>,
+}
+
+impl Committer {
+    pub fn new(
+        references: &Arc<References>,
+        hasher: &Arc<Hasher>,
+        slots: &Arc<TransferSlots>,
+        allocator: &Arc<Allocator>,
+        publisher: &Arc<Publisher>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            references: references.clone(),
+            hasher: hasher.clone(),
+            slots: slots.clone(),
+            allocator: allocator.clone(),
+            publisher: publisher.clone(),
+        })
+    }
+
+    /// Implements [`crate::Store::commit_all`].
+    pub fn commit_all(&self, stagings: &[Arc<Staging>]) -> Vec<Result<(), StoreError>> {
+        // Lock in a fixed order, so that concurrent batches cannot deadlock.
+        let mut order: Vec<&Arc<Staging>> = stagings.iter().collect();
+        order.sort_by_key(|staging| (staging.id(), Arc::as_ptr(staging)));
+        order.dedup_by_key(|staging| Arc::as_ptr(staging));
+        let mut phases: Vec<MutexGuard<'_, Phase>> =
+            order.iter().map(|staging| staging.lock_phase()).collect();
+        let (mut arrivals, mut ready) = (Vec::new(), Vec::new());
+        for (staging, phase) in order.iter().zip(&mut phases) {
+            // A transfer that fails here is committed alone below, which reports its error.
+            if let Ok(Some(arrival)) = staging.staged_file(&self.hasher, **phase)
+                && self.publisher.prepare(&arrival).is_ok()
+            {
+                arrivals.push(arrival);
+                ready.push((staging, phase));
+            }
+        }
+        let mut lost = HashMap::new();
+        let mut failed = self.publisher.flush(&arrivals);
+        // Remove from the back, so that the remaining indexes stay valid.
+        failed.sort_by_key(|(at, _)| Reverse(*at));
+        for (at, error) in failed {
+            arrivals.swap_remove(at);
+            let (staging, phase) = ready.swap_remove(at);
+            if error.is_lost() {
+                self.lose(staging, phase);
+                lost.insert(staging.id(), error);
+            }
+        }
+        match self.publisher.show(&arrivals, None) {
+            Ok(()) => ready.into_iter().for_each(|(staging, phase)| self.finish(staging, phase)),
+            Err(StoreError::Lost { path, error }) => {
+                for (staging, phase) in ready {
+                    self.lose(staging, phase);
+                    lost.insert(staging.id(), StoreError::Lost { path: path.clone(), error: same(&error) });
+                }
+            }
+            Err(_) => {}
+        }
+        drop(phases);
+        let result =
+            |staging: &Arc<Staging>| lost.remove(&staging.id()).map_or_else(|| staging.commit(), Err);
+        stagings.iter().map(result).collect()
+    }
+
+    /// Cleans up after a successful commit.
+    fn finish(&self, staging: &Staging, phase: &mut Phase) {
+        if *phase != Phase::Open {
+            return;
+        }
+        if let Some(volume) = staging.volume() {
+            // Delete before releasing the slot. Afterwards these paths may belong to a new transfer.
+            for part in [Part::Map, Part::Outboard] {
+                if let Err(error) = remove_file(&volume.dir.staged(&staging.id(), part)) {
+                    tracing::warn!(blob = %staging.id(), %error, "cannot delete the files of a committed transfer yet");
+                    volume.delete_later(Leftover::Staged(staging.id()));
+                }
+            }
+        }
+        if staging.is_sink()
+            && let Some(file) = staging.reader()
+        {
+            // Peers and other transfers can read the file until its owner registers it.
+            self.references.hold(staging.id(), file, staging.outboard().as_ref());
+        }
+        *phase = Phase::Committed;
+        staging.release_space();
+        drop(self.slots.reclaim(staging));
+    }
+
+    /// Abandons a transfer whose data cannot be trusted: its file is missing or was changed, or a flush
+    /// failed.
+    fn lose(&self, staging: &Staging, phase: &mut Phase) {
+        *phase = Phase::Abandoned;
+        for error in [staging.invalidate().err(), self.discard(staging).err()].into_iter().flatten() {
+            tracing::error!(blob = %staging.id(), %error, "cannot delete the data of a failed transfer");
+        }
+    }
+}
+
+impl StagingOwner for Committer {
+    fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
+        self.allocator.reserve(volume, bytes)
+    }
+
+    fn commit(&self, staging: &Staging) -> Result<(), StoreError> {
+        let mut phase = staging.lock_phase();
+        if let Some(file) = staging.staged_file(&self.hasher, *phase)? {
+            self.publisher.publish(&[file], None).inspect_err(|error| {
+                if error.is_lost() {
+                    self.lose(staging, &mut phase);
+                }
+            })?;
+        } else if *phase == Phase::Open && !staging.sink_is_intact(&self.hasher)? {
+            self.lose(staging, &mut phase);
+            let reason = "another program changed the file while it arrived: repeat the command";
+            return Err(std::io::Error::other(reason)).at(staging.path());
+        }
+        self.finish(staging, &mut phase);
+        Ok(())
+    }
+
+    fn discard(&self, staging: &Staging) -> Result<(), StoreError> {
+        staging.release_space();
+        // Delete while the slot is claimed. Afterwards these paths may belong to a new transfer.
+        let Some(_claim) = self.slots.reclaim(staging) else { return Ok(()) };
+        staging.volume().map_or(Ok(()), |volume| remove_staged(volume, &staging.id()))
+    }
+}

@@ -1,0 +1,53 @@
+//! Reservations of disk space for files that are being written.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::volumes::volume::Volume;
+
+/// Reserved space on a volume. Dropping it releases the space.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    pub volume: Arc<Volume>,
+    bytes: AtomicU64,
+    unwritten: AtomicU64,
+}
+
+impl Reservation {
+    /// Records a reservation. The caller has checked that the space is available.
+    pub fn new(volume: &Arc<Volume>, bytes: u64) -> Self {
+        volume.space.reserved_bytes.fetch_add(bytes, Relaxed);
+        volume.space.unwritten_bytes.fetch_add(bytes, Relaxed);
+        Self { volume: volume.clone(), bytes: AtomicU64::new(bytes), unwritten: AtomicU64::new(bytes) }
+    }
+
+    /// Records that `bytes` were written.
+    pub fn written(&self, bytes: u64) {
+        let before = self.unwritten.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
+        let taken = before.unwrap_or(0).min(bytes);
+        self.volume.space.unwritten_bytes.fetch_sub(taken, Relaxed);
+    }
+
+    /// Releases `bytes` that turned out to be a hole.
+    pub fn not_needed(&self, bytes: u64) {
+        self.written(bytes);
+        let before = self.bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
+        self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
+    }
+
+    /// Merges another reservation on the same volume into this one.
+    pub fn join(&self, other: Self) {
+        let bytes = other.bytes.swap(0, Relaxed);
+        let unwritten = other.unwritten.swap(0, Relaxed);
+        self.bytes.fetch_add(bytes, Relaxed);
+        self.unwritten.fetch_add(unwritten, Relaxed);
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.volume.space.reserved_bytes.fetch_sub(*self.bytes.get_mut(), Relaxed);
+        self.volume.space.unwritten_bytes.fetch_sub(*self.unwritten.get_mut(), Relaxed);
+    }
+}
