@@ -3,10 +3,11 @@
 use crate::vector::Vector;
 
 const ADLER: u64 = 65_521;
-/// The most bytes whose Adler sums fit 32 bits in one lane: a multiple of every vector, below the classic 5552 for one lane.
+/// Block size for which the Adler sums fit in 32-bit lanes: a multiple of each vector size, below zlib's
+/// 5552.
 const ADLER_BLOCK: usize = 4096;
 const FLETCHER: u64 = 65_535;
-/// Steps after which a lane of 16-bit words summed twice must be brought down: 65535 * 300 * 301 / 2 < 2^32.
+/// Steps after which the second sums must be reduced: 65535 * 300 * 301 / 2 < 2^32.
 const FLETCHER_STEPS: usize = 300;
 
 /// The 32-bit lanes of a vector.
@@ -24,16 +25,16 @@ unsafe fn lanes<V: Vector>(vector: V) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Adler-32 of RFC 1950, going on from `state` (1 at the beginning).
+/// Updates an Adler-32 (RFC 1950). The initial `state` is 1.
 #[inline(always)]
 pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
     let (mut a, mut b) = (u64::from(state & 0xffff), u64::from(state >> 16));
     let whole = bytes.len() / V::BYTES * V::BYTES;
     let (vectors, rest) = bytes.split_at(whole);
     for block in vectors.chunks(ADLER_BLOCK) {
-        // In a block of n bytes, byte i counts n - i times in the second sum. In a lane of four bytes at offset o of the vector of step s,
-        // that is 4, 3, 2, 1 by its place in the lane, and (bytes behind the lane) more.
-        // SAFETY: every load is a whole vector of `block`; the caller has the instructions.
+        // In a block of n bytes, byte i counts n - i times in the second sum: 4, 3, 2 or 1 by its position in
+        // its lane, plus the number of bytes after the lane.
+        // SAFETY: every load is a full vector of `block`, and the caller guarantees the CPU features.
         unsafe {
             let (mut sums, mut before, mut weighed) = (V::zero(), V::zero(), V::zero());
             for vector in block.chunks_exact(V::BYTES) {
@@ -61,7 +62,7 @@ pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
     (((b % ADLER) << 16) | (a % ADLER)) as u32
 }
 
-/// Fletcher-32 over little-endian 16-bit words; an odd last byte counts as a word with a zero upper byte. Going on from `state`.
+/// Updates a Fletcher-32 over little-endian 16-bit words. An odd last byte is zero-extended.
 #[inline(always)]
 pub(crate) unsafe fn fletcher32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
     let (mut a, mut b) = (u64::from(state & 0xffff), u64::from(state >> 16));
@@ -81,7 +82,8 @@ pub(crate) unsafe fn fletcher32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
                 odd_twice = odd_twice.add32(odd);
             }
             b += a * (block.len() / 2) as u64;
-            // A word at place p of the vector of step s (of n) counts (n - s) * words - p times; a lane's second sum has it n - s times.
+            // Word p of vector s (of n) counts (n - s) * words - p times. A lane's second sum contains it n -
+            // s times.
             for (place, (sum, twice)) in lanes(even).zip(lanes(even_twice)).enumerate() {
                 a += sum;
                 b += twice * words as u64 - sum * (2 * place as u64);

@@ -1,7 +1,8 @@
-//! CRC32C and CRC-32, and a copy fused with the first. Both are those of crates, whichever is faster: `crc-fast` (carry-less
-//! multiplication) for CRC-32, and for CRC32C where the processor multiplies 512 bits so or is no x86; on other x86 the crate `crc32c`,
-//! which runs three chains of the processor's own instruction and is half as fast again there. The fused copy does the same itself, for no
-//! crate does.
+//! CRC32C, CRC-32, and a copy fused with CRC32C.
+//!
+//! The checksums come from `crc-fast` (carry-less multiplication). On x86 without 512-bit multiplication,
+//! CRC32C uses the crate `crc32c`, whose three chains of the CRC instruction are 50 % faster there. No crate
+//! offers the fused copy.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
@@ -9,14 +10,14 @@ use crate::kernels::{Kernels, kernels};
 #[cfg(target_arch = "x86_64")]
 use crate::level::Level;
 
-/// Summed and copied at a time: small enough to be still in the first cache, long enough for the checksum's stride.
+/// Block size of the fused copy. It fits in the L1 cache and is long enough for the checksum's stride.
 const STEP_BYTES: usize = 8192;
 
-/// Up to so many bytes, such as headers have, a single chain is fastest.
+/// Maximum length for which a single chain is fastest, as for headers.
 #[cfg(target_arch = "x86_64")]
 const SHORT_BYTES: usize = 128;
 
-/// A CRC32C (Castagnoli; RFC 3720) over bytes that come in parts.
+/// An incremental CRC32C (Castagnoli; RFC 3720).
 #[derive(Debug, Clone)]
 pub struct Crc32c(State);
 
@@ -45,7 +46,7 @@ impl Default for Crc32c {
 }
 
 impl Crc32c {
-    /// Over no bytes yet.
+    /// Starts a checksum.
     pub fn new() -> Self {
         Self(if is_chained() {
             State::Chained(0)
@@ -54,7 +55,7 @@ impl Crc32c {
         })
     }
 
-    /// Takes more bytes in.
+    /// Adds bytes.
     #[inline]
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.0 {
@@ -63,8 +64,7 @@ impl Crc32c {
         }
     }
 
-    /// Takes in the bytes of `src` and copies them to `dst`, in one pass over memory. Where they are larger than the caches, `dst` is
-    /// written past them.
+    /// Adds `src` and copies it to `dst` in one pass. Large copies use non-temporal stores.
     ///
     /// # Panics
     /// If the lengths differ.
@@ -75,12 +75,12 @@ impl Crc32c {
         let past_caches = Kernels::passes_caches(dst.len());
         #[cfg(target_arch = "x86_64")]
         if let State::Chained(crc) = &mut self.0
-            // Past the caches whole vectors are faster than words.
+            // For non-temporal stores, vectors are faster than words.
             && !past_caches
             && kernels.level() > Level::Scalar
             && crate::arch::crc32c::is_available()
         {
-            // SAFETY: it is available.
+            // SAFETY: SSE4.2 was detected above.
             *crc = unsafe { crate::arch::crc32c::copy(*crc, dst, src) };
             return;
         }
@@ -106,7 +106,7 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() <= SHORT_BYTES && kernels().level() > Level::Scalar && crate::arch::crc32c::is_available()
     {
-        // SAFETY: it is available.
+        // SAFETY: SSE4.2 was detected above.
         return unsafe { crate::arch::crc32c::short(0, bytes) };
     }
     if is_chained() {

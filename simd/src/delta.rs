@@ -1,13 +1,13 @@
-//! XOR deltas: what differs between two buffers of one length, and which 64-byte lines of it.
+//! XOR and copy kernels, and bitmaps of the cache lines or pages in which two buffers differ.
 
 use crate::vector::Vector;
 
-/// Bytes in a line, the grain of a line bitmap. A word of the bitmap covers 64 lines: one 4 KiB page.
+/// The cache line size. One word of a line bitmap covers 64 lines, which is a 4 KiB page.
 pub(crate) const LINE_BYTES: usize = 64;
 pub(crate) const PAGE_BYTES: usize = 4096;
-/// How far ahead of a load its line is asked for, in streams larger than the caches.
+/// Prefetch distance for buffers larger than the caches.
 const AHEAD_BYTES: usize = 1024;
-/// The same where two streams are only read.
+/// Prefetch distance for read-only comparisons.
 const AHEAD_OF_SCAN_BYTES: usize = 512;
 
 /// `dst = a ^ b` for `len` bytes; `dst` may be `a`, but must not overlap `a` or `b` in another way.
@@ -24,7 +24,7 @@ unsafe fn xor_raw<V: Vector>(dst: *mut u8, a: *const u8, b: *const u8, len: usiz
             }
             return;
         }
-        // The last vector is computed first, from what is there before `dst` is written, and stored last.
+        // Compute the overlapping last vector first, because `dst` may alias `a`.
         let end = len - V::BYTES;
         let last = V::load(a.add(end)).xor(V::load(b.add(end)));
         let mut at = 0;
@@ -47,7 +47,7 @@ unsafe fn xor_raw<V: Vector>(dst: *mut u8, a: *const u8, b: *const u8, len: usiz
     }
 }
 
-/// The XOR of one line as stored by `put`, and whether it is not zero.
+/// Passes the XOR of one line to `put`, and returns whether it is non-zero.
 ///
 /// # Safety
 /// A line at `a` and `b` must be readable; `put` gets offsets below a line; and the trait's.
@@ -100,7 +100,7 @@ unsafe fn lines_raw<V: Vector>(
     }
 }
 
-/// The whole lines of `len`, and what is left.
+/// Splits `len` into the bytes of full lines and the remainder.
 fn split(len: usize) -> (usize, usize) {
     (len / LINE_BYTES * LINE_BYTES, len % LINE_BYTES)
 }
@@ -120,7 +120,7 @@ pub(crate) unsafe fn xor_in_place<V: Vector>(dst: &mut [u8], b: &[u8]) {
     unsafe { xor_raw::<V>(to, to, b.as_ptr(), b.len()) }
 }
 
-/// As [`xor_into`], with stores that pass the caches: for targets that do not fit into them.
+/// Like [`xor_into`] with non-temporal stores, for buffers larger than the caches.
 #[inline(always)]
 pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
     let lead = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
@@ -142,8 +142,7 @@ pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
     }
 }
 
-/// `dst = src`, in the processor's own vectors: where the two stand at near places of a page, the string instructions that a libc
-/// copies with are many times slower on some processors.
+/// Copies with vector instructions. See [`crate::Kernels::copy`] for the reason.
 #[inline(always)]
 pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
     let (to, from) = (dst.as_mut_ptr(), src.as_ptr());
@@ -165,7 +164,7 @@ pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
     dst[at..].copy_from_slice(&src[at..]);
 }
 
-/// `dst = src`, with stores that pass the caches; the source is expected to be in them.
+/// Copies with non-temporal stores. The source is expected to be cached.
 #[inline(always)]
 pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
     let lead = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
@@ -185,7 +184,7 @@ pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
     dst[at..].copy_from_slice(&src[at..]);
 }
 
-/// The bit of the last, short line, which is line `bit`; nothing where it is empty.
+/// Sets bit `bit` if the partial last line differs. Does nothing for an empty line.
 #[inline(always)]
 unsafe fn last_line<V: Vector>(a: &[u8], b: &[u8], bit: usize, words: &mut [u64]) {
     if !a.is_empty() {
@@ -222,7 +221,7 @@ pub(crate) unsafe fn xor_into_lines<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8
     }
 }
 
-/// [`xor_stream`] and [`differing_lines`] in one pass. Begins `dst` at a line's boundary.
+/// [`xor_stream`] and [`differing_lines`] in one pass. `dst` must be aligned to a line.
 #[inline(always)]
 pub(crate) unsafe fn xor_stream_lines<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8], words: &mut [u64]) {
     let (whole, rest) = split(a.len());

@@ -36,7 +36,7 @@ impl Gear {
         self.0
     }
 
-    /// Takes one more byte in and gives the hash.
+    /// Adds a byte and returns the hash.
     #[inline]
     pub fn roll(&mut self, byte: u8) -> u64 {
         self.0 = (self.0 << 1).wrapping_add(GEAR[usize::from(byte)]);
@@ -52,8 +52,8 @@ impl Gear {
         u64::MAX << (64 - bits)
     }
 
-    /// Rolls over `bytes` until the hash has no bit of `mask`: gives how many bytes stand before that boundary. `None` if there is no
-    /// boundary; then all bytes are taken in, and the next call goes on with what follows them.
+    /// Rolls over `bytes` until `hash & mask` is 0, and returns the number of bytes consumed. Returns `None`
+    /// if there is no boundary. The next call then continues the same stream.
     #[inline]
     pub fn find(&mut self, bytes: &[u8], mask: u64) -> Option<usize> {
         let at = bytes.iter().position(|&byte| self.roll(byte) & mask == 0)?;

@@ -1,4 +1,4 @@
-//! The safe face of the kernels: one value for each level, and the one that this process has chosen.
+//! The safe API of the kernels, and their run-time dispatch.
 
 use std::sync::OnceLock;
 
@@ -6,7 +6,7 @@ use crate::delta::{LINE_BYTES, PAGE_BYTES};
 use crate::level::{Level, LevelError, level};
 use crate::table::{self, Table};
 
-/// From this size on a target is written past the caches: the three buffers of a delta do not fit into them.
+/// Minimum size for non-temporal stores: three buffers of this size exceed the caches.
 const STREAM_BYTES: usize = 4 << 20;
 
 /// The kernels of one level. Copying it is free; most callers use the functions of the same names at the crate's root, which
@@ -59,21 +59,21 @@ impl Kernels {
         self.level
     }
 
-    /// Whether all bytes are zero; true for none. Stops at the first that is not.
+    /// Whether all bytes are zero. True for an empty slice.
     #[inline]
     pub fn is_zero(&self, bytes: &[u8]) -> bool {
         self.leading_zeros(bytes) == bytes.len()
     }
 
-    /// How many zero bytes stand at the front of `bytes`.
+    /// Returns the number of leading zero bytes.
     #[inline]
     pub fn leading_zeros(&self, bytes: &[u8]) -> usize {
         // SAFETY: `at` has seen to it that the processor has this level; the kernel takes any slice.
         unsafe { (self.table.leading_zeros)(bytes) }
     }
 
-    /// The first index from which on at least `run` zero bytes follow each other; where there is none, the index from which on only
-    /// zeros follow, which is `bytes.len()` if the last byte is not zero. 0 for a `run` of 0.
+    /// Returns the start of the first run of at least `run` zero bytes. Without one, returns the start of the
+    /// trailing zeros, which may be `bytes.len()`. Returns 0 if `run` is 0.
     #[inline]
     pub fn find_zero_run(&self, bytes: &[u8], run: usize) -> usize {
         if run == 0 {
@@ -106,7 +106,7 @@ impl Kernels {
         unsafe { (self.table.end_of_differences)(a, b) }.checked_sub(1)
     }
 
-    /// At how many places `a` and `b` have the same byte.
+    /// Counts the positions at which `a` and `b` are equal.
     ///
     /// # Panics
     /// If their lengths differ.
@@ -117,13 +117,14 @@ impl Kernels {
         unsafe { (self.table.equal_bytes)(a, b) }
     }
 
-    /// Whether a target of so many bytes is better written past the caches.
+    /// Whether a destination of this size should be written with non-temporal stores.
     pub(crate) fn passes_caches(len: usize) -> bool {
         len >= STREAM_BYTES
     }
 
-    /// `dst = src`, in the processor's own vectors; with stores that pass the caches, or not. The string instructions that a libc copies
-    /// with are several times slower on some processors, where the two stand at near places of a page.
+    /// Copies `src` to `dst` with vector instructions, optionally with non-temporal stores. On some CPUs,
+    /// libc's string instructions are several times slower if both buffers have similar offsets within a
+    /// page.
     ///
     /// # Panics
     /// If the lengths differ.
@@ -135,7 +136,7 @@ impl Kernels {
         unsafe { copy(dst, src) }
     }
 
-    /// `dst = a ^ b`. Where they are larger than the caches, `dst` is written past them.
+    /// Computes `dst = a ^ b`. Large buffers use non-temporal stores.
     ///
     /// # Panics
     /// If the three lengths are not equal.
@@ -163,8 +164,8 @@ impl Kernels {
         unsafe { (self.table.xor_in_place)(dst, b) }
     }
 
-    /// [`Kernels::xor_into`], and sets in `lines` the bit of every 64-byte line in which `a` and `b` differ (the first line's is the
-    /// lowest of the first word), and clears the others. A word stands for one 4 KiB page: the page is the same if it is 0.
+    /// Like [`Kernels::xor_into`], and fills `lines` with one bit per 64-byte line, lowest bit first, set if
+    /// `a` and `b` differ there. Each word covers one 4 KiB page.
     ///
     /// # Panics
     /// If the three lengths are not equal, or `lines` has not exactly [`line_words`] words.
@@ -207,8 +208,8 @@ impl Kernels {
         unsafe { (self.table.differing_lines)(a, b, lines) }
     }
 
-    /// Sets in `pages` the bit of every 4 KiB page in which `a` and `b` differ, and clears the others. Gives their number. Of a page that
-    /// differs, only what stands before its first difference is read.
+    /// Fills `pages` with one bit per 4 KiB page, set if `a` and `b` differ there, and returns the number of
+    /// set bits. The comparison of a page stops at its first difference.
     ///
     /// # Panics
     /// If the lengths differ, or `pages` has not exactly [`page_words`] words.
@@ -220,15 +221,15 @@ impl Kernels {
         unsafe { (self.table.differing_pages)(a, b, pages) }
     }
 
-    /// Goes on with an Adler-32 (RFC 1950) from `state`, which is 1 at the beginning.
+    /// Updates an Adler-32 (RFC 1950). The initial `state` is 1.
     #[inline]
     pub fn adler32(&self, state: u32, bytes: &[u8]) -> u32 {
         // SAFETY: as in `leading_zeros`.
         unsafe { (self.table.adler32)(state, bytes) }
     }
 
-    /// Goes on with a Fletcher-32 over little-endian 16-bit words from `state`, which is 0 at the beginning. A last odd byte counts as a
-    /// word with a zero upper byte, so only the last part may have an odd length.
+    /// Updates a Fletcher-32 over little-endian 16-bit words. The initial `state` is 0. An odd last byte is
+    /// zero-extended, so only the last part may have an odd length.
     #[inline]
     pub fn fletcher32(&self, state: u32, bytes: &[u8]) -> u32 {
         // SAFETY: as in `leading_zeros`.

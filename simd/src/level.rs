@@ -1,14 +1,14 @@
-//! Which instructions are used: detected once, and forced by `VELO_SIMD` for tests and comparisons.
-//! Model for the idea: BLAKE3's `platform.rs`.
+//! CPU feature detection, modelled on BLAKE3's `platform.rs`. `VELO_SIMD` overrides it for tests and
+//! benchmarks.
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-/// A set of instructions that a kernel is compiled for. Each needs what those below it need.
+/// An instruction set for which the kernels are compiled. Each level includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Level {
-    /// Plain Rust: runs everywhere, and is what the others are checked against.
+    /// Portable Rust.
     Scalar,
     /// 16-byte vectors: SSE4.1 (and SSSE3).
     Sse,
@@ -18,11 +18,11 @@ pub enum Level {
     Avx512,
 }
 
-/// Why a level cannot be used.
+/// An unusable value of `VELO_SIMD`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LevelError {
-    /// No level is called so.
+    /// The name is unknown.
     #[error("VELO_SIMD={0} is no level: use scalar, sse, avx2 or avx512, or leave it unset")]
     Unknown(String),
     /// The processor lacks it.
@@ -30,7 +30,7 @@ pub enum LevelError {
         "VELO_SIMD={asked} cannot be used: this processor has {best} at most; use that or leave it unset"
     )]
     Lacking {
-        /// The level asked for.
+        /// The requested level.
         asked: Level,
         /// The highest that the processor has.
         best: Level,
@@ -89,7 +89,7 @@ impl FromStr for Level {
     }
 }
 
-/// The level that a value of `VELO_SIMD` asks for on a processor that has `best` at most.
+/// Selects the level from the value of `VELO_SIMD` and the highest supported level.
 fn chosen(variable: Option<&str>, best: Level) -> Result<Level, LevelError> {
     match variable.filter(|text| !text.is_empty()) {
         None => Ok(best),

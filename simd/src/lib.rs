@@ -1,12 +1,11 @@
-//! The innermost loops of Velo, with the best instructions of the processor that they run on.
+//! SIMD kernels with run-time dispatch: scans, XOR deltas and checksums.
 //!
 //! Each kernel is one generic algorithm, compiled as plain Rust, for SSE, AVX2 and AVX-512. The level is chosen once, at the first
 //! call ([`level()`]); the environment variable `VELO_SIMD` (`scalar`, `sse`, `avx2`, `avx512`) forces one. Processors other than
 //! x86-64 use `scalar`. No kernel needs any alignment, reads or writes outside its slices, or allocates, unless it says so.
 //!
-//! Where a well-kept crate is as fast, it is used, and there is no kernel here: CRC-32 is that of `crc-fast`, CRC32C that or the one of
-//! `crc32c`, whichever the processor runs faster, xxHash and XXH3
-//! those of `xxhash-rust`, LZ4 that of `lz4_flex`, zstd the original by the crate `zstd`.
+//! Maintained crates are used where they are as fast: `crc-fast` and `crc32c` for CRCs, `xxhash-rust`,
+//! `lz4_flex` and `zstd`.
 //!
 //! No I/O, and no dependency on the rest of Velo.
 

@@ -1,4 +1,4 @@
-//! Packed deltas: the zero runs of an XOR delta counted, the rest as it is, and LZ4 or zstd over that where it pays.
+//! Packed XOR deltas: run-length encoding of zeros, followed by LZ4 or zstd if that saves space.
 //!
 //! | part | what |
 //! |---|---|
@@ -7,9 +7,9 @@
 //! | varint | only where they are compressed: length of the runs |
 //! | rest | the runs |
 //!
-//! Runs: (varint: zero bytes; varint: literal bytes; the literal bytes), again and again until the delta's length is reached. The last
-//! zeros stand alone, without the second number. Varints are LEB128, as short as possible.
-//! After QEMU's XBZRLE (`docs/migration/xbzrle.txt`), with LZ4 behind it.
+//! Each run is a varint count of zeros, a varint literal length, and the literal bytes. Runs repeat until the
+//! delta's length is reached. Trailing zeros have no literal length. Varints are minimal LEB128. Based on
+//! QEMU's XBZRLE (`docs/migration/xbzrle.txt`).
 
 use crate::kernels::kernels;
 
@@ -21,41 +21,41 @@ const LZ4: u8 = 2;
 const ZSTD: u8 = 3;
 /// zstd's own default: higher ones take several times as long for one per cent.
 const ZSTD_LEVEL: i32 = 3;
-/// Zeros that are worth two numbers of their own.
+/// Minimum number of zeros that ends a literal. Fewer do not pay for two varints.
 const WORTH: usize = 4;
 /// Runs shorter than this are not compressed.
 const COMPRESSED_FROM: usize = 64;
-/// How many parts of long runs are tried, and of how many bytes.
+/// Number and size of the samples that test whether long input is compressible.
 const SAMPLES: usize = 8;
 const SAMPLE_BYTES: usize = 1024;
 
-/// Why bytes are not a packed delta that can be used here.
+/// A malformed or inapplicable packed delta.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PackError {
-    /// They do not follow the format, or end too early or too late.
+    /// The input is malformed, truncated or has trailing bytes.
     #[error("not a packed delta: {0}")]
     Format(&'static str),
     /// It declares more than the caller allows.
     #[error("a packed delta declares {declared} bytes where at most {most} are allowed")]
     TooLong {
-        /// What it declares.
+        /// The declared length.
         declared: u64,
-        /// What is allowed.
+        /// The limit.
         most: usize,
     },
-    /// It is one for content of another length.
+    /// The delta and the content have different lengths.
     #[error("a delta of {delta} bytes does not fit content of {content} bytes")]
     Length {
-        /// The delta's.
+        /// The length of the delta.
         delta: usize,
-        /// The content's.
+        /// The length of the content.
         content: usize,
     },
 }
 
-/// Packs a delta (an XOR of two buffers): a few bytes for one that is all zero, and hardly more than it has (16 and one for each
-/// MiB) for one without zeros.
+/// Packs the XOR of two buffers. An all-zero delta takes a few bytes. The worst case adds 16 bytes, plus one
+/// per MiB.
 ///
 /// # Panics
 /// If it is longer than [`MAX_DELTA_BYTES`].
@@ -65,17 +65,17 @@ pub fn pack(delta: &[u8]) -> Vec<u8> {
     packed
 }
 
-/// What compresses the runs of a packed delta.
+/// The compression algorithm for the runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// At memory's speed, about.
+    /// Close to memory speed.
     #[default]
     Lz4,
     /// Several times slower, for a smaller delta.
     Zstd,
 }
 
-/// Packs many deltas one after the other, in memory that it keeps.
+/// Packs deltas and reuses its buffers.
 #[derive(Default)]
 pub struct Packer {
     compression: Compression,
@@ -90,7 +90,7 @@ impl std::fmt::Debug for Packer {
 }
 
 impl Packer {
-    /// One that compresses so.
+    /// Creates a packer.
     pub fn new(compression: Compression) -> Self {
         Self { compression, ..Self::default() }
     }
@@ -120,7 +120,8 @@ impl Packer {
         }
     }
 
-    /// Fills `compressed`; gives how many bytes that were, unless it cannot pay.
+    /// Compresses into `self.compressed` and returns the length, or `None` if compression is skipped or
+    /// fails.
     fn compress(&mut self, runs: &[u8]) -> Option<usize> {
         let most = match self.compression {
             Compression::Lz4 if !may_compress(runs) => return None,
@@ -140,8 +141,8 @@ impl Packer {
     }
 }
 
-/// Whether LZ4 may pay, by parts of what it would compress: whole pages of new content are often compressed already, or encrypted, and
-/// to try all of that costs more than everything else here.
+/// Estimates from samples whether LZ4 helps. New pages are often already compressed or encrypted, and trying
+/// all of them would dominate the cost.
 fn may_compress(runs: &[u8]) -> bool {
     if runs.len() <= 2 * SAMPLES * SAMPLE_BYTES {
         return true;
@@ -155,7 +156,7 @@ fn may_compress(runs: &[u8]) -> bool {
     })
 }
 
-/// The length of the delta that `packed` declares, for who wants to decide before unpacking. Nothing else is checked.
+/// Returns the unpacked length that the header declares. The rest is not validated.
 ///
 /// # Errors
 /// [`PackError::Format`].
@@ -163,7 +164,7 @@ pub fn packed_len(packed: &[u8]) -> Result<u64, PackError> {
     Header::parse(packed).map(|header| header.delta)
 }
 
-/// The delta that [`pack`] was given. Allocates no more than `most` bytes for it, and as much for what is compressed in it.
+/// Unpacks a delta of at most `most` bytes. Decompression needs about as much memory again.
 ///
 /// # Errors
 /// [`PackError::Format`] or [`PackError::TooLong`], before anything is allocated where it declares too much.
@@ -174,7 +175,7 @@ pub fn unpack(packed: &[u8], most: usize) -> Result<Vec<u8>, PackError> {
     header.with_runs(len, |runs| {
         delta = vec![0; len];
         for_each_literal(runs, len, |at, literal| match literal {
-            // Most changes of trained weights: a call of memcpy would take longer.
+            // Most changes of trained weights are single bytes, for which memcpy is slower.
             [byte] => delta[at] = *byte,
             _ => delta[at..at + literal.len()].copy_from_slice(literal),
         })
@@ -201,15 +202,15 @@ pub fn apply(packed: &[u8], content: &mut [u8]) -> Result<(), PackError> {
     })
 }
 
-/// The most bytes of runs that a delta of `len` bytes can have. The first run costs up to 6 more than it covers; each other one saves four
-/// zeros for two numbers, which are longer than that only where the literal has 2 MiB and more.
+/// Returns an upper bound for the encoded runs of a delta. The first run adds up to 6 bytes. Each later run
+/// replaces at least four zeros with two varints, which are longer only for a literal of 2 MiB or more.
 const fn most_runs(len: usize) -> usize {
     len + 8 + (len >> 20)
 }
 
 struct Header<'a> {
     delta: u64,
-    /// Where they are compressed: by what, and how long they are.
+    /// The algorithm and the uncompressed length, if the runs are compressed.
     runs: Option<(Compression, u64)>,
     rest: &'a [u8],
 }
@@ -275,7 +276,7 @@ fn check_runs(runs: &[u8], len: usize) -> Result<(), PackError> {
     for_each_literal(runs, len, |_, _| {})
 }
 
-/// Walks over runs that cover exactly `len` bytes; `f` gets the literals with their places, all of them below `len`.
+/// Calls `f` with the offset and bytes of each literal. Fails unless the runs cover exactly `len` bytes.
 fn for_each_literal(mut runs: &[u8], len: usize, mut f: impl FnMut(usize, &[u8])) -> Result<(), PackError> {
     const PAST: PackError = PackError::Format("its runs go past its length");
     let mut at = 0;

@@ -1,9 +1,9 @@
-//! Asking for memory before it is needed.
+//! Software prefetching.
 
 const LINE_BYTES: usize = 64;
 
-/// Asks the processor to bring `bytes` into its second cache, and does not wait for that. Worth it where something else is done before they
-/// are read, in pieces too short for the processor to foresee.
+/// Prefetches `bytes` into the L2 cache. This helps if other work precedes the read, and the slice is too
+/// short for the hardware prefetcher.
 #[inline]
 pub fn prefetch(bytes: &[u8]) {
     #[cfg(target_arch = "x86_64")]

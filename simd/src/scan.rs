@@ -2,7 +2,7 @@
 
 use crate::vector::Vector;
 
-/// How many zero bytes stand at the front.
+/// Returns the number of leading zero bytes.
 #[inline(always)]
 pub(crate) unsafe fn leading_zeros<V: Vector>(bytes: &[u8]) -> usize {
     let (start, len) = (bytes.as_ptr(), bytes.len());
@@ -67,7 +67,7 @@ pub(crate) unsafe fn end_of_differences<V: Vector>(a: &[u8], b: &[u8]) -> usize 
     (0..end).rev().find(|&index| a[index] != b[index]).map_or(0, |index| index + 1)
 }
 
-/// The first index from which on at least `run` zero bytes follow each other (or zeros to the end); the length if there is none.
+/// See [`crate::Kernels::find_zero_run`].
 #[inline(always)]
 pub(crate) unsafe fn find_zero_run<V: Vector>(bytes: &[u8], run: usize) -> usize {
     let (start, len) = (bytes.as_ptr(), bytes.len());
@@ -105,7 +105,7 @@ pub(crate) unsafe fn find_zero_run<V: Vector>(bytes: &[u8], run: usize) -> usize
     at - zeros
 }
 
-/// The lowest bit from which on `run` bits are clear, by halves: as many steps as `run` has binary digits.
+/// Finds the first run of `run` clear bits, in O(log `run`) steps.
 #[inline(always)]
 fn run_of_zeros(set: u64, run: usize) -> Option<usize> {
     let (mut begins, mut known) = (!set, 1);
@@ -117,7 +117,7 @@ fn run_of_zeros(set: u64, run: usize) -> Option<usize> {
     (begins != 0).then(|| begins.trailing_zeros() as usize)
 }
 
-/// At how many places two slices of one length have the same byte.
+/// Counts the positions at which two slices of equal length match.
 #[inline(always)]
 pub(crate) unsafe fn equal_bytes<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     let (pa, pb) = (a.as_ptr(), b.as_ptr());

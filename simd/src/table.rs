@@ -14,8 +14,8 @@ macro_rules! level {
             $(
                 #[$compiled]
                 unsafe fn $name($($arg: $type),*) $(-> $result)? {
-                    // SAFETY: this wrapper is compiled for the features; whoever calls it has them (see `Kernels::at`), and keeps to
-                    // what the generic kernel asks of its arguments.
+                    // SAFETY: this wrapper enables the target features. Its caller guarantees that the CPU
+                    // has them (see `Kernels::at`), and meets the kernel's preconditions.
                     unsafe { $module::$name::<$vector>($($arg),*) }
                 }
             )*

@@ -1,11 +1,10 @@
-//! What a kernel needs of a vector of bytes, so that one algorithm serves all levels.
-//! Model for the idea: memchr's `vector.rs`.
+//! The vector abstraction that lets one algorithm serve all levels, modelled on memchr's `vector.rs`.
 
 /// `BYTES` bytes that are loaded, combined and stored at once.
 ///
 /// # Safety
-/// Who calls any of these on a type for certain instructions must be compiled for them (be inlined into a function with that
-/// `target_feature`) and run on a processor that has them.
+/// Callers must be inlined into a function with the vector type's `target_feature`, and the CPU must support
+/// it.
 pub(crate) unsafe trait Vector: Copy {
     const BYTES: usize;
 
@@ -67,7 +66,7 @@ pub(crate) unsafe trait Vector: Copy {
     unsafe fn fence();
 }
 
-/// Sixteen bytes in plain Rust, of which the compiler makes what it can.
+/// A portable 16-byte vector, left to auto-vectorisation.
 #[derive(Clone, Copy)]
 pub(crate) struct Plain([u64; 2]);
 
@@ -95,7 +94,7 @@ unsafe impl Vector for Plain {
     }
     #[inline(always)]
     unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the same.
+        // SAFETY: `store` has weaker requirements than this method.
         unsafe { self.store(to) }
     }
     #[inline(always)]

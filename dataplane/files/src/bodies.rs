@@ -1,17 +1,16 @@
-//! Bodies of deltas that were opened lately: a piece is read part by part, through the same bodies each time.
+//! A FIFO cache of decoded delta bodies. A piece is read in several parts, which all need the same bodies.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use velo_object::PieceBody;
 
-/// The most memory that they take: a few pieces for each thread, over long chains.
+/// Maximum size of the cache: enough for a few pieces per thread with a long chain.
 const MOST_BYTES: usize = 48 << 20;
 
-/// Which delta, and which piece.
+/// The position of the delta in the chain, and the piece index.
 type Key = (usize, u64);
 
-/// The last bodies that were opened.
 #[derive(Debug, Default)]
 pub(crate) struct Bodies(Mutex<State>);
 
@@ -24,7 +23,7 @@ struct State {
 }
 
 impl Bodies {
-    /// The body of piece `index` in delta `step`, which `open` opens where it is not here.
+    /// Returns the body of piece `index` in delta `step`. Calls `open` on a cache miss.
     pub fn get<E>(
         &self,
         step: usize,
@@ -38,7 +37,7 @@ impl Bodies {
         }
         let body = Arc::new(open()?);
         let mut state = state();
-        // Another thread may have been as fast.
+        // Another thread may have inserted it meanwhile.
         if state.open.insert(key, Arc::clone(&body)).is_none() {
             state.order.push_back(key);
             state.bytes += body.memory_bytes();

@@ -1,4 +1,4 @@
-//! One job for each index, on all cores, with buffers that stay warm.
+//! Parallel loops over piece indexes, with reusable buffers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -6,7 +6,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use velo_object::{PIECE_BYTES, PageBuffer};
 
-/// Buffers of one piece each, warm from their last use.
+/// A pool of piece-sized buffers.
 #[derive(Debug, Default)]
 pub struct Buffers {
     spare: Mutex<Vec<PageBuffer>>,
@@ -15,14 +15,14 @@ pub struct Buffers {
 }
 
 impl Buffers {
-    /// One of them, or a new one; what stands in it is of no meaning.
+    /// Returns a pooled or new buffer with arbitrary contents.
     pub fn take(&self) -> PageBuffer {
         self.taken.store(true, Relaxed);
         let spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner).pop();
         spare.unwrap_or_else(|| PageBuffer::new(PIECE_BYTES as usize))
     }
 
-    /// Gives one back.
+    /// Returns a buffer to the pool.
     pub fn put(&self, buffer: PageBuffer) {
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
         if spare.len() < 64 {
@@ -30,7 +30,7 @@ impl Buffers {
         }
     }
 
-    /// Gives their memory back if none was taken since the last call. True where there was any.
+    /// Frees the pooled buffers if none was taken since the last call. Returns whether any were freed.
     pub fn tidy(&self) -> bool {
         if self.taken.swap(false, Relaxed) {
             return false;
@@ -40,14 +40,13 @@ impl Buffers {
     }
 }
 
-/// What is done for one index, with a buffer of one piece.
+/// The work for one index. It gets a piece-sized buffer.
 pub type Job<'a, T, E> = dyn Fn(&mut [u8], u64) -> Result<T, E> + Sync + 'a;
 
-/// Does `job` for every index below `count`, on up to `threads` threads, each with a buffer of its own. Ends at the
-/// first error.
+/// Runs `job` for each index below `count` on up to `threads` threads. Returns the results in any order.
 ///
 /// # Errors
-/// What a job gave.
+/// Stops at the first error of a job and returns it.
 pub fn on_all_cores<T: Send, E: Send>(
     count: u64,
     threads: usize,
@@ -91,14 +90,14 @@ pub fn on_all_cores<T: Send, E: Send>(
     })
 }
 
-/// Results that wait for those before them.
+/// Maximum number of jobs that have started and whose results are not consumed yet.
 const MOST_WAITING: u64 = 64;
 
-/// Does `job` as [`on_all_cores`] does, and gives what comes of it to `take`, in order and on this thread, which works as well. A few
-/// results are held at a time. Ends at the first error.
+/// Like [`on_all_cores`], but passes the results to `take` in index order, with bounded buffering. The
+/// calling thread runs `take`, and jobs in between.
 ///
 /// # Errors
-/// What a job or `take` gave.
+/// Stops at the first error of a job or of `take` and returns it.
 pub fn in_order<T: Send, E: Send>(
     count: u64,
     threads: usize,
@@ -132,7 +131,7 @@ pub fn in_order<T: Send, E: Send>(
     })
 }
 
-/// Jobs that were begun and results that were not taken yet.
+/// Hands out indexes and puts the results back in order.
 struct Line<T, E> {
     state: Mutex<State<T, E>>,
     changed: Condvar,
@@ -152,7 +151,7 @@ impl<T, E> Default for State<T, E> {
     }
 }
 
-/// What the thread does next that takes the results.
+/// The next action of the consuming thread.
 enum Step<T, E> {
     Take(Result<T, E>),
     Do(u64),
@@ -171,7 +170,7 @@ impl<T, E> Line<T, E> {
         })
     }
 
-    /// Waits for room; none at the end.
+    /// Waits until another job may start. Returns `None` at the end.
     fn next_job(&self) -> Option<u64> {
         let mut state = self.lock();
         loop {
@@ -185,7 +184,7 @@ impl<T, E> Line<T, E> {
         }
     }
 
-    /// What was done next in order is taken before anything else is begun.
+    /// Prefers consuming the next result to starting a job.
     fn next_step(&self) -> Option<Step<T, E>> {
         let mut state = self.lock();
         loop {
@@ -214,7 +213,7 @@ impl<T, E> Line<T, E> {
     }
 }
 
-/// Lets nobody wait for a thread that left: for the one that takes the results, and for any that panics.
+/// Stops all threads when the consumer leaves or any thread panics, so that none waits forever.
 struct End<'a, T, E> {
     line: &'a Line<T, E>,
     always: bool,

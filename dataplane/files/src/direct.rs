@@ -15,8 +15,8 @@ use crate::stamp::{EXT, XFS, system};
 /// Address, offset and length of a direct write are multiples of this.
 const ALIGNMENT_BYTES: usize = 4096;
 
-/// [`DirectIo::WhileFaster`] needs a disk that writes at this rate, in bytes per microsecond. A slower disk limits a transfer in any case, and makes
-/// the next reader wait for long.
+/// Minimum write rate for [`DirectIo::WhileFaster`]. A slower disk limits the transfer anyway, and would
+/// delay the next reader.
 const FAST_DISK_MB_PER_S: u64 = 300;
 /// The time by which a fast disk may lag behind that rate.
 const LAG: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ pub(crate) struct Direct {
 }
 
 impl Direct {
-    /// None if this file is to go through the page cache.
+    /// Returns `None` if the file must use the page cache.
     pub(crate) fn open(file: &File, size_bytes: u64, when: DirectIo) -> Option<Self> {
         let file = (size_bytes >= when.least_bytes()?).then(|| reopen(file))??;
         let pace = (when == DirectIo::WhileFaster).then(Mutex::default);
@@ -68,7 +68,7 @@ impl Direct {
         self.ended.store(true, Relaxed);
     }
 
-    /// Somebody reads the file.
+    /// Records that the file has a reader.
     pub(crate) fn note_reader(&self) {
         if self.pace.is_some() {
             self.end();
@@ -100,9 +100,10 @@ impl Direct {
 #[derive(Debug, Default)]
 struct Pace {
     writes: u32,
-    /// When `lag` was last brought up to date.
+    /// Time of the last update of `lag`.
     counted: Option<Instant>,
-    /// How far the writes are behind a fast disk. Being ahead earns no credit, so a disk that is throttled later is noticed as soon.
+    /// The delay relative to a fast disk. Being ahead earns no credit, so later throttling is noticed
+    /// promptly.
     lag: Duration,
 }
 
@@ -151,7 +152,8 @@ fn is_aligned(bytes: &[u8], offset_bytes: u64) -> bool {
 mod tests {
     use super::*;
 
-    /// The rounds that pass before a disk counts as slow. In each, `writes` of 1 MB run side by side for `write_us`, and a pause follows.
+    /// Returns the number of rounds until the disk counts as slow. Each round has `writes` concurrent writes
+    /// of 1 MB that take `write_us`, and then a pause.
     fn fast_rounds(writes: u32, write_us: u64, pause_us: u64) -> usize {
         let (mut pace, mut now) = (Pace::default(), Instant::now());
         let is_fast = |_: &u32| {

@@ -1,4 +1,8 @@
-//! Finds what differs between a version and a file, and encodes it in the same pass, on all cores.
+//! Delta encoding: compares a file with a base version and encodes the differences, in one parallel pass.
+//!
+//! Only changed pieces are hashed, and the new id is derived from the base's outboard. A moved page is found
+//! only if its old position has already been read. Extents that the file shares with the base (on XFS) are
+//! skipped, so pages that moved from there are not found.
 
 use std::fs::File;
 use std::io::Write;
@@ -21,37 +25,37 @@ use crate::{FileError, Version};
 
 const NEW: &str = "the new version";
 
-/// Where the new version is read from.
+/// The source of the new version.
 #[derive(Debug, Clone, Copy)]
 pub enum New<'a> {
-    /// A file, which nobody may write to meanwhile.
+    /// A file that must not change during encoding.
     File(&'a File),
-    /// A file whose data lies over the base: outside of what is known to be dirty or, where nothing is known, where it has holes, the new
-    /// version is as the base.
+    /// An overlay on the base. It supplies the dirty ranges, or all its data extents if no dirty ranges are
+    /// given.
     Over(&'a File),
-    /// A version over deltas, to make one of them.
+    /// A delta chain, to be squashed into one delta.
     Version(&'a Version),
 }
 
-/// What is to be encoded.
+/// The inputs and options of [`encode()`].
 #[derive(Debug, Clone, Copy)]
 pub struct Encoding<'a> {
-    /// What it is compared with.
+    /// The version to compare with.
     pub base: &'a Version,
     /// The new version.
     pub new: New<'a>,
     /// Its size.
     pub size_bytes: u64,
-    /// Ranges outside of which it is known to be the base's, rising; they are not even read. None: nothing is known.
+    /// Sorted ranges that may differ from the base. The rest is not compared. `None` if they are unknown.
     pub dirty: Option<&'a [Range<u64>]>,
-    /// The grain in which differences are found, one of [`Delta::PAGE_BYTES`].
+    /// The granularity of the comparison: a power of two in [`Delta::PAGE_BYTES`].
     pub page_bytes: u32,
-    /// What compresses the delta.
+    /// The compression algorithm.
     pub compression: Compression,
-    /// How many threads work.
+    /// Maximum number of threads.
     pub threads: usize,
-    /// A file that holds the base, and is to hold the new version afterwards. The base may be read from it: then pages that moved are
-    /// not looked for. What it holds after an error is of no use.
+    /// A copy of the base that is updated to the new version in the same pass. The base may be read from this
+    /// file, so moved pages are not searched. Its content is undefined after an error.
     pub update: Option<&'a File>,
 }
 
@@ -66,8 +70,8 @@ pub struct Encoded {
     pub pages: u64,
 }
 
-/// Writes the delta that makes the new version of the base, and finds the new id from the base's outboard: only pieces that differ are
-/// hashed. `step` is told of bytes done, and ends it by `false`.
+/// Writes the delta from the base to the new version. `step` gets the bytes processed, and returns false to
+/// cancel.
 ///
 /// # Errors
 /// [`FileError`].
@@ -102,28 +106,29 @@ pub fn encode(
     Ok(Encoded { delta, delta_bytes: bodies + tail.len() as u64, pages })
 }
 
-/// Adds a part of a piece to what stands for it in the delta's index: [`PieceHasher::update`].
+/// Hashes a part of a piece, normally with [`PieceHasher::update`].
 type Hash<'a> = dyn Fn(&mut PieceHasher, &[u8]) + Sync + 'a;
-/// Takes the changed pieces.
+/// Consumes the changed pieces.
 type Take<'a> = dyn FnMut(Changed) -> Result<(), FileError> + 'a;
 
-/// A piece that differs, or has to be in the delta.
+/// A piece that differs from the base, or that the format requires in the delta.
 #[derive(Debug, Clone)]
 pub struct Changed {
     /// Its index.
     pub index: u64,
-    /// What stands for it in the delta's index.
+    /// Its chaining value, or the blob id if it is the only piece.
     pub value: [u8; 32],
-    /// What makes it of the base's.
+    /// Its encoded body.
     pub body: Vec<u8>,
-    /// How many of its pages differ.
+    /// Number of pages that differ.
     pub pages: u64,
 }
 
-/// The pieces that differ, in order, each with its body. Without `hash` they have no value, and only what may differ is read.
+/// Passes the changed pieces to `take` in order. Without `hash` their values are zero, and only dirty ranges
+/// are read.
 ///
 /// # Errors
-/// [`FileError`], also what `take` gives.
+/// [`FileError`], including those of `take`.
 pub fn changed_pieces(
     encoding: &Encoding<'_>,
     hash: Option<&Hash<'_>>,
@@ -134,14 +139,14 @@ pub fn changed_pieces(
     let base_bytes = encoding.base.named().size_bytes;
     let data = match encoding.new {
         New::File(file) => data_ranges(file, encoding.size_bytes).map_err(FileError::read(NEW))?,
-        // A hole means something here: a guess will not do.
+        // A hole means "unchanged" here, so the ranges must be exact.
         New::Over(file) => match encoding.dirty {
             Some(dirty) => dirty.to_vec(),
             None => written_ranges(file, encoding.size_bytes).map_err(FileError::read(NEW))?,
         },
         New::Version(_) => std::iter::once(0..encoding.size_bytes).collect(),
     };
-    // What shares its place on the disk with the base is the same.
+    // Extents that are shared with the base are equal.
     let unshared = match (encoding.new, encoding.dirty) {
         (New::File(file), None) => {
             encoding.base.plain_file().and_then(|base| unshared(base, file, encoding.size_bytes))
@@ -172,7 +177,7 @@ pub fn changed_pieces(
     in_order(pieces.count(), encoding.threads, &Buffers::default(), &job, &mut take)
 }
 
-/// What a thread needs for a piece beside the piece itself.
+/// Per-thread working memory.
 struct Scratch {
     encoder: PieceEncoder,
     base: PageBuffer,
@@ -183,19 +188,19 @@ struct Search<'a> {
     encoding: &'a Encoding<'a>,
     hash: Option<&'a Hash<'a>>,
     pieces: Pieces,
-    /// From here on every piece belongs into the delta.
+    /// All pieces from this index on must be in the delta.
     first_own: u64,
-    /// Where the new version may differ, if anything is known of that.
+    /// The ranges that may differ, if known.
     dirty: Option<&'a [Range<u64>]>,
-    /// Where the new version has data.
+    /// The data extents of the new version.
     data: &'a [Range<u64>],
-    /// Where pages of the base lie that were read.
+    /// The pages of the base that have been read so far.
     places: Option<Places>,
     scratch: Mutex<Vec<Scratch>>,
 }
 
 impl Search<'_> {
-    /// A piece, where it differs or has to be there.
+    /// Encodes a piece. Returns `None` if the delta does not need it.
     fn piece(&self, index: u64, buffer: &mut [u8]) -> Result<Option<Changed>, FileError> {
         let own = index >= self.first_own;
         let range = self.pieces.range(index);
@@ -212,7 +217,7 @@ impl Search<'_> {
         let part_bytes = PART_BYTES.max(unit);
         let (mut hasher, mut hashed) = (PieceHasher::new(self.pieces, index), 0);
         let mut hash = |part: &[u8]| self.hash.iter().for_each(|hash| hash(&mut hasher, part));
-        // Its value is that of all of it; without one, only what may differ is read.
+        // Hashing needs the entire piece. Otherwise only the dirty parts are read.
         let known = dirty.map(|dirty| parts(dirty, &range, unit, part_bytes));
         let known = known.as_deref();
         for start in (0..len).step_by(part_bytes) {
@@ -230,7 +235,7 @@ impl Search<'_> {
                 }
                 self.part(&mut scratch, index, part.start, &new[part.clone()])?;
             }
-            // What is known to be needed is hashed while it is in the caches.
+            // Once the piece is known to be needed, hash each part while it is in the CPU cache.
             if own || scratch.encoder.differs() {
                 hash(&new[hashed..part.end]);
                 hashed = part.end;
@@ -250,14 +255,14 @@ impl Search<'_> {
         Ok(Some(Changed { index, value, body, pages }))
     }
 
-    /// Compares a part of a piece, and has what differs encoded.
+    /// Compares and encodes a part of a piece.
     fn part(&self, scratch: &mut Scratch, index: u64, start: usize, new: &[u8]) -> Result<(), FileError> {
         let Scratch { encoder, base, other } = scratch;
         let base = &mut base[..new.len()];
         self.encoding.base.read(index, start, base)?;
         let unit = u64::from(self.encoding.page_bytes).min(PIECE_BYTES);
         let first = (index * PIECE_BYTES + start as u64) / unit;
-        // The last page of the base may be short: what `base` has behind it cannot be copied.
+        // A short last page cannot be a copy source, because its padding is not part of the base.
         let whole = self.encoding.base.named().size_bytes / unit;
         if let Some(places) = &self.places {
             for (page, number) in base.chunks_exact(unit as usize).zip(first..whole.max(first)) {
@@ -308,7 +313,7 @@ impl Search<'_> {
     }
 }
 
-/// The parts of a piece that `dirty` touches, in whole pages, none across a multiple of `most`.
+/// Returns the page-aligned parts of a piece that overlap `dirty`, split at multiples of `most`.
 fn parts(dirty: &[Range<u64>], piece: &Range<u64>, unit: usize, most: usize) -> Vec<Range<usize>> {
     let len = (piece.end - piece.start) as usize;
     let mut parts: Vec<Range<usize>> = Vec::new();

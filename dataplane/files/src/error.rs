@@ -1,19 +1,19 @@
-//! Why a version could not be read, encoded or written.
+//! Errors of this crate.
 
 use std::io;
 
 use velo_object::{DeltaError, Mismatch, Named};
 
-/// Why a version could not be read, encoded or written.
+/// A failure to read, encode or write a version.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FileError {
     /// A file could not be read.
     #[error("cannot read {what}: {source}")]
     Read {
-        /// Which.
+        /// A description of the file.
         what: &'static str,
-        /// What the system says.
+        /// The cause.
         source: io::Error,
     },
     /// The target could not be written.
@@ -22,16 +22,16 @@ pub enum FileError {
     /// A delta is damaged, or belongs to another base.
     #[error(transparent)]
     Delta(#[from] DeltaError),
-    /// What came out is not the version: a delta lies, or the base is damaged or was written to.
+    /// The result does not match its hash: a delta is invalid, or the base is damaged or was modified.
     #[error("{0}: a delta is invalid, or its base is damaged or was modified")]
     Mismatch(#[from] Mismatch),
     /// The outboard is that of another blob.
     #[error("the outboard does not belong to {}, which has {} bytes", .0.blob, .0.size_bytes)]
     Outboard(Named),
-    /// There are more deltas one upon the other than anybody should have to go through.
+    /// The delta chain is too long.
     #[error("a version is at most {} deltas from its base: squash the chain", crate::MAX_STEPS)]
     Steps,
-    /// The caller ended it.
+    /// The caller cancelled the operation.
     #[error("it was ended")]
     Ended,
 }

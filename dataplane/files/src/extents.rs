@@ -1,4 +1,4 @@
-//! Where a file has data: holes are found by SEEK_DATA and SEEK_HOLE and by looking at the bytes.
+//! Sparse files: finds data extents with `SEEK_DATA` and `SEEK_HOLE`, and writes zeros as holes.
 
 use std::fs::File;
 use std::io;
@@ -9,14 +9,14 @@ use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 use velo_object::Pieces;
 
-/// A block of a file system, about: the unit in which zeros inside a piece stay holes.
+/// The granularity at which zeros inside a piece become holes.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 
-/// The ranges of a file of `size_bytes` that may hold data, rising. One for all of it where the file is dense or the
-/// file system cannot tell.
+/// Returns the sorted ranges that may hold data. This is the entire file if it is dense, or if the file
+/// system cannot report holes.
 ///
 /// # Errors
-/// What the system says.
+/// Those of `fstat` and `lseek`.
 pub fn data_ranges(file: &File, size_bytes: u64) -> io::Result<Vec<Range<u64>>> {
     if size_bytes == 0 {
         return Ok(Vec::new());
@@ -32,10 +32,10 @@ pub fn data_ranges(file: &File, size_bytes: u64) -> io::Result<Vec<Range<u64>>> 
     }
 }
 
-/// The ranges of a file of `size_bytes` that were written, rising, as exactly as the file system knows.
+/// Returns the sorted data extents, as exactly as the file system reports them.
 ///
 /// # Errors
-/// What the system says; [`io::ErrorKind::InvalidInput`] where the file system cannot tell.
+/// Those of `lseek`: [`io::ErrorKind::InvalidInput`] if the file system cannot report holes.
 pub fn written_ranges(file: &File, size_bytes: u64) -> io::Result<Vec<Range<u64>>> {
     let mut ranges = Vec::new();
     let mut at = 0;
@@ -58,7 +58,7 @@ pub fn written_ranges(file: &File, size_bytes: u64) -> io::Result<Vec<Range<u64>
     Ok(ranges)
 }
 
-/// Whether no range of `data`, which rises, touches piece `index`.
+/// Whether none of the sorted ranges in `data` overlaps piece `index`.
 pub fn has_no_data(data: &[Range<u64>], pieces: Pieces, index: u64) -> bool {
     if index >= pieces.count() {
         return true;
@@ -68,7 +68,7 @@ pub fn has_no_data(data: &[Range<u64>], pieces: Pieces, index: u64) -> bool {
     data.get(first).is_none_or(|range| range.start >= piece.end)
 }
 
-/// What ranges that rise leave out of `size_bytes`.
+/// Returns the gaps between sorted ranges, up to `size_bytes`.
 pub(crate) fn complement(ranges: &[Range<u64>], size_bytes: u64) -> Vec<Range<u64>> {
     let ends = std::iter::once(0).chain(ranges.iter().map(|range| range.end));
     let begins = ranges.iter().map(|range| range.start).chain([size_bytes]);
@@ -79,7 +79,7 @@ pub(crate) fn complement(ranges: &[Range<u64>], size_bytes: u64) -> Vec<Range<u6
 /// Writes `bytes` at `offset_bytes` into a file that has a hole there: blocks of zeros stay holes.
 ///
 /// # Errors
-/// What the system says.
+/// The I/O error of the write.
 pub fn write_sparse(file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
     let mut run = 0..0;
     for start in (0..bytes.len()).step_by(BLOCK_BYTES) {
@@ -97,7 +97,7 @@ pub fn write_sparse(file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<
 /// Makes a range read as zeros, and frees it where the file system can.
 ///
 /// # Errors
-/// What the system says.
+/// The I/O error of `fallocate` or of the write.
 pub fn punch(file: &File, offset_bytes: u64, len: u64) -> io::Result<()> {
     if len == 0 {
         return Ok(());

@@ -6,7 +6,8 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD};
 use rustix::io::Errno;
 
-/// Gives an open file another name: `name` in the directory `dir`, or a path if `dir` is [`CWD`]. A file that stands there stays.
+/// Creates the hard link `name`, relative to `dir` or [`CWD`], to an open file. Never replaces an existing
+/// file.
 ///
 /// The link is made through `/proc`. With `AT_EMPTY_PATH` it would need a privilege (`CAP_DAC_READ_SEARCH`).
 ///

@@ -1,12 +1,13 @@
-//! Requests to the allocator and to the kernel about memory.
+//! Allocator tuning and huge pages.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
-/// A large page on x86-64, and on Arm with pages of 4 KiB.
+/// The huge page size on x86-64, and on Arm with 4 KiB pages.
 pub(crate) const LARGE_PAGE_BYTES: u64 = 2 << 20;
 
-/// Has the kernel put the aligned range at this offset of a file in a tmpfs into one large page. Its content stays. False if the kernel refuses.
+/// Collapses the aligned range at this offset of a tmpfs file into one huge page. Returns false if the kernel
+/// refuses.
 pub(crate) fn make_large_page(file: &File, offset_bytes: u64) -> bool {
     /// `MADV_COLLAPSE`, which `libc` does not have for all systems.
     const COLLAPSE: libc::c_int = 25;
@@ -35,7 +36,7 @@ pub(crate) fn make_large_page(file: &File, offset_bytes: u64) -> bool {
 /// there is one for each of the `busy_threads` (2 to 8), with up to 3 MiB. Allocations of the size of a piece stay cheap.
 #[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
 pub fn keep_little(busy_threads: usize) {
-    // SAFETY: calls with numbers only; they take the allocator's own locks.
+    // SAFETY: `mallopt` takes only integers and does its own locking.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, busy_threads.clamp(2, 8) as libc::c_int);
@@ -44,9 +45,10 @@ pub fn keep_little(busy_threads: usize) {
     }
 }
 
-/// Has the allocator give free memory back to the system. It keeps what was freed in many small parts, which after a put of a million files is a lot.
+/// Returns free heap memory to the system. The allocator otherwise retains small freed blocks, which add up
+/// after a put of a million files.
 pub fn give_back() {
-    // SAFETY: a call with a number only; it takes the allocator's own locks.
+    // SAFETY: `malloc_trim` takes only an integer and does its own locking.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {
         libc::malloc_trim(0);

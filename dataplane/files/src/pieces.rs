@@ -1,7 +1,7 @@
 //! Writes the pieces of a new file, from any thread and in any order.
 //!
-//! A tmpfs allocates each page of 4 KiB by itself unless it is mounted with `huge=`. That takes three times as long as copying the bytes. So in a
-//! tmpfs the first piece of each pair asks for one large page for both.
+//! Unless it is mounted with `huge=`, tmpfs allocates each 4 KiB page separately, which takes three times as
+//! long as copying the data. So on tmpfs, the first piece of each pair requests one huge page for both.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,7 +17,8 @@ use crate::extents::{BLOCK_BYTES, punch, write_sparse};
 use crate::memory::{LARGE_PAGE_BYTES, make_large_page};
 use crate::stamp::is_in_memory;
 
-/// Requests for a large page that may fail in a row. Linux before 6.1 refuses all, and fragmented memory makes them slow.
+/// Maximum number of consecutive failed huge page requests. Linux before 6.1 refuses all, and fragmented
+/// memory makes them slow.
 const FAILURES: u32 = 4;
 
 /// Writes into one file that has its final size.
@@ -26,21 +27,22 @@ pub struct PieceWriter {
     size_bytes: u64,
     /// The same file, opened for direct I/O.
     direct: Option<Direct>,
-    /// Also held exclusively for each write into the page cache: the kernel lets one in at a time, and spins for the next on a core that others may
-    /// need. Direct writes share it. They must not overlap such a write, whose large page can cover their range.
+    /// Buffered writes hold this exclusively: the kernel serialises them anyway, but wastes a core by
+    /// spinning. Direct writes share it. They must not overlap a buffered write, whose huge page can cover
+    /// their range.
     state: RwLock<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Requests for a large page that may still fail.
+    /// Number of huge page requests that may still fail.
     attempts_left: u32,
-    /// Pairs of which one piece has come, by their offset, and whether they have a large page.
+    /// For each pair with one piece written, by offset: whether it has a huge page.
     begun: HashMap<u64, bool>,
 }
 
 impl PieceWriter {
-    /// For this file.
+    /// Creates a writer that uses the page cache.
     pub fn new(file: &File, size_bytes: u64) -> Self {
         // Only a file that can be read can be mapped.
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
@@ -59,7 +61,7 @@ impl PieceWriter {
         self.direct.iter().for_each(Direct::end);
     }
 
-    /// Somebody reads the file, which ends [`DirectIo::WhileFaster`]. This does not block.
+    /// Records that the file has a reader, which ends [`DirectIo::WhileFaster`]. Does not block.
     pub fn note_reader(&self) {
         self.direct.iter().for_each(Direct::note_reader);
     }
@@ -78,7 +80,7 @@ impl PieceWriter {
     /// Writes a piece over whatever the file has there.
     ///
     /// # Errors
-    /// What the system says.
+    /// The I/O error of the write.
     pub fn overwrite(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
         if self.write_directly(bytes, offset_bytes, File::write_all_at)? {
             return Ok(());
@@ -90,7 +92,7 @@ impl PieceWriter {
     /// Writes a piece where the file has no data yet. Zeros stay holes.
     ///
     /// # Errors
-    /// What the system says.
+    /// The I/O error of the write.
     pub fn write(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
         if self.write_directly(bytes, offset_bytes, write_sparse)? {
             return Ok(());
@@ -107,7 +109,7 @@ impl PieceWriter {
             None if pages.attempts_left > 0 && page + LARGE_PAGE_BYTES <= self.size_bytes => {
                 let mut large = false;
                 if zeros().next().is_none() {
-                    // The kernel makes no large page of an empty range.
+                    // The kernel does not collapse an empty range.
                     file.write_all_at(&bytes[..1], offset_bytes)?;
                     large = make_large_page(file, page);
                     pages.attempts_left = if large { FAILURES } else { pages.attempts_left - 1 };
@@ -119,10 +121,10 @@ impl PieceWriter {
         write_sparse(file, bytes, offset_bytes)
     }
 
-    /// A piece is all zeros.
+    /// Records that a piece is all zeros, and frees its half of a huge page.
     ///
     /// # Errors
-    /// What the system says.
+    /// The I/O error of punching the hole.
     pub fn hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
         let mut pages = self.lock();
         let page = offset_bytes - offset_bytes % LARGE_PAGE_BYTES;

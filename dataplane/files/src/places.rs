@@ -1,26 +1,26 @@
-//! Where pages of the base lie, to find those that have moved: a table of fixed size over the pages that were seen so far.
+//! A fixed-size hash table of the base's pages, for finding pages that have moved.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// The most entries, of 8 bytes each; in a larger image later pages take the place of earlier ones.
+/// Maximum number of 8-byte entries. On a collision the later page replaces the earlier one.
 const MOST_ENTRIES: u64 = 1 << 21;
 /// Bits of an entry that hold the number of the page, which is counted from 1.
 const PAGE_BITS: u32 = 38;
 
-/// Pages by a fingerprint of their content. Filled and asked by several threads at once: an answer is a guess, to be compared.
+/// Maps fingerprints to page numbers, without locks. A match is only a candidate, which the caller must
+/// compare.
 #[derive(Debug)]
 pub(crate) struct Places {
     entries: Vec<AtomicU64>,
 }
 
 impl Places {
-    /// For an image of so many pages.
     pub fn new(pages: u64) -> Self {
         let entries = pages.next_power_of_two().min(MOST_ENTRIES);
         Self { entries: (0..entries).map(|_| AtomicU64::new(0)).collect() }
     }
 
-    /// The base has these bytes in page `number`.
+    /// Records the content of page `number`.
     pub fn insert(&self, number: u64, page: &[u8]) {
         let fingerprint = fingerprint(page);
         if fingerprint != 0 {
@@ -43,7 +43,7 @@ impl Places {
     }
 }
 
-/// Of eight words spread over the page: cheap enough for every page that is read. 0 where all of them are zero.
+/// Hashes eight words spread over the page, which is cheap enough for every page. Returns 0 if all are zero.
 fn fingerprint(page: &[u8]) -> u64 {
     let step = page.len() / 8;
     let mut hash = 0u64;

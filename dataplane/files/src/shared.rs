@@ -1,8 +1,8 @@
-//! Where two files of one file system share extents: copies that were made by reflink have the same bytes there, which nobody need read.
+//! Finds the extents that two reflinked files share. Those are equal and need not be read.
 //!
-//! Linux says where a file's bytes lie on the disk (FIEMAP), but not what waits in memory to be written over them. So nothing is believed of a
-//! file of which anything waits (cachestat, Linux 6.5). Only XFS is asked: it ends the write of a page after the file's extents have changed, which
-//! btrfs does before, and one number means one place on one disk, which it does not where a file system has several.
+//! FIEMAP reports physical extents, but ignores dirty pages that will replace them. A file with dirty pages
+//! (cachestat, Linux 6.5) is therefore not trusted. Only XFS is supported. It updates the extents before it
+//! ends the writeback of a page, unlike btrfs, and its physical addresses refer to a single device.
 
 use std::fs::File;
 use std::ops::Range;
@@ -10,14 +10,14 @@ use std::os::fd::AsRawFd;
 
 use crate::extents::complement;
 
-/// What the kernel gives of one file in one call.
+/// Number of extents per FIEMAP call.
 const EXTENTS: usize = 2048;
-/// The most extents of one file that are looked at: 56 MiB.
+/// Maximum number of extents per file, which take 56 MiB.
 const MOST_EXTENTS: usize = 1 << 20;
 const FIEMAP: libc::Ioctl = 0xC020_660B_u32 as libc::Ioctl;
 const GET_XATTR: libc::Ioctl = 0x801C_581F_u32 as libc::Ioctl;
 const CACHESTAT: libc::c_long = 451;
-/// `struct fsxattr`: the file lies on XFS's second disk, which has its own numbers.
+/// Flag in `struct fsxattr`: the file is on XFS's realtime device, which has its own addresses.
 const REALTIME: u32 = 1;
 
 const LAST: u32 = 1;
@@ -36,7 +36,7 @@ struct Extent {
     reserved_too: [u32; 3],
 }
 
-/// `struct fiemap`, with room for extents.
+/// `struct fiemap`, followed by its extent array.
 #[repr(C)]
 struct Map {
     start: u64,
@@ -59,8 +59,8 @@ struct Cached {
     recently_evicted: u64,
 }
 
-/// The ranges below `size_bytes` outside of which both files are known to have the same bytes, rising. None where nothing is known: other
-/// file systems, another kernel, something waits to be written, or they share nothing.
+/// Returns the sorted ranges below `size_bytes` in which the files may differ. Returns `None` for an
+/// unsupported file system or kernel, if a file has dirty pages, or if nothing is shared.
 pub(crate) fn unshared(a: &File, b: &File, size_bytes: u64) -> Option<Vec<Range<u64>>> {
     if !is_telling(a)?
         || !is_telling(b)?
@@ -69,19 +69,19 @@ pub(crate) fn unshared(a: &File, b: &File, size_bytes: u64) -> Option<Vec<Range<
         return None;
     }
     let (first, second) = (extents(a)?, extents(b)?);
-    // Whoever wrote meanwhile is noticed here, or by the times of the file.
+    // A concurrent write is detected here, or by the file's timestamps.
     (is_clean(a)? && is_clean(b)?).then_some(())?;
     let shared = common(&first, &second);
     (!shared.is_empty()).then(|| complement(&shared, size_bytes))
 }
 
-/// Where both have the same bytes: in the same blocks, in their order.
+/// Returns the ranges that both files map to the same physical blocks.
 fn common(a: &[Extent], b: &[Extent]) -> Vec<Range<u64>> {
     let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
     let mut common: Vec<Range<u64>> = Vec::new();
     while let (Some(one), Some(two)) = (a.peek(), b.peek()) {
         let (start, end) = (one.logical.max(two.logical), (one.logical + one.len).min(two.logical + two.len));
-        // What is compressed, encrypted, not written or not in whole blocks has other flags.
+        // Compressed, encrypted, unwritten and unaligned extents have additional flags.
         let plain = |extent: &Extent| extent.flags & !(LAST | MERGED) == SHARED;
         if start < end
             && plain(one)
@@ -102,7 +102,7 @@ fn common(a: &[Extent], b: &[Extent]) -> Vec<Range<u64>> {
     common
 }
 
-/// Whether what the file system says of this file can be compared with what it says of another.
+/// Whether the physical addresses of this file can be compared with those of another.
 fn is_telling(file: &File) -> Option<bool> {
     const XFS: u64 = 0x5846_5342;
     if rustix::fs::fstatfs(file).ok()?.f_type as u64 != XFS {
@@ -114,16 +114,16 @@ fn is_telling(file: &File) -> Option<bool> {
     Some(done == 0 && attributes[0] & REALTIME == 0 && is_clean(file)?)
 }
 
-/// Whether nothing of the file waits in memory to be written.
+/// Whether the file has no dirty pages and none under writeback.
 fn is_clean(file: &File) -> Option<bool> {
     let (range, mut cached) = ([0u64; 2], Cached::default());
-    // SAFETY: the kernel reads a `struct cachestat_range` of two numbers (from the beginning to the end), writes a `struct cachestat`, and
-    // keeps neither pointer. Kernels without the call say so.
+    // SAFETY: the kernel reads a `struct cachestat_range` (two zeros mean the entire file), writes a
+    // `struct cachestat`, and keeps neither pointer. Older kernels return ENOSYS.
     let done = unsafe { libc::syscall(CACHESTAT, file.as_raw_fd(), range.as_ptr(), &raw mut cached, 0u32) };
     (done == 0).then_some(cached.dirty == 0 && cached.writeback == 0)
 }
 
-/// All extents of a file, rising; none where they cannot be had, or are too many.
+/// Returns all extents in order, or `None` on an error or if there are too many.
 fn extents(file: &File) -> Option<Vec<Extent>> {
     let mut map = Box::new(Map {
         start: 0,
@@ -137,7 +137,7 @@ fn extents(file: &File) -> Option<Vec<Extent>> {
     let mut all: Vec<Extent> = Vec::new();
     loop {
         (map.len, map.mapped) = (u64::MAX - map.start, 0);
-        // SAFETY: the kernel writes at most `count` extents, for which there is room behind the head, and keeps no pointer.
+        // SAFETY: the kernel writes at most `count` extents, which fit in `map`, and keeps no pointer.
         if unsafe { libc::ioctl(file.as_raw_fd(), FIEMAP, &raw mut *map) } != 0 {
             return None;
         }
@@ -167,7 +167,7 @@ mod tests {
         Command::new(program).args(words).output().is_ok_and(|done| done.status.success())
     }
 
-    /// Needs to mount an XFS over a file; elsewhere there is nothing to see.
+    /// Needs the right to mount an XFS image.
     #[test]
     fn a_clone_that_was_changed_is_known_to_share_the_rest() {
         let scratch = tempfile::tempdir().expect("a directory");
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(unshared(&base, &new, BYTES), None, "something waits to be written");
         new.sync_all().expect("a disk");
         let Some(ranges) = unshared(&base, &new, BYTES) else {
-            // The kernel cannot tell what waits.
+            // The kernel lacks cachestat.
             return;
         };
         assert!(places.iter().all(|at| ranges.iter().any(|range| range.contains(at))), "{ranges:?}");
@@ -234,7 +234,7 @@ mod tests {
             extent(200, 9000, 100, SHARED | LAST),
         ];
         assert_eq!(common(&one, &one), [0..150, 200..300]);
-        // Written anew, moved, and shared with others only.
+        // One extent was rewritten, one has moved, and one is not shared.
         let two = [
             extent(0, 1000, 40, SHARED),
             extent(40, 7000, 10, 0),
@@ -244,7 +244,7 @@ mod tests {
         ];
         assert_eq!(common(&one, &two), [0..40, 50..100]);
         assert_eq!(common(&one, &[]), []);
-        // Compressed: the number is not that of the bytes.
+        // The address of a compressed extent does not identify its bytes.
         assert_eq!(common(&one, &[extent(0, 1000, 100, SHARED | 8)]), []);
     }
 }

@@ -1,28 +1,29 @@
-//! Whether a file is still what it was when it was read.
+//! Detects changes of a file from its metadata.
 //!
-//! Linux changes a file's times before it changes the file's bytes, whether a program writes, maps the file or cuts it. So a file that has the same
-//! [`Stamp`] before and after a read had the same bytes all the while, under three conditions, which [`can_tell`], [`settle`] and [`is_written_to`] check.
+//! Linux updates a file's timestamps before a write, a mapped write or a truncation changes its data. If the
+//! [`Stamp`] is the same before and after a read, the data was therefore stable. This needs three conditions,
+//! which [`can_tell`], [`settle`] and [`is_written_to`] check.
 
 use std::fs::{File, Metadata};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What changes with the content of a file. It also changes with the file's names and permissions.
+/// The metadata that changes with a file's content. It also changes with its links and permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
-    /// The number of the file in its file system.
+    /// The inode number.
     pub inode: u64,
     /// Its size.
     pub size_bytes: u64,
-    /// When its content changed last, in seconds and nanoseconds since 1970. A program can set this time.
+    /// The mtime, in seconds and nanoseconds since 1970. Programs can set it.
     pub modified: (i64, i64),
-    /// When anything of it changed last. No program can set this time.
+    /// The ctime. Programs cannot set it.
     pub changed: (i64, i64),
 }
 
 impl Stamp {
-    /// Of a file.
+    /// Takes the stamp from a file's metadata.
     pub fn of(metadata: &Metadata) -> Self {
         Self {
             inode: metadata.ino(),
@@ -32,18 +33,18 @@ impl Stamp {
         }
     }
 
-    /// Whether the difference to another stamp of the file can be one of its names or permissions alone.
+    /// Whether the stamps are equal except for the ctime, as after `chmod` or `ln`.
     pub fn has_content_of(&self, other: &Self) -> bool {
         let content = |stamp: &Self| (stamp.inode, stamp.size_bytes, stamp.modified);
         content(self) == content(other)
     }
 }
 
-/// The longest time between two ticks of the kernel's clock, by which files get their times, and a little more.
+/// An upper bound for the tick of the kernel's timestamp clock.
 const TICK: Duration = Duration::from_millis(12);
 
-/// Waits until a change of a file that has this stamp gives it another one. Before Linux 6.13 two changes within one tick of the kernel's
-/// clock have the same time. False where the time of the last change lies in the future.
+/// Waits until any further change would produce a different stamp. Before Linux 6.13, changes within one
+/// clock tick get the same timestamp. Returns false if the ctime is in the future.
 pub fn settle(stamp: &Stamp) -> bool {
     let seconds = Duration::from_secs(stamp.changed.0.max(0) as u64);
     let settled = UNIX_EPOCH + seconds + Duration::from_nanos(stamp.changed.1.max(0) as u64) + TICK;
@@ -69,12 +70,12 @@ pub(crate) fn system(file: impl AsFd) -> Option<u32> {
     rustix::fs::fstatfs(file).ok().map(|system| system.f_type as u32)
 }
 
-/// Whether a file lies in a tmpfs.
+/// Whether a file is on tmpfs.
 pub fn is_in_memory(file: impl AsFd) -> bool {
     system(file) == Some(TMPFS)
 }
 
-/// Whether the times of a file (or of files in a directory) tell of every change: only on file systems of this host, which keep times exactly.
+/// Whether a file or directory is on a known local file system with sub-second timestamps.
 pub fn can_tell(file: impl AsFd) -> bool {
     let known = [EXT, XFS, BTRFS, BCACHEFS, F2FS, TMPFS];
     // An old ext3 keeps seconds only.
@@ -88,9 +89,10 @@ pub fn is_written_to(file: &File) -> bool {
     /// `F_SETSIG`, which `libc` does not have for all systems.
     const SET_SIGNAL: libc::c_int = 10;
     let fd = file.as_raw_fd();
-    // A read lease is given only where nobody has the file open for writing. Whoever opens it before the lease is given back waits that long, and
-    // the kernel sends this process a signal: by default one that ends it, so another one is chosen, which is ignored.
-    // SAFETY: calls with numbers only, on a descriptor that is open.
+    // The kernel grants a read lease only if no process has the file open for writing. A writer that opens it
+    // meanwhile blocks, and this process gets a signal. The default SIGIO would kill it, so SIGURG is
+    // selected, which is ignored.
+    // SAFETY: these calls take only integers, and the descriptor is open.
     let leased = unsafe {
         libc::fcntl(fd, SET_SIGNAL, libc::SIGURG) == 0
             && libc::fcntl(fd, libc::F_SETLEASE, libc::c_int::from(libc::F_RDLCK as i16)) == 0
@@ -104,8 +106,8 @@ pub fn is_written_to(file: &File) -> bool {
     if refused == Some(libc::EAGAIN) {
         return true;
     }
-    // Only the owner of a file gets a lease. After a flush the kernel notices the next write to a mapped page, but not in memory, where nothing is
-    // flushed.
+    // Only the file's owner gets a lease. As a fallback, a flush makes the next mapped write update the
+    // timestamps, except on tmpfs.
     is_in_memory(file) || file.sync_data().is_err()
 }
 
@@ -147,7 +149,7 @@ mod tests {
         assert!(is_written_to(&reader));
         drop(writer);
         assert!(!is_written_to(&reader) && !is_written_to(&reader));
-        // The lease was given back: nobody waits for it.
+        // This would block if the lease had not been released.
         drop(File::options().write(true).open(&path).expect("a file"));
     }
 }

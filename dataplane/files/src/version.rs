@@ -1,7 +1,9 @@
-//! [`Version`]: a file, and the deltas that lead from it to a version of an image.
+//! [`Version`]: an image version that consists of a base file and a delta chain.
 //!
-//! Any part of it can be read at any time: first as the file has it, then as each delta changes it. What a delta copies from elsewhere is
-//! read from the version below it in the same way. So deltas are never applied one after the other to a whole image.
+//! Any range is read recursively through all deltas, which are never applied one by one to an entire image.
+//! Each changed piece is therefore read, verified and written once, and buffer memory does not grow with the
+//! image. The target's outboard is derived from the base's outboard and the delta indexes, so a wrong base or
+//! index is rejected before anything is written.
 
 use std::fs::File;
 use std::io;
@@ -19,9 +21,9 @@ use crate::bodies::Bodies;
 use crate::cores::{Buffers, on_all_cores};
 use crate::extents::{data_ranges, has_no_data};
 
-/// What is read, compared and hashed at once: it stays in the second cache meanwhile.
+/// The unit of reading, comparing and hashing. It fits in the L2 cache.
 pub(crate) const PART_BYTES: usize = 128 << 10;
-/// The most deltas between a file and a version.
+/// Maximum length of a delta chain.
 pub const MAX_STEPS: usize = 64;
 
 const DELTA: &str = "a delta";
@@ -32,19 +34,19 @@ const BASE: &str = "the base";
 pub struct Version {
     file: File,
     offset_bytes: u64,
-    /// What the file holds.
+    /// The blob in the base file.
     base: Named,
-    /// Where it has data.
+    /// The data extents of the base file.
     data: Vec<Range<u64>>,
-    /// Whether nobody writes to the file: the store's, not a caller's.
+    /// True for a file of the store, false for a caller's file that may change.
     immutable: bool,
     steps: Vec<Step>,
     bodies: Bodies,
-    /// That of the last step's target, or of the file.
+    /// The outboard of the last delta's target, or of the base.
     outboard: Option<Outboard>,
 }
 
-/// A delta that lies somewhere in a file.
+/// A delta and its location.
 #[derive(Debug)]
 struct Step {
     delta: Delta,
@@ -53,10 +55,10 @@ struct Step {
 }
 
 impl Version {
-    /// A blob that the store holds at `offset_bytes` of a file. It was verified when it came there.
+    /// Opens a verified blob at `offset_bytes` in a file of the store.
     ///
     /// # Errors
-    /// [`FileError::Outboard`] where that is another blob's, [`FileError::Read`].
+    /// [`FileError::Outboard`] if the outboard belongs to another blob, [`FileError::Read`].
     pub fn stored(
         file: File,
         offset_bytes: u64,
@@ -77,7 +79,8 @@ impl Version {
         Ok(Self { file, offset_bytes, base, data, immutable: true, steps, bodies, outboard })
     }
 
-    /// A file of which nobody knows yet what it holds: all of it is hashed. `step` is told of bytes done, and ends it by `false`.
+    /// Opens a file with unknown content by hashing it. `step` gets the bytes processed, and returns false to
+    /// cancel.
     ///
     /// # Errors
     /// [`FileError::Read`] or [`FileError::Ended`].
@@ -109,8 +112,8 @@ impl Version {
         Ok(Self { immutable: false, ..Self::stored(file, 0, base, Some(outboard))? })
     }
 
-    /// Whether a file holds this version. Where both have a hole nothing is read or hashed, and the first piece that differs ends it. `step`
-    /// is told of bytes done, and ends it by `false`.
+    /// Whether a file contains this version. Skips holes that both have, and stops at the first difference.
+    /// `step` is as for [`Self::hashed`].
     ///
     /// # Errors
     /// [`FileError::Read`] or [`FileError::Ended`].
@@ -127,7 +130,7 @@ impl Version {
         }
         let pieces = Pieces::new(size_bytes);
         let data = data_ranges(file, size_bytes).map_err(FileError::read(FILE))?;
-        // No error: the piece is another one.
+        // `Err(None)` means that the piece differs.
         let compare = |buffer: &mut [u8], index: u64| -> Result<(), Option<FileError>> {
             if !(self.is_hole(index) && has_no_data(&data, pieces, index)) {
                 let value = hash_piece(file, pieces, index, buffer).map_err(FileError::read(FILE))?;
@@ -146,11 +149,11 @@ impl Version {
         }
     }
 
-    /// Goes one delta further, which lies at `offset_bytes` of a file. That it leads from this version to its target is checked; its
-    /// bodies are checked as they are used.
+    /// Appends the delta at `offset_bytes` in a file to the chain. Its base and target are checked now, and
+    /// its bodies when they are used.
     ///
     /// # Errors
-    /// [`FileError::Delta`], [`FileError::Steps`] or [`FileError::Read`]; the version is then as it was.
+    /// [`FileError::Delta`], [`FileError::Steps`] or [`FileError::Read`]. The version is unchanged then.
     pub fn add(&mut self, file: File, offset_bytes: u64, delta_bytes: u64) -> Result<(), FileError> {
         if self.steps.len() == MAX_STEPS {
             return Err(FileError::Steps);
@@ -170,32 +173,32 @@ impl Version {
         self.steps.last().map_or(self.base, |step| step.delta.target())
     }
 
-    /// The chaining values of its pieces; none where it has only one.
+    /// Returns the outboard, or `None` for a version of one piece.
     pub fn outboard(&self) -> Option<&Outboard> {
         self.outboard.as_ref()
     }
 
-    /// How many deltas it is from its file.
+    /// Returns the length of the delta chain.
     pub fn steps(&self) -> usize {
         self.steps.len()
     }
 
-    /// The file that it begins with, and where in it.
+    /// Returns the base file and the offset of the base in it.
     pub(crate) fn file(&self) -> (&File, u64) {
         (&self.file, self.offset_bytes)
     }
 
-    /// Its file, where that holds it and nothing else.
+    /// Returns the base file if there are no deltas and the base starts at offset 0.
     pub(crate) fn plain_file(&self) -> Option<&File> {
         (self.steps.is_empty() && self.offset_bytes == 0).then_some(&self.file)
     }
 
-    /// Whether what was verified once is still so.
+    /// Whether the base file is trusted not to change.
     pub(crate) fn is_immutable(&self) -> bool {
         self.immutable
     }
 
-    /// What that file holds.
+    /// Returns the id and size of the base.
     pub fn base(&self) -> Named {
         self.base
     }
@@ -205,7 +208,8 @@ impl Version {
         self.steps.iter().any(|step| step.delta.find(index).is_some())
     }
 
-    /// The parts of piece `index` outside of which it is as its file has it, rising. None where only a look can tell: sizes changed.
+    /// Returns the sorted parts of piece `index` that may differ from the base, or `None` if a delta changes
+    /// the size.
     pub(crate) fn changed_parts(&self, index: u64) -> Result<Option<Vec<Range<usize>>>, FileError> {
         if self.steps.iter().any(|step| step.delta.target().size_bytes != self.base.size_bytes) {
             return Ok(None);
@@ -217,7 +221,7 @@ impl Version {
             }
         }
         parts.sort_by_key(|part| part.start);
-        // What several deltas change is written once.
+        // Merge overlapping parts, so that they are written once.
         parts.dedup_by(|next, last| {
             let joins = next.start < last.end;
             last.end = if joins { last.end.max(next.end) } else { last.end };
@@ -226,7 +230,7 @@ impl Version {
         Ok(Some(parts))
     }
 
-    /// Ranges outside of which it is as its file has it: the pieces that deltas change, and what lies beyond the file's end.
+    /// Returns the ranges of the pieces that may differ from the base, including those beyond its end.
     pub fn changed_ranges(&self) -> Vec<Range<u64>> {
         let pieces = Pieces::new(self.named().size_bytes);
         let changed = (0..pieces.count()).filter(|index| self.is_changed(*index));
@@ -246,17 +250,17 @@ impl Version {
         self.read_step(self.steps.len(), index, start, part)
     }
 
-    /// Reads piece `index` as the file has it that this version begins with.
+    /// Reads piece `index` of the base.
     pub(crate) fn read_base(&self, index: u64, piece: &mut [u8]) -> Result<(), FileError> {
         self.read_step(0, index, 0, piece)
     }
 
-    /// Reads from any byte on.
+    /// Reads at any offset, across piece boundaries.
     pub(crate) fn read_at(&self, offset_bytes: u64, to: &mut [u8]) -> Result<(), FileError> {
         self.read_step_at(self.steps.len(), offset_bytes, to)
     }
 
-    /// As it was after so many deltas.
+    /// Reads from the version after the first `steps` deltas.
     fn read_step(&self, steps: usize, index: u64, start: usize, part: &mut [u8]) -> Result<(), FileError> {
         let Some(below) = steps.checked_sub(1) else {
             let at = index * PIECE_BYTES + start as u64;
@@ -269,7 +273,7 @@ impl Version {
         };
         let step = &self.steps[below];
         let delta = &step.delta;
-        // Where this version ends, a longer one after it has zeros.
+        // A later, longer version sees zeros beyond the end of this one.
         let end = delta.target().size_bytes.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES) as usize;
         let len = end.saturating_sub(start).min(part.len());
         let (part, beyond) = part.split_at_mut(len);
@@ -304,7 +308,7 @@ impl Version {
     }
 }
 
-/// The index of a delta that lies at `offset_bytes` of a file.
+/// Reads the index of the delta at `offset_bytes` in a file.
 fn read_delta(file: &File, offset_bytes: u64, delta_bytes: u64) -> Result<Delta, FileError> {
     let read = |bytes: u64| -> Result<Vec<u8>, io::Error> {
         let mut tail = vec![0; bytes as usize];
@@ -327,7 +331,7 @@ fn hash_piece(file: &File, pieces: Pieces, index: u64, buffer: &mut [u8]) -> io:
     Ok(hasher.value())
 }
 
-/// What stands for a piece in an outboard; for an only piece its blob's id.
+/// Returns the chaining value of a piece, or the blob id if it is the only piece.
 pub(crate) fn piece_value(pieces: Pieces, index: u64, bytes: &[u8]) -> [u8; 32] {
     let mut hasher = PieceHasher::new(pieces, index);
     hasher.update(bytes);

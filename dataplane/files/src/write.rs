@@ -1,4 +1,4 @@
-//! Makes a file of a version, and writes only what the file does not have.
+//! Writes a version to a file. Correct data is kept, so an interrupted write can be resumed.
 
 use std::fs::File;
 use std::io;
@@ -12,27 +12,29 @@ use crate::extents::{punch, write_sparse};
 use crate::version::{PART_BYTES, piece_value};
 use crate::{FileError, Version};
 
-/// The grain in which a file is written over.
+/// The granularity of overwriting.
 const PAGE_BYTES: usize = 4096;
 
-/// What a file has before a version is written to it.
+/// The initial content of the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Before {
-    /// Nothing: a hole.
+    /// One hole.
     Nothing,
-    /// What the version begins with, whose extents it shares.
+    /// A reflink of the base.
     Base,
-    /// What an earlier run left: nothing that is relied on.
+    /// Unverified data of an earlier run.
     Anything,
 }
 
 impl Version {
-    /// Makes `to` hold this version, on up to `threads` threads. Where `to` is empty it shares the extents of the base's file if the file
-    /// system can; where not, what is in it is checked, and kept where it is right. Every piece that a delta changes is verified before it
-    /// is written, and every piece where the base is a file of the caller's. `step` is told of bytes done, and ends it by `false`. Gives the bytes that were written.
+    /// Writes this version to `to`, and returns the bytes written. An empty `to` starts as a reflink of the
+    /// base if possible. Otherwise its correct pieces are kept.
+    ///
+    /// Pieces that a delta changes are verified before they are written, and all pieces if the base is a
+    /// caller's file. `step` gets the bytes processed, and returns false to cancel.
     ///
     /// # Errors
-    /// [`FileError`]. What `to` holds then is of use to the next call only.
+    /// [`FileError`]. `to` is then incomplete, and another call can resume it.
     pub fn write(
         &self,
         to: &File,
@@ -42,10 +44,11 @@ impl Version {
         self.write_as(to, threads, step, true)
     }
 
-    /// The same for somebody who verifies all of `to` afterwards: pieces that a delta changes are not verified here.
+    /// Like [`Self::write`], but skips the verification of changed pieces. The caller must verify all of
+    /// `to`.
     ///
     /// # Errors
-    /// As above.
+    /// Those of [`Self::write`].
     pub fn write_unverified(
         &self,
         to: &File,
@@ -135,7 +138,7 @@ impl Version {
         written.map_err(FileError::Write)
     }
 
-    /// What has to stand for piece `index`.
+    /// Returns the expected hash of piece `index`.
     fn value(&self, index: u64) -> [u8; 32] {
         self.outboard().map_or(*self.named().blob.as_bytes(), |outboard| outboard.values()[index as usize])
     }
@@ -154,7 +157,7 @@ impl Version {
     }
 }
 
-/// Writes these parts of `new`; such as are all zeros become holes. Gives how many bytes that were.
+/// Writes these parts of `new`, and punches holes for zero parts. Returns their total length.
 fn write_parts(to: &File, parts: &[Range<usize>], new: &[u8], at: u64) -> io::Result<u64> {
     for part in parts {
         let (bytes, offset) = (&new[part.clone()], at + part.start as u64);
@@ -167,11 +170,12 @@ fn write_parts(to: &File, parts: &[Range<usize>], new: &[u8], at: u64) -> io::Re
     Ok(parts.iter().map(|part| part.len() as u64).sum())
 }
 
-/// Writes the pages of `new` that are not there yet; pages of zeros become holes. Gives how many bytes that were.
+/// Writes the pages of `new` that differ from `there`, and punches holes for zero pages. Returns their total
+/// length.
 pub(crate) fn write_over(to: &File, there: &[u8], new: &[u8], at: u64) -> io::Result<u64> {
     let mut differing = vec![0; velo_simd::page_words(new.len())];
     velo_simd::differing_pages(there, new, &mut differing);
-    // None: nothing to do; else whether it is a page of zeros.
+    // `None` for an unchanged page, otherwise whether the page is all zeros.
     let state = |page: usize| {
         let range = page * PAGE_BYTES..new.len().min((page + 1) * PAGE_BYTES);
         (differing[page / 64] >> (page % 64) & 1 == 1).then(|| velo_simd::is_zero(&new[range]))

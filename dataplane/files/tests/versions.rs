@@ -1,4 +1,4 @@
-//! Versions of real files: encoded, chained, written, grown, shrunk, sparse, and with everything that can be wrong.
+//! Tests of versions on real files: encoding, chains, resizing, sparse files and errors.
 
 use std::fs::File;
 use std::ops::Range;
@@ -88,13 +88,13 @@ fn a_chain_is_read_and_written_as_its_last_version() {
     let to = tempfile::tempfile().expect("a file");
     chain.write(&to, 2, &|_| true).expect("an honest chain");
     assert!(content(&to) == now);
-    // Again over what is there, of which something was damaged meanwhile.
+    // Write again over a damaged, truncated result.
     to.write_all_at(b"damage", 2 * MIB as u64 + 5).expect("writable");
     to.set_len(3 * MIB as u64).expect("writable");
     let written = chain.write(&to, 2, &|_| true).expect("an honest chain");
     assert!(content(&to) == now);
     assert!(written < 2 * MIB as u64, "{written} bytes for one damaged page and a cut end");
-    // One delta for all of them.
+    // Squash the chain.
     let (mut squashed, ranges) = (tempfile::tempfile().expect("a file"), chain.changed_ranges());
     let mut short = hashed(&first);
     let encoding = Encoding {
@@ -175,7 +175,7 @@ fn a_file_that_holds_a_version_is_recognised_without_a_look_at_its_holes() {
         file.write_all_at(&data, 5 * MIB as u64).expect("room");
         file
     };
-    // The values of the holes are wrong: whoever hashed one would find that it differs.
+    // The chaining values of the holes are wrong, so hashing a hole would report a difference.
     let mut outboard = OutboardBuilder::new(size_bytes);
     outboard.set(5, chaining_value(5, &data));
     let outboard = outboard.finish();
@@ -232,7 +232,7 @@ fn what_is_wrong_is_said_before_or_instead_of_a_wrong_image() {
     let cut = hashed(&first).add(file_of_delta.try_clone().expect("a descriptor"), 0, bytes - 1);
     assert!(matches!(cut, Err(FileError::Delta(_))), "{cut:?}");
 
-    // Somebody writes to the base behind our back: a piece that a delta changes does not verify.
+    // After an external write to the base, a changed piece fails verification.
     let shared = file(&first);
     let mut damaged =
         Version::hashed(shared.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
@@ -265,9 +265,9 @@ fn a_sparse_file_lies_over_its_base() {
     let base = hashed(&first);
     let (over, mut now) = (tempfile::tempfile().expect("a file"), first.clone());
     over.set_len(first.len() as u64).expect("sparse");
-    // Room that was set aside is no data.
+    // Preallocated space does not count as data.
     let _ = rustix::fs::fallocate(&over, rustix::fs::FallocateFlags::empty(), 0, first.len() as u64);
-    // The last of them is a page of zeros that is data: it is new, too.
+    // Explicitly written zeros also replace the base.
     for (page, content) in [(3, vec![7; PAGE]), (700, noise(12, PAGE)), (1000, vec![0; PAGE])] {
         over.write_all_at(&content, page * PAGE as u64).expect("room");
         now[page as usize * PAGE..][..PAGE].copy_from_slice(&content);
@@ -288,7 +288,7 @@ fn a_sparse_file_lies_over_its_base() {
     assert_eq!(done.delta.target().blob, BlobId::of(&now));
     assert_eq!(done.delta.changed().len(), 3);
 
-    // What is dirty may be known more finely than where the file system has holes.
+    // Dirty ranges may be finer than the file system's extents.
     let (over, mut now) = (tempfile::tempfile().expect("a file"), first.clone());
     over.set_len(size_bytes).expect("sparse");
     over.write_all_at(&[5; 512], 100_000).expect("room");
@@ -305,7 +305,7 @@ fn the_short_last_page_of_a_base_is_never_copied() {
     let base = hashed(&first);
     let mut now = first.clone();
     now.resize(3 * MIB, 0);
-    // What the last page would be with zeros behind it stands elsewhere, too.
+    // The zero-padded last page also occurs at another offset.
     now.copy_within(MIB..MIB + PAGE, 2 * MIB);
     let (file, bytes, _) = delta(&base, &now, None);
     let mut version = base;
@@ -340,7 +340,7 @@ fn a_base_that_changes_behind_our_back_is_noticed() {
     assert!(matches!(failed, Err(FileError::Mismatch(_))), "{failed:?}");
 }
 
-/// 10,000 versions in the full run. Each base's outboard is the one that followed for the version before, so that errors would add up.
+/// Each outboard is derived from the previous one, so errors would accumulate.
 #[test]
 fn the_id_that_follows_is_that_of_a_full_hash() {
     let versions = if std::env::var_os("VELO_FULL").is_some() { 10_000 } else { 300 };
@@ -364,7 +364,7 @@ fn the_id_that_follows_is_that_of_a_full_hash() {
                 _ => now[first..end].iter_mut().for_each(|byte| *byte = byte.wrapping_add(1)),
             }
         }
-        // It asserts that the id is the content's.
+        // `delta` asserts that the derived id is correct.
         let (file, bytes, _) = delta(&base, &now, None);
         base.add(file, 0, bytes).expect("it follows");
         let (named, outboard) = (base.named(), base.outboard().cloned());

@@ -1,7 +1,7 @@
-//! Deltas: what turns one known blob into another, piece by piece.
+//! Deltas: piecewise differences between two blobs.
 //!
-//! Format, version 1, little-endian. A delta names two blobs, its *base* and its *target*, and has a body for each piece of the target
-//! that is not the base's at the same place. It is written in one go and read from its end:
+//! Format, version 1, little-endian. A delta names its *base* and its *target*, and has a body for each piece
+//! of the target that differs from the base. It is written sequentially and parsed from its end:
 //!
 //! | part | what |
 //! |---|---|
@@ -9,9 +9,10 @@
 //! | index | 40 bytes for each of them: index of the piece (4), length of its body (4), chaining value of the target's piece (32; the target's id where that has only one piece) |
 //! | footer, 104 bytes | base: id (32) and size (8); target: id (32) and size (8); changed pieces (8); binary logarithm of the page's size (1); zero (11); `VDL1` |
 //!
-//! The index rises. A piece must stand in it where base and target do not have the same range of bytes there, or one of them has only
-//! one piece. So the target's outboard is the base's with the values of the index put in, and is checked against the target's id before
-//! anything is written ([`Delta::outboard`]): a delta from a stranger is as safe as any blob.
+//! The index is sorted. It must list each piece whose byte range differs between base and target, and all
+//! pieces if only one of the two is a single piece. The target's outboard is the base's outboard with the
+//! values of the index substituted. It is checked against the target's id before anything is written
+//! ([`Delta::outboard`]), so an untrusted delta is as safe as any blob.
 
 mod body;
 mod encode;
@@ -29,22 +30,22 @@ pub use encode::PieceEncoder;
 
 const MAGIC: [u8; 4] = *b"VDL1";
 const ENTRY_BYTES: usize = 40;
-/// The longest body: all of a piece as it is, in the smallest pages, each with its own extent.
+/// Maximum body size: an uncompressed piece with one extent for each page of the smallest size.
 const MAX_BODY_BYTES: u32 = (PIECE_BYTES + PIECE_BYTES / 16) as u32;
 
-/// Why bytes are not a delta, or not one that can be used here.
+/// A malformed or inapplicable delta.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeltaError {
     /// It does not follow the format.
     #[error("not a delta of version 1: {0}")]
     Format(&'static str),
-    /// Its parts are not as long as they must be: it is cut off, or something was added.
+    /// The delta is truncated or has extra bytes.
     #[error("a delta has {found} bytes but declares {expected}: it is truncated or damaged")]
     Length {
-        /// What its index adds up to.
+        /// The size according to the index.
         expected: u64,
-        /// What there is.
+        /// The actual size.
         found: u64,
     },
     /// A page is written twice, or extents are out of order.
@@ -58,7 +59,7 @@ pub enum DeltaError {
     Copy {
         /// The piece.
         piece: u64,
-        /// Where the copy begins in the base.
+        /// The source offset in the base.
         offset_bytes: u64,
     },
     /// The packed content of a piece is damaged, or unpacks to more than it may.
@@ -66,26 +67,26 @@ pub enum DeltaError {
     Packed {
         /// The piece.
         piece: u64,
-        /// What is wrong with it.
+        /// The cause.
         source: PackError,
     },
     /// It is a delta against another blob.
     #[error("this delta needs {needed} as its base, not {given}")]
     Base {
-        /// What it needs.
+        /// The required base.
         needed: BlobId,
-        /// What it was to be applied to.
+        /// The supplied base.
         given: BlobId,
     },
     /// A piece is neither the base's nor in the delta.
     #[error("the delta leaves out piece {0}, which the base does not have")]
     Missing(u64),
-    /// What it makes of its base is not its target.
+    /// The resulting outboard does not match the target's id.
     #[error("the delta does not produce its target: {0}")]
     Target(#[from] OutboardError),
 }
 
-/// A piece of the target that is not the base's.
+/// An index entry: a piece of the target that differs from the base.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangedPiece {
     index: u32,
@@ -100,13 +101,13 @@ impl ChangedPiece {
         u64::from(self.index)
     }
 
-    /// Where its body lies in the delta.
+    /// The byte range of its body in the delta.
     pub fn body(&self) -> Range<u64> {
         self.body_at..self.body_at + u64::from(self.body_bytes)
     }
 }
 
-/// The index of a delta. The bodies stay where they are, and are read when they are needed.
+/// The index of a delta. Bodies are read separately, on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delta {
     base: Named,
@@ -116,13 +117,13 @@ pub struct Delta {
 }
 
 impl Delta {
-    /// Bytes at the end of a delta that say how long its index is.
+    /// Size of the footer.
     pub const FOOTER_BYTES: usize = 104;
     /// The smallest and the largest page, in bytes.
     pub const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=2 << 20;
 
-    /// How many bytes at the end of a delta [`Delta::parse`] needs, by the last [`Delta::FOOTER_BYTES`] of them. Never more than
-    /// the delta has.
+    /// Returns the combined size of index and footer, which [`Delta::parse`] needs. It is at most
+    /// `delta_bytes`.
     ///
     /// # Errors
     /// [`DeltaError::Format`] or [`DeltaError::Length`].
@@ -135,7 +136,7 @@ impl Delta {
         Ok(tail)
     }
 
-    /// What a delta makes, by its last [`Delta::FOOTER_BYTES`].
+    /// Reads the target from a footer.
     ///
     /// # Errors
     /// [`DeltaError::Format`].
@@ -182,8 +183,8 @@ impl Delta {
         Ok(delta)
     }
 
-    /// The first piece from which on every one is the target's own, whatever it holds: two blobs of other sizes share no range of bytes
-    /// from there on, and a blob of one piece shares none with a larger one. The number of pieces where base and target have one size.
+    /// Returns the index from which all pieces must be in the delta, because the size change prevents reusing
+    /// the base's chaining values. For equal sizes this is the piece count.
     pub fn first_own_piece(base_bytes: u64, target_bytes: u64) -> u64 {
         let (base, target) = (Pieces::new(base_bytes), Pieces::new(target_bytes));
         if base_bytes == target_bytes {
@@ -195,7 +196,7 @@ impl Delta {
         }
     }
 
-    /// Every piece that cannot be the base's is there; the value of an only piece is its blob's id.
+    /// Checks that all required pieces are listed, and that the value of a single piece is the target's id.
     fn check_complete(&self) -> Result<(), DeltaError> {
         let count = Pieces::new(self.target.size_bytes).count();
         if count == 1 {
@@ -216,12 +217,12 @@ impl Delta {
         }
     }
 
-    /// What it is applied to.
+    /// The blob that the delta applies to.
     pub fn base(&self) -> Named {
         self.base
     }
 
-    /// What it makes of that.
+    /// The blob that the delta produces.
     pub fn target(&self) -> Named {
         self.target
     }
@@ -231,19 +232,19 @@ impl Delta {
         1 << self.page_log2
     }
 
-    /// The pieces that differ, rising.
+    /// The changed pieces, in ascending order.
     pub fn changed(&self) -> &[ChangedPiece] {
         &self.changed
     }
 
-    /// The piece `index`, where it differs.
+    /// Returns the entry of piece `index`, if it has changed.
     pub fn find(&self, index: u64) -> Option<&ChangedPiece> {
         let at = self.changed.binary_search_by_key(&index, ChangedPiece::index).ok()?;
         Some(&self.changed[at])
     }
 
-    /// The target's outboard, from that of the base; none where the target has only one piece, whose id is its check. A base of one
-    /// piece has no outboard. Provisional, as one that was sent.
+    /// Derives the target's provisional outboard from that of the base. On either side, `None` stands for a
+    /// blob of one piece.
     ///
     /// # Errors
     /// [`DeltaError::Base`] where `base` is another blob; [`DeltaError::Target`] where the pieces do not make the target.
@@ -307,11 +308,11 @@ pub struct DeltaBuilder {
 }
 
 impl DeltaBuilder {
-    /// The next body is that of piece `index`, has `body_bytes`, and makes a piece with this chaining value (or, where the target has
-    /// only one piece, this id).
+    /// Records the next body. `value` is the piece's chaining value, or the target's id if it is the only
+    /// piece.
     ///
     /// # Panics
-    /// If the pieces do not rise, or the body is longer than any that [`PieceEncoder`] makes.
+    /// If indexes are not ascending, or the body is longer than any that [`PieceEncoder`] produces.
     pub fn push(&mut self, index: u64, body_bytes: usize, value: [u8; 32]) {
         let index = u32::try_from(index).expect("a blob has fewer pieces");
         assert!(self.changed.last().is_none_or(|last| last.index < index), "pieces come in order");
@@ -321,10 +322,10 @@ impl DeltaBuilder {
         self.body_at += u64::from(body_bytes);
     }
 
-    /// The delta, and the bytes that belong behind its bodies.
+    /// Returns the delta, and the encoded index and footer to append to the bodies.
     ///
     /// # Panics
-    /// If `page_bytes` is none of [`Delta::PAGE_BYTES`], or a piece is missing that the base cannot have.
+    /// If `page_bytes` is not a power of two in [`Delta::PAGE_BYTES`], or a required piece is missing.
     pub fn finish(self, base: Named, target: Named, page_bytes: u32) -> (Delta, Vec<u8>) {
         assert!(
             page_bytes.is_power_of_two() && Delta::PAGE_BYTES.contains(&page_bytes),

@@ -1,26 +1,26 @@
-//! Names: 32-byte BLAKE3 hashes of content, and the public keys that name nodes.
+//! Identifiers: BLAKE3 hashes of content, and the public keys of nodes.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a text is not an id.
+/// A failure to parse an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdError {
     /// The kind before the colon is none of `blob`, `tree`.
     #[error("`{0}` is not an object type: write `blob:` or `tree:` and hexadecimal digits")]
     Kind(String),
-    /// Something else than hexadecimal digits.
+    /// A character is not a hexadecimal digit.
     #[error("`{0}` is not an id: it must be hexadecimal digits")]
     Digits(String),
     /// Not 64 digits where a whole id is needed.
     #[error("`{text}` has {digits} hexadecimal digits; an id has 64")]
     Length {
-        /// What was given.
+        /// The input.
         text: String,
-        /// How many digits it has.
+        /// Its number of digits.
         digits: usize,
     },
     /// A prefix with fewer than 8 digits.
@@ -35,7 +35,7 @@ macro_rules! bytes32 {
         pub struct $name([u8; 32]);
 
         impl $name {
-            /// The name that these 32 bytes are.
+            /// Wraps raw bytes.
             pub const fn from_bytes(bytes: [u8; 32]) -> Self {
                 Self(bytes)
             }
@@ -109,13 +109,13 @@ impl FromStr for NodeId {
 }
 
 impl NodeId {
-    /// The first 12 hexadecimal digits, for people.
+    /// The first 12 hexadecimal digits, for display.
     pub fn short(&self) -> String {
         self.to_hex()[..12].to_owned()
     }
 }
 
-/// What the bytes behind an id mean.
+/// The type of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectKind {
     /// Any byte string.
@@ -145,7 +145,7 @@ impl ObjectKind {
 /// An id with its kind: `blob:<64 hex>` or `tree:<64 hex>`. A tree is a blob whose bytes are a tree table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ObjectId {
-    /// What the bytes mean.
+    /// The type of the object.
     pub kind: ObjectKind,
     /// The BLAKE3 hash of the bytes.
     pub blob: BlobId,

@@ -16,12 +16,13 @@
 //! | pack ([`pack`]) | `VPK1` | small contents and their index | its id, and each content by its own hash |
 //! | delta ([`delta`]) | `VDL1` | what makes one blob of another | what it makes is checked against the target's id, and piece by piece |
 //!
-//! To put a directory: sort its paths by [`path_order`], give every content of at most [`PACKED_FILE_BYTES`] to a
-//! [`PackBuilder`] in that order, and all entries and the packs to a [`TreeBuilder`]. To get it: fetch the table,
-//! [`Tree::parse`] it, fetch [`Tree::packs`] and [`Tree::blobs`]; [`Tree::packed`] says where each small content lies.
+//! To put a directory, sort its paths by [`path_order`]. Pass each file of at most [`PACKED_FILE_BYTES`] to a
+//! [`PackBuilder`] in that order, then all entries and the packs to a [`TreeBuilder`]. To get it, fetch and
+//! [`Tree::parse`] the table, then fetch [`Tree::packs`] and [`Tree::blobs`]. [`Tree::packed`] locates the
+//! small files.
 //!
-//! **Architecture invariant:** [`Verified`] has exactly one constructor family, in `verified.rs`; whoever
-//! holds one holds bytes (or a hole) that match the id they are stored under.
+//! **Architecture invariant:** only `verified.rs` constructs a [`Verified`], so its bytes always match its
+//! id.
 #![forbid(unsafe_code)]
 
 pub mod delta;
@@ -36,7 +37,7 @@ pub mod rendezvous;
 pub mod tree;
 mod verified;
 
-/// What compresses the bodies of a delta.
+/// The compression of delta bodies.
 pub use velo_simd::Compression;
 
 pub use delta::{ChangedPiece, Delta, DeltaBuilder, DeltaError, PieceBody, PieceEncoder};

@@ -1,8 +1,8 @@
-//! The hashes of many small inputs at once.
+//! Batched BLAKE3 hashing of small inputs.
 //!
-//! An input of 4 KiB has four chunks of 1 KiB, which is half of the lanes that AVX2 has and a quarter of those of
-//! AVX-512. Here the lanes are filled with the chunks that stand at the same place of different inputs, and then with
-//! their parents, level by level. Chunks and parents are those of the BLAKE3 paper, sections 2.4 and 2.5.
+//! A 4 KiB input has four chunks, which fill half of the AVX2 lanes and a quarter of the AVX-512 lanes. This
+//! module fills the lanes with the chunks at the same index of different inputs, and then with their parents,
+//! level by level. See the BLAKE3 paper, sections 2.4 and 2.5.
 
 use blake3::hazmat::HasherExt;
 use blake3::platform::Platform;
@@ -12,11 +12,11 @@ use crate::id::BlobId;
 
 type Value = [u8; OUT_LEN];
 
-/// Fill the lanes by themselves.
+/// Inputs of at least this size fill the lanes alone.
 const LARGE_BYTES: usize = 16 * CHUNK_LEN;
-/// Inputs whose values are in memory at a time.
+/// Number of inputs per batch.
 const TOGETHER: usize = 64;
-/// The initial state of BLAKE3 (that of SHA-256), which is the key where there is none.
+/// BLAKE3's IV, which is the key of the unkeyed mode.
 const KEY: [u32; 8] =
     [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
 const CHUNK_START: u8 = 1;
@@ -25,7 +25,7 @@ const PARENT: u8 = 4;
 const ROOT: u8 = 8;
 
 impl BlobId {
-    /// The ids of many contents: what [`BlobId::of`] gives for each, faster where they have 2 to 15 KiB.
+    /// Returns [`BlobId::of`] for each input. This is faster for inputs of 2 to 15 KiB.
     pub fn of_many(inputs: &[&[u8]]) -> Vec<Self> {
         let platform = Platform::detect();
         inputs.chunks(TOGETHER).flat_map(|inputs| together(platform, inputs)).collect()
@@ -33,7 +33,7 @@ impl BlobId {
 }
 
 fn together(platform: Platform, inputs: &[&[u8]]) -> Vec<BlobId> {
-    // Of each input the values of its chunks, then of their parents; none where it is hashed by itself.
+    // The chaining values of the current tree level, per input. Empty for an input that is hashed alone.
     let mut values: Vec<Vec<Value>> = inputs.iter().map(|input| Vec::with_capacity(room(input))).collect();
     for at in 0..LARGE_BYTES / CHUNK_LEN {
         let (whose, chunks): (Vec<usize>, Vec<&[u8; CHUNK_LEN]>) = inputs
@@ -66,12 +66,13 @@ fn together(platform: Platform, inputs: &[&[u8]]) -> Vec<BlobId> {
     inputs.iter().zip(values).map(id).collect()
 }
 
-/// How many chunks an input has; 0: it is hashed by itself.
+/// Returns the number of chunks of an input, or 0 if it is hashed alone.
 fn room(input: &[u8]) -> usize {
     if (CHUNK_LEN + 1..LARGE_BYTES).contains(&input.len()) { input.len().div_ceil(CHUNK_LEN) } else { 0 }
 }
 
-/// One level of parents: of the inputs with two values (then it is the root), or of those with more. An odd one stays.
+/// Computes one level of parents: with `root` for inputs with two values, otherwise for those with more. An
+/// unpaired value moves up unchanged.
 fn merge(platform: Platform, values: &mut [Vec<Value>], root: bool) {
     let of_level = |values: &&mut Vec<Value>| if root { values.len() == 2 } else { values.len() > 2 };
     let blocks: Vec<[u8; BLOCK_LEN]> = values
@@ -92,7 +93,7 @@ fn merge(platform: Platform, values: &mut [Vec<Value>], root: bool) {
     }
 }
 
-/// The values of blocks that stand at the same place; the flags of all, and those of their first and last 64 bytes.
+/// Hashes inputs that have the same counter. The flags apply to all blocks, the first and the last.
 fn hash<const N: usize>(
     platform: Platform,
     inputs: &[&[u8; N]],
@@ -118,7 +119,7 @@ mod tests {
         });
         let lengths: Vec<usize> = around.map(|len| len.min(content.len())).collect();
         for step in 1..5 {
-            // In other groups each time.
+            // Vary the composition of the batches.
             let inputs: Vec<&[u8]> = lengths
                 .iter()
                 .cycle()

@@ -9,10 +9,10 @@
 //! | 8..16 | size of the blob in bytes, more than 1 MiB |
 //! | 16.. | 32 bytes for each piece: the BLAKE3 chaining value of that subtree (non-root) |
 //!
-//! A merge of the values that gives the blob's id proves that every *value* is a node of that tree, but not the
-//! size: halving the entries and the size merges to the same root. So an outboard from a stranger is
-//! *provisional* until its last piece has verified or the size came from a verified tree.
-//! Source: BLAKE3 specification, sections 2.1 and 6.4; `blake3::hazmat`.
+//! If the values merge to the blob's id, each is a node of its hash tree. That does not prove the size: the
+//! next level up, with half the size, merges to the same root. An untrusted outboard is therefore
+//! *provisional* until its last piece is verified, or a verified tree states the size. Source: BLAKE3
+//! specification, sections 2.1 and 6.4; `blake3::hazmat`.
 
 use std::sync::OnceLock;
 
@@ -26,17 +26,17 @@ const HEADER_BYTES: usize = 16;
 /// The largest blob: 2^46 bytes (64 TiB), far below what BLAKE3 counts, so that sizes never overflow.
 pub const MAX_BLOB_BYTES: u64 = 1 << 46;
 
-/// Why bytes are not the outboard of a blob.
+/// An invalid outboard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OutboardError {
     /// Not an outboard, or of another version.
     #[error("not an outboard of version 1")]
     Format,
-    /// A blob of this size has no outboard, or none this large can be.
+    /// The size is at most one piece, or exceeds [`MAX_BLOB_BYTES`].
     #[error("a blob of {0} bytes has no outboard: the size must be more than 1 MiB and at most 64 TiB")]
     Size(u64),
-    /// Another number of chaining values than the size asks for.
+    /// The number of chaining values does not match the size.
     #[error("an outboard for {size_bytes} bytes has {expected} entries, not {found}")]
     Entries {
         /// Size that the outboard states.
@@ -65,7 +65,7 @@ pub fn chaining_value(index: u64, content: &[u8]) -> [u8; 32] {
     hasher.finalize_non_root()
 }
 
-/// Hashes a piece whose bytes come in parts, in order, each while it is still in the caches.
+/// Hashes a piece incrementally, so that each part is hashed while it is in the CPU cache.
 #[derive(Debug)]
 pub struct PieceHasher {
     hasher: blake3::Hasher,
@@ -82,19 +82,19 @@ impl PieceHasher {
         Self { hasher, is_only }
     }
 
-    /// The next bytes. Fastest where all but the last part have one power of two of them, 16 KiB or more.
+    /// Adds bytes. Fastest if all parts but the last have the same power-of-two size of at least 16 KiB.
     pub fn update(&mut self, part: &[u8]) {
         self.hasher.update(part);
     }
 
-    /// What stands for the piece in an outboard; for the only piece of a blob, the blob's id.
+    /// Returns the chaining value, or the blob id if this is the only piece.
     pub fn value(&self) -> [u8; 32] {
         if self.is_only { *self.hasher.finalize().as_bytes() } else { self.hasher.finalize_non_root() }
     }
 }
 
-/// The chaining value of piece `index` if it is a hole: `len` zero bytes (hashed at its offset). Those of whole pieces in the first TiB are
-/// remembered, for sparse images have thousands of them: 40 bytes of memory each.
+/// Returns the chaining value of `len` zero bytes as piece `index`. Values of full pieces in the first TiB
+/// are cached, at up to 40 bytes each, because sparse images have thousands of holes.
 ///
 /// # Panics
 /// If `len` is zero or more than a piece.
@@ -134,7 +134,7 @@ impl std::fmt::Debug for Outboard {
 }
 
 impl Outboard {
-    /// An outboard from chaining values that somebody sent: checked to merge to `id`, and provisional.
+    /// Builds a provisional outboard from untrusted chaining values, which must merge to `id`.
     ///
     /// # Errors
     /// [`OutboardError::Size`], [`OutboardError::Entries`] or [`OutboardError::Root`].
@@ -166,7 +166,7 @@ impl Outboard {
         Self::from_values(id, size_bytes, values)
     }
 
-    /// The bytes that [`Outboard::decode`] reads: 16 and 32 for each piece.
+    /// Serialises the outboard.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(Self::encoded_bytes(self.size_bytes) as usize);
         bytes.extend_from_slice(&MAGIC);
@@ -176,7 +176,7 @@ impl Outboard {
         bytes
     }
 
-    /// How many bytes the outboard of a blob of `size_bytes` has when encoded; 0 where there is none.
+    /// Returns the encoded size of the outboard of a blob, or 0 for a blob of one piece.
     pub const fn encoded_bytes(size_bytes: u64) -> u64 {
         if size_bytes <= PIECE_BYTES { 0 } else { HEADER_BYTES as u64 + 32 * Pieces::new(size_bytes).count() }
     }
@@ -227,8 +227,8 @@ impl OutboardBuilder {
         Self { size_bytes, values: vec![[0; 32]; count as usize] }
     }
 
-    /// For a blob of `size_bytes` that has most pieces of `base` at the same places. Every piece that is not must still be set: those that
-    /// differ, and those from [`Delta::first_own_piece`](crate::Delta::first_own_piece) on.
+    /// Starts from the values of `base`. The caller must set the pieces that differ, and all from
+    /// [`Delta::first_own_piece`](crate::Delta::first_own_piece) on.
     pub fn based_on(base: &Outboard, size_bytes: u64) -> Self {
         let mut builder = Self::new(size_bytes);
         let shared = builder.values.len().min(base.values.len());
@@ -244,10 +244,10 @@ impl OutboardBuilder {
         self.values[index as usize] = value;
     }
 
-    /// The finished, confirmed outboard of a blob that the caller has hashed himself.
+    /// Returns the outboard. It is confirmed, because the caller hashed the blob.
     ///
     /// # Panics
-    /// If the blob has only one piece: its id is its check, see [`BlobId::of`].
+    /// If the blob has only one piece. Use [`BlobId::of`] then.
     pub fn finish(self) -> Outboard {
         assert!(self.size_bytes > PIECE_BYTES, "a blob of one piece has no outboard");
         let id = root(self.size_bytes, &self.values);
@@ -344,7 +344,7 @@ mod tests {
         content[PIECE_BYTES as usize..2 * PIECE_BYTES as usize].fill(0);
         assert_eq!(outboard(&content).values()[1], hole_chaining_value(1, PIECE_BYTES));
         assert_ne!(hole_chaining_value(1, PIECE_BYTES), hole_chaining_value(2, PIECE_BYTES));
-        // Beyond what is remembered, short, and asked for twice.
+        // Beyond the cache, a short piece, and a cache hit.
         for (index, len) in [(1 << 20, PIECE_BYTES), (1, 5), (1023, PIECE_BYTES), (1023, PIECE_BYTES)] {
             assert_eq!(hole_chaining_value(index, len), chaining_value(index, &vec![0; len as usize]));
         }

@@ -1,14 +1,14 @@
-//! A buffer that begins at a page.
+//! A page-aligned buffer.
 //!
-//! Reading a file means that the kernel copies from its page cache, and how fast that is depends on where the buffer
-//! lies in its page. What an allocator gives for a large block begins 16 bytes into a page; there the string copy of
-//! AMD's Zen 3 reaches 2.9 GB/s where it reaches 14 at the beginning of a page (two threads, 1 MiB reads from tmpfs).
+//! The speed of the kernel's copy from the page cache depends on the buffer's alignment. Large allocations
+//! start 16 bytes into a page. There, AMD's Zen 3 reaches 2.9 GB/s, against 14 GB/s when aligned (two
+//! threads, 1 MiB reads from tmpfs).
 
 use std::ops::{Deref, DerefMut};
 
 const PAGE_BYTES: usize = 4096;
 
-/// Bytes of a fixed number, zeros at first, that begin at a page.
+/// A fixed-size, page-aligned, zero-initialised buffer.
 ///
 /// ```
 /// let mut buffer = velo_object::PageBuffer::new(10_000);
@@ -25,7 +25,7 @@ pub struct PageBuffer {
 impl PageBuffer {
     /// A buffer of `len` bytes.
     pub fn new(len: usize) -> Self {
-        // Never grown, so that the bytes stay where they are.
+        // The vector never grows, so its address is stable.
         let bytes = vec![0; if len == 0 { 0 } else { len + PAGE_BYTES - 1 }];
         let begin = if len == 0 { 0 } else { bytes.as_ptr().addr().wrapping_neg() % PAGE_BYTES };
         Self { bytes, begin, len }

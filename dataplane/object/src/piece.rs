@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// Bytes in a piece; the last piece of a blob may be shorter. A constant of every format that speaks of pieces.
+/// The piece size, which all formats depend on. The last piece of a blob may be shorter.
 pub const PIECE_BYTES: u64 = 1 << 20;
 
 /// The pieces of a blob of a given size: arithmetic only.
@@ -22,8 +22,8 @@ impl Pieces {
         self.size_bytes
     }
 
-    /// How many pieces there are. An empty blob has one, of no bytes, so that "all pieces are there" means
-    /// the same for every blob.
+    /// Returns the number of pieces. An empty blob has one empty piece, so that completeness needs no special
+    /// case.
     pub const fn count(&self) -> u64 {
         if self.size_bytes == 0 { 1 } else { self.size_bytes.div_ceil(PIECE_BYTES) }
     }

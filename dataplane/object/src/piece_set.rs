@@ -1,4 +1,4 @@
-//! A set of piece indexes: have-maps, hole maps, what is asked for.
+//! A bitmap of piece indexes, for available pieces, holes and requests.
 
 use std::borrow::Cow;
 
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 pub struct PieceSet {
     len: u64,
     count: u64,
-    /// Empty where the set has no member or all: a few received bytes that say so must not take much memory.
+    /// Unallocated for an empty or full set, so that a short message cannot cause a large allocation.
     words: Vec<u64>,
 }
 
-/// Why a received set is refused.
+/// An invalid encoded set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a set of {len} pieces came with {words} words, or with bits past its end")]
 pub struct PieceSetError {
@@ -22,7 +22,7 @@ pub struct PieceSetError {
     words: usize,
 }
 
-/// What stands on the wire: no words at all means "all" or "none".
+/// The serialised form.
 #[derive(Serialize, Deserialize)]
 enum Wire {
     Empty(u64),
@@ -65,12 +65,12 @@ impl TryFrom<Wire> for PieceSet {
 }
 
 impl PieceSet {
-    /// No piece of `len`.
+    /// Returns an empty set over `len` pieces.
     pub fn new(len: u64) -> Self {
         Self { len, count: 0, words: Vec::new() }
     }
 
-    /// All pieces of `len`.
+    /// Returns a full set over `len` pieces.
     pub fn full(len: u64) -> Self {
         Self { len, count: len, words: Vec::new() }
     }
@@ -96,7 +96,7 @@ impl PieceSet {
         words
     }
 
-    /// Changes one bit that is known to be the other way.
+    /// Flips one bit. The caller updates `count`.
     fn flip(&mut self, index: u64) {
         if self.is_uniform() {
             self.words = self.uniform_words();
@@ -104,12 +104,12 @@ impl PieceSet {
         self.words[(index / 64) as usize] ^= 1 << (index % 64);
     }
 
-    /// How many pieces the blob has.
+    /// Returns the number of pieces of the blob.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// How many of them are in the set.
+    /// Returns the number of pieces in the set.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -134,7 +134,7 @@ impl PieceSet {
             }
     }
 
-    /// Puts `index` in; false if it was there already.
+    /// Adds `index`. Returns false if it was already present.
     ///
     /// # Panics
     /// If `index` is past the end.
@@ -149,7 +149,7 @@ impl PieceSet {
         true
     }
 
-    /// Takes `index` out; false if it was not there.
+    /// Removes `index`. Returns false if it was absent.
     pub fn remove(&mut self, index: u64) -> bool {
         if !self.contains(index) {
             return false;
@@ -160,7 +160,7 @@ impl PieceSet {
         true
     }
 
-    /// The indexes in the set, rising.
+    /// Iterates over the indexes in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
         let all = if self.is_full() { 0..self.len } else { 0..0 };
         let some = self.words.iter().enumerate().flat_map(|(at, &word)| {

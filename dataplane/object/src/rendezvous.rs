@@ -1,22 +1,23 @@
-//! Rendezvous hashing: which of the members does something for all. Whoever knows the same members comes to the same answer, and where one member
-//! comes or goes, only what it did changes hands. Source: Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998.
+//! Rendezvous hashing assigns keys to members. Nodes with the same member list compute the same assignment,
+//! and a member that joins or leaves affects only its own keys. Source: Thaler and Ravishankar, "Using
+//! Name-Based Mappings to Increase Hit Rates", 1998.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{BlobId, NodeId};
 
-/// What a member's weights have in common.
+/// Returns a member's input to [`weight`].
 pub fn node_key(node: &NodeId) -> u64 {
     xxh3_64(node.as_bytes())
 }
 
-/// What the weights for one blob have in common: its first 48 bits, which is all that the directory knows of an id.
+/// Returns a blob's input to [`weight`]: the first 48 bits of its id, which is all that the directory stores.
 pub fn blob_number(blob: &BlobId) -> u64 {
     let [a, b, c, d, e, f, ..] = *blob.as_bytes();
     u64::from_be_bytes([0, 0, a, b, c, d, e, f])
 }
 
-/// How much a member weighs for something: the heaviest is to do it.
+/// Returns a member's weight for a key. The member with the highest weight is responsible.
 pub const fn weight(what: u64, node_key: u64) -> u64 {
     mix(what.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node_key)
 }

@@ -1,7 +1,7 @@
 //! Trees: a directory as one flat, sorted, canonical table that is read straight from a mapping.
 //!
-//! A directory has exactly one table, so equal directories have equal ids. [`Tree::parse`] refuses every other
-//! spelling, and everything that would be dangerous to write to a disk.
+//! A directory has exactly one table, so equal directories have equal ids. [`Tree::parse`] rejects
+//! non-canonical tables, and entries that would be unsafe to write to disk.
 //!
 //! Format, version 1, little-endian; `n` entries, `p` packs:
 //!
@@ -35,17 +35,16 @@
 //! 0640 or 0600 for a file, 0750 or 0700 for an executable or a directory. A reader that does not know the bit refuses the tree and
 //! names the entry, so it never makes a private file readable. All other trees are as they were before the bit was defined.
 //!
-//! **Order.** Entries rise strictly by [`path_order`]: bytewise, with `/` before every other byte. Only *empty*
-//! directories are entries, all others are implied by what lies in them; so no entry lies under another one.
-//! The root itself is no entry: the table of an empty directory has none.
+//! **Order.** Entries are strictly ascending by [`path_order`]: bytewise, with `/` before every other byte.
+//! Only *empty* directories are entries. Others are implied by their children, so no entry is below another.
+//! The root has no entry.
 //!
 //! **Paths** are bytes, not text. They are relative, at most 4096 bytes, of components of 1 to 255 bytes, none of
 //! them `.` or `..`, without zero bytes ([`check_path`]).
 //!
-//! **Packs.** Contents of at most [`PACKED_FILE_BYTES`] (targets of links and empty files too) lie in packs, in the
-//! order of the entries, each at its first occurrence. Where one pack ends and the next begins is a function of
-//! their ids and sizes alone (module `pack`), so number and sizes of the packs follow from the entries and are
-//! checked; equal contents have equal sizes everywhere in a tree.
+//! **Packs.** Blobs of at most [`PACKED_FILE_BYTES`], including link targets and empty files, are packed in
+//! entry order at their first occurrence. Boundaries depend only on ids and sizes (see [`crate::pack`]), so
+//! the parser checks the number and sizes of the packs. Entries with equal ids must have equal sizes.
 
 mod build;
 mod check;
@@ -65,12 +64,12 @@ use serde::{Deserialize, Serialize};
 use crate::BlobId;
 use crate::pack::{Layout, PACKED_FILE_BYTES};
 
-/// The most entries of a tree.
+/// Maximum number of entries.
 pub const MAX_ENTRIES: u64 = 1 << 24;
 /// The longest target of a symbolic link, in bytes (Linux' PATH_MAX without its zero).
 pub const MAX_LINK_BYTES: u64 = 4095;
 const MAX_NAMES_BYTES: u64 = 1 << 31;
-/// No table has more bytes than this: those of the most entries, their names and their packs.
+/// Upper bound for the size of a table.
 pub const MAX_TABLE_BYTES: u64 = 4 << 30;
 const _: () = assert!(
     HEADER_BYTES as u64 + MAX_ENTRIES * (ENTRY_BYTES + 4 + PACK_BYTES) as u64 + MAX_NAMES_BYTES + 16
@@ -85,7 +84,7 @@ const PACK_BYTES: usize = 40;
 /// The flag of an entry that not everybody may read.
 const RESTRICTED: u16 = 0x100;
 
-/// Where the fields of the header lie.
+/// Byte ranges of the header fields.
 mod header {
     use std::ops::Range;
     pub const ENTRIES: Range<usize> = 4..8;
@@ -95,7 +94,7 @@ mod header {
     pub const ZERO: Range<usize> = 24..32;
 }
 
-/// Where the fields of an entry lie.
+/// Byte ranges of the entry fields.
 mod field {
     use std::ops::Range;
     pub const HASH: Range<usize> = 0..32;
@@ -106,7 +105,7 @@ mod field {
     pub const PAD: Range<usize> = 54..56;
 }
 
-/// What an entry is.
+/// The file type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum EntryKind {
     /// A regular file.
@@ -148,7 +147,7 @@ impl EntryKind {
     }
 }
 
-/// Who may read a file or a directory.
+/// The users that may read a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub enum Readers {
     /// Only its owner.
@@ -170,7 +169,7 @@ impl Readers {
         }
     }
 
-    /// Whoever may do all that `bits` says (4 for reading, 1 for running or entering) under these permissions.
+    /// Returns the widest class to which `mode` grants all of `bits` (4: read, 1: execute).
     pub const fn of(mode: u32, bits: u32) -> Self {
         if mode & bits << 3 != bits << 3 {
             Self::Owner
@@ -185,17 +184,17 @@ impl Readers {
 /// One entry of a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Its whole path from the root of the tree, as [`check_path`] wants it.
+    /// The path relative to the root. It satisfies [`check_path`].
     pub path: &'a [u8],
-    /// What it is.
+    /// The file type.
     pub kind: EntryKind,
-    /// Its content: a link's target; for a directory 32 zero bytes, which name nothing.
+    /// The id of the content, or of a link's target. All zeros for a directory.
     pub blob: BlobId,
     /// Bytes of the content.
     pub size_bytes: u64,
     /// Time of its last modification in ns since 1970; 0 where it is not kept.
     pub mtime_ns: u64,
-    /// Who may read it; everybody for a link, which has no permissions of its own.
+    /// Read access. Always everybody for a link.
     pub readers: Readers,
 }
 
@@ -210,18 +209,18 @@ impl Entry<'_> {
         self.kind.flags() | restricted
     }
 
-    /// Whether it has a content: it is no directory.
+    /// Whether the entry is a file or a link.
     pub fn has_content(&self) -> bool {
         self.kind != EntryKind::Directory
     }
 
-    /// Whether its content lies in one of the tree's packs; if not, it is a blob of its own.
+    /// Whether the content is in one of the tree's packs.
     pub fn is_packed(&self) -> bool {
         self.has_content() && self.size_bytes <= PACKED_FILE_BYTES
     }
 }
 
-/// A blob that a tree names, with the size that the tree states.
+/// The id and size of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Named {
     /// Its id.
@@ -230,18 +229,18 @@ pub struct Named {
     pub size_bytes: u64,
 }
 
-/// Where in a tree's packs a small content lies.
+/// The location of a small blob in a tree's packs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packed<'a> {
     /// The first entry with that content.
     pub entry: Entry<'a>,
-    /// Which of [`Tree::packs`].
+    /// The index in [`Tree::packs`].
     pub pack: usize,
-    /// Where in the pack it begins.
+    /// The offset in that pack.
     pub offset_bytes: u64,
 }
 
-/// A checked table. `B` is what holds its bytes: a slice, a vector, a mapping; it must not change while this exists.
+/// A validated table. `B` holds its bytes, which must not change: a slice, a vector or a mapping.
 #[derive(Clone)]
 pub struct Tree<B> {
     bytes: B,
@@ -251,7 +250,7 @@ pub struct Tree<B> {
     names_at: usize,
     packs_at: usize,
     total_bytes: u64,
-    /// One bit for each entry: it has a content, and is the first that has it.
+    /// One bit per entry, set for the first occurrence of each blob.
     firsts: Vec<u64>,
 }
 
@@ -271,7 +270,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
         self.bytes.as_ref()
     }
 
-    /// Gives the bytes back.
+    /// Returns the underlying bytes.
     pub fn into_bytes(self) -> B {
         self.bytes
     }
@@ -281,7 +280,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
         BlobId::of(self.as_bytes())
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.entries
     }
@@ -291,7 +290,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
         self.entries == 0
     }
 
-    /// The sum of the sizes of all entries: what the directory takes once written, holes and copies counted in full.
+    /// Returns the sum of all entry sizes. Holes and duplicates count in full.
     pub fn total_bytes(&self) -> u64 {
         self.total_bytes
     }
@@ -325,7 +324,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
         self.index_of(path).map(|index| self.entry(index))
     }
 
-    /// The indexes of the entries that lie under the directory `path` (at any depth); all of them for the empty path.
+    /// Returns the indexes of all entries below the directory `path`. The empty path is the root.
     pub fn under(&self, path: &[u8]) -> Range<usize> {
         if path.is_empty() {
             return 0..self.entries;
@@ -335,7 +334,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
         start..end
     }
 
-    /// The blobs that do not lie in packs, each once, in the order of the tree.
+    /// Returns the distinct unpacked blobs in tree order.
     pub fn blobs(&self) -> impl Iterator<Item = Named> + '_ {
         self.first_contents()
             .filter(|entry| !entry.is_packed())
@@ -347,7 +346,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
         (0..self.packs).map(|index| self.pack(index))
     }
 
-    /// Where each small content lies, each once, in the order of the tree: known without having any pack.
+    /// Returns the location of each distinct packed blob in tree order. This needs no pack.
     pub fn packed(&self) -> impl Iterator<Item = Packed<'_>> + '_ {
         let mut layout = Layout::default();
         self.first_contents().filter(Entry::is_packed).map(move |entry| {

@@ -4,35 +4,35 @@ use crate::outboard::{chaining_value, hole_chaining_value};
 use crate::piece::{PIECE_BYTES, Pieces};
 use crate::{BlobId, Outboard};
 
-/// What a piece is checked against.
+/// The expected hash of a piece.
 #[derive(Debug, Clone, Copy)]
 pub enum Expected<'a> {
-    /// A blob of one piece: its id is its check, and binds its size.
+    /// A blob of one piece. Its id also proves its size.
     Whole(BlobId),
     /// A piece of a larger blob.
     Piece(&'a Outboard, u64),
 }
 
-/// A piece that is not what its id says. Carries the buffer back.
+/// A piece that does not match its hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("piece {index} of {blob} does not match its hash")]
 pub struct Mismatch {
-    /// The blob it was said to belong to.
+    /// The expected blob.
     pub blob: BlobId,
     /// The piece.
     pub index: u64,
 }
 
-/// What a verified piece holds.
+/// The data of a verified piece.
 #[derive(Debug)]
 pub enum Content<B> {
     /// Its bytes, at the front of this buffer.
     Bytes(B),
-    /// Nothing but zeros, which nobody stores or sends.
+    /// All zeros, which are neither stored nor sent.
     Hole,
 }
 
-/// One piece whose bytes have been checked. While it exists nobody can write the buffer: it gives out only `&[u8]`.
+/// A verified piece. It owns its buffer and allows only reads.
 #[derive(Debug)]
 pub struct Verified<B> {
     blob: BlobId,
@@ -46,7 +46,7 @@ impl<B: AsRef<[u8]>> Verified<B> {
     /// Hashes the first `len` bytes of `buffer` and compares.
     ///
     /// # Errors
-    /// [`Mismatch`] and the buffer, where the length or the hash is another.
+    /// Returns the buffer and a [`Mismatch`] if the length or the hash is wrong.
     pub fn check(buffer: B, len: usize, expected: Expected<'_>) -> Result<Self, (B, Mismatch)> {
         let (blob, index, size_bytes) = expected.coordinates(len as u64);
         let matches = match (expected, buffer.as_ref().get(..len)) {
@@ -100,12 +100,12 @@ impl<B> Verified<B> {
         self.index
     }
 
-    /// Where in the blob it begins.
+    /// The piece's offset in the blob.
     pub fn offset_bytes(&self) -> u64 {
         self.index * PIECE_BYTES
     }
 
-    /// How many bytes it has.
+    /// The piece's length in bytes.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -125,7 +125,7 @@ impl<B> Verified<B> {
         matches!(self.content, Content::Hole)
     }
 
-    /// Gives the buffer back, to be used again.
+    /// Returns the buffer for reuse.
     pub fn into_content(self) -> Content<B> {
         self.content
     }

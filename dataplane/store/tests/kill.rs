@@ -1,4 +1,5 @@
-//! A process that puts and receives is killed at random moments: what it acknowledged is there, what is there is whole.
+//! Kills a process that puts and receives content. Acknowledged content must survive, and visible content
+//! must be intact.
 
 mod fixtures;
 
@@ -15,7 +16,7 @@ use velo_store::{StageKind, Store, StoreOptions};
 const DIR: &str = "VELO_STORE_KILL_DIR";
 const ROUND: &str = "VELO_STORE_KILL_ROUND";
 
-/// Not a test by itself: what the killed process does. It says on its output what has been acknowledged.
+/// The child process of the test below. It prints each acknowledged operation.
 #[test]
 fn victim() {
     let (Some(dir), Ok(round)) = (std::env::var_os(DIR), std::env::var(ROUND)) else { return };
@@ -99,7 +100,7 @@ fn open_as_victim(dir: &std::path::Path) -> (Store, velo_store::Recovery) {
     Store::open(StoreOptions { threads: 2, ..StoreOptions::new(dir) }).expect("recovers by itself")
 }
 
-/// Gives the pieces that the victim said were written.
+/// Returns the pieces that the victim reported as written.
 fn run_and_kill(
     dir: &std::path::Path,
     round: u64,
@@ -116,7 +117,7 @@ fn run_and_kill(
         .expect("this test runs");
     let lines = BufReader::new(victim.stdout.take().expect("piped")).lines();
     let mut pieces: HashMap<BlobId, PieceSet> = HashMap::new();
-    // Killed in the middle of what follows the so-manieth line, a little later each round.
+    // Kill after line `last`, a little later in each round.
     let (last, delay) = (3 + round * 3, Duration::from_micros(700 * round));
     let mut seen = 0;
     for line in lines {

@@ -1,4 +1,4 @@
-//! Puts: what goes in comes out, sparse stays sparse, nothing half-done is visible.
+//! Tests of puts: round trips, sparse files and atomic visibility.
 
 mod fixtures;
 
@@ -307,7 +307,7 @@ fn a_file_that_nobody_may_write_to_is_linked_and_any_other_copied() {
         assert_eq!(fs::metadata(&path).expect("there").nlink(), links, "mode {mode:o}");
         assert!(store.adopt(&file, size_bytes).expect("here").known);
         assert_eq!(fs::metadata(&path).expect("there").nlink(), links, "nothing is left of it");
-        // Whoever deletes the file takes nothing from the store.
+        // Deleting the source does not affect the store.
         fs::remove_file(&path).expect("ours");
         assert_eq!(read(&store, &ingested.blob), content);
         assert_eq!(store.outboard(&ingested.blob).expect("here").expect("three pieces").id(), ingested.blob);

@@ -1,4 +1,4 @@
-//! Starts after every kind of end, the lock, and the book.
+//! Tests of recovery, the lock file and the metadata database.
 
 mod fixtures;
 
@@ -130,7 +130,7 @@ fn hashing_that_was_cut_off_is_done_again() {
     let left = fs::read_to_string(&lock).expect("there");
     let boot = left.lines().nth(1).expect("a boot id");
     fs::write(&lock, left.replace(boot, "another-boot")).expect("writable");
-    // A start that ends before it has looked at all: a file is in the way of the index.
+    // Make the start fail before it hashes anything: a file blocks the index directory.
     let index = dir.path().join("index");
     fs::remove_dir_all(&index).expect("ours");
     fs::write(&index, b"in the way").expect("writable");
@@ -160,7 +160,7 @@ fn a_pinned_table_that_is_gone_does_not_keep_the_store_from_starting() {
     drop(store);
     let table = dir.path().join("blobs").join(&root.blob.to_hex()[..2]).join(root.blob.to_hex());
     fs::remove_file(&table).expect("there");
-    // A folder cannot be read: another error than that of a file that is not there.
+    // A directory in place of the table causes a read error other than "not found".
     for folder in [false, true] {
         if folder {
             fs::create_dir(&table).expect("room");

@@ -93,7 +93,7 @@ fn garbage_in_staging_is_cleared_away() {
     let (store, recovery) = reopen(&dir);
     assert_eq!((recovery.orphans, recovery.resumable), (1, 0));
     assert_eq!(fs::read_dir(&staging).expect("there").count(), 0);
-    // A map that is none, beside data.
+    // A data file with an invalid have-map.
     drop(store);
     fs::write(staging.join(format!("{hex}.part")), &content).expect("room");
     fs::write(staging.join(format!("{hex}.map")), b"VHM1 and then nothing").expect("room");

@@ -1,4 +1,4 @@
-//! Room: pins, removal, eviction, a full disk; and the scrub.
+//! Tests of pins, removal, eviction, full disks and verification.
 
 mod fixtures;
 
@@ -19,7 +19,7 @@ fn small_store(dir: &TempDir, capacity_bytes: u64) -> Store {
     Store::open(StoreOptions { capacity_bytes: Some(capacity_bytes), ..options(dir) }).expect("opens").0
 }
 
-/// Puts a tree of these contents (names are their places) and gives its root.
+/// Puts a tree with these files, named by their indexes, and returns its root.
 fn put_tree(store: &Store, contents: &[Vec<u8>]) -> ObjectId {
     let mut put = store.begin_put().expect("open");
     let mut builder = TreeBuilder::new();
@@ -115,7 +115,7 @@ fn pinned_content_that_fills_the_capacity_is_a_clear_error() {
         store.stage(id, (1 << 20) - 1 + 2, None, None, StageKind::Blob),
         Err(StoreError::NoOutboard(_) | StoreError::Full { .. })
     ));
-    // Still usable: what fits goes in, and room that is made is used.
+    // The put stays usable, and freed space can be reused.
     let small = put.file(&file_of(&noise(400 << 10, 3))).expect("fits");
     put.commit(blob_root(small.blob), None).expect("fits");
     assert_eq!(read(&store, &kept).len(), 3 << 20);
@@ -133,7 +133,7 @@ fn a_put_whose_pack_had_no_room_cannot_be_committed() {
     let first = put.small(b"first").expect("room");
     let refused = (0..20).find_map(|n| put.small(&noise(100 << 10, 10 + n)).err());
     assert!(refused.is_some_and(|error| error.is_full()));
-    // There is room again, but what was laid into the pack is not whole.
+    // There is space again, but the pack is incomplete.
     store.remove(blob_root(kept)).expect("pinned");
     assert!(matches!(put.small(b"more"), Err(StoreError::PutBroken)));
     assert!(matches!(put.finish_packs(), Err(StoreError::PutBroken)));
@@ -189,7 +189,7 @@ fn a_size_that_nothing_proves_evicts_nothing() {
         .expect("room for a piece");
     staging.write(&piece(&content, Some(&provisional), 0)).expect("room");
     assert!(store.has(&cached).expect("index"));
-    // The last piece proves it, and makes room.
+    // The last piece proves the size and triggers eviction.
     staging.write(&piece(&content, Some(&provisional), 4)).expect("room");
     assert!(!store.has(&cached).expect("index"));
     assert_eq!(store.usage().expect("figures").staged_bytes, 5 << 20);
@@ -197,7 +197,7 @@ fn a_size_that_nothing_proves_evicts_nothing() {
     staging.commit().expect("all is here");
     assert_eq!(read(&store, &BlobId::of(&content)), content);
 
-    // Too large for the store: that is said when it is known.
+    // A blob that is too large fails once its size is proven.
     put_blob(&store, &noise(3 << 20, 4));
     let content = noise(8 << 20, 3);
     let sent = outboard_of(&content).expect("eight pieces").encode();
@@ -231,7 +231,7 @@ fn removal_keeps_what_other_roots_name() {
     assert_eq!((removed.blobs, removed.kept), (4, 0));
     let usage = store.usage().expect("figures");
     assert_eq!((usage.used_bytes, usage.blobs, usage.packs, usage.packed), (0, 0, 0, 0));
-    // And nothing of it comes back.
+    // The removal survives a restart.
     drop(store);
     let (store, recovery) = reopen(&dir);
     assert_eq!(recovery.files, 0);
@@ -355,7 +355,7 @@ fn the_scrub_finds_a_flipped_bit_and_names_it() {
     }
     assert_eq!(report.damaged.len(), 4);
     assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged, []);
-    // It can be had again.
+    // The blob can be stored again.
     put_blob(&store, &noise(5 << 20, 2));
     assert_eq!(read(&store, &bad).len(), 5 << 20);
     let mut stopped = 0;
@@ -491,7 +491,7 @@ fn a_put_is_not_acknowledged_without_what_was_here_when_it_began() {
     assert_eq!(read(&store, &id), content);
 }
 
-/// Says that something was not tested where `tests/run` finds it: what a passing test prints is not shown.
+/// Reports a skip to `tests/run`, which does not show the output of passing tests.
 fn skip(reason: &str) {
     eprintln!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
@@ -505,7 +505,7 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
     Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
 }
 
-/// Does something on a file system of its own, where this test may mount one.
+/// Runs `job` on a newly mounted file system. Returns false if mounting fails.
 fn on_mounted(arguments: &[&str], job: impl FnOnce(&TempDir) + UnwindSafe) -> bool {
     let dir = tempdir();
     let place = dir.path().to_str().expect("text");

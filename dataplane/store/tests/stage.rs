@@ -209,7 +209,7 @@ fn what_came_by_another_way_does_not_make_zeros_of_a_transfer_readable() {
     assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "its size may be a lie");
     staging.write(&piece(&content, outboard.as_ref(), 2)).expect("room");
     let links = |file: &fs::File| file.metadata().expect("open").nlink();
-    // Replaced by a transfer of its own kind: its file has no name before the other one answers.
+    // When a new transfer replaces it, the old file is unlinked before a wait succeeds.
     let first = store.open_blob(&id, true).expect("its size is proven").file;
     store.remove(blob_root(id)).expect("arriving");
     let staging = stage();
@@ -217,7 +217,7 @@ fn what_came_by_another_way_does_not_make_zeros_of_a_transfer_readable() {
     staging.write(&piece(&content, outboard.as_ref(), 2)).expect("room");
     store.wait(&id, 1 << 20..2 << 20, soon()).expect("of the second");
     assert_eq!(links(&first), 0);
-    // Overtaken by the whole blob.
+    // The complete blob is stored from another source.
     let second = store.open_blob(&id, true).expect("its size is proven").file;
     assert_eq!(links(&second), 1);
     assert!(matches!(store.wait(&id, 0..1, soon()), Err(StoreError::TimedOut { .. })));
@@ -226,11 +226,11 @@ fn what_came_by_another_way_does_not_make_zeros_of_a_transfer_readable() {
     assert_eq!(links(&second), 0, "piece 0 is a hole in it");
     assert_eq!(store.usage().expect("figures").staged_bytes, 0);
     assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
-    // Who still receives it is not disturbed.
+    // The writer of the superseded transfer sees no error.
     assert!(!staging.write(&piece(&content, outboard.as_ref(), 0)).expect("here"));
     staging.commit().expect("here");
     assert_eq!(read(&store, &id), content);
-    // Committed, a file keeps its name.
+    // A committed file stays linked.
     let other = noise(3 << 20, 9);
     let (id, outboard) = (BlobId::of(&other), outboard_of(&other));
     let staging = store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("room");
@@ -251,7 +251,7 @@ fn who_begins_anew_while_another_gives_up_keeps_what_is_made() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !ended.load(Ordering::Relaxed) {
-                // Not where the blob is here, and removed just now.
+                // This can fail if the blob is being removed concurrently.
                 if let Ok(staging) = stage() {
                     staging.abandon().expect("gone");
                 }
@@ -263,7 +263,7 @@ fn who_begins_anew_while_another_gives_up_keeps_what_is_made() {
             let write = |index| staging.write(&piece(&content, outboard.as_ref(), index)).map(drop);
             match write(0).and_then(|()| write(1)).and_then(|()| staging.commit()) {
                 Ok(()) => drop(store.remove(blob_root(id))),
-                // The other one gave up what both had.
+                // The other thread abandoned the shared transfer.
                 Err(StoreError::Ended(_)) => {}
                 Err(error) => failed.push(error.to_string()),
             }
@@ -284,7 +284,7 @@ fn hashing_a_destination_holds_up_nobody_else() {
     let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
     let other = BlobId::of(b"something else");
     let mut answered = false;
-    // Again and again: on a busy machine this thread may not get a turn while the other hashes.
+    // Retry, because on a busy machine this thread may not run while the other hashes.
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(60) {
         let (outboard, sink) = (outboard.clone(), file_of(&content));
@@ -389,7 +389,7 @@ fn the_contents_of_a_received_pack_are_indexed_when_they_match() {
         assert_eq!(&read(&store, &BlobId::of(content)), content);
     }
     assert_eq!(read(&store, &id), bytes);
-    // A pack whose index lies about one content has a right hash, and is refused all the same.
+    // A pack with a wrong index entry is rejected, although the pack matches its own id.
     let mut bent = bytes.clone();
     bent[5000] ^= 1;
     let bent_id = BlobId::of(&bent);
@@ -417,7 +417,8 @@ fn a_sink_becomes_the_blob_and_the_store_keeps_nothing() {
     let id = BlobId::of(&content);
     let outboard = outboard_of(&content);
     let mut sink = tempfile::tempfile().expect("a file");
-    // What an interrupted run left: pieces 0 and 3 right, 1 (a hole) and 4 wrong, and too long.
+    // State after an interrupted run: pieces 0 and 3 are correct, 1 (a hole) and 4 are wrong, and the file is
+    // too long.
     sink.write_all_at(&content[..1 << 20], 0).expect("room");
     sink.write_all_at(&[9; 1 << 20], 1 << 20).expect("room");
     sink.write_all_at(&content[3 << 20..4 << 20], 3 << 20).expect("room");

@@ -80,7 +80,7 @@ impl Machine {
         (0..self.disks.len()).filter(|disk| self.file(*disk, id).exists()).collect()
     }
 
-    /// Its directory becomes an empty one, and open files stay usable.
+    /// Simulates unplugging a disk: its directory becomes empty, and open files stay usable.
     fn pull(&self, disk: usize) {
         fs::rename(self.dir(disk), self.disks[disk].join("away")).expect("renamed");
         fs::create_dir(self.dir(disk)).expect("a folder");

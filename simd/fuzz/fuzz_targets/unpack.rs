@@ -1,4 +1,4 @@
-//! Any bytes: a delta that unpacks has the length it declares, comes back after packing, and applies as it unpacks.
+//! Fuzzes `unpack`. A valid delta must have its declared length, round-trip, and agree with `apply`.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -8,7 +8,7 @@ use velo_simd::{Compression, Packer, apply, pack, packed_len, unpack};
 const MOST: usize = 1 << 20;
 
 fuzz_target!(|bytes: &[u8]| {
-    // What zstd made of them comes back; with one byte bent it is refused, or is no longer than it may be.
+    // zstd must round-trip, and must respect the length limit after one byte is corrupted.
     let mut packed = Vec::new();
     Packer::new(Compression::Zstd).pack(bytes, &mut packed);
     assert!(unpack(&packed, MOST).as_deref() == Ok(bytes));

@@ -1,19 +1,19 @@
-//! A copy whose bytes are summed on their way: three chains of the processor's CRC32C instruction, which takes a word in each cycle
-//! and gives its result three later, and a store for each word. The chains are joined as in Intel's "Fast CRC Computation for iSCSI
-//! Polynomial Using CRC32 Instruction" (2011), by tables of what zeros after a chain make of its state.
+//! A copy fused with CRC32C. The CRC instruction has a latency of three cycles and a throughput of one per
+//! cycle, so three independent chains are interleaved. They are combined with tables that advance a state
+//! over zeros, as in Intel's "Fast CRC Computation for iSCSI Polynomial Using CRC32 Instruction" (2011).
 
 use core::arch::x86_64::{_MM_HINT_ET0, _MM_HINT_T0, _mm_crc32_u8, _mm_crc32_u64, _mm_prefetch};
 use std::sync::OnceLock;
 
 const WORD: usize = 8;
-/// Bytes of one chain in a round: first long ones, then such as make most of what is left of an Ethernet packet. The three of a round
-/// lie close together: of bytes in memory, chains of 1024 took half as long again.
+/// Bytes per chain and round. The shorter lengths cover most of the remainder of an Ethernet packet. Chains
+/// must be close together: on uncached data, 1024 bytes took 50 % longer.
 const CHAINS: [usize; 3] = [256, 128, 64];
 const LINE: usize = 64;
-/// How far ahead of a chain its lines are asked for, on both sides: three chains at once are more than the processor foresees.
+/// Prefetch distance for source and destination. The hardware prefetcher does not follow three chains.
 const AHEAD: usize = 768;
 
-/// What so many bytes of zeros make of each byte of a state.
+/// Lookup tables, one per state byte, that advance a CRC over a fixed number of zeros.
 struct Zeros([[u32; 256]; 4]);
 
 impl Zeros {
@@ -40,7 +40,7 @@ pub(crate) fn is_available() -> bool {
     !cfg!(miri) && is_x86_feature_detected!("sse4.2")
 }
 
-/// Copies `src` to `dst` and gives `crc` as it is with those bytes appended.
+/// Copies `src` to `dst`, and returns `crc` updated with those bytes.
 ///
 /// # Panics
 /// If the lengths differ.
@@ -60,7 +60,7 @@ pub(crate) fn copy(crc: u32, dst: &mut [u8], src: &[u8]) -> u32 {
             let (to, from) = (to.as_mut_ptr(), from.as_ptr());
             for line in (0..len).step_by(LINE) {
                 for chain in 0..3 {
-                    // Beyond the end this does nothing.
+                    // A prefetch beyond the end is harmless.
                     _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(AHEAD + chain * len + line).cast());
                     _mm_prefetch::<_MM_HINT_ET0>(to.wrapping_add(AHEAD + chain * len + line).cast());
                 }
@@ -83,7 +83,7 @@ pub(crate) fn copy(crc: u32, dst: &mut [u8], src: &[u8]) -> u32 {
     short(!(state as u32), src)
 }
 
-/// Gives `crc` as it is with `bytes` appended, by a single chain: for so few bytes that everything else only costs time.
+/// Updates `crc` with a single chain, which is fastest for short inputs.
 #[target_feature(enable = "sse4.2")]
 pub(crate) fn short(crc: u32, bytes: &[u8]) -> u32 {
     let (words, rest) = bytes.as_chunks::<WORD>();

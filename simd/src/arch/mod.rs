@@ -1,4 +1,4 @@
-//! What differs between processors.
+//! Architecture-specific code.
 
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod crc32c;

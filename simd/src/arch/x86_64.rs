@@ -10,7 +10,7 @@ macro_rules! vector {
         $add32:ident, $and:ident, $shift:ident, $set32:ident, $set16:ident, $maddubs:ident, $madd:ident,
         $pointer:ty, |$v:ident| is_zero: $is_zero:expr, nonzero: $nonzero:expr
     ) => {
-        // SAFETY: the instructions are those of the level that the trait's caller answers for.
+        // SAFETY: the methods use only instructions of this vector's level, which the caller guarantees.
         unsafe impl Vector for $type {
             const BYTES: usize = $bytes;
 

@@ -80,7 +80,7 @@ fn sums_at_every_length_alignment_and_level() {
 
 #[test]
 fn crc32c_is_what_the_other_crate_says_and_copies_what_it_sums() {
-    // The longest are written past the caches.
+    // The longest inputs use non-temporal stores.
     let most = (4 << 20) + 4109;
     let (mut from, mut to) = (Guarded::new(most), Guarded::new(most));
     for len in (0..=300).chain([

@@ -1,4 +1,4 @@
-//! XOR deltas and their bitmaps at every level against what they mean: lengths 0 to 300, long ones, all alignments, guard pages.
+//! Compares the XOR kernels of each level with naive code, at many lengths and alignments, with guard pages.
 
 use crate::guarded::Guarded;
 use crate::support::{bytes, levels};
@@ -12,7 +12,7 @@ fn bitmap(a: &[u8], b: &[u8], grain: usize, words: usize) -> Vec<u64> {
     bits
 }
 
-/// Every kernel on one pair of buffers; the bitmaps hold rubbish before.
+/// Checks each kernel on one pair of buffers. The output bitmaps start with garbage.
 pub fn check(kernels: Kernels, dst: &mut [u8], a: &[u8], b: &[u8]) {
     let what = (kernels.level(), a.len(), dst.as_ptr().addr() % 64, a.as_ptr().addr() % 64);
     let xor: Vec<u8> = a.iter().zip(b).map(|(a, b)| a ^ b).collect();
@@ -94,7 +94,7 @@ fn every_short_length_at_every_alignment() {
 
 #[test]
 fn long_buffers_before_and_behind_guards() {
-    // The longest is streamed past the caches.
+    // The longest inputs use non-temporal stores.
     let most = (4 << 20) + 4096 + 17;
     let (mut to, mut one, mut two) = (Guarded::new(most), Guarded::new(most), Guarded::new(most));
     for kernels in levels() {

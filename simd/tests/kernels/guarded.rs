@@ -6,7 +6,7 @@ use rustix::mm::{MapFlags, MprotectFlags, ProtFlags, mmap_anonymous, mprotect, m
 
 const PAGE: usize = 4096;
 
-/// Room for `capacity` bytes between two pages that nobody may touch.
+/// A buffer between two inaccessible pages.
 pub struct Guarded {
     start: NonNull<u8>,
     capacity: usize,
@@ -48,7 +48,7 @@ impl Guarded {
 
 impl Drop for Guarded {
     fn drop(&mut self) {
-        // SAFETY: the mapping of `new`, which nobody has slices of any more.
+        // SAFETY: this is the mapping from `new`, and no borrow of it is left.
         let _ = unsafe { munmap(self.start.as_ptr().sub(PAGE).cast(), self.capacity + 2 * PAGE) };
     }
 }

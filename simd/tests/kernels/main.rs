@@ -1,4 +1,4 @@
-//! Every kernel at every level that this machine has, against what it means.
+//! Compares each kernel with a naive implementation, at each level that this CPU supports.
 
 mod checksum;
 mod delta;

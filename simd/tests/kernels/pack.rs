@@ -1,4 +1,4 @@
-//! Packed deltas: what goes in comes out, and nothing that comes from elsewhere panics, over-reads or allocates without bound.
+//! Tests of packed deltas: round trips, and malformed input without panics or unbounded allocation.
 
 use crate::support::bytes;
 use proptest::prelude::*;
@@ -52,12 +52,12 @@ fn deltas_come_back() {
 
 #[test]
 fn a_frame_of_zstd_that_hides_more_than_it_may_is_refused() {
-    // Runs of 80 bytes are declared, and 100 MB follow from a few.
+    // The header declares 80 bytes of runs, but the frame expands to 100 MiB.
     let bomb = zstd::bulk::compress(&vec![1; 100 << 20], 3).expect("it fits");
     assert!(bomb.len() < 10_000);
     let packed = [&[3, 80, 80][..], &bomb].concat();
     assert!(matches!(unpack(&packed, 1000), Err(PackError::Format(_))));
-    // A declared length is held against what the delta can need.
+    // The declared length of the runs is bounded by the delta's length.
     assert!(matches!(unpack(&[3, 80, 0x80, 0x80, 0x80, 0x10], 1000), Err(PackError::Format(_))));
 }
 
@@ -97,7 +97,7 @@ fn malformed_input_is_an_error() {
     }
     let mut content = [1, 2, 3];
     assert_eq!(apply(&pack(&[0; 4]), &mut content), Err(PackError::Length { delta: 4, content: 3 }));
-    // Sound at first and damaged behind: the content is untouched.
+    // A valid start followed by corruption must leave the content untouched.
     assert!(apply(&[1, 3, 0, 1, 9, 1, 9], &mut content).is_err());
     assert_eq!(content, [1, 2, 3]);
 }

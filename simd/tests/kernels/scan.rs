@@ -1,4 +1,4 @@
-//! Scans at every level against what they mean, at all lengths and places, with guard pages on both sides.
+//! Compares the scan kernels of each level with naive code, at many lengths and alignments, with guard pages.
 
 use crate::guarded::Guarded;
 use crate::support::{bytes, levels};
@@ -77,7 +77,7 @@ fn runs_of_zeros_are_found() {
             for seed in 0..6 {
                 let random = bytes(seed * 1000 + len as u64, len);
                 let slice = memory.tail(len);
-                // Runs of zeros of all lengths: the more so the higher the seed.
+                // Higher seeds give longer runs of zeros.
                 let mut zero = false;
                 for (to, from) in slice.iter_mut().zip(&random) {
                     if from % (3 + 8 * seed as u8) == 0 {

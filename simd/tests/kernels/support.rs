@@ -1,4 +1,4 @@
-//! What all tests of kernels share: the levels of this machine, bytes from a seed, guarded memory.
+//! Test fixtures: the supported levels and seeded bytes.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use velo_simd::{Kernels, Level};
 
-/// Says once that something was not tested, where `tests/run` finds it: what a passing test prints is not shown.
+/// Reports a skip once to `tests/run`, which does not show the output of passing tests.
 fn skip(reason: &str) {
     static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if !SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(reason.to_owned()) {
@@ -20,7 +20,7 @@ fn skip(reason: &str) {
     }
 }
 
-/// The kernels of every level that this machine has; says which it lacks.
+/// Returns the kernels of each supported level, and reports the others as skipped.
 pub fn levels() -> Vec<Kernels> {
     Level::ALL
         .into_iter()

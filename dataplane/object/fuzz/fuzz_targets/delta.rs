@@ -1,4 +1,4 @@
-//! Any bytes: as a delta they are refused or read whole, and as the body of a piece they are refused or applied, always the same way.
+//! Fuzzes the delta parser and the body decoder. A body must give the same result for any read size.
 #![no_main]
 
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
         let bodies: u64 = delta.changed().iter().map(|piece| piece.body().end - piece.body().start).sum();
         assert!(bodies < bytes.len() as u64);
     }
-    // The same bytes as the only body of a sound delta.
+    // Use the input as the only body of a valid delta.
     let base: Vec<u8> = (0..BASE_BYTES).map(|at| (at / 7) as u8).collect();
     let target = Named { blob: BlobId::of(b"whatever it makes"), size_bytes: BASE_BYTES as u64 + 1000 };
     let mut builder = DeltaBuilder::default();

@@ -1,6 +1,6 @@
-//! Any bytes: an outboard that decodes encodes to the same bytes, and states a size that fits its entries.
+//! Fuzzes the outboard decoder. An accepted outboard must encode to the same bytes.
 //!
-//! A fuzzer finds no hash that merges, so the id is taken from the values where they have the right number.
+//! A fuzzer cannot guess a matching id, so the id is computed from the input's chaining values.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Any bytes: a pack that parses and verifies is what the builder makes of its contents.
+//! Fuzzes the pack reader. Rebuilding a valid pack must give the same bytes.
 #![no_main]
 
 use std::convert::Infallible;

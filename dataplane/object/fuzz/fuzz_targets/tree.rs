@@ -1,4 +1,5 @@
-//! Any bytes: a table that parses is what the builder makes of its entries, and every entry can be found.
+//! Fuzzes the tree parser. Rebuilding a valid tree must give the same bytes, and lookups must find each
+//! entry.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! The body of a changed piece: which of its pages are new, and what they hold.
+//! The body of a changed piece: its changed pages and their content.
 //!
 //! | part | what |
 //! |---|---|
@@ -6,8 +6,9 @@
 //! | extents | 4 bytes each: first page in the piece (bits 0 to 11), number of pages (12 to 23), kind (24 to 31); a copy is followed by the number of its first page in the base (8 bytes) |
 //! | rest | the bytes of all XOR and raw extents, in order, packed by `velo_simd::pack`; nothing where there are none |
 //!
-//! Extents rise and do not overlap. Pages in none are the base's at the same place, zeros beyond its end. A page is as large as the
-//! delta says, but not larger than a piece; the last of a blob may be short.
+//! Extents are sorted and do not overlap. Other pages equal the base at the same offset, or are zero beyond
+//! its end. The page size comes from the footer and is capped at one piece. The last page of a blob may be
+//! short.
 
 use std::ops::Range;
 
@@ -16,7 +17,7 @@ use velo_simd::kernels;
 use super::{ChangedPiece, Delta, DeltaError};
 use crate::{PIECE_BYTES, Pieces};
 
-/// What an extent holds.
+/// The encoding of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Zeros.
@@ -25,11 +26,11 @@ pub(super) enum Kind {
     Copy(u64),
     /// New bytes.
     Raw,
-    /// What differs from the base at the same place.
+    /// The XOR with the base at the same offset.
     Xor,
 }
 
-/// Pages of one kind that follow each other.
+/// Consecutive pages with the same encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Extent {
     pub first: u16,
@@ -75,11 +76,11 @@ impl Extent {
     }
 }
 
-/// The body of a piece, checked and unpacked: makes any part of the piece.
+/// A validated and decompressed body, which can produce any part of its piece.
 #[derive(Debug)]
 pub struct PieceBody {
     piece: u64,
-    /// Bytes that the piece has.
+    /// Length of the piece.
     len: usize,
     unit: usize,
     extents: Vec<(Extent, Range<usize>)>,
@@ -88,10 +89,10 @@ pub struct PieceBody {
 }
 
 impl Delta {
-    /// Opens the body of `piece`: what stands at [`ChangedPiece::body`]. Nothing is trusted.
+    /// Validates and decodes the untrusted bytes at [`ChangedPiece::body`].
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// [`DeltaError`] if the body is malformed.
     pub fn open(&self, piece: &ChangedPiece, body: &[u8]) -> Result<PieceBody, DeltaError> {
         const CUT: DeltaError = DeltaError::Format("the extents of a piece are cut off, or of no known kind");
         let index = piece.index();
@@ -139,11 +140,12 @@ impl Delta {
 }
 
 impl PieceBody {
-    /// Makes a part of the target: `part` gets the bytes of the piece from `start` on. `read` reads the base from a byte on, zeros beyond its
-    /// end. It is asked for every byte at most once, so that a chain of deltas costs no more than their number.
+    /// Fills `part` with the target piece from offset `start`. `read` reads the base at an offset, with zeros
+    /// beyond its end. Each output byte needs at most one read, so the cost of a chain is linear in its
+    /// length.
     ///
     /// # Errors
-    /// What `read` says; `part` then holds nothing of use.
+    /// Those of `read`. `part` is undefined then.
     ///
     /// # Panics
     /// If `part` goes past the end of the piece.
@@ -157,7 +159,7 @@ impl PieceBody {
         assert!(window.end <= self.len, "a part of the piece");
         let touched = |range: &Range<usize>| range.start < window.end && window.start < range.end;
 
-        // What stays, and what an XOR is applied to, in as few reads as there are runs of it.
+        // Read the unchanged and XOR ranges from the base, with one read per contiguous run.
         let at = self.piece * PIECE_BYTES + start as u64;
         let mut from = 0;
         for (_, range) in
@@ -193,18 +195,18 @@ impl PieceBody {
         Ok(())
     }
 
-    /// The parts of the piece that it says anything of, rising; the rest is as in the base.
+    /// Returns the ranges that the extents cover, in order. The rest equals the base.
     pub fn parts(&self) -> impl Iterator<Item = Range<usize>> {
         self.extents.iter().map(|(_, range)| range.clone())
     }
 
-    /// Bytes that it takes in memory, about.
+    /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
         self.bytes.capacity() + self.extents.capacity() * size_of::<(Extent, Range<usize>)>()
     }
 }
 
-/// The size of pages within a piece: larger ones are as good as the piece.
+/// Returns the effective page size, which is at most one piece.
 pub(super) fn unit(page_bytes: u32) -> usize {
     u64::from(page_bytes).min(PIECE_BYTES) as usize
 }

@@ -1,13 +1,14 @@
-//! Encodes one piece: which pages differ, and the way to say so that is likely the shortest for each.
+//! Encodes one piece: finds the changed pages and picks the likely shortest encoding for each.
 
 use velo_simd::{Compression, Packer, kernels};
 
 use super::body::{Extent, Kind, unit};
 
-/// The grain of the kernel that compares pages.
+/// The page size of the SIMD comparison kernel.
 const GRAIN: usize = 4096;
 
-/// Makes the bodies of a delta, in memory that it keeps. Pieces may be given in any order, and to several encoders.
+/// Encodes delta bodies and reuses its buffers. Pieces are independent, so several encoders can work in any
+/// order.
 #[derive(Debug)]
 pub struct PieceEncoder {
     unit: usize,
@@ -24,11 +25,11 @@ impl PieceEncoder {
         Self { unit: unit(page_bytes), packer, differing, extents: Vec::new(), data: Vec::new() }
     }
 
-    /// Takes a part of the piece: `base` and `new` have its bytes from `start` on, the shorter blob's filled up with zeros. Parts come
-    /// in order and begin at a page; what is left out does not differ.
+    /// Adds the part of the piece at offset `start`. The shorter of `base` and `new` must be padded with
+    /// zeros. Parts must be page-aligned and in order. Omitted ranges count as unchanged.
     ///
-    /// `elsewhere` is asked for whole pages that have little in common with what stood there: the number of the page of the base that
-    /// holds these very bytes, if there is one.
+    /// `elsewhere` is called for full pages that were mostly replaced. It returns the number of an identical
+    /// page in the base, if there is one.
     ///
     /// # Panics
     /// If the lengths differ, or the part begins within a page.
@@ -59,8 +60,8 @@ impl PieceEncoder {
         !self.extents.is_empty()
     }
 
-    /// Appends the body of the piece whose parts were taken, and is ready for the next one. Gives how many of its pages differ: where none
-    /// does, nothing is appended.
+    /// Appends the body to `body` and resets the encoder. Returns the number of changed pages. Appends
+    /// nothing if that is 0.
     pub fn finish(&mut self, body: &mut Vec<u8>) -> u64 {
         let pages = self.extents.iter().map(|extent| u64::from(extent.pages)).sum();
         if pages == 0 {
@@ -76,7 +77,7 @@ impl PieceEncoder {
         pages
     }
 
-    /// Appends the body of a piece that has a range of its own in the target but no page that differs from the base.
+    /// Appends an empty body, for an unchanged piece that the format requires in the delta.
     pub fn unchanged(body: &mut Vec<u8>) {
         body.extend_from_slice(&0u16.to_le_bytes());
     }
@@ -99,7 +100,7 @@ impl PieceEncoder {
         any
     }
 
-    /// Decides how a page is said, and keeps its bytes where they are needed.
+    /// Chooses the encoding of a page and buffers its data.
     fn page(&mut self, base: &[u8], new: &[u8], elsewhere: &mut impl FnMut(&[u8]) -> Option<u64>) -> Kind {
         let kernels = kernels();
         if kernels.is_zero(new) {
@@ -122,7 +123,7 @@ impl PieceEncoder {
         Kind::Raw
     }
 
-    /// Adds a page, to the last extent where it goes on.
+    /// Adds a page, extending the last extent if possible.
     fn push(&mut self, page: u16, kind: Kind) {
         if let Some(last) = self.extents.last_mut()
             && last.first + last.pages == page
@@ -140,7 +141,7 @@ impl PieceEncoder {
     }
 }
 
-/// How many bytes are zero.
+/// Counts the zero bytes.
 fn zeros(bytes: &[u8]) -> usize {
     const NONE: [u8; GRAIN] = [0; GRAIN];
     let kernels = kernels();

@@ -1,4 +1,4 @@
-//! [`PackBuilder`]: lays contents one after another and says what to write where.
+//! [`PackBuilder`]: splits a sequence of small blobs into packs. The caller does the I/O.
 
 use std::collections::HashSet;
 
@@ -6,7 +6,7 @@ use super::layout::Layout;
 use super::{INDEX_ENTRY_BYTES, MAGIC, PACK_TRAILER_BYTES, PACKED_FILE_BYTES, PackEntry, VERSION};
 use crate::BlobId;
 
-/// What is to be done with the packs' files.
+/// An output instruction for the caller.
 #[derive(Debug)]
 pub enum PackStep<'a> {
     /// Append these bytes to the open pack; begin a pack if none is open.
@@ -26,16 +26,15 @@ pub struct PackBuilder {
 }
 
 impl PackBuilder {
-    /// With no content.
+    /// Creates an empty builder.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Lays `content`, whose id is `id`, unless it was laid before; `step` is told what to write. Gives whether it was
-    /// new.
+    /// Adds a blob unless it is a duplicate, and passes the output to `step`. Returns whether it was new.
     ///
     /// # Errors
-    /// What `step` returned. The packs are then incomplete: drop the builder.
+    /// Those of `step`. The packs are then incomplete, and the builder must be dropped.
     ///
     /// # Panics
     /// If the content is longer than [`PACKED_FILE_BYTES`].
@@ -68,7 +67,7 @@ impl PackBuilder {
     /// Closes the last pack, if one is open.
     ///
     /// # Errors
-    /// What `step` returned.
+    /// Those of `step`.
     pub fn finish<E>(mut self, mut step: impl FnMut(PackStep<'_>) -> Result<(), E>) -> Result<(), E> {
         if self.open.is_empty() { Ok(()) } else { self.close(&mut step) }
     }

@@ -1,4 +1,4 @@
-//! Reading packs: the index from the end of the pack, checked, and the contents that it names.
+//! Parses and validates packs.
 
 use std::ops::Range;
 
@@ -8,11 +8,11 @@ use super::{
 };
 use crate::BlobId;
 
-/// Why bytes are not a pack.
+/// An invalid pack.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PackError {
-    /// It does not end as a pack does.
+    /// The trailer has the wrong magic.
     #[error("not a pack")]
     Magic,
     /// A pack of a version that this program does not know.
@@ -21,31 +21,31 @@ pub enum PackError {
     /// More bytes than a pack may have, or too few.
     #[error("a pack of {0} bytes is too short, or exceeds the limit of {MAX_PACK_BYTES}")]
     Size(u64),
-    /// No content, or more than have room.
+    /// The entry count is 0, or too large for the pack.
     #[error("a pack of {size_bytes} bytes cannot have {count} contents")]
     Count {
-        /// What the trailer states.
+        /// The count in the trailer.
         count: u32,
         /// Bytes of the pack.
         size_bytes: u64,
     },
-    /// The index has another length than the trailer asks for.
+    /// The length of the index does not match the trailer.
     #[error("the index has {found} bytes, not {expected}")]
     Index {
-        /// What the trailer asks for.
+        /// The length according to the trailer.
         expected: u64,
         /// Bytes given.
         found: u64,
     },
-    /// A content that is too long for a pack.
+    /// An entry exceeds [`PACKED_FILE_BYTES`].
     #[error("{blob} has {len} bytes in the pack's index; {PACKED_FILE_BYTES} is the limit")]
     Content {
-        /// Which content.
+        /// The blob.
         blob: BlobId,
         /// Its stated length.
         len: u32,
     },
-    /// The lengths do not add up to what lies before the index.
+    /// The lengths of the entries do not add up to the offset of the index.
     #[error("the contents of the pack have {found} bytes by its index, but {expected} by its size")]
     Sum {
         /// Bytes before the index.
@@ -53,13 +53,13 @@ pub enum PackError {
         /// Sum of the lengths.
         found: u64,
     },
-    /// A content stands in the pack twice.
+    /// A blob occurs twice.
     #[error("{0} appears in the pack twice")]
     Duplicate(BlobId),
-    /// A pack must end after (or before) this content, but this one does not.
+    /// The boundary rules require a new pack for this blob.
     #[error("the pack continues past a pack boundary, at {0}")]
     Boundary(BlobId),
-    /// A content is not what its id says.
+    /// A blob does not match its id.
     #[error("the data of {0} in the pack does not match its hash: fetch the pack again")]
     Mismatch(BlobId),
 }
@@ -71,7 +71,7 @@ pub struct PackIndex {
 }
 
 impl PackIndex {
-    /// Where in a pack of `size_bytes` the index lies (without the trailer), by the last [`PACK_TRAILER_BYTES`] of it.
+    /// Computes the byte range of the index from the trailer. The range excludes the trailer.
     ///
     /// # Errors
     /// [`PackError::Magic`], [`PackError::Version`], [`PackError::Size`] or [`PackError::Count`].
@@ -142,13 +142,13 @@ impl PackIndex {
         &self.entries
     }
 
-    /// Gives the contents away.
+    /// Returns the entries by value.
     pub fn into_entries(self) -> Vec<PackEntry> {
         self.entries
     }
 }
 
-/// Sorts instead of hashing into a table: the ids are the sender's choice.
+/// Sorts instead of using a hash table, because the sender chooses the ids.
 fn first_duplicate(entries: &[PackEntry]) -> Option<BlobId> {
     let mut ids: Vec<&BlobId> = entries.iter().map(|entry| &entry.blob).collect();
     ids.sort_unstable();
@@ -198,7 +198,7 @@ impl<B: AsRef<[u8]>> PackReader<B> {
     /// Hashes all contents.
     ///
     /// # Errors
-    /// [`PackError::Mismatch`] for the first that is not what its id says.
+    /// [`PackError::Mismatch`] for the first blob that does not match its id.
     pub fn verify(&self) -> Result<(), PackError> {
         self.index.entries.iter().try_for_each(|entry| self.content(entry).map(drop))
     }

@@ -1,4 +1,4 @@
-//! Where contents lie and packs end: the canonical function from ids and sizes to packs.
+//! Computes pack boundaries and offsets from the ids and sizes of blobs.
 
 use super::{INDEX_ENTRY_BYTES, MAX_PACK_BYTES, MIN_PACK_BYTES, PACK_TRAILER_BYTES, TARGET_PACK_BYTES};
 use crate::BlobId;
@@ -11,12 +11,12 @@ pub(crate) struct Layout {
     count: u64,
 }
 
-/// Where a content lies.
+/// The position of a blob in the packs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PackPosition {
-    /// In which pack.
+    /// The index of the pack.
     pub pack: usize,
-    /// Where in that pack.
+    /// The offset in that pack.
     pub offset_bytes: u64,
     /// Whether the pack that was open has ended before it.
     pub ends_before: bool,
@@ -25,7 +25,7 @@ pub(crate) struct PackPosition {
 }
 
 impl Layout {
-    /// Lays a content, which must not have been laid before.
+    /// Appends a blob. The caller skips duplicates.
     pub fn place(&mut self, id: &BlobId, len: u64) -> PackPosition {
         let weight = len + INDEX_ENTRY_BYTES;
         let ends_before = self.count > 0 && self.pack_bytes() + weight > MAX_PACK_BYTES;

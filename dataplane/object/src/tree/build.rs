@@ -1,4 +1,4 @@
-//! [`TreeBuilder`]: from entries in any order to the one table that says them.
+//! [`TreeBuilder`]: builds the canonical table from entries in any order.
 
 use super::path::{check_path, is_under, path_order, path_text};
 use super::{
@@ -9,8 +9,8 @@ use crate::BlobId;
 
 /// Collects the entries of a directory, in any order.
 ///
-/// Contents go into the packs in the order of the tree, so whoever makes the packs sorts the paths by
-/// [`path_order`] first; the builder checks that the packs fit.
+/// Blobs are packed in tree order, so the caller must sort paths by [`path_order`] before it builds the
+/// packs. The builder checks their number and sizes.
 #[derive(Debug, Clone, Default)]
 pub struct TreeBuilder {
     entries: Vec<Pending>,
@@ -41,7 +41,7 @@ impl Pending {
 }
 
 impl TreeBuilder {
-    /// With no entry.
+    /// Creates an empty builder.
     pub fn new() -> Self {
         Self::default()
     }
@@ -65,7 +65,7 @@ impl TreeBuilder {
         self.push(path, kind, content, mtime_ns)
     }
 
-    /// Adds a directory. It may have entries: then it is implied by them and `mtime_ns` is forgotten.
+    /// Adds a directory. If it turns out to have children, it gets no entry and `mtime_ns` is dropped.
     ///
     /// # Errors
     /// [`TreeError::Path`].
@@ -82,8 +82,7 @@ impl TreeBuilder {
         Ok(())
     }
 
-    /// Says who may read the entry that was added last: everybody, unless this is called. A link has no permissions, so nothing changes
-    /// for it.
+    /// Restricts read access to the last added entry. Has no effect on a link.
     pub fn readable_by(&mut self, readers: Readers) {
         if let Some(last) = self.entries.last_mut().filter(|last| last.kind != EntryKind::Symlink) {
             last.readers = readers;
@@ -94,14 +93,15 @@ impl TreeBuilder {
     /// order of the tree.
     ///
     /// # Errors
-    /// [`TreeError`]: a path twice, a path under a file, contents or packs that do not fit, too much of anything.
+    /// [`TreeError`] for a duplicate path, a path below a file, inconsistent sizes or packs, or an exceeded
+    /// limit.
     pub fn finish(mut self, packs: &[Named]) -> Result<Tree<Vec<u8>>, TreeError> {
         self.entries.sort_unstable_by(|a, b| path_order(&a.path, &b.path));
         self.drop_implied_directories()?;
         Tree::parse(self.encode(packs)?)
     }
 
-    /// A directory with entries is none itself. What lies under a path follows it at once.
+    /// Removes non-empty directories. In sorted order, children directly follow their parent.
     fn drop_implied_directories(&mut self) -> Result<(), TreeError> {
         if let Some(pair) = self.entries.windows(2).find(|pair| pair[0].path == pair[1].path) {
             return Err(TreeError::Duplicate(path_text(&pair[0].path)));

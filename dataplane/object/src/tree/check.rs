@@ -1,4 +1,4 @@
-//! The one way from bytes to a [`Tree`]: every rule of the format, in the order in which a reader can rely on them.
+//! Validates a table, which is the only way to construct a [`Tree`]. Each check relies on the earlier ones.
 
 use super::path::{check_path, is_under, path_order, path_text};
 use super::{
@@ -25,7 +25,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
     Ok(tree)
 }
 
-/// The header, and the length that it asks for.
+/// Checks the header and the total length.
 fn frame(all: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
     if all.len() < HEADER_BYTES || all[..3] != MAGIC {
         return Err(TreeError::Magic);
@@ -92,7 +92,7 @@ fn check_offsets(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     Ok(())
 }
 
-/// Every path may stand in a tree, they rise, and none lies under another.
+/// Checks that paths are valid and ascending, and that none is below another.
 fn check_order(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut before: Option<&[u8]> = None;
     for index in 0..tree.entries {
@@ -106,7 +106,7 @@ fn check_order(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     Ok(())
 }
 
-/// What lies under a path follows it at once, so looking at neighbours is enough.
+/// Children directly follow their parent, so comparing neighbours is enough.
 fn check_follows(before: &[u8], path: &[u8]) -> Result<(), TreeError> {
     match path_order(before, path) {
         std::cmp::Ordering::Equal => Err(TreeError::Duplicate(path_text(path))),
@@ -149,7 +149,8 @@ fn check_record(tree: &Tree<&[u8]>, index: usize) -> Result<(), TreeError> {
     }
 }
 
-/// Marks the first entry of every content. Sorts instead of hashing into a table: the hashes are the sender's choice.
+/// Marks the first entry of each blob. Sorts instead of using a hash table, because the sender chooses the
+/// ids.
 fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
     let hash = |index: u32| &tree.record(index as usize)[field::HASH];
     let mut order: Vec<(u64, u32)> = (0..tree.entries as u32)
@@ -173,7 +174,7 @@ fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
     Ok(firsts)
 }
 
-/// The packs have the number and the sizes that the small contents make.
+/// Checks the number and sizes of the packs against the entries.
 fn check_packs(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut layout = Layout::default();
     for entry in tree.first_contents().filter(|entry| entry.size_bytes <= PACKED_FILE_BYTES) {

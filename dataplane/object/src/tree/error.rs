@@ -1,14 +1,14 @@
-//! Why bytes are not a tree, or entries cannot become one.
+//! Errors of parsing and building trees.
 
 use super::path::{PathError, path_text};
 use super::{MAX_ENTRIES, MAX_LINK_BYTES, MAX_TABLE_BYTES};
 use crate::BlobId;
 
-/// Why bytes are not a tree, or entries cannot become one. Paths are shown by [`path_text`].
+/// An invalid table or entry. Paths are escaped by [`path_text`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TreeError {
-    /// It does not begin as a tree does, or is shorter than a header.
+    /// The magic is wrong, or the header is truncated.
     #[error("not a tree table")]
     Magic,
     /// More bytes than the table of a tree may have.
@@ -23,26 +23,26 @@ pub enum TreeError {
     /// More entries than a tree may have.
     #[error("the tree has {0} entries; {MAX_ENTRIES} is the limit: split the directory")]
     TooManyEntries(u64),
-    /// The names take more bytes than their offsets can say.
+    /// The paths exceed 2 GiB in total.
     #[error("the names of the tree take {0} bytes; 2 GiB is the limit: split the directory")]
     TooManyNames(u64),
-    /// The header asks for another length.
+    /// The length does not match the header.
     #[error("the tree table has {found} bytes where its header asks for {expected}")]
     Length {
-        /// What the counts in the header make.
+        /// The length according to the header.
         expected: u64,
         /// Bytes given.
         found: u64,
     },
-    /// The offsets of the names do not rise from 0 to the end.
+    /// The name offsets do not ascend from 0 to the end of the names.
     #[error("the name of entry {0} has a wrong offset")]
     NameOffset(usize),
-    /// A path that cannot stand in a tree.
+    /// An invalid path.
     #[error("the path `{path}` is not allowed in a tree: {why}")]
     Path {
         /// The path (its beginning, if it is long).
         path: String,
-        /// What is wrong with it.
+        /// The violated rule.
         why: PathError,
     },
     /// The entries are not in order.
@@ -56,7 +56,7 @@ pub enum TreeError {
     /// The same path twice.
     #[error("`{0}` appears in the tree twice")]
     Duplicate(String),
-    /// An entry lies under another entry that is a file, a link or stated as an empty directory.
+    /// An entry is below a file, a link or an empty directory.
     #[error("`{path}` is under `{parent}`, which is not a directory with entries")]
     Parent {
         /// The path.
@@ -117,25 +117,25 @@ pub enum TreeError {
     /// The total in the header is not the sum of the sizes, or the sum is too large.
     #[error("the tree states {stated} bytes in all, which is not the sum of its sizes")]
     Total {
-        /// What the header states.
+        /// The total in the header.
         stated: u64,
     },
-    /// Another number of packs than the small contents make.
+    /// The number of packs does not match the entries.
     #[error("the small contents of the tree make {expected} packs, but it lists {found}")]
     PackCount {
-        /// What the contents make.
+        /// The number computed from the entries.
         expected: u64,
-        /// What is listed.
+        /// The number in the table.
         found: u64,
     },
-    /// A pack of another size than its contents make.
+    /// The size of a pack does not match the entries.
     #[error("pack {index} of the tree has {expected} bytes by its contents, but {found} are stated")]
     PackSize {
-        /// Which pack.
+        /// The index of the pack.
         index: usize,
-        /// What the contents make.
+        /// The size computed from the entries.
         expected: u64,
-        /// What is stated.
+        /// The size in the table.
         found: u64,
     },
     /// The same pack twice.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::{Entry, EntryKind, Named, Tree, TreeError};
 use crate::BlobId;
 
-/// Where a small content lies.
+/// The location of a packed blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
     /// The index in [`Tree::packs`].
@@ -15,7 +15,7 @@ pub struct Place {
 }
 
 impl Tree<Vec<u8>> {
-    /// The place of each entry, in the order of the tree. None for entries that are in no pack.
+    /// Returns the pack location of each entry in tree order, or `None` for an entry that is not packed.
     pub fn places(&self) -> Vec<Option<Place>> {
         let mut known: HashMap<BlobId, Option<Place>> = HashMap::new();
         // A content is packed where it occurs first.

@@ -1,4 +1,4 @@
-//! Paths as trees name them: relative, of checked components, compared so that a directory's entries stand together.
+//! Validation, ordering and display of the paths in a tree.
 
 use std::cmp::Ordering;
 
@@ -7,7 +7,7 @@ pub const MAX_PATH_BYTES: usize = 4096;
 /// The longest component of a path, in bytes.
 pub const MAX_COMPONENT_BYTES: usize = 255;
 
-/// Why a path cannot stand in a tree.
+/// An invalid path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PathError {
@@ -37,8 +37,8 @@ pub enum PathError {
     TooLong(usize),
 }
 
-/// Checks that `path` may stand in a tree: relative, no component empty, `.`, `..` or over
-/// [`MAX_COMPONENT_BYTES`], no zero byte, at most [`MAX_PATH_BYTES`].
+/// Checks that `path` is relative, has at most [`MAX_PATH_BYTES`] and no zero byte, and that no component is
+/// empty, `.`, `..` or longer than [`MAX_COMPONENT_BYTES`].
 ///
 /// # Errors
 /// [`PathError`].
@@ -66,8 +66,7 @@ pub fn check_path(path: &[u8]) -> Result<(), PathError> {
 
 /// The order of a tree's entries: bytewise, where `/` comes before every other byte.
 ///
-/// So a path comes before all that lies under it, and all of that comes before the path's next sibling:
-/// `a`, `a/b`, `a-b`. It is the order of a depth-first walk that sorts each directory by name.
+/// This is a depth-first walk that sorts each directory by name: `a`, `a/b`, `a-b`.
 pub fn path_order(a: &[u8], b: &[u8]) -> Ordering {
     let rank = |byte: u8| if byte == b'/' { 0 } else { u16::from(byte) + 1 };
     match a.iter().zip(b).find(|(x, y)| x != y) {
@@ -76,13 +75,13 @@ pub fn path_order(a: &[u8], b: &[u8]) -> Ordering {
     }
 }
 
-/// Whether `path` lies under the directory `ancestor`; everything lies under the empty path.
+/// Whether `path` is below the directory `ancestor`. The empty path is the root.
 pub fn is_under(path: &[u8], ancestor: &[u8]) -> bool {
     ancestor.is_empty() || path.strip_prefix(ancestor).is_some_and(|rest| rest.first() == Some(&b'/'))
 }
 
-/// `path` for people: what is UTF-8 as it is, control characters and other bytes escaped, so that a hostile name
-/// cannot write to a terminal.
+/// Formats a path for display. Escapes control characters and invalid UTF-8, so that a hostile name cannot
+/// control the terminal.
 pub fn path_text(path: &[u8]) -> String {
     let mut text = String::with_capacity(path.len());
     for chunk in path.utf8_chunks() {

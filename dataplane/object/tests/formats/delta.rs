@@ -1,4 +1,4 @@
-//! Deltas: what they make is the target, its id from the base's outboard is the plain hash, and bent ones are errors.
+//! Tests of deltas: round trips, derived ids and corrupt input.
 
 use proptest::prelude::*;
 use velo_object::{
@@ -22,7 +22,7 @@ fn piece(content: &[u8], index: u64, len: usize) -> Vec<u8> {
     piece
 }
 
-/// The delta, all of it, and the new id as it follows from the base's outboard.
+/// Returns the encoded delta, and the target id derived from the base's outboard.
 pub fn encode(base: &[u8], new: &[u8], page_bytes: u32, compression: Compression) -> (Vec<u8>, BlobId) {
     let pieces = Pieces::new(new.len() as u64);
     let own = Delta::first_own_piece(base.len() as u64, new.len() as u64);
@@ -63,7 +63,7 @@ pub fn encode(base: &[u8], new: &[u8], page_bytes: u32, compression: Compression
     (bytes, id)
 }
 
-/// What a delta makes of its base, in parts of `part_bytes`.
+/// Applies a delta in parts of `part_bytes`.
 fn decode(base: &[u8], bytes: &[u8], part_bytes: usize) -> Result<Vec<u8>, DeltaError> {
     let delta = Delta::parse(bytes, bytes.len() as u64)?;
     delta.outboard(outboard(base).as_ref())?;
@@ -171,7 +171,7 @@ proptest! {
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         if let Ok(made) = decode(&base, &bytes, PIECE) {
-            // What is not covered by a hash may change without harm only where the result is the same.
+            // An accepted corruption must be harmless or fail verification.
             let found = Delta::parse(&bytes, bytes.len() as u64).expect("it was parsed").target();
             prop_assert!(made == new || BlobId::of(&made) != id || found.blob != id);
         }
@@ -198,7 +198,7 @@ fn lies_have_names() {
         wrong.to_string().contains(&needed.to_string()) && wrong.to_string().contains(&given.to_string())
     );
 
-    // The body of the first piece, as a stranger may write it.
+    // Malicious bodies for the first piece.
     let delta = Delta::parse(&honest, total as u64).expect("honest");
     let try_body = |body: &[u8]| delta.open(&delta.changed()[0], body).expect_err("a lie");
     let extent = |first: u32, pages: u32, kind: u32| (first | pages << 12 | kind << 24).to_le_bytes();

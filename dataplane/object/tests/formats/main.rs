@@ -1,4 +1,4 @@
-//! The formats from outside: golden files, round trips, and input that somebody has bent.
+//! Tests of the formats through the public API: golden files, round trips and corrupt input.
 
 mod delta;
 mod golden;

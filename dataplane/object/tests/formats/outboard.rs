@@ -1,4 +1,4 @@
-//! Outboards against `blake3::hash`, for every length that could be special and for many that are not.
+//! Compares outboards with `blake3::hash` at boundary lengths and random lengths.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,7 @@ use crate::sample;
 const MOST: usize = 20 << 20;
 static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| sample::noise(b"outboards", MOST));
 
-/// Every piece of `content` verifies at its place, and the root is the plain hash.
+/// Checks that the root is the plain hash, and that the first, middle and last pieces verify.
 fn check(content: &[u8]) {
     let pieces = Pieces::new(content.len() as u64);
     let plain = BlobId::of(content);
@@ -77,8 +77,8 @@ proptest! {
 }
 
 proptest! {
-    /// A bent outboard is refused, or states another size for the same root: then the true last piece does not verify
-    /// under it, so the size is never confirmed.
+    /// A corrupt outboard is rejected, or states another size for the same root. The real last piece then
+    /// fails verification, so that size is never confirmed.
     #[test]
     fn bent_outboards(bends in bends(16 + 4 * 32), cut in 0usize..4) {
         static HONEST: LazyLock<(BlobId, Vec<u8>)> = LazyLock::new(|| {
@@ -105,12 +105,12 @@ proptest! {
     }
 }
 
-/// Some positions and what to change there.
+/// Generates offsets with XOR masks.
 pub fn bends(most: usize) -> impl Strategy<Value = Vec<(usize, u8)>> {
     prop::collection::vec((0..most, any::<u8>()), 1..4)
 }
 
-/// Changes `bytes` at those positions (where they have them).
+/// Applies the masks whose offsets are in bounds.
 pub fn bend(bytes: &mut [u8], bends: &[(usize, u8)]) {
     for &(at, change) in bends {
         if let Some(byte) = bytes.get_mut(at) {

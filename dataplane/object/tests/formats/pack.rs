@@ -1,4 +1,4 @@
-//! Packs: what the builder makes, the reader reads; what somebody bends, the reader refuses.
+//! Tests of packs: round trips and corrupt input.
 
 use proptest::prelude::*;
 use velo_object::pack::{MAX_PACK_BYTES, PACK_TRAILER_BYTES, PackError};

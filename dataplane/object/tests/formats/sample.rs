@@ -1,4 +1,4 @@
-//! Content that is the same in every run, and directories that are made of it.
+//! Deterministic test content and directories.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,7 +8,7 @@ use velo_object::{
     Tree, TreeBuilder, TreeError, chaining_value, path_order,
 };
 
-/// `len` bytes that no one would call regular.
+/// Returns `len` pseudorandom bytes.
 pub fn noise(seed: &[u8], len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     blake3::Hasher::new().update(seed).finalize_xof().fill(&mut bytes);
@@ -26,10 +26,9 @@ pub fn outboard(content: &[u8]) -> Outboard {
     builder.finish()
 }
 
-/// What a directory holds, by path.
+/// The kind, content and mtime of each path.
 pub type Directory = BTreeMap<Vec<u8>, (EntryKind, Vec<u8>, u64)>;
 
-/// What the builder makes.
 pub type Built = Result<Tree<Vec<u8>>, TreeError>;
 
 /// All packs of these contents, given in the order of the tree.
@@ -83,7 +82,7 @@ pub fn name(content: &[u8]) -> Named {
     Named { blob: BlobId::of(content), size_bytes: content.len() as u64 }
 }
 
-/// The same table from what the tree says: equal bytes for every table that parses.
+/// Rebuilds a table from its entries, which must give the same bytes.
 pub fn rebuild<B: AsRef<[u8]>>(tree: &Tree<B>) -> Tree<Vec<u8>> {
     let mut builder = TreeBuilder::new();
     for entry in tree.iter() {

@@ -1,4 +1,4 @@
-//! Trees: what the builder makes, the view reads; every other spelling, and everything dangerous, is refused.
+//! Tests of trees: round trips, and the rejection of non-canonical or unsafe tables.
 
 use proptest::prelude::*;
 use velo_object::tree::{MAX_ENTRIES, PathError, is_under, path_order};
@@ -7,7 +7,7 @@ use velo_object::{BlobId, EntryKind, Lookup, MAX_BLOB_BYTES, Named, Readers, Tre
 use crate::outboard::{bend, bends};
 use crate::sample::{self, Directory, rebuild};
 
-/// A table as anybody might write it: no rule is kept.
+/// A table that is encoded without validation.
 #[derive(Clone)]
 struct Raw {
     entries: Vec<RawEntry>,
@@ -198,7 +198,7 @@ fn who_may_read_an_entry() {
     let modes: Vec<u32> = tree.iter().map(|entry| entry.mode()).collect();
     assert_eq!(modes, [0o644, 0o640, 0o777, 0o700, 0o600, 0o750]);
     assert_eq!(sample::rebuild(&tree).as_bytes(), tree.as_bytes());
-    // An ordinary tree has no new flag: programs of before this can read it, and its id is the same.
+    // An unrestricted tree does not use the flag, so earlier releases can read it and its id is unchanged.
     let flags = |tree: &Tree<Vec<u8>>| -> Vec<u16> {
         let at = |index: usize| 32 + 56 * index + 52;
         (0..6).map(|i| u16::from_le_bytes([tree.as_bytes()[at(i)], tree.as_bytes()[at(i) + 1]])).collect()
@@ -375,7 +375,7 @@ fn directories() -> impl Strategy<Value = Directory> {
             }
         });
     prop::collection::btree_map(path, entry, 0..40).prop_map(|mut directory| {
-        // A path under a file cannot be; a directory with entries is implied.
+        // Keep only leaves: files have no children, and non-empty directories are implied.
         let all: Vec<_> = directory.keys().cloned().collect();
         directory.retain(|path, _| !all.iter().any(|other| is_under(other, path)));
         directory
@@ -432,7 +432,7 @@ proptest! {
         }
     }
 
-    /// A bent table is refused, or is the one table of another directory.
+    /// A corrupt table is rejected, or is the canonical table of another directory.
     #[test]
     fn bent_trees(bends in bends(1200), cut in 0usize..3, swap in any::<bool>()) {
         let (_, tree) = sample::tree(&sample::everything());

@@ -1,9 +1,11 @@
-//! One system call of a store fails, once: each call in turn, with each error that it can have. The operation that made it fails with an error of the store or
-//! succeeds; the next attempt succeeds; nothing that was acknowledged is lost; the store opens again, and all in it is what its name says.
+//! Fault injection: each system call of the store fails once, with each plausible error. The operation must
+//! succeed or return a store error, and a retry must succeed. Afterwards the store must reopen with all
+//! acknowledged content intact.
 //!
-//! strace has the calls fail. Writes that are short or get lost come from `writes.c`, which is preloaded: strace can only say that a call did something.
+//! strace injects the errors. It can only fake results, so the preloaded `writes.c` produces short and lost
+//! writes.
 //!
-//! A few hundred of all failures are tried; with `VELO_FULL` set, every call fails.
+//! A few hundred failures are sampled. With `VELO_FULL` set, every call fails.
 
 #[path = "../fixtures/mod.rs"]
 mod fixtures;
@@ -30,7 +32,7 @@ const OPENING: &[&str] = &["EIO", "EMFILE", "ENOSPC", "EDQUOT", "EINTR"];
 const WRITING: &[&str] = &["EIO", "ENOSPC", "EDQUOT", "EINTR"];
 const READING: &[&str] = &["EIO", "EINTR"];
 
-/// What a store asks of the kernel about files, and how it can fail. (Memory and threads are not the store's.)
+/// The file system calls of the store, with their errors. Memory and thread calls are out of scope.
 const CALLS: &[(&str, &[&str])] = &[
     ("openat", OPENING),
     ("fcntl", &["EMFILE", "EIO"]),
@@ -66,7 +68,7 @@ const CALLS: &[(&str, &[&str])] = &[
     ("fstatfs", READING),
     ("readlink", READING),
     ("fadvise64", READING),
-    // Of folders std expects no other error.
+    // std panics on any other error when it closes a directory.
     ("close", &["EINTR"]),
 ];
 
@@ -78,7 +80,7 @@ fn the_victim() {
         Some(_) => workload::run_many(Path::new(&dir)),
         None => workload::run(Path::new(&dir)),
     }
-    // What the test's own process does at its end must not fail.
+    // Exit before an injected error can hit the test harness.
     std::process::exit(0);
 }
 
@@ -86,7 +88,7 @@ fn full() -> bool {
     std::env::var_os("VELO_FULL").is_some()
 }
 
-/// Says that something was not tested where `tests/run` finds it: what a passing test prints is not shown.
+/// Reports a skip to `tests/run`, which does not show the output of passing tests.
 fn skip(reason: &str) {
     eprintln!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
@@ -96,14 +98,14 @@ fn skip(reason: &str) {
     }
 }
 
-/// A store to begin with, and room for its copies: in memory where that is possible, as thousands of flushes take long on a disk.
+/// A template store and a directory for its copies, on tmpfs if possible because of the many flushes.
 struct Bench {
     scratch: TempDir,
     /// Pinned in the store.
     tree: ObjectId,
 }
 
-/// What came of a victim.
+/// The result of a victim process.
 struct Run {
     status: ExitStatus,
     said: Vec<String>,
@@ -124,7 +126,8 @@ impl Bench {
         self.scratch.path().join(name)
     }
 
-    /// Runs the victim on a copy of the store, which gets this name. `command`: what runs it, if anything does.
+    /// Runs the victim on a copy of the store called `name`, under the wrapper `command` if that is not
+    /// empty.
     fn run(&self, name: &str, command: &[&str], variables: &[(&str, &str)]) -> Run {
         let dir = self.path(name);
         let _ = fs::remove_dir_all(&dir);
@@ -147,7 +150,7 @@ impl Bench {
         Run { status: output.status, said, errors, dir }
     }
 
-    /// Whether the store is as it should be after the victim.
+    /// Checks the store after a run.
     fn check(&self, run: &Run, what: &str) {
         let Run { status, said, errors, dir } = run;
         assert!(status.success(), "{what}: the victim ended with {status}: {said:#?}\n{errors}");
@@ -193,7 +196,7 @@ impl Bench {
         self.check_files(&store, dir, what);
     }
 
-    /// What is on the disk is known to the index.
+    /// Checks that each file on disk is in the index.
     fn check_files(&self, store: &Store, dir: &Path, what: &str) {
         let folders =
             (0..=255).map(|first| dir.join(format!("blobs/{first:02x}"))).chain([dir.join("packs")]);
@@ -209,8 +212,8 @@ impl Bench {
     }
 }
 
-/// For each call the first and the last time that the victim makes it between opening and closing the store. strace counts the calls of each
-/// thread, so what another thread does as often is left out.
+/// Returns, for each system call, the invocation numbers between opening and closing the store. strace counts
+/// per thread, so numbers that another thread also reaches are excluded.
 fn count(log: &str) -> BTreeMap<String, RangeInclusive<u32>> {
     let mut calls =
         log.lines().filter_map(|line| line.split_once(' ')).map(|(thread, call)| (thread, call.trim_start()));
@@ -244,10 +247,11 @@ fn count(log: &str) -> BTreeMap<String, RangeInclusive<u32>> {
     counts.into_iter().map(range).collect()
 }
 
-/// Calls that are made more often than this are made for each folder in turn: each of them fails with one of the errors only.
+/// More frequent calls come from loops over all directories. Each such invocation gets only one of the
+/// errors.
 const MANY_CALLS: usize = 100;
 
-/// Which of the failures are tried: those of every call in the full run, else of the first ones and then ever wider apart.
+/// Selects the failures: all invocations in a full run, otherwise a sample at growing intervals.
 fn failures(calls: &BTreeMap<String, RangeInclusive<u32>>) -> Vec<(&'static str, &'static str, u32)> {
     let mut failures = Vec::new();
     for (call, errors) in CALLS {
@@ -277,7 +281,7 @@ fn a_store_outlives_the_failure_of_any_call() {
         let run = bench.run(name, &[&tracer, options].concat(), &[]);
         (run, fs::read_to_string(&log).unwrap_or_default())
     };
-    // One that this machine does not know is left out.
+    // `?` makes strace ignore calls that this architecture lacks.
     let names: Vec<String> = CALLS.iter().map(|(call, _)| format!("?{call}")).collect();
     let (run, traced) = trace("store", &["-e", &format!("trace={}", names.join(","))]);
     if !traced.contains(workload::BEGIN) {
@@ -316,7 +320,7 @@ fn a_store_outlives_the_failure_of_any_call() {
     assert!(failed > 50 && refused > 10, "the calls do not fail");
 }
 
-/// Builds what is preloaded.
+/// Builds the preload library.
 fn build_writes(bench: &Bench) -> Option<String> {
     let library = bench.path("writes.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/faults/writes.c");
@@ -329,7 +333,7 @@ fn build_writes(bench: &Bench) -> Option<String> {
     Some(library.into_os_string().into_string().expect("text"))
 }
 
-/// Has the first write of a kind go wrong, then the next, until there are no more. Gives how many there were.
+/// Injects a fault into successive writes, until the workload has no more. Returns the number of runs.
 fn each_write(bench: &Bench, kind: &str, variables: &[(&str, &str)], next: impl Fn(u32) -> u32) -> u32 {
     let Some(library) = build_writes(bench) else { return 0 };
     let hit = bench.path("hit");

@@ -1,7 +1,7 @@
-//! What the process does in which a call fails: it puts (also in place), receives, pins, reads, adopts, evicts, scrubs and removes.
+//! The workload of the victim process: it puts, receives, pins, reads, adopts, evicts, scrubs and removes.
 //!
-//! Every step may fail once, with an error of the store. It is then done again and must succeed. What was acknowledged is said on the
-//! output, for the parent to look for.
+//! Each step may fail once, and must succeed when retried. Acknowledged results are printed for the parent to
+//! check.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -15,7 +15,7 @@ use velo_store::{ServedContent, StageKind, Store, StoreError, StoreOptions, What
 
 use crate::fixtures::*;
 
-/// Nobody has these files: that they are looked for says in a trace where the store's calls begin and end.
+/// Nonexistent paths that mark the start and end of the workload in a trace.
 pub const BEGIN: &str = "/velo-faults-begin";
 pub const END: &str = "/velo-faults-end";
 
@@ -25,7 +25,7 @@ pub fn options(dir: &Path) -> StoreOptions {
     StoreOptions { threads: 1, capacity_bytes: Some(CAPACITY_BYTES), ..StoreOptions::new(dir) }
 }
 
-/// Pinned before the victim begins, and so small that it lies in a pack.
+/// A packed blob that is pinned in the template store.
 pub const TINY: &[u8] = b"tiny";
 
 /// Cache that is damaged before the victim begins.
@@ -42,8 +42,8 @@ fn half() -> (Vec<u8>, BlobId, Outboard) {
     (content, id, outboard)
 }
 
-/// Makes the store that the victims begin with, and gives a tree that is pinned there. It was not closed, so each start makes the index
-/// anew.
+/// Creates the template store and returns its pinned tree. The store is not closed, so each start rebuilds
+/// the index.
 pub fn prepare(dir: &Path) -> ObjectId {
     let (store, _) = Store::open(options(dir)).expect("opens");
     let contents = [noise(300, 1), noise(200_000, 2), noise(5000, 3)];
@@ -65,7 +65,7 @@ pub fn prepare(dir: &Path) -> ObjectId {
     tree
 }
 
-/// Says something to the parent. Its own write may be the call that fails.
+/// Prints a line for the parent. Retries, because the injected error may hit this write.
 fn say(line: &str) {
     let bytes = format!("@{line}\n").into_bytes();
     let mut rest = &bytes[..];
@@ -80,7 +80,7 @@ fn say(line: &str) {
     }
 }
 
-/// Does something that may fail once.
+/// Runs a step and retries it once.
 fn twice<T>(what: &str, mut job: impl FnMut() -> Result<T, StoreError>) -> T {
     job().unwrap_or_else(|first| {
         say(&format!("refused {what}: {first}"));
@@ -102,7 +102,7 @@ fn put_tree(store: &Store, files: &[File]) -> Result<ObjectId, StoreError> {
     Ok(root)
 }
 
-/// Receives what is missing of a content.
+/// Receives the missing pieces of a blob.
 fn receive(store: &Store, content: &[u8], outboard: Option<&Outboard>) -> Result<(), StoreError> {
     let id = BlobId::of(content);
     let staging = store.stage(id, content.len() as u64, outboard.cloned(), None, StageKind::Blob)?;
@@ -135,14 +135,15 @@ fn read_back(store: &Store, id: &BlobId) -> Result<(), StoreError> {
 /// Makes a file beside the store that the store can link, as Git makes its packs.
 fn linkable(dir: &Path) -> File {
     let path = dir.with_extension("pack");
-    // Of the victim before this one.
+    // Left by the previous run.
     let _ = fs::remove_file(&path);
     fs::write(&path, noise(5000, 70)).expect("room");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("ours");
     File::open(&path).expect("there")
 }
 
-/// Has the store take a file that it can link. Once its flush has failed, it must be copied: a second flush would succeed.
+/// Adopts a linkable file. After a failed flush the store must copy it, because a second flush would falsely
+/// succeed.
 fn adopt(store: &Store, dir: &Path, file: &File) {
     let staging = dir.join("staging");
     let mut lost = false;
@@ -165,7 +166,6 @@ fn beside(dir: &Path) -> File {
     File::open(&path).expect("there")
 }
 
-/// Has the store refer to a file outside of it.
 fn put_in_place(store: &Store, file: &File) -> Result<BlobId, StoreError> {
     let mut put = store.begin_put()?;
     let blob = put.files_in_place(std::slice::from_ref(file))?[0].blob;
@@ -173,7 +173,8 @@ fn put_in_place(store: &Store, file: &File) -> Result<BlobId, StoreError> {
     Ok(blob)
 }
 
-/// Makes calls that the process also made to get here more often than it did: the so-manieth one is then only the store's.
+/// Advances this thread's call counts beyond those of the process startup, so that injections hit only the
+/// store.
 fn get_ahead() {
     let mut nothing = [0];
     for _ in 0..80 {
@@ -185,7 +186,7 @@ fn get_ahead() {
     }
 }
 
-/// All of it, on one thread: strace counts the calls of each thread.
+/// Runs the workload on one thread, because strace counts calls per thread.
 pub fn run(dir: &Path) {
     let fresh = [noise(700, 50), noise(150_000, 51), noise(900, 52)].map(|content| file_of(&content));
     let received = noise((1 << 20) + 5, 53);

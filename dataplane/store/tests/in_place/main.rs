@@ -1,4 +1,4 @@
-//! Files outside the store that it refers to: what is read from them is what was verified, or nothing.
+//! Tests of referenced files outside the store.
 
 #[path = "../fixtures/mod.rs"]
 mod fixtures;
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use velo_object::{BlobId, ObjectId, ObjectKind, TreeBuilder};
 use velo_store::{Offered, StageKind, Store, StoreError, What};
 
-/// A store, and beside it a folder of its user's. None where the disk cannot tell of changes.
+/// Returns directories for a store and for a user's files, or `None` without reliable timestamps.
 fn beside() -> Option<(TempDir, TempDir)> {
     let (dir, own) = (tempdir(), tempdir());
     let can_tell = velo_files::stamp::can_tell(File::open(own.path()).expect("a folder"));
@@ -42,7 +42,7 @@ fn put_in_place(store: &Store, path: &Path) -> BlobId {
     ingested.blob
 }
 
-/// What a peer gets of a blob.
+/// Reads a blob as a peer.
 fn served(store: &Store, id: &BlobId) -> Option<Vec<u8>> {
     let size_bytes = store.stat(id).expect("index")?.size_bytes;
     Some(served_bytes(&store.serve(id, What::Blob, 0..size_bytes).ok()?))
@@ -80,7 +80,7 @@ fn what_is_put_in_place_is_served_from_there_also_after_a_restart() {
     }
 }
 
-/// What is done to a file, in words and in fact.
+/// A description and a function that changes a file.
 type Change<'a> = (&'a str, &'a dyn Fn(&Path));
 
 #[test]
@@ -158,7 +158,7 @@ fn a_pin_and_a_local_reader_get_copies_of_their_own() {
     assert!(stored_bytes(&store) >= 3 << 20);
     store.pin(blob_root(second)).expect("room");
     assert!(stored_bytes(&store) >= 7 << 20);
-    // Their owner may do what he likes.
+    // The copies do not depend on the original files.
     fs::remove_file(own.path().join("read")).expect("removed");
     fs::write(own.path().join("pinned"), b"other").expect("written");
     assert_eq!((read(&store, &first), read(&store, &second)), (read_here, pinned));
@@ -229,7 +229,7 @@ fn a_received_file_is_kept_where_its_owner_names_it() {
         path
     };
     let offer = |path: &Path| {
-        // As `velo get` has it: open for writing still.
+        // Still open for writing, as in `velo get`.
         let file = File::options().read(true).write(true).open(path).expect("a file");
         Offered { file, blob: id, mtime_ns: 0 }
     };
@@ -248,7 +248,7 @@ fn a_received_file_is_kept_where_its_owner_names_it() {
     assert_eq!(store.referred(&[offer(&path)]), [id]);
     assert_eq!((served(&store, &id).as_ref(), stored_bytes(&store)), (Some(&content), 0));
 
-    // Another place gets verified bytes.
+    // A second destination gets verified bytes.
     let copy = tempfile::tempfile().expect("a file");
     assert_eq!(store.copy_to(&id, &copy, &|_| true).expect("room"), content.len() as u64);
     let mut copied = vec![0; content.len()];
@@ -275,7 +275,7 @@ fn the_scrub_checks_files_in_place_and_leaves_them_there() {
     assert!(path.exists());
 }
 
-/// What a reader gets of a range, as readers ask for it.
+/// Waits for a range and reads it, as a local reader does.
 fn read_range(store: &Store, id: &BlobId, file: &File, start: usize, len: usize) -> Option<Vec<u8>> {
     store.wait(id, start as u64..(start + len) as u64, Instant::now()).ok()?;
     let mut bytes = vec![0; len];
