@@ -17,8 +17,8 @@ use velo_object::{
 
 use crate::cores::{Buffers, in_order};
 use crate::extents::{data_ranges, has_no_data, written_ranges};
-use crate::places::Places;
-use crate::shared::unshared;
+use crate::page_index::Places;
+use crate::reflink::unshared;
 use crate::version::PART_BYTES;
 use crate::write::write_over;
 use crate::{FileError, Version};

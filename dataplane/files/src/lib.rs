@@ -12,7 +12,7 @@
 //! `unsafe` is allowed only for calls that neither `std` nor rustix wraps.
 #![deny(unsafe_code)]
 
-mod bodies;
+mod body_cache;
 pub mod cores;
 mod direct;
 pub mod disk;
@@ -23,9 +23,9 @@ mod link;
 #[allow(unsafe_code)]
 pub mod memory;
 mod pieces;
-mod places;
+mod page_index;
 #[allow(unsafe_code)]
-mod shared;
+mod reflink;
 #[allow(unsafe_code)]
 pub mod stamp;
 mod version;

@@ -17,7 +17,7 @@ use velo_object::{
 };
 
 use crate::FileError;
-use crate::bodies::Bodies;
+use crate::body_cache::Bodies;
 use crate::cores::{Buffers, on_all_cores};
 use crate::extents::{data_ranges, has_no_data};
 

@@ -27,7 +27,7 @@
 
 pub mod delta;
 mod id;
-mod many;
+mod batch_hash;
 mod outboard;
 pub mod pack;
 mod page_buffer;
