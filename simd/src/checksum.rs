@@ -13,7 +13,7 @@ const FLETCHER_STEPS: usize = 300;
 /// The 32-bit lanes of a vector.
 ///
 /// # Safety
-/// The trait's.
+/// See [`Vector`].
 #[inline(always)]
 unsafe fn lanes<V: Vector>(vector: V) -> impl Iterator<Item = u64> {
     let mut bytes = [0; 64];
@@ -29,8 +29,8 @@ unsafe fn lanes<V: Vector>(vector: V) -> impl Iterator<Item = u64> {
 #[inline(always)]
 pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
     let (mut a, mut b) = (u64::from(state & 0xffff), u64::from(state >> 16));
-    let whole = bytes.len() / V::BYTES * V::BYTES;
-    let (vectors, rest) = bytes.split_at(whole);
+    let aligned_len = bytes.len() / V::BYTES * V::BYTES;
+    let (vectors, rest) = bytes.split_at(aligned_len);
     for block in vectors.chunks(ADLER_BLOCK) {
         // In a block of n bytes, byte i counts n - i times in the second sum: 4, 3, 2 or 1 by its position in
         // its lane, plus the number of bytes after the lane.
@@ -67,10 +67,10 @@ pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
 pub(crate) unsafe fn fletcher32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
     let (mut a, mut b) = (u64::from(state & 0xffff), u64::from(state >> 16));
     let words = V::BYTES / 2;
-    let whole = bytes.len() / V::BYTES * V::BYTES;
-    let (vectors, rest) = bytes.split_at(whole);
+    let aligned_len = bytes.len() / V::BYTES * V::BYTES;
+    let (vectors, rest) = bytes.split_at(aligned_len);
     for block in vectors.chunks(FLETCHER_STEPS * V::BYTES) {
-        // SAFETY: every load is a whole vector of `block`; the caller has the instructions.
+        // SAFETY: every load is a whole vector of `block`; the caller guarantees the CPU features.
         unsafe {
             let zero = V::zero();
             let (mut even, mut even_twice, mut odd, mut odd_twice) = (zero, zero, zero, zero);
@@ -84,13 +84,13 @@ pub(crate) unsafe fn fletcher32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
             b += a * (block.len() / 2) as u64;
             // Word p of vector s (of n) counts (n - s) * words - p times. A lane's second sum contains it n -
             // s times.
-            for (place, (sum, twice)) in lanes(even).zip(lanes(even_twice)).enumerate() {
+            for (lane, (sum, twice)) in lanes(even).zip(lanes(even_twice)).enumerate() {
                 a += sum;
-                b += twice * words as u64 - sum * (2 * place as u64);
+                b += twice * words as u64 - sum * (2 * lane as u64);
             }
-            for (place, (sum, twice)) in lanes(odd).zip(lanes(odd_twice)).enumerate() {
+            for (lane, (sum, twice)) in lanes(odd).zip(lanes(odd_twice)).enumerate() {
                 a += sum;
-                b += twice * words as u64 - sum * (2 * place as u64 + 1);
+                b += twice * words as u64 - sum * (2 * lane as u64 + 1);
             }
         }
         a %= FLETCHER;

@@ -72,11 +72,11 @@ impl Crc32c {
     pub fn copy(&mut self, dst: &mut [u8], src: &[u8]) {
         assert_eq!(dst.len(), src.len(), "a copy is as long as what it copies");
         let kernels = kernels();
-        let past_caches = Kernels::passes_caches(dst.len());
+        let non_temporal = Kernels::exceeds_caches(dst.len());
         #[cfg(target_arch = "x86_64")]
         if let State::Chained(crc) = &mut self.0
             // For non-temporal stores, vectors are faster than words.
-            && !past_caches
+            && !non_temporal
             && kernels.level() > Level::Scalar
             && crate::arch::crc32c::is_available()
         {
@@ -86,7 +86,7 @@ impl Crc32c {
         }
         for (to, from) in dst.chunks_mut(STEP_BYTES).zip(src.chunks(STEP_BYTES)) {
             self.update(from);
-            kernels.copy(to, from, past_caches);
+            kernels.copy(to, from, non_temporal);
         }
     }
 
@@ -122,7 +122,7 @@ pub fn crc32(bytes: &[u8]) -> u32 {
     crc_fast::checksum(CrcAlgorithm::Crc32IsoHdlc, bytes) as u32
 }
 
-/// Copies `src` to `dst` and gives the CRC32C of the bytes, in one pass over memory.
+/// Copies `src` to `dst` and returns the CRC32C of the bytes, in one pass over memory.
 ///
 /// # Panics
 /// If the lengths differ.

@@ -6,14 +6,14 @@ use crate::vector::Vector;
 pub(crate) const LINE_BYTES: usize = 64;
 pub(crate) const PAGE_BYTES: usize = 4096;
 /// Prefetch distance for buffers larger than the caches.
-const AHEAD_BYTES: usize = 1024;
+const PREFETCH_BYTES: usize = 1024;
 /// Prefetch distance for read-only comparisons.
-const AHEAD_OF_SCAN_BYTES: usize = 512;
+const SCAN_PREFETCH_BYTES: usize = 512;
 
 /// `dst = a ^ b` for `len` bytes; `dst` may be `a`, but must not overlap `a` or `b` in another way.
 ///
 /// # Safety
-/// `a` and `b` readable, `dst` writable for `len` bytes; and the trait's.
+/// `a` and `b` readable, `dst` writable for `len` bytes. See also [`Vector`].
 #[inline(always)]
 unsafe fn xor_raw<V: Vector>(dst: *mut u8, a: *const u8, b: *const u8, len: usize) {
     // SAFETY: all accesses are below `len`, by the conditions of the loops.
@@ -50,7 +50,7 @@ unsafe fn xor_raw<V: Vector>(dst: *mut u8, a: *const u8, b: *const u8, len: usiz
 /// Passes the XOR of one line to `put`, and returns whether it is non-zero.
 ///
 /// # Safety
-/// A line at `a` and `b` must be readable; `put` gets offsets below a line; and the trait's.
+/// A line at `a` and `b` must be readable; `put` gets offsets below a line. See also [`Vector`].
 #[inline(always)]
 unsafe fn line<V: Vector>(a: *const u8, b: *const u8, mut put: impl FnMut(usize, V)) -> bool {
     // SAFETY: all accesses are within the line.
@@ -70,7 +70,7 @@ unsafe fn line<V: Vector>(a: *const u8, b: *const u8, mut put: impl FnMut(usize,
 /// Walks over whole lines in pages and writes a bitmap word for each page; `put` gets (offset, vector).
 ///
 /// # Safety
-/// `len` bytes at `a` and `b` readable, `words` long enough, and the trait's.
+/// `len` bytes at `a` and `b` readable, `words` long enough. See also [`Vector`].
 #[inline(always)]
 unsafe fn lines_raw<V: Vector>(
     a: *const u8,
@@ -89,8 +89,8 @@ unsafe fn lines_raw<V: Vector>(
             // SAFETY: the line ends at or before `len`; a prefetch may point anywhere.
             let set = unsafe {
                 if ahead {
-                    V::prefetch(a.wrapping_add(at + AHEAD_BYTES));
-                    V::prefetch(b.wrapping_add(at + AHEAD_BYTES));
+                    V::prefetch(a.wrapping_add(at + PREFETCH_BYTES));
+                    V::prefetch(b.wrapping_add(at + PREFETCH_BYTES));
                 }
                 line::<V>(a.add(at), b.add(at), |within, x| put(at + within, x))
             };
@@ -105,18 +105,20 @@ fn split(len: usize) -> (usize, usize) {
     (len / LINE_BYTES * LINE_BYTES, len % LINE_BYTES)
 }
 
-/// `dst = a ^ b`; all of one length.
+/// `dst = a ^ b`; all of equal length.
 #[inline(always)]
 pub(crate) unsafe fn xor_into<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
-    // SAFETY: three slices of one length (checked by the public function); `dst` is borrowed mutably, so it overlaps none.
+    // SAFETY: three slices of equal length (checked by the public function); `dst` is borrowed mutably, so it
+    // overlaps none.
     unsafe { xor_raw::<V>(dst.as_mut_ptr(), a.as_ptr(), b.as_ptr(), dst.len()) }
 }
 
-/// `dst ^= b`; both of one length.
+/// `dst ^= b`; both of equal length.
 #[inline(always)]
 pub(crate) unsafe fn xor_in_place<V: Vector>(dst: &mut [u8], b: &[u8]) {
     let to = dst.as_mut_ptr();
-    // SAFETY: two slices of one length (checked by the public function); source and target are the same, which is allowed.
+    // SAFETY: two slices of equal length (checked by the public function); source and target are the same,
+    // which is allowed.
     unsafe { xor_raw::<V>(to, to, b.as_ptr(), b.len()) }
 }
 
@@ -124,16 +126,16 @@ pub(crate) unsafe fn xor_in_place<V: Vector>(dst: &mut [u8], b: &[u8]) {
 #[inline(always)]
 pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
     let lead = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
-    let (whole, rest) = split(dst.len() - lead);
+    let (aligned_len, rest) = split(dst.len() - lead);
     let (pd, pa, pb) = (dst.as_mut_ptr(), a.as_ptr(), b.as_ptr());
-    // SAFETY: three slices of one length (checked by the public function); `pd + lead` is aligned to a line, which is a multiple of
-    // every vector.
+    // SAFETY: three slices of equal length (checked by the public function); `pd + lead` is aligned to a
+    // line, which is a multiple of every vector.
     unsafe {
         xor_raw::<V>(pd, pa, pb, lead);
         let mut at = lead;
-        while at < lead + whole {
-            V::prefetch(pa.wrapping_add(at + AHEAD_BYTES));
-            V::prefetch(pb.wrapping_add(at + AHEAD_BYTES));
+        while at < lead + aligned_len {
+            V::prefetch(pa.wrapping_add(at + PREFETCH_BYTES));
+            V::prefetch(pb.wrapping_add(at + PREFETCH_BYTES));
             line::<V>(pa.add(at), pb.add(at), |within, x| x.stream(pd.add(at + within)));
             at += LINE_BYTES;
         }
@@ -147,7 +149,8 @@ pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
 pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
     let (to, from) = (dst.as_mut_ptr(), src.as_ptr());
     let mut at = 0;
-    // SAFETY: two slices of one length (checked by the public function); all accesses are below it, by the condition of the loop.
+    // SAFETY: two slices of equal length (checked by the public function); all accesses are below it, by the
+    // condition of the loop.
     unsafe {
         while at + 4 * V::BYTES <= dst.len() {
             let x0 = V::load(from.add(at));
@@ -168,13 +171,13 @@ pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
 #[inline(always)]
 pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
     let lead = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
-    let (whole, _) = split(dst.len() - lead);
+    let (aligned_len, _) = split(dst.len() - lead);
     let (to, from) = (dst.as_mut_ptr(), src.as_ptr());
     let mut at = lead;
-    // SAFETY: two slices of one length (checked by the public function); `to + lead` is aligned to a line, which is a multiple of every
-    // vector.
+    // SAFETY: two slices of equal length (checked by the public function); `to + lead` is aligned to a line,
+    // which is a multiple of every vector.
     unsafe {
-        while at < lead + whole {
+        while at < lead + aligned_len {
             V::load(from.add(at)).stream(to.add(at));
             at += V::BYTES;
         }
@@ -188,7 +191,7 @@ pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
 #[inline(always)]
 unsafe fn last_line<V: Vector>(a: &[u8], b: &[u8], bit: usize, words: &mut [u64]) {
     if !a.is_empty() {
-        // SAFETY: both slices have one length; the caller has the instructions.
+        // SAFETY: both slices have equal length; the caller guarantees the CPU features.
         let same = unsafe { crate::scan::first_difference::<V>(a, b) } == a.len();
         let before = if bit.is_multiple_of(64) { 0 } else { words[bit / 64] };
         words[bit / 64] = before | u64::from(!same) << (bit % 64);
@@ -198,65 +201,66 @@ unsafe fn last_line<V: Vector>(a: &[u8], b: &[u8], bit: usize, words: &mut [u64]
 /// Sets the bit of every 64-byte line in which `a` and `b` differ, and clears the others.
 #[inline(always)]
 pub(crate) unsafe fn differing_lines<V: Vector>(a: &[u8], b: &[u8], words: &mut [u64]) {
-    let (whole, _) = split(a.len());
-    let full = &mut words[..whole.div_ceil(PAGE_BYTES)];
-    // SAFETY: slices of one length, and enough words (checked by the public function).
+    let (aligned_len, _) = split(a.len());
+    let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
+    // SAFETY: slices of equal length, and enough words (checked by the public function).
     unsafe {
-        lines_raw::<V>(a.as_ptr(), b.as_ptr(), whole, full, true, |_, _| {});
-        last_line::<V>(&a[whole..], &b[whole..], whole / LINE_BYTES, words);
+        lines_raw::<V>(a.as_ptr(), b.as_ptr(), aligned_len, full, true, |_, _| {});
+        last_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
     }
 }
 
 /// [`xor_into`] and [`differing_lines`] in one pass.
 #[inline(always)]
 pub(crate) unsafe fn xor_into_lines<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8], words: &mut [u64]) {
-    let (whole, rest) = split(a.len());
-    let full = &mut words[..whole.div_ceil(PAGE_BYTES)];
+    let (aligned_len, rest) = split(a.len());
+    let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
     let to = dst.as_mut_ptr();
-    // SAFETY: slices of one length, and enough words (checked by the public function).
+    // SAFETY: slices of equal length, and enough words (checked by the public function).
     unsafe {
-        lines_raw::<V>(a.as_ptr(), b.as_ptr(), whole, full, false, |at, x| x.store(to.add(at)));
-        xor_raw::<V>(to.add(whole), a.as_ptr().add(whole), b.as_ptr().add(whole), rest);
-        last_line::<V>(&a[whole..], &b[whole..], whole / LINE_BYTES, words);
+        lines_raw::<V>(a.as_ptr(), b.as_ptr(), aligned_len, full, false, |at, x| x.store(to.add(at)));
+        xor_raw::<V>(to.add(aligned_len), a.as_ptr().add(aligned_len), b.as_ptr().add(aligned_len), rest);
+        last_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
     }
 }
 
 /// [`xor_stream`] and [`differing_lines`] in one pass. `dst` must be aligned to a line.
 #[inline(always)]
 pub(crate) unsafe fn xor_stream_lines<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8], words: &mut [u64]) {
-    let (whole, rest) = split(a.len());
-    let full = &mut words[..whole.div_ceil(PAGE_BYTES)];
+    let (aligned_len, rest) = split(a.len());
+    let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
     let to = dst.as_mut_ptr();
-    // SAFETY: slices of one length, enough words and an aligned `dst` (checked by the public function).
+    // SAFETY: slices of equal length, enough words and an aligned `dst` (checked by the public function).
     unsafe {
-        lines_raw::<V>(a.as_ptr(), b.as_ptr(), whole, full, true, |at, x| x.stream(to.add(at)));
+        lines_raw::<V>(a.as_ptr(), b.as_ptr(), aligned_len, full, true, |at, x| x.stream(to.add(at)));
         V::fence();
-        xor_raw::<V>(to.add(whole), a.as_ptr().add(whole), b.as_ptr().add(whole), rest);
-        last_line::<V>(&a[whole..], &b[whole..], whole / LINE_BYTES, words);
+        xor_raw::<V>(to.add(aligned_len), a.as_ptr().add(aligned_len), b.as_ptr().add(aligned_len), rest);
+        last_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
     }
 }
 
 /// [`xor_in_place`], and the lines in which `dst` and `b` differed: those that are not zero afterwards.
 #[inline(always)]
 pub(crate) unsafe fn xor_in_place_lines<V: Vector>(dst: &mut [u8], b: &[u8], words: &mut [u64]) {
-    let (whole, _) = split(b.len());
-    let full = &mut words[..whole.div_ceil(PAGE_BYTES)];
+    let (aligned_len, _) = split(b.len());
+    let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
     let to = dst.as_mut_ptr();
-    // SAFETY: slices of one length, and enough words (checked by the public function). Each vector is read before it is written.
+    // SAFETY: slices of equal length, and enough words (checked by the public function). Each vector is read
+    // before it is written.
     unsafe {
-        lines_raw::<V>(to, b.as_ptr(), whole, full, false, |at, x| x.store(to.add(at)));
-        last_line::<V>(&dst[whole..], &b[whole..], whole / LINE_BYTES, words);
-        xor_in_place::<V>(&mut dst[whole..], &b[whole..]);
+        lines_raw::<V>(to, b.as_ptr(), aligned_len, full, false, |at, x| x.store(to.add(at)));
+        last_line::<V>(&dst[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
+        xor_in_place::<V>(&mut dst[aligned_len..], &b[aligned_len..]);
     }
 }
 
-/// Sets the bit of every 4 KiB page in which `a` and `b` differ, and clears the others; gives their number.
+/// Sets the bit of every 4 KiB page in which `a` and `b` differ, and clears the others; returns their number.
 #[inline(always)]
 pub(crate) unsafe fn differing_pages<V: Vector>(a: &[u8], b: &[u8], words: &mut [u64]) -> usize {
     let mut count = 0;
     words.fill(0);
     for (page, (one, two)) in a.chunks(PAGE_BYTES).zip(b.chunks(PAGE_BYTES)).enumerate() {
-        // SAFETY: chunks of one length.
+        // SAFETY: chunks of equal length.
         let differ = unsafe { page_differs::<V>(one, two) };
         words[page / 64] |= u64::from(differ) << (page % 64);
         count += usize::from(differ);
@@ -265,7 +269,7 @@ pub(crate) unsafe fn differing_pages<V: Vector>(a: &[u8], b: &[u8], words: &mut 
 }
 
 /// # Safety
-/// Slices of one length, and the trait's.
+/// Slices of equal length. See also [`Vector`].
 #[inline(always)]
 unsafe fn page_differs<V: Vector>(a: &[u8], b: &[u8]) -> bool {
     let (pa, pb, len) = (a.as_ptr(), b.as_ptr(), a.len());
@@ -274,8 +278,8 @@ unsafe fn page_differs<V: Vector>(a: &[u8], b: &[u8]) -> bool {
     unsafe {
         while at + 4 * V::BYTES <= len {
             for line in (at..at + 4 * V::BYTES).step_by(LINE_BYTES) {
-                V::prefetch(pa.wrapping_add(line + AHEAD_OF_SCAN_BYTES));
-                V::prefetch(pb.wrapping_add(line + AHEAD_OF_SCAN_BYTES));
+                V::prefetch(pa.wrapping_add(line + SCAN_PREFETCH_BYTES));
+                V::prefetch(pb.wrapping_add(line + SCAN_PREFETCH_BYTES));
             }
             let x = |step: usize| {
                 V::load(pa.add(at + step * V::BYTES)).xor(V::load(pb.add(at + step * V::BYTES)))

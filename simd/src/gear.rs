@@ -1,8 +1,9 @@
-//! The gear rolling hash: a hash of the last 64 bytes, brought up to date with one shift and one addition for each byte.
-//! Source: Xia et al., "Ddelta: A Deduplication-Inspired Fast Delta Compression Approach", 2014. Each step needs the one before it, so
-//! there is one implementation for all levels.
+//! The gear rolling hash: a hash of the last 64 bytes, brought up to date with one shift and one addition for
+//! each byte. Source: Xia et al., "Ddelta: A Deduplication-Inspired Fast Delta Compression Approach", 2014.
+//! Each step needs the one before it, so there is one implementation for all levels.
 
-/// One random number for each byte value: SplitMix64 from 0. Part of every format that takes its boundaries from this hash.
+/// One random number for each byte value: SplitMix64 from 0. Part of every format that takes its boundaries
+/// from this hash.
 static GEAR: [u64; 256] = {
     let mut table = [0; 256];
     let mut state = 0u64;
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn boundaries_do_not_depend_on_how_the_bytes_come() {
+    fn boundaries_do_not_depend_on_input_chunking() {
         let bytes: Vec<u8> =
             (0..200_000u64).map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u8).collect();
         let cut = |parts: usize| {

@@ -9,8 +9,8 @@ use crate::table::{self, Table};
 /// Minimum size for non-temporal stores: three buffers of this size exceed the caches.
 const STREAM_BYTES: usize = 4 << 20;
 
-/// The kernels of one level. Copying it is free; most callers use the functions of the same names at the crate's root, which
-/// use the level of [`level`](crate::level()).
+/// The kernels of one level. Copying it is free; most callers use the functions of the same names at the
+/// crate's root, which use the level of [`level`](crate::level()).
 #[derive(Debug, Clone, Copy)]
 pub struct Kernels {
     level: Level,
@@ -20,7 +20,8 @@ pub struct Kernels {
 /// The kernels of the level that this process has chosen.
 ///
 /// # Panics
-/// If `VELO_SIMD` names a level that cannot be used; a program learns that without a panic from [`level`](crate::level()).
+/// If `VELO_SIMD` names a level that cannot be used; a program learns that without a panic from
+/// [`level`](crate::level()).
 #[inline]
 pub fn kernels() -> Kernels {
     static CHOSEN: OnceLock<Kernels> = OnceLock::new();
@@ -34,11 +35,11 @@ impl Kernels {
     /// The kernels of `level`, for tests and comparisons.
     ///
     /// # Errors
-    /// [`LevelError::Lacking`] where this processor does not have it.
+    /// [`LevelError::Unsupported`] if this processor does not have it.
     pub fn at(level: Level) -> Result<Self, LevelError> {
         let best = Level::best();
         if level > best {
-            return Err(LevelError::Lacking { asked: level, best });
+            return Err(LevelError::Unsupported { requested: level, best });
         }
         let table = match level {
             Level::Scalar => &table::scalar::TABLE,
@@ -68,7 +69,7 @@ impl Kernels {
     /// Returns the number of leading zero bytes.
     #[inline]
     pub fn leading_zeros(&self, bytes: &[u8]) -> usize {
-        // SAFETY: `at` has seen to it that the processor has this level; the kernel takes any slice.
+        // SAFETY: `at` has checked that the processor has this level; the kernel takes any slice.
         unsafe { (self.table.leading_zeros)(bytes) }
     }
 
@@ -118,7 +119,7 @@ impl Kernels {
     }
 
     /// Whether a destination of this size should be written with non-temporal stores.
-    pub(crate) fn passes_caches(len: usize) -> bool {
+    pub(crate) fn exceeds_caches(len: usize) -> bool {
         len >= STREAM_BYTES
     }
 
@@ -129,10 +130,10 @@ impl Kernels {
     /// # Panics
     /// If the lengths differ.
     #[inline]
-    pub fn copy(&self, dst: &mut [u8], src: &[u8], past_caches: bool) {
+    pub fn copy(&self, dst: &mut [u8], src: &[u8], non_temporal: bool) {
         assert_eq!(dst.len(), src.len(), "a copy is as long as what it copies");
-        let copy = if past_caches { self.table.copy_stream } else { self.table.copy_into };
-        // SAFETY: `at` has seen to it that the processor has this level; the lengths are equal.
+        let copy = if non_temporal { self.table.copy_stream } else { self.table.copy_into };
+        // SAFETY: `at` has checked that the processor has this level; the lengths are equal.
         unsafe { copy(dst, src) }
     }
 
@@ -143,9 +144,9 @@ impl Kernels {
     #[inline]
     pub fn xor_into(&self, dst: &mut [u8], a: &[u8], b: &[u8]) {
         assert!(dst.len() == a.len() && a.len() == b.len(), "buffers of a delta have one length");
-        // SAFETY: `at` has seen to it that the processor has this level; the lengths are equal.
+        // SAFETY: `at` has checked that the processor has this level; the lengths are equal.
         unsafe {
-            if Self::passes_caches(dst.len()) {
+            if Self::exceeds_caches(dst.len()) {
                 (self.table.xor_stream)(dst, a, b);
             } else {
                 (self.table.xor_into)(dst, a, b);
@@ -176,7 +177,7 @@ impl Kernels {
         let aligned = dst.as_ptr().addr().is_multiple_of(LINE_BYTES);
         // SAFETY: as in `xor_into`; the bitmap is long enough; a streamed `dst` is aligned.
         unsafe {
-            if Self::passes_caches(dst.len()) && aligned {
+            if Self::exceeds_caches(dst.len()) && aligned {
                 (self.table.xor_stream_lines)(dst, a, b, lines);
             } else {
                 (self.table.xor_into_lines)(dst, a, b, lines);
@@ -184,7 +185,8 @@ impl Kernels {
         }
     }
 
-    /// [`Kernels::xor_in_place`], and the bitmap of the lines in which `dst` and `b` differed: those that are not zero afterwards.
+    /// [`Kernels::xor_in_place`], and the bitmap of the lines in which `dst` and `b` differed: those that are
+    /// not zero afterwards.
     ///
     /// # Panics
     /// If the lengths differ, or `lines` has not exactly [`line_words`] words.

@@ -23,15 +23,15 @@ pub enum Level {
 #[non_exhaustive]
 pub enum LevelError {
     /// The name is unknown.
-    #[error("VELO_SIMD={0} is no level: use scalar, sse, avx2 or avx512, or leave it unset")]
+    #[error("VELO_SIMD={0} is not a level: use scalar, sse, avx2 or avx512, or leave it unset")]
     Unknown(String),
     /// The processor lacks it.
     #[error(
-        "VELO_SIMD={asked} cannot be used: this processor has {best} at most; use that or leave it unset"
+        "VELO_SIMD={requested} cannot be used: this processor has {best} at most; use that or leave it unset"
     )]
-    Lacking {
+    Unsupported {
         /// The requested level.
-        asked: Level,
+        requested: Level,
         /// The highest that the processor has.
         best: Level,
     },
@@ -94,17 +94,18 @@ fn chosen(variable: Option<&str>, best: Level) -> Result<Level, LevelError> {
     match variable.filter(|text| !text.is_empty()) {
         None => Ok(best),
         Some(text) => {
-            let asked: Level = text.parse()?;
-            if asked > best { Err(LevelError::Lacking { asked, best }) } else { Ok(asked) }
+            let requested: Level = text.parse()?;
+            if requested > best { Err(LevelError::Unsupported { requested, best }) } else { Ok(requested) }
         }
     }
 }
 
-/// The level that this process uses, chosen at the first call: the highest that the processor has, or the one that the
-/// environment variable `VELO_SIMD` names. Programs call this at their start, so that a wrong value is an error there.
+/// The level that this process uses, chosen at the first call: the highest that the processor has, or the one
+/// that the environment variable `VELO_SIMD` names. Programs call this at their start, so that a wrong value
+/// is an error there.
 ///
 /// # Errors
-/// [`LevelError`] where `VELO_SIMD` names no level, or one that the processor lacks.
+/// [`LevelError`] if `VELO_SIMD` names no level, or one that the processor lacks.
 pub fn level() -> Result<Level, LevelError> {
     static LEVEL: OnceLock<Result<Level, LevelError>> = OnceLock::new();
     LEVEL

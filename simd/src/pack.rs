@@ -1,6 +1,6 @@
 //! Packed XOR deltas: run-length encoding of zeros, followed by LZ4 or zstd if that saves space.
 //!
-//! | part | what |
+//! | part | content |
 //! |---|---|
 //! | 1 byte | 1: runs; 2: runs compressed by LZ4 (block format); 3: runs compressed by zstd (frames, RFC 8878) |
 //! | varint | length of the delta |
@@ -22,9 +22,9 @@ const ZSTD: u8 = 3;
 /// zstd's own default: higher ones take several times as long for one per cent.
 const ZSTD_LEVEL: i32 = 3;
 /// Minimum number of zeros that ends a literal. Fewer do not pay for two varints.
-const WORTH: usize = 4;
+const MIN_ZERO_RUN: usize = 4;
 /// Runs shorter than this are not compressed.
-const COMPRESSED_FROM: usize = 64;
+const MIN_COMPRESS_BYTES: usize = 64;
 /// Number and size of the samples that test whether long input is compressible.
 const SAMPLES: usize = 8;
 const SAMPLE_BYTES: usize = 1024;
@@ -37,12 +37,12 @@ pub enum PackError {
     #[error("not a packed delta: {0}")]
     Format(&'static str),
     /// It declares more than the caller allows.
-    #[error("a packed delta declares {declared} bytes where at most {most} are allowed")]
+    #[error("a packed delta declares {declared} bytes where at most {max_bytes} are allowed")]
     TooLong {
         /// The declared length.
         declared: u64,
         /// The limit.
-        most: usize,
+        max_bytes: usize,
     },
     /// The delta and the content have different lengths.
     #[error("a delta of {delta} bytes does not fit content of {content} bytes")]
@@ -103,19 +103,19 @@ impl Packer {
         assert!(delta.len() <= MAX_DELTA_BYTES, "a delta to pack has at most {MAX_DELTA_BYTES} bytes");
         let start = to.len();
         to.push(RUNS);
-        put(to, delta.len());
+        write_varint(to, delta.len());
         let head = to.len();
         encode_runs(delta, to);
         let runs = &to[head..];
-        if runs.len() < COMPRESSED_FROM {
+        if runs.len() < MIN_COMPRESS_BYTES {
             return;
         }
         let len = runs.len();
         if let Some(compressed) = self.compress(runs).filter(|compressed| *compressed < len - len / 16) {
             to.truncate(start);
             to.push(if self.compression == Compression::Lz4 { LZ4 } else { ZSTD });
-            put(to, delta.len());
-            put(to, len);
+            write_varint(to, delta.len());
+            write_varint(to, len);
             to.extend_from_slice(&self.compressed[..compressed]);
         }
     }
@@ -123,13 +123,13 @@ impl Packer {
     /// Compresses into `self.compressed` and returns the length, or `None` if compression is skipped or
     /// fails.
     fn compress(&mut self, runs: &[u8]) -> Option<usize> {
-        let most = match self.compression {
+        let max_bytes = match self.compression {
             Compression::Lz4 if !may_compress(runs) => return None,
             Compression::Lz4 => lz4_flex::block::get_maximum_output_size(runs.len()),
             Compression::Zstd => zstd::zstd_safe::compress_bound(runs.len()),
         };
-        if self.compressed.len() < most {
-            self.compressed.resize(most, 0);
+        if self.compressed.len() < max_bytes {
+            self.compressed.resize(max_bytes, 0);
         }
         if self.compression == Compression::Lz4 {
             return lz4_flex::block::compress_into(runs, &mut self.compressed).ok();
@@ -147,11 +147,11 @@ fn may_compress(runs: &[u8]) -> bool {
     if runs.len() <= 2 * SAMPLES * SAMPLE_BYTES {
         return true;
     }
-    let mut room = [0; lz4_flex::block::get_maximum_output_size(SAMPLE_BYTES)];
+    let mut output = [0; lz4_flex::block::get_maximum_output_size(SAMPLE_BYTES)];
     let step = runs.len() / SAMPLES;
     runs.chunks_exact(step).any(|part| {
         let sample = &part[(step - SAMPLE_BYTES) / 2..][..SAMPLE_BYTES];
-        lz4_flex::block::compress_into(sample, &mut room)
+        lz4_flex::block::compress_into(sample, &mut output)
             .is_ok_and(|len| len < SAMPLE_BYTES - SAMPLE_BYTES / 16)
     })
 }
@@ -164,13 +164,13 @@ pub fn packed_len(packed: &[u8]) -> Result<u64, PackError> {
     Header::parse(packed).map(|header| header.delta)
 }
 
-/// Unpacks a delta of at most `most` bytes. Decompression needs about as much memory again.
+/// Unpacks a delta of at most `max_bytes` bytes. Decompression needs about as much memory again.
 ///
 /// # Errors
 /// [`PackError::Format`] or [`PackError::TooLong`], before anything is allocated where it declares too much.
-pub fn unpack(packed: &[u8], most: usize) -> Result<Vec<u8>, PackError> {
+pub fn unpack(packed: &[u8], max_bytes: usize) -> Result<Vec<u8>, PackError> {
     let header = Header::parse(packed)?;
-    let len = header.len_within(most)?;
+    let len = header.len_within(max_bytes)?;
     let mut delta = Vec::new();
     header.with_runs(len, |runs| {
         delta = vec![0; len];
@@ -186,7 +186,7 @@ pub fn unpack(packed: &[u8], most: usize) -> Result<Vec<u8>, PackError> {
 /// XORs a packed delta into `content`. `content` is untouched where this gives an error.
 ///
 /// # Errors
-/// [`PackError::Format`], or [`PackError::Length`] where the delta is not as long as `content`.
+/// [`PackError::Format`], or [`PackError::Length`] if the delta is not as long as `content`.
 pub fn apply(packed: &[u8], content: &mut [u8]) -> Result<(), PackError> {
     let header = Header::parse(packed)?;
     let len = header.len_within(MAX_DELTA_BYTES)?;
@@ -204,7 +204,7 @@ pub fn apply(packed: &[u8], content: &mut [u8]) -> Result<(), PackError> {
 
 /// Returns an upper bound for the encoded runs of a delta. The first run adds up to 6 bytes. Each later run
 /// replaces at least four zeros with two varints, which are longer only for a literal of 2 MiB or more.
-const fn most_runs(len: usize) -> usize {
+const fn max_runs_bytes(len: usize) -> usize {
     len + 8 + (len >> 20)
 }
 
@@ -218,20 +218,20 @@ struct Header<'a> {
 impl<'a> Header<'a> {
     fn parse(packed: &'a [u8]) -> Result<Self, PackError> {
         let (&form, mut rest) = packed.split_first().ok_or(PackError::Format("it is empty"))?;
-        let delta = get(&mut rest)?;
+        let delta = read_varint(&mut rest)?;
         let runs = match form {
             RUNS => None,
-            LZ4 => Some((Compression::Lz4, get(&mut rest)?)),
-            ZSTD => Some((Compression::Zstd, get(&mut rest)?)),
+            LZ4 => Some((Compression::Lz4, read_varint(&mut rest)?)),
+            ZSTD => Some((Compression::Zstd, read_varint(&mut rest)?)),
             _ => return Err(PackError::Format("its form is unknown")),
         };
         Ok(Self { delta, runs, rest })
     }
 
-    fn len_within(&self, most: usize) -> Result<usize, PackError> {
-        let most = most.min(MAX_DELTA_BYTES);
-        let len = usize::try_from(self.delta).ok().filter(|&len| len <= most);
-        len.ok_or(PackError::TooLong { declared: self.delta, most })
+    fn len_within(&self, max_bytes: usize) -> Result<usize, PackError> {
+        let max_bytes = max_bytes.min(MAX_DELTA_BYTES);
+        let len = usize::try_from(self.delta).ok().filter(|&len| len <= max_bytes);
+        len.ok_or(PackError::TooLong { declared: self.delta, max_bytes })
     }
 
     fn with_runs(
@@ -240,7 +240,7 @@ impl<'a> Header<'a> {
         mut f: impl FnMut(&[u8]) -> Result<(), PackError>,
     ) -> Result<(), PackError> {
         let Some((compression, declared)) = self.runs else { return f(self.rest) };
-        let declared = usize::try_from(declared).ok().filter(|&runs| runs <= most_runs(len));
+        let declared = usize::try_from(declared).ok().filter(|&runs| runs <= max_runs_bytes(len));
         let declared = declared.ok_or(PackError::Format("its runs are longer than any for its length"))?;
         let mut runs = vec![0; declared];
         // Neither writes past the end of `runs`, whatever the input declares, or needs memory for a window.
@@ -260,13 +260,13 @@ fn encode_runs(delta: &[u8], runs: &mut Vec<u8>) {
     let mut at = 0;
     while at < delta.len() {
         let zeros = kernels.leading_zeros(&delta[at..]);
-        put(runs, zeros);
+        write_varint(runs, zeros);
         at += zeros;
         if at == delta.len() {
             break;
         }
-        let literal = kernels.find_zero_run(&delta[at..], WORTH);
-        put(runs, literal);
+        let literal = kernels.find_zero_run(&delta[at..], MIN_ZERO_RUN);
+        write_varint(runs, literal);
         runs.extend_from_slice(&delta[at..at + literal]);
         at += literal;
     }
@@ -281,12 +281,14 @@ fn for_each_literal(mut runs: &[u8], len: usize, mut f: impl FnMut(usize, &[u8])
     const PAST: PackError = PackError::Format("its runs go past its length");
     let mut at = 0;
     while at < len {
-        let zeros = usize::try_from(get(&mut runs)?).ok().filter(|&zeros| zeros <= len - at).ok_or(PAST)?;
+        let zeros =
+            usize::try_from(read_varint(&mut runs)?).ok().filter(|&zeros| zeros <= len - at).ok_or(PAST)?;
         at += zeros;
         if at == len {
             break;
         }
-        let literal = usize::try_from(get(&mut runs)?).ok().filter(|&more| more <= len - at).ok_or(PAST)?;
+        let literal =
+            usize::try_from(read_varint(&mut runs)?).ok().filter(|&more| more <= len - at).ok_or(PAST)?;
         let (bytes, rest) =
             runs.split_at_checked(literal).ok_or(PackError::Format("a literal is cut off"))?;
         if literal == 0 {
@@ -299,7 +301,7 @@ fn for_each_literal(mut runs: &[u8], len: usize, mut f: impl FnMut(usize, &[u8])
     if runs.is_empty() { Ok(()) } else { Err(PackError::Format("something follows its runs")) }
 }
 
-fn put(to: &mut Vec<u8>, mut value: usize) {
+fn write_varint(to: &mut Vec<u8>, mut value: usize) {
     while value >= 0x80 {
         to.push(value as u8 | 0x80);
         value >>= 7;
@@ -308,7 +310,7 @@ fn put(to: &mut Vec<u8>, mut value: usize) {
 }
 
 #[inline]
-fn get(from: &mut &[u8]) -> Result<u64, PackError> {
+fn read_varint(from: &mut &[u8]) -> Result<u64, PackError> {
     if let [byte @ ..0x80, rest @ ..] = *from {
         *from = rest;
         return Ok(u64::from(*byte));

@@ -7,7 +7,8 @@ use crate::vector::Vector;
 pub(crate) unsafe fn leading_zeros<V: Vector>(bytes: &[u8]) -> usize {
     let (start, len) = (bytes.as_ptr(), bytes.len());
     let mut at = 0;
-    // SAFETY: every load lies within `bytes`, by the conditions of the loops; the caller answers for the instructions.
+    // SAFETY: every load is within `bytes`, by the conditions of the loops; the caller guarantees the CPU
+    // features.
     unsafe {
         while at + 4 * V::BYTES <= len {
             let from = start.add(at);
@@ -29,13 +30,13 @@ pub(crate) unsafe fn leading_zeros<V: Vector>(bytes: &[u8]) -> usize {
     bytes[at..].iter().position(|&byte| byte != 0).map_or(len, |more| at + more)
 }
 
-/// The first index at which two slices of one length differ; their length if nowhere.
+/// The first index at which two slices of equal length differ; their length if nowhere.
 #[inline(always)]
 pub(crate) unsafe fn first_difference<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     let len = a.len();
     let (pa, pb) = (a.as_ptr(), b.as_ptr());
     let mut at = 0;
-    // SAFETY: every load lies within both slices, which have one length (checked by the public function).
+    // SAFETY: every load is within both slices, which have equal length (checked by the public function).
     unsafe {
         while at + V::BYTES <= len {
             let set = V::load(pa.add(at)).xor(V::load(pb.add(at))).nonzero_bytes();
@@ -48,12 +49,12 @@ pub(crate) unsafe fn first_difference<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     (at..len).find(|&index| a[index] != b[index]).unwrap_or(len)
 }
 
-/// One more than the last index at which two slices of one length differ; 0 if nowhere.
+/// One more than the last index at which two slices of equal length differ; 0 if nowhere.
 #[inline(always)]
 pub(crate) unsafe fn end_of_differences<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     let (pa, pb) = (a.as_ptr(), b.as_ptr());
     let mut end = a.len();
-    // SAFETY: every load lies within both slices, which have one length (checked by the public function).
+    // SAFETY: every load is within both slices, which have equal length (checked by the public function).
     unsafe {
         while end >= V::BYTES {
             let from = end - V::BYTES;
@@ -73,7 +74,7 @@ pub(crate) unsafe fn find_zero_run<V: Vector>(bytes: &[u8], run: usize) -> usize
     let (start, len) = (bytes.as_ptr(), bytes.len());
     // `zeros` is the length of the run of zeros that ends at `at`.
     let (mut at, mut zeros) = (0, 0);
-    // SAFETY: every load lies within `bytes`, by the condition of the loop.
+    // SAFETY: every load is within `bytes`, by the condition of the loop.
     unsafe {
         while at + V::BYTES <= len {
             let set = V::load(start.add(at)).nonzero_bytes();
@@ -122,7 +123,7 @@ fn run_of_zeros(set: u64, run: usize) -> Option<usize> {
 pub(crate) unsafe fn equal_bytes<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     let (pa, pb) = (a.as_ptr(), b.as_ptr());
     let (mut at, mut differ) = (0, 0);
-    // SAFETY: every load lies within both slices, which have one length (checked by the public function).
+    // SAFETY: every load is within both slices, which have equal length (checked by the public function).
     unsafe {
         while at + V::BYTES <= a.len() {
             differ += V::load(pa.add(at)).xor(V::load(pb.add(at))).nonzero_bytes().count_ones() as usize;

@@ -1,9 +1,10 @@
-//! Every kernel compiled for every level, and the table of them that is chosen at run time.
-//! Model for the idea: memchr's `src/arch`, one generic algorithm with a thin wrapper for each set of target features.
+//! Every kernel compiled for every level, and the table of them that is chosen at run time. Model for the
+//! idea: memchr's `src/arch`, one generic algorithm with a thin wrapper for each set of target features.
 
 use crate::{checksum, delta, scan};
 
-/// Writes, for one level, a wrapper with its target features around each generic kernel, and the table of the wrappers.
+/// Writes, for one level, a wrapper with its target features around each generic kernel, and the table of the
+/// wrappers.
 macro_rules! level {
     ($(#[$meta:meta])* $level:ident, $vector:ty, $compiled:meta,
      $(fn $module:ident :: $name:ident($($arg:ident: $type:ty),*) $(-> $result:ty)?;)*) => {

@@ -14,55 +14,55 @@ pub(crate) unsafe trait Vector: Copy {
     /// # Safety
     /// `BYTES` bytes at `to` must be writable; any alignment.
     unsafe fn store(self, to: *mut u8);
-    /// Past the caches.
+    /// A non-temporal store.
     /// # Safety
     /// `BYTES` bytes at `to` must be writable, and `to` aligned to `BYTES`.
     unsafe fn stream(self, to: *mut u8);
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn zero() -> Self;
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn xor(self, other: Self) -> Self;
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn or(self, other: Self) -> Self;
     /// Whether no bit is set.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn is_zero(self) -> bool;
     /// A bit for each byte that is not zero, the first byte's lowest.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn nonzero_bytes(self) -> u64;
 
     /// Sums of 32-bit lanes.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn add32(self, other: Self) -> Self;
     /// The lower 16 bits of each 32-bit lane.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn even16(self) -> Self;
     /// The upper 16 bits of each 32-bit lane, moved down.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn odd16(self) -> Self;
     /// For each 32-bit lane the sum of its four bytes.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn sum4(self) -> Self;
     /// For each 32-bit lane, its bytes weighted 4, 3, 2, 1 in their order, and summed.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn weigh4(self) -> Self;
-    /// Begins to bring the line at `from` into the caches; never faults.
+    /// Prefetches the line at `from`; never faults.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn prefetch(from: *const u8);
     /// Orders streamed stores before what follows.
     /// # Safety
-    /// The trait's.
+    /// See [`Vector`].
     unsafe fn fence();
 }
 
@@ -83,13 +83,13 @@ unsafe impl Vector for Plain {
 
     #[inline(always)]
     unsafe fn load(from: *const u8) -> Self {
-        // SAFETY: the caller says that 16 bytes are readable; an array of bytes needs no alignment.
+        // SAFETY: the caller guarantees that 16 bytes are readable; an array of bytes needs no alignment.
         let bytes = unsafe { from.cast::<[[u8; 8]; 2]>().read() };
         Self(bytes.map(u64::from_le_bytes))
     }
     #[inline(always)]
     unsafe fn store(self, to: *mut u8) {
-        // SAFETY: the caller says that 16 bytes are writable; an array of bytes needs no alignment.
+        // SAFETY: the caller guarantees that 16 bytes are writable; an array of bytes needs no alignment.
         unsafe { to.cast::<[[u8; 8]; 2]>().write(self.0.map(u64::to_le_bytes)) }
     }
     #[inline(always)]

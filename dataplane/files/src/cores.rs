@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Condvar, Mutex};
 use velo_object::{PIECE_BYTES, PageBuffer};
 
 /// A pool of piece-sized buffers.
@@ -18,13 +18,13 @@ impl Buffers {
     /// Returns a pooled or new buffer with arbitrary contents.
     pub fn take(&self) -> PageBuffer {
         self.taken.store(true, Relaxed);
-        let spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let spare = self.spare.lock().pop();
         spare.unwrap_or_else(|| PageBuffer::new(PIECE_BYTES as usize))
     }
 
     /// Returns a buffer to the pool.
     pub fn put(&self, buffer: PageBuffer) {
-        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = self.spare.lock();
         if spare.len() < 64 {
             spare.push(buffer);
         }
@@ -35,7 +35,7 @@ impl Buffers {
         if self.taken.swap(false, Relaxed) {
             return false;
         }
-        let spare = std::mem::take(&mut *self.spare.lock().unwrap_or_else(PoisonError::into_inner));
+        let spare = std::mem::take(&mut *self.spare.lock());
         !spare.is_empty()
     }
 }
@@ -91,7 +91,7 @@ pub fn on_all_cores<T: Send, E: Send>(
 }
 
 /// Maximum number of jobs that have started and whose results are not consumed yet.
-const MOST_WAITING: u64 = 64;
+const MAX_PENDING: u64 = 64;
 
 /// Like [`on_all_cores`], but passes the results to `take` in index order, with bounded buffering. The
 /// calling thread runs `take`, and jobs in between.
@@ -105,25 +105,25 @@ pub fn in_order<T: Send, E: Send>(
     job: &Job<'_, T, E>,
     take: &mut dyn FnMut(T) -> Result<(), E>,
 ) -> Result<(), E> {
-    let line = Line { state: Mutex::new(State::default()), changed: Condvar::new(), count };
+    let queue = ReorderQueue { state: Mutex::new(State::default()), changed: Condvar::new(), count };
     let others = (threads as u64).min(count / 2).saturating_sub(1);
     std::thread::scope(|scope| {
         for _ in 0..others {
             scope.spawn(|| {
-                let _end = End { line: &line, always: false };
+                let _stop = StopGuard { queue: &queue, always: false };
                 let mut buffer = buffers.take();
-                while let Some(index) = line.next_job() {
-                    line.put(index, job(&mut buffer, index));
+                while let Some(index) = queue.next_job() {
+                    queue.put(index, job(&mut buffer, index));
                 }
                 buffers.put(buffer);
             });
         }
-        let _end = End { line: &line, always: true };
+        let _stop = StopGuard { queue: &queue, always: true };
         let mut buffer = buffers.take();
-        while let Some(step) = line.next_step() {
+        while let Some(step) = queue.next_step() {
             match step {
-                Step::Take(result) => take(result?)?,
-                Step::Do(index) => line.put(index, job(&mut buffer, index)),
+                Step::Consume(result) => take(result?)?,
+                Step::Run(index) => queue.put(index, job(&mut buffer, index)),
             }
         }
         buffers.put(buffer);
@@ -132,14 +132,14 @@ pub fn in_order<T: Send, E: Send>(
 }
 
 /// Hands out indexes and puts the results back in order.
-struct Line<T, E> {
+struct ReorderQueue<T, E> {
     state: Mutex<State<T, E>>,
     changed: Condvar,
     count: u64,
 }
 
 struct State<T, E> {
-    begun: u64,
+    started: u64,
     taken: u64,
     ready: BTreeMap<u64, Result<T, E>>,
     ended: bool,
@@ -147,46 +147,42 @@ struct State<T, E> {
 
 impl<T, E> Default for State<T, E> {
     fn default() -> Self {
-        Self { begun: 0, taken: 0, ready: BTreeMap::new(), ended: false }
+        Self { started: 0, taken: 0, ready: BTreeMap::new(), ended: false }
     }
 }
 
 /// The next action of the consuming thread.
 enum Step<T, E> {
-    Take(Result<T, E>),
-    Do(u64),
+    Consume(Result<T, E>),
+    Run(u64),
 }
 
-impl<T, E> Line<T, E> {
-    fn lock(&self) -> MutexGuard<'_, State<T, E>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl<T, E> ReorderQueue<T, E> {
     fn begin(&self, state: &mut State<T, E>) -> Option<u64> {
-        let may = state.begun < self.count && state.begun - state.taken < MOST_WAITING;
-        may.then(|| {
-            state.begun += 1;
-            state.begun - 1
+        let can_start = state.started < self.count && state.started - state.taken < MAX_PENDING;
+        can_start.then(|| {
+            state.started += 1;
+            state.started - 1
         })
     }
 
     /// Waits until another job may start. Returns `None` at the end.
     fn next_job(&self) -> Option<u64> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
-            if state.ended || state.begun == self.count {
+            if state.ended || state.started == self.count {
                 return None;
             }
             if let Some(index) = self.begin(&mut state) {
                 return Some(index);
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
     }
 
     /// Prefers consuming the next result to starting a job.
     fn next_step(&self) -> Option<Step<T, E>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             if state.ended || state.taken == self.count {
                 return None;
@@ -195,17 +191,17 @@ impl<T, E> Line<T, E> {
             if let Some(result) = state.ready.remove(&next) {
                 state.taken += 1;
                 self.changed.notify_all();
-                return Some(Step::Take(result));
+                return Some(Step::Consume(result));
             }
             if let Some(index) = self.begin(&mut state) {
-                return Some(Step::Do(index));
+                return Some(Step::Run(index));
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
     }
 
     fn put(&self, index: u64, result: Result<T, E>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.ready.insert(index, result);
         if state.taken == index {
             self.changed.notify_all();
@@ -214,16 +210,16 @@ impl<T, E> Line<T, E> {
 }
 
 /// Stops all threads when the consumer leaves or any thread panics, so that none waits forever.
-struct End<'a, T, E> {
-    line: &'a Line<T, E>,
+struct StopGuard<'a, T, E> {
+    queue: &'a ReorderQueue<T, E>,
     always: bool,
 }
 
-impl<T, E> Drop for End<'_, T, E> {
+impl<T, E> Drop for StopGuard<'_, T, E> {
     fn drop(&mut self) {
         if self.always || std::thread::panicking() {
-            self.line.lock().ended = true;
-            self.line.changed.notify_all();
+            self.queue.state.lock().ended = true;
+            self.queue.changed.notify_all();
         }
     }
 }

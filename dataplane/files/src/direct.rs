@@ -5,12 +5,12 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, fcntl_getfl};
 
-use crate::stamp::{EXT, XFS, system};
+use crate::stamp::{EXT, XFS, fs_type};
 
 /// Address, offset and length of a direct write are multiples of this.
 const ALIGNMENT_BYTES: usize = 4096;
@@ -19,7 +19,7 @@ const ALIGNMENT_BYTES: usize = 4096;
 /// delay the next reader.
 const FAST_DISK_MB_PER_S: u64 = 300;
 /// The time by which a fast disk may lag behind that rate.
-const LAG: Duration = Duration::from_secs(1);
+const MAX_LAG: Duration = Duration::from_secs(1);
 
 /// When a file is written with direct I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum DirectIo {
 
 impl DirectIo {
     /// Smaller files go through the page cache.
-    fn least_bytes(self) -> Option<u64> {
+    fn min_bytes(self) -> Option<u64> {
         match self {
             Self::Never => None,
             Self::WhileFaster => Some(256 << 20),
@@ -48,19 +48,19 @@ pub(crate) type Write = fn(&File, &[u8], u64) -> io::Result<()>;
 
 /// A file that is open for direct writes.
 #[derive(Debug)]
-pub(crate) struct Direct {
+pub(crate) struct DirectWriter {
     file: File,
     ended: AtomicBool,
     /// Only for [`DirectIo::WhileFaster`].
-    pace: Option<Mutex<Pace>>,
+    monitor: Option<Mutex<RateMonitor>>,
 }
 
-impl Direct {
+impl DirectWriter {
     /// Returns `None` if the file must use the page cache.
-    pub(crate) fn open(file: &File, size_bytes: u64, when: DirectIo) -> Option<Self> {
-        let file = (size_bytes >= when.least_bytes()?).then(|| reopen(file))??;
-        let pace = (when == DirectIo::WhileFaster).then(Mutex::default);
-        Some(Self { file, ended: AtomicBool::new(false), pace })
+    pub(crate) fn open(file: &File, size_bytes: u64, mode: DirectIo) -> Option<Self> {
+        let file = (size_bytes >= mode.min_bytes()?).then(|| reopen(file))??;
+        let monitor = (mode == DirectIo::WhileFaster).then(Mutex::default);
+        Some(Self { file, ended: AtomicBool::new(false), monitor })
     }
 
     /// Refuses all further writes.
@@ -70,7 +70,7 @@ impl Direct {
 
     /// Records that the file has a reader.
     pub(crate) fn note_reader(&self) {
-        if self.pace.is_some() {
+        if self.monitor.is_some() {
             self.end();
         }
     }
@@ -80,12 +80,12 @@ impl Direct {
         if self.ended.load(Relaxed) || !is_aligned(bytes, offset_bytes) {
             return Ok(false);
         }
-        let pace = || self.pace.as_ref().map(|pace| pace.lock().unwrap_or_else(PoisonError::into_inner));
-        if let Some(mut pace) = pace() {
-            pace.begin(Instant::now());
+        let monitor = || self.monitor.as_ref().map(|monitor| monitor.lock());
+        if let Some(mut monitor) = monitor() {
+            monitor.begin(Instant::now());
         }
         let written = write(&self.file, bytes, offset_bytes);
-        if pace().is_some_and(|mut pace| !pace.end(Instant::now(), bytes.len() as u64)) {
+        if monitor().is_some_and(|mut monitor| !monitor.end(Instant::now(), bytes.len() as u64)) {
             self.end();
         }
         match written {
@@ -96,21 +96,22 @@ impl Direct {
     }
 }
 
-/// The rate at which a file is written. Only the time in which a write is under way counts, so a slow network does not lower it.
+/// The rate at which a file is written. Only the time in which a write is under way counts, so a slow network
+/// does not lower it.
 #[derive(Debug, Default)]
-struct Pace {
+struct RateMonitor {
     writes: u32,
     /// Time of the last update of `lag`.
-    counted: Option<Instant>,
+    updated_at: Option<Instant>,
     /// The delay relative to a fast disk. Being ahead earns no credit, so later throttling is noticed
     /// promptly.
     lag: Duration,
 }
 
-impl Pace {
+impl RateMonitor {
     fn advance(&mut self, now: Instant) {
-        if let Some(counted) = self.counted.replace(now).filter(|_| self.writes > 0) {
-            self.lag += now - counted;
+        if let Some(updated_at) = self.updated_at.replace(now).filter(|_| self.writes > 0) {
+            self.lag += now - updated_at;
         }
     }
 
@@ -124,17 +125,17 @@ impl Pace {
         self.advance(now);
         self.writes -= 1;
         self.lag = self.lag.saturating_sub(Duration::from_micros(bytes / FAST_DISK_MB_PER_S));
-        self.lag <= LAG
+        self.lag <= MAX_LAG
     }
 }
 
-/// Opens a file again, for direct writes. None if this process may not open it, or if it is not on ext4 or XFS. These two keep the page cache
-/// correct for programs that read the file meanwhile.
+/// Opens a file again, for direct writes. None if this process may not open it, or if it is not on ext4 or
+/// XFS. These two keep the page cache correct for programs that read the file meanwhile.
 fn reopen(file: &File) -> Option<File> {
     // The descriptor can be a caller's. The new one must permit nothing more.
     let flags = fcntl_getfl(file).ok()?;
     let is_writable = flags.intersects(OFlags::WRONLY | OFlags::RDWR) && !flags.contains(OFlags::APPEND);
-    if !is_writable || !matches!(system(file)?, EXT | XFS) || !file.metadata().ok()?.is_file() {
+    if !is_writable || !matches!(fs_type(file)?, EXT | XFS) || !file.metadata().ok()?.is_file() {
         return None;
     }
     // Without NONBLOCK this would wait for a caller that holds a lease.
@@ -155,11 +156,11 @@ mod tests {
     /// Returns the number of rounds until the disk counts as slow. Each round has `writes` concurrent writes
     /// of 1 MB that take `write_us`, and then a pause.
     fn fast_rounds(writes: u32, write_us: u64, pause_us: u64) -> usize {
-        let (mut pace, mut now) = (Pace::default(), Instant::now());
+        let (mut monitor, mut now) = (RateMonitor::default(), Instant::now());
         let is_fast = |_: &u32| {
-            (0..writes).for_each(|_| pace.begin(now));
+            (0..writes).for_each(|_| monitor.begin(now));
             now += Duration::from_micros(write_us);
-            let fast = (0..writes).all(|_| pace.end(now, 1_000_000));
+            let fast = (0..writes).all(|_| monitor.end(now, 1_000_000));
             now += Duration::from_micros(pause_us);
             fast
         };
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_is_told_from_a_slow_network() {
+    fn a_slow_network_does_not_count_as_a_slow_disk() {
         assert_eq!(fast_rounds(1, 1_000, 100_000), 10_000, "1,000 MB/s with long pauses");
         assert_eq!(fast_rounds(4, 4_000, 0), 10_000, "1,000 MB/s with four writes at a time");
         assert_eq!(fast_rounds(1, 8_000, 0), 214, "125 MB/s");
@@ -177,17 +178,17 @@ mod tests {
     #[test]
     fn a_reader_ends_direct_writes_unless_they_were_demanded() {
         let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
-        assert!(Direct::open(&file, 1 << 40, DirectIo::Never).is_none());
-        assert!(Direct::open(&file, 100 << 20, DirectIo::WhileFaster).is_none());
+        assert!(DirectWriter::open(&file, 1 << 40, DirectIo::Never).is_none());
+        assert!(DirectWriter::open(&file, 100 << 20, DirectIo::WhileFaster).is_none());
         let page = velo_object::PageBuffer::new(ALIGNMENT_BYTES);
-        for when in [DirectIo::WhileFaster, DirectIo::Always] {
-            let Some(direct) = Direct::open(&file, 1 << 30, when) else {
+        for mode in [DirectIo::WhileFaster, DirectIo::Always] {
+            let Some(direct) = DirectWriter::open(&file, 1 << 30, mode) else {
                 return assert!(reopen(&file).is_none());
             };
             let writes = || direct.write(&page, 0, |_, _, _| Ok(())).expect("no error");
             assert!(writes());
             direct.note_reader();
-            assert_eq!(writes(), when == DirectIo::Always);
+            assert_eq!(writes(), mode == DirectIo::Always);
             direct.end();
             assert!(!writes());
         }
@@ -199,7 +200,7 @@ mod tests {
         let read_only = File::open(named.path()).expect("readable");
         let appending = File::options().append(true).open(named.path()).expect("writable");
         assert!(reopen(&read_only).is_none() && reopen(&appending).is_none());
-        assert_eq!(reopen(named.as_file()).is_some(), matches!(system(named.as_file()), Some(EXT | XFS)));
+        assert_eq!(reopen(named.as_file()).is_some(), matches!(fs_type(named.as_file()), Some(EXT | XFS)));
         assert!(reopen(&tempfile::tempfile_in("/dev/shm").expect("a file")).is_none());
     }
 }

@@ -3,7 +3,8 @@
 use std::io;
 use std::path::Path;
 
-/// File systems that several hosts may use at once, or a host and its guests: NFS, SMB (two), Ceph, 9P, FUSE, GFS2, OCFS2 and Lustre (statfs(2)).
+/// File systems that several hosts may use at once, or a host and its guests: NFS, SMB (two), Ceph, 9P, FUSE,
+/// GFS2, OCFS2 and Lustre (statfs(2)).
 const SHARED: [u32; 9] = [
     0x6969,
     0xff53_4d42,
@@ -24,7 +25,8 @@ pub fn is_shared(path: &Path) -> io::Result<bool> {
     Ok(SHARED.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
 }
 
-/// The remedy for an error of a file operation, as the end of a message. It is empty if there is no general one.
+/// The remedy for an error of a file operation, as the end of a message. It is empty if there is no general
+/// one.
 pub fn remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EROFS) => ": mount it read-write; if it became read-only by itself, `dmesg` shows why",

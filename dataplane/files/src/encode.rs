@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use velo_object::{
     BlobId, Compression, Delta, DeltaBuilder, Named, OutboardBuilder, PIECE_BYTES, PageBuffer, PieceEncoder,
     PieceHasher, Pieces,
@@ -17,7 +17,7 @@ use velo_object::{
 
 use crate::cores::{Buffers, in_order};
 use crate::extents::{data_ranges, has_no_data, written_ranges};
-use crate::page_index::Places;
+use crate::page_index::PageIndex;
 use crate::reflink::unshared;
 use crate::version::PART_BYTES;
 use crate::write::write_over;
@@ -153,20 +153,20 @@ pub fn changed_pieces(
         }
         _ => None,
     };
-    let search = Search {
+    let search = Comparison {
         encoding,
         hash,
         pieces,
-        first_own: Delta::first_own_piece(base_bytes, encoding.size_bytes),
+        first_required: Delta::first_own_piece(base_bytes, encoding.size_bytes),
         dirty: match encoding.new {
             New::Over(_) => Some(&data),
             _ => encoding.dirty.or(unshared.as_deref()),
         },
         data: &data,
-        places: encoding
+        page_index: encoding
             .update
             .is_none()
-            .then(|| Places::new(base_bytes.div_ceil(u64::from(encoding.page_bytes)))),
+            .then(|| PageIndex::new(base_bytes.div_ceil(u64::from(encoding.page_bytes)))),
         scratch: Mutex::default(),
     };
     let job = |buffer: &mut [u8], index: u64| {
@@ -184,31 +184,31 @@ struct Scratch {
     other: Vec<u8>,
 }
 
-struct Search<'a> {
+struct Comparison<'a> {
     encoding: &'a Encoding<'a>,
     hash: Option<&'a Hash<'a>>,
     pieces: Pieces,
     /// All pieces from this index on must be in the delta.
-    first_own: u64,
+    first_required: u64,
     /// The ranges that may differ, if known.
     dirty: Option<&'a [Range<u64>]>,
     /// The data extents of the new version.
     data: &'a [Range<u64>],
     /// The pages of the base that have been read so far.
-    places: Option<Places>,
+    page_index: Option<PageIndex>,
     scratch: Mutex<Vec<Scratch>>,
 }
 
-impl Search<'_> {
+impl Comparison<'_> {
     /// Encodes a piece. Returns `None` if the delta does not need it.
     fn piece(&self, index: u64, buffer: &mut [u8]) -> Result<Option<Changed>, FileError> {
-        let own = index >= self.first_own;
+        let is_required = index >= self.first_required;
         let range = self.pieces.range(index);
         let len = (range.end - range.start) as usize;
-        let dirty = self.dirty.filter(|_| !own);
+        let dirty = self.dirty.filter(|_| !is_required);
         let none_dirty = dirty.is_some_and(|dirty| has_no_data(dirty, self.pieces, index));
         let hole = has_no_data(self.data, self.pieces, index) && self.encoding.base.is_hole(index);
-        if !own && (none_dirty || hole) {
+        if !is_required && (none_dirty || hole) {
             return Ok(None);
         }
         let new = &mut buffer[..len];
@@ -236,16 +236,16 @@ impl Search<'_> {
                 self.part(&mut scratch, index, part.start, &new[part.clone()])?;
             }
             // Once the piece is known to be needed, hash each part while it is in the CPU cache.
-            if own || scratch.encoder.differs() {
+            if is_required || scratch.encoder.differs() {
                 hash(&new[hashed..part.end]);
                 hashed = part.end;
             }
         }
         let mut body = Vec::new();
         let pages = scratch.encoder.finish(&mut body);
-        self.scratch.lock().unwrap_or_else(PoisonError::into_inner).push(scratch);
+        self.scratch.lock().push(scratch);
         if pages == 0 {
-            if !own {
+            if !is_required {
                 return Ok(None);
             }
             PieceEncoder::unchanged(&mut body);
@@ -263,22 +263,22 @@ impl Search<'_> {
         let unit = u64::from(self.encoding.page_bytes).min(PIECE_BYTES);
         let first = (index * PIECE_BYTES + start as u64) / unit;
         // A short last page cannot be a copy source, because its padding is not part of the base.
-        let whole = self.encoding.base.named().size_bytes / unit;
-        if let Some(places) = &self.places {
-            for (page, number) in base.chunks_exact(unit as usize).zip(first..whole.max(first)) {
-                places.insert(number, page);
+        let full_pages = self.encoding.base.named().size_bytes / unit;
+        if let Some(page_index) = &self.page_index {
+            for (page, number) in base.chunks_exact(unit as usize).zip(first..full_pages.max(first)) {
+                page_index.insert(number, page);
             }
         }
         let mut failed = None;
-        let elsewhere = |page: &[u8]| {
-            let number = self.places.as_ref()?.find(page)?;
+        let find_in_base = |page: &[u8]| {
+            let number = self.page_index.as_ref()?.find(page)?;
             other.resize(page.len(), 0);
             if let Err(error) = self.encoding.base.read_at(number * unit, other) {
                 failed = Some(error);
             }
             (other == page).then_some(number)
         };
-        encoder.part(start, base, new, elsewhere);
+        encoder.part(start, base, new, find_in_base);
         if let Some(file) = self.encoding.update {
             write_over(file, base, new, index * PIECE_BYTES + start as u64).map_err(FileError::Write)?;
         }
@@ -304,7 +304,7 @@ impl Search<'_> {
     }
 
     fn scratch(&self) -> Scratch {
-        let spare = self.scratch.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let spare = self.scratch.lock().pop();
         spare.unwrap_or_else(|| Scratch {
             encoder: PieceEncoder::new(self.encoding.page_bytes, self.encoding.compression),
             base: PageBuffer::new(PIECE_BYTES as usize),
@@ -313,8 +313,8 @@ impl Search<'_> {
     }
 }
 
-/// Returns the page-aligned parts of a piece that overlap `dirty`, split at multiples of `most`.
-fn parts(dirty: &[Range<u64>], piece: &Range<u64>, unit: usize, most: usize) -> Vec<Range<usize>> {
+/// Returns the page-aligned parts of a piece that overlap `dirty`, split at multiples of `max_bytes`.
+fn parts(dirty: &[Range<u64>], piece: &Range<u64>, unit: usize, max_bytes: usize) -> Vec<Range<usize>> {
     let len = (piece.end - piece.start) as usize;
     let mut parts: Vec<Range<usize>> = Vec::new();
     let first = dirty.partition_point(|range| range.end <= piece.start);
@@ -323,7 +323,7 @@ fn parts(dirty: &[Range<u64>], piece: &Range<u64>, unit: usize, most: usize) -> 
         let end = ((range.end.min(piece.end) - piece.start) as usize).next_multiple_of(unit).min(len);
         let mut begin = parts.last().map_or(begin, |last| begin.max(last.end));
         while begin < end {
-            let past = end.min((begin / most + 1) * most);
+            let past = end.min((begin / max_bytes + 1) * max_bytes);
             parts.push(begin..past);
             begin = past;
         }

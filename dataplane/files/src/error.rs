@@ -9,10 +9,10 @@ use velo_object::{DeltaError, Mismatch, Named};
 #[non_exhaustive]
 pub enum FileError {
     /// A file could not be read.
-    #[error("cannot read {what}: {source}")]
+    #[error("cannot read {file}: {source}")]
     Read {
         /// A description of the file.
-        what: &'static str,
+        file: &'static str,
         /// The cause.
         source: io::Error,
     },
@@ -32,12 +32,12 @@ pub enum FileError {
     #[error("a version is at most {} deltas from its base: squash the chain", crate::MAX_STEPS)]
     Steps,
     /// The caller cancelled the operation.
-    #[error("it was ended")]
+    #[error("the operation was cancelled")]
     Ended,
 }
 
 impl FileError {
-    pub(crate) fn read(what: &'static str) -> impl Fn(io::Error) -> Self {
-        move |source| Self::Read { what, source }
+    pub(crate) fn read(file: &'static str) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Read { file, source }
     }
 }

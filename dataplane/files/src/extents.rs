@@ -102,8 +102,8 @@ pub fn punch(file: &File, offset_bytes: u64, len: u64) -> io::Result<()> {
     if len == 0 {
         return Ok(());
     }
-    let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    match rustix::fs::fallocate(file, how, offset_bytes, len) {
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    match rustix::fs::fallocate(file, flags, offset_bytes, len) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.write_all_at(&vec![0; len as usize], offset_bytes),
         result => Ok(result?),
     }
@@ -119,16 +119,16 @@ mod tests {
         let mut bytes = vec![0u8; 1 << 20];
         bytes[300_000] = 1;
         *bytes.last_mut().expect("not empty") = 2;
-        file.set_len(3 << 20).expect("room");
-        write_sparse(&file, &bytes, 1 << 20).expect("room");
+        file.set_len(3 << 20).expect("free space");
+        write_sparse(&file, &bytes, 1 << 20).expect("free space");
         let mut back = vec![9; 1 << 20];
-        file.read_exact_at(&mut back, 1 << 20).expect("there");
+        file.read_exact_at(&mut back, 1 << 20).expect("exists");
         assert_eq!(back, bytes);
         let ranges = data_ranges(&file, 3 << 20).expect("seekable");
         let data: u64 = ranges.iter().map(|range| range.end - range.start).sum();
         assert!((1..=2 * BLOCK_BYTES as u64).contains(&data), "{ranges:?}");
         punch(&file, 1 << 20, 1 << 20).expect("punched");
-        file.read_exact_at(&mut back, 1 << 20).expect("there");
+        file.read_exact_at(&mut back, 1 << 20).expect("exists");
         assert!(velo_simd::is_zero(&back) && !velo_simd::is_zero(&bytes));
     }
 }

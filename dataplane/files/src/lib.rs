@@ -22,8 +22,8 @@ pub mod extents;
 mod link;
 #[allow(unsafe_code)]
 pub mod memory;
-mod pieces;
 mod page_index;
+mod pieces;
 #[allow(unsafe_code)]
 mod reflink;
 #[allow(unsafe_code)]

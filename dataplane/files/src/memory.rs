@@ -4,17 +4,17 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
 /// The huge page size on x86-64, and on Arm with 4 KiB pages.
-pub(crate) const LARGE_PAGE_BYTES: u64 = 2 << 20;
+pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// Collapses the aligned range at this offset of a tmpfs file into one huge page. Returns false if the kernel
 /// refuses.
-pub(crate) fn make_large_page(file: &File, offset_bytes: u64) -> bool {
+pub(crate) fn make_huge_page(file: &File, offset_bytes: u64) -> bool {
     /// `MADV_COLLAPSE`, which `libc` does not have for all systems.
     const COLLAPSE: libc::c_int = 25;
-    const PAGE: usize = LARGE_PAGE_BYTES as usize;
+    const PAGE: usize = HUGE_PAGE_BYTES as usize;
     let Ok(offset) = libc::off_t::try_from(offset_bytes) else { return false };
-    // SAFETY: twice the size is reserved, so an aligned page lies within it, and only there the file replaces the reservation. Nothing reads
-    // or writes the memory, and all of it is unmapped before the end.
+    // SAFETY: twice the size is reserved, so an aligned page lies within it, and only there the file replaces
+    // the reservation. Nothing reads or writes the memory, and all of it is unmapped before the end.
     unsafe {
         let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         let reserved = libc::mmap(std::ptr::null_mut(), 2 * PAGE, libc::PROT_NONE, anonymous, -1, 0);
@@ -32,8 +32,9 @@ pub(crate) fn make_large_page(file: &File, offset_bytes: u64) -> bool {
 
 /// Limits the free memory that the allocator keeps. Call it before other threads start.
 ///
-/// [`give_back`] cannot reach the free memory at the end of an arena. By default there are 8 arenas for each core, with up to 64 MiB each. Afterwards
-/// there is one for each of the `busy_threads` (2 to 8), with up to 3 MiB. Allocations of the size of a piece stay cheap.
+/// [`give_back`] cannot reach the free memory at the end of an arena. By default there are 8 arenas for each
+/// core, with up to 64 MiB each. Afterwards there is one for each of the `busy_threads` (2 to 8), with up to
+/// 3 MiB. Allocations of the size of a piece stay cheap.
 #[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
 pub fn keep_little(busy_threads: usize) {
     // SAFETY: `mallopt` takes only integers and does its own locking.

@@ -3,20 +3,20 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Maximum number of 8-byte entries. On a collision the later page replaces the earlier one.
-const MOST_ENTRIES: u64 = 1 << 21;
+const MAX_ENTRIES: u64 = 1 << 21;
 /// Bits of an entry that hold the number of the page, which is counted from 1.
 const PAGE_BITS: u32 = 38;
 
 /// Maps fingerprints to page numbers, without locks. A match is only a candidate, which the caller must
 /// compare.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct PageIndex {
     entries: Vec<AtomicU64>,
 }
 
-impl Places {
+impl PageIndex {
     pub fn new(pages: u64) -> Self {
-        let entries = pages.next_power_of_two().min(MOST_ENTRIES);
+        let entries = pages.next_power_of_two().min(MAX_ENTRIES);
         Self { entries: (0..entries).map(|_| AtomicU64::new(0)).collect() }
     }
 
@@ -60,12 +60,12 @@ mod tests {
 
     #[test]
     fn a_page_is_found_where_it_was_seen_and_zeros_never() {
-        let places = Places::new(1000);
+        let page_index = PageIndex::new(1000);
         let page = |n: u64| (0..512u64).flat_map(|i| (i * 7 + n).to_le_bytes()).collect::<Vec<u8>>();
-        (0..10).for_each(|n| places.insert(n, &page(n)));
-        assert_eq!((0..10).filter(|n| places.find(&page(*n)) == Some(*n)).count(), 10);
-        assert_eq!(places.find(&page(11)), None);
-        places.insert(5, &[0; 4096]);
-        assert_eq!(places.find(&[0; 4096]), None);
+        (0..10).for_each(|n| page_index.insert(n, &page(n)));
+        assert_eq!((0..10).filter(|n| page_index.find(&page(*n)) == Some(*n)).count(), 10);
+        assert_eq!(page_index.find(&page(11)), None);
+        page_index.insert(5, &[0; 4096]);
+        assert_eq!(page_index.find(&[0; 4096]), None);
     }
 }

@@ -7,26 +7,26 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 
+use parking_lot::RwLock;
 use rustix::fs::{OFlags, fcntl_getfl};
 use velo_object::PIECE_BYTES;
 
-use crate::direct::{Direct, DirectIo, Write};
+use crate::direct::{DirectIo, DirectWriter, Write};
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
-use crate::memory::{LARGE_PAGE_BYTES, make_large_page};
+use crate::memory::{HUGE_PAGE_BYTES, make_huge_page};
 use crate::stamp::is_in_memory;
 
 /// Maximum number of consecutive failed huge page requests. Linux before 6.1 refuses all, and fragmented
 /// memory makes them slow.
-const FAILURES: u32 = 4;
+const MAX_FAILURES: u32 = 4;
 
 /// Writes into one file that has its final size.
 #[derive(Debug)]
 pub struct PieceWriter {
     size_bytes: u64,
     /// The same file, opened for direct I/O.
-    direct: Option<Direct>,
+    direct: Option<DirectWriter>,
     /// Buffered writes hold this exclusively: the kernel serialises them anyway, but wastes a core by
     /// spinning. Direct writes share it. They must not overlap a buffered write, whose huge page can cover
     /// their range.
@@ -38,7 +38,7 @@ struct State {
     /// Number of huge page requests that may still fail.
     attempts_left: u32,
     /// For each pair with one piece written, by offset: whether it has a huge page.
-    begun: HashMap<u64, bool>,
+    half_written: HashMap<u64, bool>,
 }
 
 impl PieceWriter {
@@ -46,34 +46,34 @@ impl PieceWriter {
     pub fn new(file: &File, size_bytes: u64) -> Self {
         // Only a file that can be read can be mapped.
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
-        let possible = size_bytes >= LARGE_PAGE_BYTES && is_in_memory(file) && is_readable();
-        let attempts_left = if possible { FAILURES } else { 0 };
-        Self { size_bytes, direct: None, state: RwLock::new(State { attempts_left, begun: HashMap::new() }) }
+        let possible = size_bytes >= HUGE_PAGE_BYTES && is_in_memory(file) && is_readable();
+        let attempts_left = if possible { MAX_FAILURES } else { 0 };
+        Self {
+            size_bytes,
+            direct: None,
+            state: RwLock::new(State { attempts_left, half_written: HashMap::new() }),
+        }
     }
 
     /// A writer that may bypass the page cache.
-    pub fn with_direct_io(file: &File, size_bytes: u64, when: DirectIo) -> Self {
-        Self { direct: Direct::open(file, size_bytes, when), ..Self::new(file, size_bytes) }
+    pub fn with_direct_io(file: &File, size_bytes: u64, mode: DirectIo) -> Self {
+        Self { direct: DirectWriter::open(file, size_bytes, mode), ..Self::new(file, size_bytes) }
     }
 
     /// From now on all writes go through the page cache.
     pub fn use_page_cache(&self) {
-        self.direct.iter().for_each(Direct::end);
+        self.direct.iter().for_each(DirectWriter::end);
     }
 
     /// Records that the file has a reader, which ends [`DirectIo::WhileFaster`]. Does not block.
     pub fn note_reader(&self) {
-        self.direct.iter().for_each(Direct::note_reader);
-    }
-
-    fn lock(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.direct.iter().for_each(DirectWriter::note_reader);
     }
 
     /// Calls `write` with the descriptor for direct I/O. False if the bytes must go through the page cache.
     fn write_directly(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
         let Some(direct) = &self.direct else { return Ok(false) };
-        let _shared = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let _shared = self.state.read();
         direct.write(bytes, offset_bytes, write)
     }
 
@@ -85,7 +85,7 @@ impl PieceWriter {
         if self.write_directly(bytes, offset_bytes, File::write_all_at)? {
             return Ok(());
         }
-        let _alone = self.lock();
+        let _exclusive = self.state.write();
         file.write_all_at(bytes, offset_bytes)
     }
 
@@ -97,24 +97,24 @@ impl PieceWriter {
         if self.write_directly(bytes, offset_bytes, write_sparse)? {
             return Ok(());
         }
-        let mut pages = self.lock();
-        let page = offset_bytes - offset_bytes % LARGE_PAGE_BYTES;
+        let mut pages = self.state.write();
+        let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
         let zeros = || bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| velo_simd::is_zero(block));
-        match pages.begun.remove(&page) {
+        match pages.half_written.remove(&page) {
             Some(true) => {
                 for (at, block) in zeros() {
                     punch(file, offset_bytes + (at * BLOCK_BYTES) as u64, block.len() as u64)?;
                 }
             }
-            None if pages.attempts_left > 0 && page + LARGE_PAGE_BYTES <= self.size_bytes => {
+            None if pages.attempts_left > 0 && page + HUGE_PAGE_BYTES <= self.size_bytes => {
                 let mut large = false;
                 if zeros().next().is_none() {
                     // The kernel does not collapse an empty range.
                     file.write_all_at(&bytes[..1], offset_bytes)?;
-                    large = make_large_page(file, page);
-                    pages.attempts_left = if large { FAILURES } else { pages.attempts_left - 1 };
+                    large = make_huge_page(file, page);
+                    pages.attempts_left = if large { MAX_FAILURES } else { pages.attempts_left - 1 };
                 }
-                pages.begun.insert(page, large);
+                pages.half_written.insert(page, large);
             }
             Some(false) | None => {}
         }
@@ -126,11 +126,11 @@ impl PieceWriter {
     /// # Errors
     /// The I/O error of punching the hole.
     pub fn hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
-        let mut pages = self.lock();
-        let page = offset_bytes - offset_bytes % LARGE_PAGE_BYTES;
-        match pages.begun.remove(&page) {
+        let mut pages = self.state.write();
+        let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
+        match pages.half_written.remove(&page) {
             Some(true) => return punch(file, offset_bytes, PIECE_BYTES),
-            None if pages.attempts_left > 0 => _ = pages.begun.insert(page, false),
+            None if pages.attempts_left > 0 => _ = pages.half_written.insert(page, false),
             Some(false) | None => {}
         }
         Ok(())
@@ -170,7 +170,7 @@ mod tests {
                 } else {
                     writer.write(&file, piece, offset)
                 };
-                written.expect("room");
+                written.expect("free space");
             }
             let mut found = vec![1; content.len()];
             file.read_exact_at(&mut found, 0).expect("all of it");
@@ -194,7 +194,7 @@ mod tests {
             let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
             file.set_len(content.len() as u64).expect("its size");
             if had_data {
-                file.write_all_at(&vec![99; content.len()], 0).expect("room");
+                file.write_all_at(&vec![99; content.len()], 0).expect("free space");
             }
             let writer = PieceWriter::with_direct_io(&file, content.len() as u64, DirectIo::Always);
             let write = if had_data { PieceWriter::overwrite } else { PieceWriter::write };
@@ -207,7 +207,7 @@ mod tests {
                             let (mut found, offset) = (vec![1; piece.len()], (index * PIECE) as u64);
                             // The page cache then has the old bytes.
                             file.read_exact_at(&mut found, offset).expect("readable");
-                            write(writer, file, piece, offset).expect("room");
+                            write(writer, file, piece, offset).expect("free space");
                             file.read_exact_at(&mut found, offset).expect("readable");
                             assert!(found == *piece, "piece {index}");
                         }

@@ -11,9 +11,9 @@ use std::os::fd::AsRawFd;
 use crate::extents::complement;
 
 /// Number of extents per FIEMAP call.
-const EXTENTS: usize = 2048;
+const EXTENTS_PER_CALL: usize = 2048;
 /// Maximum number of extents per file, which take 56 MiB.
-const MOST_EXTENTS: usize = 1 << 20;
+const MAX_EXTENTS: usize = 1 << 20;
 const FIEMAP: libc::Ioctl = 0xC020_660B_u32 as libc::Ioctl;
 const GET_XATTR: libc::Ioctl = 0x801C_581F_u32 as libc::Ioctl;
 const CACHESTAT: libc::c_long = 451;
@@ -38,20 +38,20 @@ struct Extent {
 
 /// `struct fiemap`, followed by its extent array.
 #[repr(C)]
-struct Map {
+struct Fiemap {
     start: u64,
     len: u64,
     flags: u32,
     mapped: u32,
     count: u32,
     reserved: u32,
-    extents: [Extent; EXTENTS],
+    extents: [Extent; EXTENTS_PER_CALL],
 }
 
 /// `struct cachestat`.
 #[repr(C)]
 #[derive(Default)]
-struct Cached {
+struct CacheStat {
     pages: u64,
     dirty: u64,
     writeback: u64,
@@ -62,8 +62,8 @@ struct Cached {
 /// Returns the sorted ranges below `size_bytes` in which the files may differ. Returns `None` for an
 /// unsupported file system or kernel, if a file has dirty pages, or if nothing is shared.
 pub(crate) fn unshared(a: &File, b: &File, size_bytes: u64) -> Option<Vec<Range<u64>>> {
-    if !is_telling(a)?
-        || !is_telling(b)?
+    if !has_comparable_extents(a)?
+        || !has_comparable_extents(b)?
         || rustix::fs::fstat(a).ok()?.st_dev != rustix::fs::fstat(b).ok()?.st_dev
     {
         return None;
@@ -103,7 +103,7 @@ fn common(a: &[Extent], b: &[Extent]) -> Vec<Range<u64>> {
 }
 
 /// Whether the physical addresses of this file can be compared with those of another.
-fn is_telling(file: &File) -> Option<bool> {
+fn has_comparable_extents(file: &File) -> Option<bool> {
     const XFS: u64 = 0x5846_5342;
     if rustix::fs::fstatfs(file).ok()?.f_type as u64 != XFS {
         return None;
@@ -116,7 +116,7 @@ fn is_telling(file: &File) -> Option<bool> {
 
 /// Whether the file has no dirty pages and none under writeback.
 fn is_clean(file: &File) -> Option<bool> {
-    let (range, mut cached) = ([0u64; 2], Cached::default());
+    let (range, mut cached) = ([0u64; 2], CacheStat::default());
     // SAFETY: the kernel reads a `struct cachestat_range` (two zeros mean the entire file), writes a
     // `struct cachestat`, and keeps neither pointer. Older kernels return ENOSYS.
     let done = unsafe { libc::syscall(CACHESTAT, file.as_raw_fd(), range.as_ptr(), &raw mut cached, 0u32) };
@@ -125,14 +125,14 @@ fn is_clean(file: &File) -> Option<bool> {
 
 /// Returns all extents in order, or `None` on an error or if there are too many.
 fn extents(file: &File) -> Option<Vec<Extent>> {
-    let mut map = Box::new(Map {
+    let mut map = Box::new(Fiemap {
         start: 0,
         len: 0,
         flags: 0,
         mapped: 0,
-        count: EXTENTS as u32,
+        count: EXTENTS_PER_CALL as u32,
         reserved: 0,
-        extents: [Extent::default(); EXTENTS],
+        extents: [Extent::default(); EXTENTS_PER_CALL],
     });
     let mut all: Vec<Extent> = Vec::new();
     loop {
@@ -141,10 +141,10 @@ fn extents(file: &File) -> Option<Vec<Extent>> {
         if unsafe { libc::ioctl(file.as_raw_fd(), FIEMAP, &raw mut *map) } != 0 {
             return None;
         }
-        let found = &map.extents[..(map.mapped as usize).min(EXTENTS)];
+        let found = &map.extents[..(map.mapped as usize).min(EXTENTS_PER_CALL)];
         all.extend_from_slice(found);
         match found.last() {
-            Some(_) if all.len() > MOST_EXTENTS => return None,
+            Some(_) if all.len() > MAX_EXTENTS => return None,
             Some(last) if last.flags & LAST == 0 => map.start = last.logical + last.len,
             _ => return Some(all),
         }
@@ -188,14 +188,14 @@ mod tests {
     fn change_a_clone(dir: &Path) {
         const BYTES: u64 = 4 << 20;
         let (base, new) = (dir.join("base"), dir.join("new"));
-        std::fs::write(&base, vec![7; BYTES as usize]).expect("room");
-        let base = File::open(&base).expect("there");
+        std::fs::write(&base, vec![7; BYTES as usize]).expect("free space");
+        let base = File::open(&base).expect("exists");
         base.sync_all().expect("a disk");
         let new = File::options().read(true).write(true).create_new(true).open(&new).expect("new");
         rustix::fs::ioctl_ficlone(&new, &base).expect("XFS shares extents");
-        let places = [5000, 1 << 20, BYTES - 1];
-        for at in places {
-            new.write_all_at(b"x", at).expect("room");
+        let offsets = [5000, 1 << 20, BYTES - 1];
+        for at in offsets {
+            new.write_all_at(b"x", at).expect("free space");
         }
         assert_eq!(unshared(&base, &new, BYTES), None, "something waits to be written");
         new.sync_all().expect("a disk");
@@ -203,7 +203,7 @@ mod tests {
             // The kernel lacks cachestat.
             return;
         };
-        assert!(places.iter().all(|at| ranges.iter().any(|range| range.contains(at))), "{ranges:?}");
+        assert!(offsets.iter().all(|at| ranges.iter().any(|range| range.contains(at))), "{ranges:?}");
         assert!(ranges.iter().map(|range| range.end - range.start).sum::<u64>() < BYTES / 4, "{ranges:?}");
 
         let version = Version::hashed(base, 2, &|_| true).expect("readable");
@@ -221,11 +221,11 @@ mod tests {
         let mut content = vec![0; BYTES as usize];
         new.read_exact_at(&mut content, 0).expect("readable");
         assert_eq!(done.delta.target().blob, BlobId::of(&content));
-        assert_eq!(done.pages, places.len() as u64);
+        assert_eq!(done.pages, offsets.len() as u64);
     }
 
     #[test]
-    fn the_same_blocks_at_the_same_place_are_common() {
+    fn equal_blocks_at_equal_offsets_are_shared() {
         let extent =
             |logical, physical, len, flags| Extent { logical, physical, len, flags, ..Extent::default() };
         let one = [

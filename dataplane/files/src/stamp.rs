@@ -66,13 +66,13 @@ const F2FS: u32 = 0xF2F5_2010;
 const TMPFS: u32 = 0x0102_1994;
 
 /// The kind of file system that a file is on.
-pub(crate) fn system(file: impl AsFd) -> Option<u32> {
-    rustix::fs::fstatfs(file).ok().map(|system| system.f_type as u32)
+pub(crate) fn fs_type(file: impl AsFd) -> Option<u32> {
+    rustix::fs::fstatfs(file).ok().map(|fs_type| fs_type.f_type as u32)
 }
 
 /// Whether a file is on tmpfs.
 pub fn is_in_memory(file: impl AsFd) -> bool {
-    system(file) == Some(TMPFS)
+    fs_type(file) == Some(TMPFS)
 }
 
 /// Whether a file or directory is on a known local file system with sub-second timestamps.
@@ -80,11 +80,12 @@ pub fn can_tell(file: impl AsFd) -> bool {
     let known = [EXT, XFS, BTRFS, BCACHEFS, F2FS, TMPFS];
     // An old ext3 keeps seconds only.
     let exact = |stat: rustix::fs::Stat| stat.st_ctime_nsec != 0 || stat.st_mtime_nsec != 0;
-    system(&file).is_some_and(|system| known.contains(&system)) && rustix::fs::fstat(&file).is_ok_and(exact)
+    fs_type(&file).is_some_and(|fs_type| known.contains(&fs_type))
+        && rustix::fs::fstat(&file).is_ok_and(exact)
 }
 
-/// Whether a program may be writing to a file now. A write that has begun, and a page that is mapped and was written to, may change bytes
-/// without another change of the times. `file` must be open for reading only.
+/// Whether a program may be writing to a file now. A write that has begun, and a page that is mapped and was
+/// written to, may change bytes without another change of the times. `file` must be open for reading only.
 pub fn is_written_to(file: &File) -> bool {
     /// `F_SETSIG`, which `libc` does not have for all systems.
     const SET_SIGNAL: libc::c_int = 10;
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_to_a_file_is_seen() {
+    fn an_open_writer_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("file");
         let mut writer = File::create(&path).expect("a file");

@@ -17,7 +17,7 @@ use velo_object::{
 };
 
 use crate::FileError;
-use crate::body_cache::Bodies;
+use crate::body_cache::BodyCache;
 use crate::cores::{Buffers, on_all_cores};
 use crate::extents::{data_ranges, has_no_data};
 
@@ -41,7 +41,7 @@ pub struct Version {
     /// True for a file of the store, false for a caller's file that may change.
     immutable: bool,
     steps: Vec<Step>,
-    bodies: Bodies,
+    bodies: BodyCache,
     /// The outboard of the last delta's target, or of the base.
     outboard: Option<Outboard>,
 }
@@ -75,7 +75,7 @@ impl Version {
         } else {
             std::iter::once(0..base.size_bytes).collect()
         };
-        let (steps, bodies) = (Vec::new(), Bodies::default());
+        let (steps, bodies) = (Vec::new(), BodyCache::default());
         Ok(Self { file, offset_bytes, base, data, immutable: true, steps, bodies, outboard })
     }
 

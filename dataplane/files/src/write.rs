@@ -17,13 +17,13 @@ const PAGE_BYTES: usize = 4096;
 
 /// The initial content of the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Before {
+enum InitialContent {
     /// One hole.
-    Nothing,
+    Empty,
     /// A reflink of the base.
     Base,
     /// Unverified data of an earlier run.
-    Anything,
+    Unverified,
 }
 
 impl Version {
@@ -77,17 +77,17 @@ impl Version {
         Ok(written.into_iter().map(|(_, bytes)| bytes).sum())
     }
 
-    fn prepare(&self, to: &File) -> io::Result<Before> {
+    fn prepare(&self, to: &File) -> io::Result<InitialContent> {
         let (base, offset_bytes) = self.file();
         let before = if to.metadata()?.len() > 0 {
-            Before::Anything
+            InitialContent::Unverified
         } else if offset_bytes == 0
             && base.metadata()?.len() == self.base().size_bytes
             && rustix::fs::ioctl_ficlone(to, base).is_ok()
         {
-            Before::Base
+            InitialContent::Base
         } else {
-            Before::Nothing
+            InitialContent::Empty
         };
         to.set_len(self.named().size_bytes)?;
         Ok(before)
@@ -96,37 +96,40 @@ impl Version {
     fn write_piece(
         &self,
         to: &File,
-        (before, verify): (Before, bool),
+        (before, verify): (InitialContent, bool),
         buffers: &Buffers,
         index: u64,
         piece: &mut [u8],
     ) -> Result<u64, FileError> {
         let (at, pieces) = (index * PIECE_BYTES, Pieces::new(self.named().size_bytes));
-        let (changed, sure) = (self.is_changed(index), self.is_immutable());
+        let (changed, is_trusted) = (self.is_changed(index), self.is_immutable());
         if !changed
-            && ((before == Before::Base && sure) || (before == Before::Nothing && self.is_hole(index)))
+            && ((before == InitialContent::Base && is_trusted)
+                || (before == InitialContent::Empty && self.is_hole(index)))
         {
             return Ok(0);
         }
-        let mut there = buffers.take();
-        let found = &mut there[..piece.len()];
-        if before == Before::Anything || (before == Before::Base && !sure) {
-            to.read_exact_at(found, at).map_err(FileError::read("what is there"))?;
+        let mut existing = buffers.take();
+        let found = &mut existing[..piece.len()];
+        if before == InitialContent::Unverified || (before == InitialContent::Base && !is_trusted) {
+            to.read_exact_at(found, at).map_err(FileError::read("the destination"))?;
             if piece_value(pieces, index, found) == self.value(index) {
-                buffers.put(there);
+                buffers.put(existing);
                 return Ok(0);
             }
         }
-        if (changed && verify) || !sure || before == Before::Anything {
+        if (changed && verify) || !is_trusted || before == InitialContent::Unverified {
             self.read_verified(index, piece)?;
         } else {
             self.read(index, 0, piece)?;
         }
-        let shared = before == Before::Base && sure;
+        let shared = before == InitialContent::Base && is_trusted;
         let parts = if shared { self.changed_parts(index)? } else { None };
         let written = match parts {
             Some(parts) => write_parts(to, &parts, piece, at),
-            None if before == Before::Nothing => write_sparse(to, piece, at).map(|()| piece.len() as u64),
+            None if before == InitialContent::Empty => {
+                write_sparse(to, piece, at).map(|()| piece.len() as u64)
+            }
             None => {
                 if shared {
                     self.read_base(index, found)?;
@@ -134,7 +137,7 @@ impl Version {
                 write_over(to, found, piece, at)
             }
         };
-        buffers.put(there);
+        buffers.put(existing);
         written.map_err(FileError::Write)
     }
 
@@ -170,11 +173,11 @@ fn write_parts(to: &File, parts: &[Range<usize>], new: &[u8], at: u64) -> io::Re
     Ok(parts.iter().map(|part| part.len() as u64).sum())
 }
 
-/// Writes the pages of `new` that differ from `there`, and punches holes for zero pages. Returns their total
-/// length.
-pub(crate) fn write_over(to: &File, there: &[u8], new: &[u8], at: u64) -> io::Result<u64> {
+/// Writes the pages of `new` that differ from `existing`, and punches holes for zero pages. Returns their
+/// total length.
+pub(crate) fn write_over(to: &File, existing: &[u8], new: &[u8], at: u64) -> io::Result<u64> {
     let mut differing = vec![0; velo_simd::page_words(new.len())];
-    velo_simd::differing_pages(there, new, &mut differing);
+    velo_simd::differing_pages(existing, new, &mut differing);
     // `None` for an unchanged page, otherwise whether the page is all zeros.
     let state = |page: usize| {
         let range = page * PAGE_BYTES..new.len().min((page + 1) * PAGE_BYTES);

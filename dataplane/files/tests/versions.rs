@@ -14,7 +14,7 @@ const PAGE: usize = 4096;
 
 fn file(content: &[u8]) -> File {
     let file = tempfile::tempfile().expect("a file");
-    file.write_all_at(content, 0).expect("room");
+    file.write_all_at(content, 0).expect("free space");
     file
 }
 
@@ -47,10 +47,10 @@ fn delta(base: &Version, new: &[u8], dirty: Option<&[Range<u64>]>) -> (File, u64
         threads: 2,
         update: None,
     };
-    let done = encode(&encoding, &mut to, &|_| true).expect("encodes");
-    assert_eq!(done.delta.target().blob, BlobId::of(new), "the id follows from the base's outboard");
-    assert_eq!(to.metadata().expect("open").len(), done.delta_bytes);
-    (to, done.delta_bytes, done.delta.changed().len())
+    let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
+    assert_eq!(encoded.delta.target().blob, BlobId::of(new), "the id follows from the base's outboard");
+    assert_eq!(to.metadata().expect("open").len(), encoded.delta_bytes);
+    (to, encoded.delta_bytes, encoded.delta.changed().len())
 }
 
 /// Changes `count` pages, half of them in a few bytes.
@@ -69,30 +69,30 @@ fn dirty(content: &mut [u8], seed: u64, count: usize) {
 #[test]
 fn a_chain_is_read_and_written_as_its_last_version() {
     let first = noise(1, 9 * MIB + 77);
-    let (mut chain, mut now) = (hashed(&first), first.clone());
+    let (mut chain, mut current) = (hashed(&first), first.clone());
     for step in 0..12u64 {
-        dirty(&mut now, step, 20);
-        let len = now.len();
+        dirty(&mut current, step, 20);
+        let len = current.len();
         match step {
-            3 => now.truncate(5 * MIB + 9),
-            4 => now.resize(8 * MIB, 0),
-            5 => now.copy_within(MIB..2 * MIB, 6 * MIB), // moved pages, found through the chain
-            6 => now.truncate(MIB / 2),
-            7 => now.extend_from_slice(&noise(77, 3 * MIB)),
-            _ => assert_eq!(now.len(), len),
+            3 => current.truncate(5 * MIB + 9),
+            4 => current.resize(8 * MIB, 0),
+            5 => current.copy_within(MIB..2 * MIB, 6 * MIB), // moved pages, found through the chain
+            6 => current.truncate(MIB / 2),
+            7 => current.extend_from_slice(&noise(77, 3 * MIB)),
+            _ => assert_eq!(current.len(), len),
         }
-        let (file, bytes, _) = delta(&chain, &now, None);
-        chain.add(file, 0, bytes).expect("it follows");
-        assert_eq!((chain.named().blob, chain.steps()), (BlobId::of(&now), step as usize + 1));
+        let (file, bytes, _) = delta(&chain, &current, None);
+        chain.add(file, 0, bytes).expect("a matching delta");
+        assert_eq!((chain.named().blob, chain.steps()), (BlobId::of(&current), step as usize + 1));
     }
     let to = tempfile::tempfile().expect("a file");
-    chain.write(&to, 2, &|_| true).expect("an honest chain");
-    assert!(content(&to) == now);
+    chain.write(&to, 2, &|_| true).expect("a valid chain");
+    assert!(content(&to) == current);
     // Write again over a damaged, truncated result.
     to.write_all_at(b"damage", 2 * MIB as u64 + 5).expect("writable");
     to.set_len(3 * MIB as u64).expect("writable");
-    let written = chain.write(&to, 2, &|_| true).expect("an honest chain");
-    assert!(content(&to) == now);
+    let written = chain.write(&to, 2, &|_| true).expect("a valid chain");
+    assert!(content(&to) == current);
     assert!(written < 2 * MIB as u64, "{written} bytes for one damaged page and a cut end");
     // Squash the chain.
     let (mut squashed, ranges) = (tempfile::tempfile().expect("a file"), chain.changed_ranges());
@@ -100,38 +100,41 @@ fn a_chain_is_read_and_written_as_its_last_version() {
     let encoding = Encoding {
         base: &short,
         new: New::Version(&chain),
-        size_bytes: now.len() as u64,
+        size_bytes: current.len() as u64,
         dirty: Some(&ranges),
         page_bytes: 4096,
         compression: Compression::Lz4,
         threads: 2,
         update: None,
     };
-    let done = encode(&encoding, &mut squashed, &|_| true).expect("encodes");
-    short.add(squashed, 0, done.delta_bytes).expect("it follows");
+    let encoded = encode(&encoding, &mut squashed, &|_| true).expect("encodes");
+    short.add(squashed, 0, encoded.delta_bytes).expect("a matching delta");
     assert_eq!(short.named(), chain.named());
 }
 
 #[test]
 fn zstd_makes_a_smaller_delta_of_the_same_version() {
     let first = noise(18, 3 * MIB);
-    let (base, mut now) = (hashed(&first), first.clone());
+    let (base, mut current) = (hashed(&first), first.clone());
     let words = b"a log says the same things again and again, in another order each time; ".repeat(3000);
-    now[MIB / 2..MIB / 2 + words.len()].copy_from_slice(&words);
-    now[2 * MIB..2 * MIB + words.len()].iter_mut().zip(&words).for_each(|(to, from)| *to = from ^ *to >> 6);
-    let (new, size_bytes) = (file(&now), now.len() as u64);
+    current[MIB / 2..MIB / 2 + words.len()].copy_from_slice(&words);
+    current[2 * MIB..2 * MIB + words.len()]
+        .iter_mut()
+        .zip(&words)
+        .for_each(|(to, from)| *to = from ^ *to >> 6);
+    let (new, size_bytes) = (file(&current), current.len() as u64);
     let [lz4, zstd] = [Compression::Lz4, Compression::Zstd].map(|compression| {
         let mut to = tempfile::tempfile().expect("a file");
         let (dirty, page_bytes, threads, update) = (None, 4096, 2, None);
         let new = New::File(&new);
         let encoding =
             Encoding { base: &base, new, size_bytes, dirty, page_bytes, compression, threads, update };
-        let done = encode(&encoding, &mut to, &|_| true).expect("encodes");
+        let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
         let (mut version, made) = (hashed(&first), tempfile::tempfile().expect("a file"));
-        version.add(to, 0, done.delta_bytes).expect("it follows");
-        version.write(&made, 2, &|_| true).expect("honest");
-        assert!(content(&made) == now, "{compression:?}");
-        done.delta_bytes
+        version.add(to, 0, encoded.delta_bytes).expect("a matching delta");
+        version.write(&made, 2, &|_| true).expect("valid");
+        assert!(content(&made) == current, "{compression:?}");
+        encoded.delta_bytes
     });
     assert!(zstd < lz4, "{zstd} bytes by zstd, {lz4} by LZ4");
 }
@@ -140,11 +143,11 @@ fn zstd_makes_a_smaller_delta_of_the_same_version() {
 fn sparse_images_stay_sparse_and_holes_are_not_read() {
     let base = tempfile::tempfile().expect("a file");
     base.set_len(3 << 20).expect("sparse");
-    base.write_all_at(&noise(3, PAGE), MIB as u64).expect("room");
+    base.write_all_at(&noise(3, PAGE), MIB as u64).expect("free space");
     let base = Version::hashed(base, 2, &|_| true).expect("readable");
     let new = tempfile::tempfile().expect("a file");
     new.set_len(3 << 20).expect("sparse");
-    new.write_all_at(&noise(4, PAGE), 2 * MIB as u64).expect("room");
+    new.write_all_at(&noise(4, PAGE), 2 * MIB as u64).expect("free space");
     let mut to = tempfile::tempfile().expect("a file");
     let encoding = Encoding {
         base: &base,
@@ -156,23 +159,23 @@ fn sparse_images_stay_sparse_and_holes_are_not_read() {
         threads: 2,
         update: None,
     };
-    let done = encode(&encoding, &mut to, &|_| true).expect("encodes");
-    assert_eq!(done.delta.changed().len(), 2, "the page that went and the page that came");
+    let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
+    assert_eq!(encoded.delta.changed().len(), 2, "the page that went and the page that came");
     let mut version = base;
-    version.add(to, 0, done.delta_bytes).expect("it follows");
+    version.add(to, 0, encoded.delta_bytes).expect("a matching delta");
     let out = tempfile::tempfile().expect("a file");
-    version.write(&out, 2, &|_| true).expect("honest");
+    version.write(&out, 2, &|_| true).expect("valid");
     assert!(content(&out) == content(&new));
     assert!(out.metadata().expect("open").blocks() * 512 <= 128 << 10, "holes were filled");
 }
 
 #[test]
-fn a_file_that_holds_a_version_is_recognised_without_a_look_at_its_holes() {
+fn a_version_is_recognised_without_reading_its_holes() {
     let (size_bytes, data) = (64 << 30, noise(1, MIB));
     let sparse = || {
         let file = tempfile::tempfile().expect("a file");
         file.set_len(size_bytes).expect("a hole");
-        file.write_all_at(&data, 5 * MIB as u64).expect("room");
+        file.write_all_at(&data, 5 * MIB as u64).expect("free space");
         file
     };
     // The chaining values of the holes are wrong, so hashing a hole would report a difference.
@@ -181,16 +184,16 @@ fn a_file_that_holds_a_version_is_recognised_without_a_look_at_its_holes() {
     let outboard = outboard.finish();
     let named = Named { blob: outboard.id(), size_bytes };
     let version = Version::stored(sparse(), 0, named, Some(outboard)).expect("its own outboard");
-    let there = sparse();
-    assert!(version.is_in(&there, 2, &|_| true).expect("readable"));
-    assert!(matches!(version.is_in(&there, 2, &|_| false), Err(FileError::Ended)));
-    there.write_all_at(b"x", 5 * MIB as u64 + 7).expect("room");
-    assert!(!version.is_in(&there, 2, &|_| true).expect("readable"));
-    let there = sparse();
-    there.write_all_at(b"x", 40 << 30).expect("room");
-    assert!(!version.is_in(&there, 2, &|_| true).expect("readable"), "data in a hole");
-    there.set_len(7).expect("shorter");
-    assert!(!version.is_in(&there, 2, &|_| true).expect("readable"));
+    let existing = sparse();
+    assert!(version.is_in(&existing, 2, &|_| true).expect("readable"));
+    assert!(matches!(version.is_in(&existing, 2, &|_| false), Err(FileError::Ended)));
+    existing.write_all_at(b"x", 5 * MIB as u64 + 7).expect("free space");
+    assert!(!version.is_in(&existing, 2, &|_| true).expect("readable"));
+    let existing = sparse();
+    existing.write_all_at(b"x", 40 << 30).expect("free space");
+    assert!(!version.is_in(&existing, 2, &|_| true).expect("readable"), "data in a hole");
+    existing.set_len(7).expect("shorter");
+    assert!(!version.is_in(&existing, 2, &|_| true).expect("readable"));
 
     for len in [0, 5, MIB, 3 * MIB + 1] {
         let content = noise(2, len);
@@ -199,32 +202,32 @@ fn a_file_that_holds_a_version_is_recognised_without_a_look_at_its_holes() {
 }
 
 #[test]
-fn only_dirty_ranges_are_looked_at_and_they_need_no_alignment() {
+fn dirty_ranges_need_no_alignment() {
     let first = noise(5, 6 * MIB);
     let base = hashed(&first);
-    let mut now = first.clone();
-    now[3 * MIB + 5000] ^= 1;
-    now[4 * MIB - 1] ^= 1;
-    now[4 * MIB] ^= 1;
+    let mut current = first.clone();
+    current[3 * MIB + 5000] ^= 1;
+    current[4 * MIB - 1] ^= 1;
+    current[4 * MIB] ^= 1;
     let ranges = [3 * MIB as u64 + 4990..3 * MIB as u64 + 5010, 4 * MIB as u64 - 1..4 * MIB as u64 + 1];
-    let (file, bytes, pieces) = delta(&base, &now, Some(&ranges));
+    let (file, bytes, pieces) = delta(&base, &current, Some(&ranges));
     assert_eq!(pieces, 2);
     let mut version = base;
-    version.add(file, 0, bytes).expect("it follows");
+    version.add(file, 0, bytes).expect("a matching delta");
     let to = tempfile::tempfile().expect("a file");
-    version.write(&to, 2, &|_| true).expect("honest");
-    assert!(content(&to) == now);
+    version.write(&to, 2, &|_| true).expect("valid");
+    assert!(content(&to) == current);
 }
 
 #[test]
-fn what_is_wrong_is_said_before_or_instead_of_a_wrong_image() {
+fn invalid_input_fails_instead_of_producing_a_wrong_image() {
     let first = noise(6, 3 * MIB);
-    let mut now = first.clone();
-    dirty(&mut now, 9, 10);
+    let mut current = first.clone();
+    dirty(&mut current, 9, 10);
     let base = hashed(&first);
-    let (file_of_delta, bytes, _) = delta(&base, &now, None);
+    let (file_of_delta, bytes, _) = delta(&base, &current, None);
 
-    let mut other = hashed(&now);
+    let mut other = hashed(&current);
     let wrong = other.add(file_of_delta.try_clone().expect("a descriptor"), 0, bytes);
     assert!(matches!(wrong, Err(FileError::Delta(DeltaError::Base { .. }))), "{wrong:?}");
     assert_eq!(other.steps(), 0);
@@ -236,7 +239,7 @@ fn what_is_wrong_is_said_before_or_instead_of_a_wrong_image() {
     let shared = file(&first);
     let mut damaged =
         Version::hashed(shared.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
-    damaged.add(file_of_delta.try_clone().expect("a descriptor"), 0, bytes).expect("it follows");
+    damaged.add(file_of_delta.try_clone().expect("a descriptor"), 0, bytes).expect("a matching delta");
     (0..3).for_each(|piece| shared.write_all_at(b"oops", piece * MIB as u64 + 9).expect("writable"));
     let failed = damaged.write(&tempfile::tempfile().expect("a file"), 2, &|_| true);
     assert!(matches!(failed, Err(FileError::Mismatch(_))), "{failed:?}");
@@ -246,31 +249,31 @@ fn what_is_wrong_is_said_before_or_instead_of_a_wrong_image() {
 }
 
 #[test]
-fn a_chain_has_an_end() {
-    let mut now = noise(8, 10_000);
-    let mut chain = hashed(&now);
+fn the_chain_length_is_limited() {
+    let mut current = noise(8, 10_000);
+    let mut chain = hashed(&current);
     for step in 0..MAX_STEPS {
-        now[step] ^= 0x55;
-        let (file, bytes, _) = delta(&chain, &now, None);
-        chain.add(file, 0, bytes).expect("it follows");
+        current[step] ^= 0x55;
+        let (file, bytes, _) = delta(&chain, &current, None);
+        chain.add(file, 0, bytes).expect("a matching delta");
     }
-    now[9999] ^= 1;
-    let (file, bytes, _) = delta(&chain, &now, None);
+    current[9999] ^= 1;
+    let (file, bytes, _) = delta(&chain, &current, None);
     assert!(matches!(chain.add(file, 0, bytes), Err(FileError::Steps)));
 }
 
 #[test]
-fn a_sparse_file_lies_over_its_base() {
+fn a_sparse_file_overlays_its_base() {
     let first = noise(11, 5 * MIB);
     let base = hashed(&first);
-    let (over, mut now) = (tempfile::tempfile().expect("a file"), first.clone());
+    let (over, mut current) = (tempfile::tempfile().expect("a file"), first.clone());
     over.set_len(first.len() as u64).expect("sparse");
     // Preallocated space does not count as data.
     let _ = rustix::fs::fallocate(&over, rustix::fs::FallocateFlags::empty(), 0, first.len() as u64);
     // Explicitly written zeros also replace the base.
     for (page, content) in [(3, vec![7; PAGE]), (700, noise(12, PAGE)), (1000, vec![0; PAGE])] {
-        over.write_all_at(&content, page * PAGE as u64).expect("room");
-        now[page as usize * PAGE..][..PAGE].copy_from_slice(&content);
+        over.write_all_at(&content, page * PAGE as u64).expect("free space");
+        current[page as usize * PAGE..][..PAGE].copy_from_slice(&content);
     }
     let mut to = tempfile::tempfile().expect("a file");
     let size_bytes = first.len() as u64;
@@ -284,54 +287,54 @@ fn a_sparse_file_lies_over_its_base() {
         threads: 2,
         update: None,
     };
-    let done = encode(&encoding, &mut to, &|_| true).expect("encodes");
-    assert_eq!(done.delta.target().blob, BlobId::of(&now));
-    assert_eq!(done.delta.changed().len(), 3);
+    let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
+    assert_eq!(encoded.delta.target().blob, BlobId::of(&current));
+    assert_eq!(encoded.delta.changed().len(), 3);
 
     // Dirty ranges may be finer than the file system's extents.
-    let (over, mut now) = (tempfile::tempfile().expect("a file"), first.clone());
+    let (over, mut current) = (tempfile::tempfile().expect("a file"), first.clone());
     over.set_len(size_bytes).expect("sparse");
-    over.write_all_at(&[5; 512], 100_000).expect("room");
-    now[100_000..100_512].fill(5);
+    over.write_all_at(&[5; 512], 100_000).expect("free space");
+    current[100_000..100_512].fill(5);
     let dirty = [100_000..100_200, 100_200..100_512];
     let fine = Encoding { new: New::Over(&over), dirty: Some(&dirty), ..encoding };
-    let done = encode(&fine, &mut tempfile::tempfile().expect("a file"), &|_| true).expect("encodes");
-    assert_eq!(done.delta.target().blob, BlobId::of(&now));
+    let encoded = encode(&fine, &mut tempfile::tempfile().expect("a file"), &|_| true).expect("encodes");
+    assert_eq!(encoded.delta.target().blob, BlobId::of(&current));
 }
 
 #[test]
 fn the_short_last_page_of_a_base_is_never_copied() {
     let first = noise(13, MIB + 100);
     let base = hashed(&first);
-    let mut now = first.clone();
-    now.resize(3 * MIB, 0);
+    let mut current = first.clone();
+    current.resize(3 * MIB, 0);
     // The zero-padded last page also occurs at another offset.
-    now.copy_within(MIB..MIB + PAGE, 2 * MIB);
-    let (file, bytes, _) = delta(&base, &now, None);
+    current.copy_within(MIB..MIB + PAGE, 2 * MIB);
+    let (file, bytes, _) = delta(&base, &current, None);
     let mut version = base;
-    version.add(file, 0, bytes).expect("it follows");
+    version.add(file, 0, bytes).expect("a matching delta");
     let to = tempfile::tempfile().expect("a file");
     version.write(&to, 2, &|_| true).expect("a delta that can be read");
-    assert!(content(&to) == now);
+    assert!(content(&to) == current);
 }
 
 #[test]
 fn a_long_chain_of_moves_costs_no_more_than_its_length() {
-    let mut now = noise(14, MIB);
-    let mut chain = hashed(&now);
+    let mut current = noise(14, MIB);
+    let mut chain = hashed(&current);
     // Everything moves in each version: were each level read twice, the last would take 2^30 reads.
     for _ in 0..30 {
-        now.rotate_left(PAGE);
-        let (file, bytes, _) = delta(&chain, &now, None);
-        chain.add(file, 0, bytes).expect("it follows");
+        current.rotate_left(PAGE);
+        let (file, bytes, _) = delta(&chain, &current, None);
+        chain.add(file, 0, bytes).expect("a matching delta");
     }
     let to = tempfile::tempfile().expect("a file");
-    chain.write(&to, 2, &|_| true).expect("honest");
-    assert!(content(&to) == now);
+    chain.write(&to, 2, &|_| true).expect("valid");
+    assert!(content(&to) == current);
 }
 
 #[test]
-fn a_base_that_changes_behind_our_back_is_noticed() {
+fn a_modified_base_is_detected() {
     let first = noise(15, 4 * MIB);
     let shared = file(&first);
     let base = Version::hashed(shared.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
@@ -342,66 +345,66 @@ fn a_base_that_changes_behind_our_back_is_noticed() {
 
 /// Each outboard is derived from the previous one, so errors would accumulate.
 #[test]
-fn the_id_that_follows_is_that_of_a_full_hash() {
+fn the_derived_id_equals_the_full_hash() {
     let versions = if std::env::var_os("VELO_FULL").is_some() { 10_000 } else { 300 };
     let mut random = SmallRng::seed_from_u64(16);
-    let mut now = noise(16, 2 * MIB);
-    let mut base = hashed(&now);
+    let mut current = noise(16, 2 * MIB);
+    let mut base = hashed(&current);
     for version in 0..versions {
         match random.random_range(0..20) {
-            0 => now.resize(random.random_range(0..4 * MIB), 0),
-            1 => now.resize(random.random_range(0..5) * MIB, 7),
-            2 => now.clear(),
-            3 => now.extend_from_slice(&noise(version, 100_000)),
+            0 => current.resize(random.random_range(0..4 * MIB), 0),
+            1 => current.resize(random.random_range(0..5) * MIB, 7),
+            2 => current.clear(),
+            3 => current.extend_from_slice(&noise(version, 100_000)),
             _ => {}
         }
         for _ in 0..random.random_range(0..4) {
-            let first = random.random_range(0..=now.len());
-            let end = now.len().min(first + random.random_range(0..10_000));
+            let first = random.random_range(0..=current.len());
+            let end = current.len().min(first + random.random_range(0..10_000));
             match random.random_range(0..3) {
-                0 => now[first..end].fill(0),
-                1 => random.fill_bytes(&mut now[first..end]),
-                _ => now[first..end].iter_mut().for_each(|byte| *byte = byte.wrapping_add(1)),
+                0 => current[first..end].fill(0),
+                1 => random.fill_bytes(&mut current[first..end]),
+                _ => current[first..end].iter_mut().for_each(|byte| *byte = byte.wrapping_add(1)),
             }
         }
         // `delta` asserts that the derived id is correct.
-        let (file, bytes, _) = delta(&base, &now, None);
-        base.add(file, 0, bytes).expect("it follows");
+        let (file, bytes, _) = delta(&base, &current, None);
+        base.add(file, 0, bytes).expect("a matching delta");
         let (named, outboard) = (base.named(), base.outboard().cloned());
-        base = Version::stored(self::file(&now), 0, named, outboard).expect("its own outboard");
+        base = Version::stored(self::file(&current), 0, named, outboard).expect("its own outboard");
     }
 }
 
 #[test]
-fn a_copy_of_the_base_follows_what_is_encoded() {
-    let mut now = noise(17, 3 * MIB + 500);
-    now[MIB..MIB + 50_000].fill(0);
-    let copy = file(&now);
+fn encoding_updates_the_copy_of_the_base() {
+    let mut current = noise(17, 3 * MIB + 500);
+    current[MIB..MIB + 50_000].fill(0);
+    let copy = file(&current);
     let mut base = Version::hashed(copy.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
     for version in 0..5 {
-        let before = hashed(&now);
-        dirty(&mut now, version, 20);
-        now.copy_within(5 * PAGE..9 * PAGE, 300 * PAGE); // pages that moved, of which the copy has the old place no more
-        now[2 * MIB..2 * MIB + 9000].fill(0);
-        let (mut to, new) = (tempfile::tempfile().expect("a file"), file(&now));
+        let before = hashed(&current);
+        dirty(&mut current, version, 20);
+        current.copy_within(5 * PAGE..9 * PAGE, 300 * PAGE); // moved pages
+        current[2 * MIB..2 * MIB + 9000].fill(0);
+        let (mut to, new) = (tempfile::tempfile().expect("a file"), file(&current));
         let encoding = Encoding {
             base: &base,
             new: New::File(&new),
-            size_bytes: now.len() as u64,
+            size_bytes: current.len() as u64,
             dirty: None,
             page_bytes: 4096,
             compression: Compression::Lz4,
             threads: 2,
             update: Some(&copy),
         };
-        let done = encode(&encoding, &mut to, &|_| true).expect("encodes");
-        assert!(content(&copy) == now);
-        let outboard = done.delta.outboard(base.outboard()).expect("it follows");
-        base = Version::stored(copy.try_clone().expect("a descriptor"), 0, done.delta.target(), outboard)
+        let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
+        assert!(content(&copy) == current);
+        let outboard = encoded.delta.outboard(base.outboard()).expect("a matching delta");
+        base = Version::stored(copy.try_clone().expect("a descriptor"), 0, encoded.delta.target(), outboard)
             .expect("its own outboard");
         let (mut made, to_file) = (before, tempfile::tempfile().expect("a file"));
-        made.add(to, 0, done.delta_bytes).expect("it follows");
-        made.write(&to_file, 2, &|_| true).expect("honest");
-        assert!(content(&to_file) == now);
+        made.add(to, 0, encoded.delta_bytes).expect("a matching delta");
+        made.write(&to_file, 2, &|_| true).expect("valid");
+        assert!(content(&to_file) == current);
     }
 }

@@ -15,7 +15,7 @@ type Value = [u8; OUT_LEN];
 /// Inputs of at least this size fill the lanes alone.
 const LARGE_BYTES: usize = 16 * CHUNK_LEN;
 /// Number of inputs per batch.
-const TOGETHER: usize = 64;
+const BATCH_SIZE: usize = 64;
 /// BLAKE3's IV, which is the key of the unkeyed mode.
 const KEY: [u32; 8] =
     [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
@@ -28,26 +28,29 @@ impl BlobId {
     /// Returns [`BlobId::of`] for each input. This is faster for inputs of 2 to 15 KiB.
     pub fn of_many(inputs: &[&[u8]]) -> Vec<Self> {
         let platform = Platform::detect();
-        inputs.chunks(TOGETHER).flat_map(|inputs| together(platform, inputs)).collect()
+        inputs.chunks(BATCH_SIZE).flat_map(|inputs| hash_batch(platform, inputs)).collect()
     }
 }
 
-fn together(platform: Platform, inputs: &[&[u8]]) -> Vec<BlobId> {
+fn hash_batch(platform: Platform, inputs: &[&[u8]]) -> Vec<BlobId> {
     // The chaining values of the current tree level, per input. Empty for an input that is hashed alone.
-    let mut values: Vec<Vec<Value>> = inputs.iter().map(|input| Vec::with_capacity(room(input))).collect();
+    let mut values: Vec<Vec<Value>> =
+        inputs.iter().map(|input| Vec::with_capacity(chunk_count(input))).collect();
     for at in 0..LARGE_BYTES / CHUNK_LEN {
-        let (whose, chunks): (Vec<usize>, Vec<&[u8; CHUNK_LEN]>) = inputs
+        let (input_index, chunks): (Vec<usize>, Vec<&[u8; CHUNK_LEN]>) = inputs
             .iter()
             .enumerate()
-            .filter(|(_, input)| room(input) > 0)
-            .filter_map(|(whose, input)| Some((whose, input.get(at * CHUNK_LEN..)?.first_chunk()?)))
+            .filter(|(_, input)| chunk_count(input) > 0)
+            .filter_map(|(input_index, input)| {
+                Some((input_index, input.get(at * CHUNK_LEN..)?.first_chunk()?))
+            })
             .unzip();
         let flags = (0, CHUNK_START, CHUNK_END);
-        for (whose, value) in whose.into_iter().zip(hash(platform, &chunks, at as u64, flags)) {
-            values[whose].push(value);
+        for (input_index, value) in input_index.into_iter().zip(hash(platform, &chunks, at as u64, flags)) {
+            values[input_index].push(value);
         }
     }
-    for (input, values) in inputs.iter().zip(&mut values).filter(|(input, _)| room(input) > 0) {
+    for (input, values) in inputs.iter().zip(&mut values).filter(|(input, _)| chunk_count(input) > 0) {
         let rest = &input[values.len() * CHUNK_LEN..];
         if !rest.is_empty() {
             let mut hasher = Hasher::new();
@@ -67,7 +70,7 @@ fn together(platform: Platform, inputs: &[&[u8]]) -> Vec<BlobId> {
 }
 
 /// Returns the number of chunks of an input, or 0 if it is hashed alone.
-fn room(input: &[u8]) -> usize {
+fn chunk_count(input: &[u8]) -> usize {
     if (CHUNK_LEN + 1..LARGE_BYTES).contains(&input.len()) { input.len().div_ceil(CHUNK_LEN) } else { 0 }
 }
 
@@ -110,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_at_once_are_what_each_is_alone() {
+    fn batched_ids_equal_individual_ids() {
         let content: Vec<u8> =
             (0..20 << 10).map(|at: u32| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         let around = (0..=20usize).flat_map(|chunks| {

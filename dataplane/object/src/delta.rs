@@ -3,7 +3,7 @@
 //! Format, version 1, little-endian. A delta names its *base* and its *target*, and has a body for each piece
 //! of the target that differs from the base. It is written sequentially and parsed from its end:
 //!
-//! | part | what |
+//! | part | content |
 //! |---|---|
 //! | bodies | one for each changed piece, end to end; see `delta/body.rs` |
 //! | index | 40 bytes for each of them: index of the piece (4), length of its body (4), chaining value of the target's piece (32; the target's id where that has only one piece) |
@@ -144,7 +144,8 @@ impl Delta {
         Footer::parse(footer).map(|footer| footer.target)
     }
 
-    /// Reads the index of a delta of `delta_bytes` from its end: `tail` has at least [`Delta::tail_bytes`] of it.
+    /// Reads the index of a delta of `delta_bytes` from its end: `tail` has at least [`Delta::tail_bytes`] of
+    /// it.
     ///
     /// # Errors
     /// [`DeltaError::Format`], [`DeltaError::Length`] or [`DeltaError::Missing`].
@@ -247,7 +248,8 @@ impl Delta {
     /// blob of one piece.
     ///
     /// # Errors
-    /// [`DeltaError::Base`] where `base` is another blob; [`DeltaError::Target`] where the pieces do not make the target.
+    /// [`DeltaError::Base`] if `base` is another blob; [`DeltaError::Target`] if the pieces do not make the
+    /// target.
     pub fn outboard(&self, base: Option<&Outboard>) -> Result<Option<Outboard>, DeltaError> {
         if let Some(given) = base.map(Outboard::id).filter(|given| *given != self.base.blob) {
             return Err(DeltaError::Base { needed: self.base.blob, given });

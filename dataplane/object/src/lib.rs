@@ -6,14 +6,15 @@
 //!
 //! # Formats
 //!
-//! Each is given byte by byte at the head of its module, begins or ends with a magic and a version byte, and has a
-//! golden file (`tests/golden`), a round-trip property test (`tests/formats`) and a fuzz target (`fuzz`).
+//! Each is given byte by byte at the head of its module, begins or ends with a magic and a version byte, and
+//! has a golden file (`tests/golden`), a round-trip property test (`tests/formats`) and a fuzz target
+//! (`fuzz`).
 //!
 //! | format | magic | what it is | how it is trusted |
 //! |---|---|---|---|
 //! | outboard ([`Outboard`]) | `VOB1` | a blob's size and the chaining values of its pieces | they merge to the blob's id; the size is provisional until the last piece verifies |
 //! | tree ([`tree`]) | `VTR1` | a directory: entries, names, packs | its id; every rule is checked before an entry is read |
-//! | pack ([`pack`]) | `VPK1` | small contents and their index | its id, and each content by its own hash |
+//! | pack ([`pack`]) | `VPK1` | small blobs and their index | its id, and each content by its own hash |
 //! | delta ([`delta`]) | `VDL1` | what makes one blob of another | what it makes is checked against the target's id, and piece by piece |
 //!
 //! To put a directory, sort its paths by [`path_order`]. Pass each file of at most [`PACKED_FILE_BYTES`] to a
@@ -25,9 +26,9 @@
 //! id.
 #![forbid(unsafe_code)]
 
+mod batch_hash;
 pub mod delta;
 mod id;
-mod batch_hash;
 mod outboard;
 pub mod pack;
 mod page_buffer;
@@ -51,4 +52,4 @@ pub use page_buffer::PageBuffer;
 pub use piece::{PIECE_BYTES, Pieces};
 pub use piece_set::{PieceSet, PieceSetError};
 pub use tree::{Entry, EntryKind, Lookup, Named, Place, Readers, Tree, TreeBuilder, TreeError, path_order};
-pub use verified::{Content, Expected, Mismatch, Verified};
+pub use verified::{Expected, Mismatch, Verified};

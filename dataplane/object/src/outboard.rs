@@ -2,7 +2,7 @@
 //!
 //! Format, version 1, little-endian:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 0..4 | `VOB1` |
 //! | 4..8 | zero |
@@ -53,7 +53,8 @@ pub enum OutboardError {
 
 /// The chaining value of one whole piece of a blob of more than one piece.
 ///
-/// `index` is the piece's index; `content` is 1 to [`PIECE_BYTES`] bytes. Needs about 0.2 ms for a full piece.
+/// `index` is the piece's index; `content` is 1 to [`PIECE_BYTES`] bytes. Needs about 0.2 ms for a full
+/// piece.
 ///
 /// # Panics
 /// If `content` is empty or longer than a piece.
@@ -100,16 +101,16 @@ impl PieceHasher {
 /// If `len` is zero or more than a piece.
 pub fn hole_chaining_value(index: u64, len: u64) -> [u8; 32] {
     const BLOCK: usize = 1024;
-    type Known = OnceLock<[u8; 32]>;
+    type CachedValue = OnceLock<[u8; 32]>;
     static ZEROS: [u8; PIECE_BYTES as usize] = [0; PIECE_BYTES as usize];
-    static KNOWN: [OnceLock<Box<[Known]>>; BLOCK] = [const { OnceLock::new() }; BLOCK];
+    static CACHE: [OnceLock<Box<[CachedValue]>>; BLOCK] = [const { OnceLock::new() }; BLOCK];
     let value = || chaining_value(index, &ZEROS[..len as usize]);
-    let place = index as usize % BLOCK;
-    match KNOWN.get(index as usize / BLOCK).filter(|_| len == PIECE_BYTES) {
+    let slot = index as usize % BLOCK;
+    match CACHE.get(index as usize / BLOCK).filter(|_| len == PIECE_BYTES) {
         None => value(),
         Some(block) => {
-            let block = block.get_or_init(|| (0..BLOCK).map(|_| Known::new()).collect());
-            *block[place].get_or_init(value)
+            let block = block.get_or_init(|| (0..BLOCK).map(|_| CachedValue::new()).collect());
+            *block[slot].get_or_init(value)
         }
     }
 }
@@ -206,8 +207,8 @@ impl Outboard {
         self.confirmed
     }
 
-    /// Marks the size as proven. Call it when the last piece has verified under this outboard, or when a verified
-    /// tree states the same size.
+    /// Marks the size as proven. Call it when the last piece has verified under this outboard, or when a
+    /// verified tree states the same size.
     pub fn confirm(&mut self) {
         self.confirmed = true;
     }
@@ -309,33 +310,33 @@ mod tests {
 
     #[test]
     fn half_the_entries_and_half_the_size_still_merge_to_the_root() {
-        let honest = outboard(&noise(4 * PIECE_BYTES as usize));
-        let merged: Vec<_> = honest
+        let valid = outboard(&noise(4 * PIECE_BYTES as usize));
+        let merged: Vec<_> = valid
             .values()
             .chunks(2)
             .map(|pair| hazmat::merge_subtrees_non_root(&pair[0], &pair[1], Mode::Hash))
             .collect();
-        let lie =
-            Outboard::from_values(honest.id(), 2 * PIECE_BYTES, merged).expect("the merge gives the root");
-        assert!(!lie.is_confirmed(), "a lie about the size must stay provisional");
+        let forged =
+            Outboard::from_values(valid.id(), 2 * PIECE_BYTES, merged).expect("the merge gives the root");
+        assert!(!forged.is_confirmed(), "a lie about the size must stay provisional");
     }
 
     #[test]
-    fn decode_refuses_what_does_not_fit() {
-        let honest = outboard(&noise(3 * PIECE_BYTES as usize + 5));
-        let bytes = honest.encode();
-        assert_eq!(bytes.len() as u64, Outboard::encoded_bytes(honest.size_bytes()));
-        let mut decoded = Outboard::decode(honest.id(), &bytes).expect("what encode made");
+    fn decode_rejects_invalid_input() {
+        let valid = outboard(&noise(3 * PIECE_BYTES as usize + 5));
+        let bytes = valid.encode();
+        assert_eq!(bytes.len() as u64, Outboard::encoded_bytes(valid.size_bytes()));
+        let mut decoded = Outboard::decode(valid.id(), &bytes).expect("what encode made");
         decoded.confirm();
-        assert_eq!(decoded, honest);
-        assert_eq!(Outboard::decode(honest.id(), &bytes[..bytes.len() - 1]), Err(OutboardError::Format));
+        assert_eq!(decoded, valid);
+        assert_eq!(Outboard::decode(valid.id(), &bytes[..bytes.len() - 1]), Err(OutboardError::Format));
         assert!(matches!(
-            Outboard::decode(honest.id(), &bytes[..bytes.len() - 32]),
+            Outboard::decode(valid.id(), &bytes[..bytes.len() - 32]),
             Err(OutboardError::Entries { .. })
         ));
         let mut flipped = bytes.clone();
         flipped[40] ^= 1;
-        assert_eq!(Outboard::decode(honest.id(), &flipped), Err(OutboardError::Root(honest.id())));
+        assert_eq!(Outboard::decode(valid.id(), &flipped), Err(OutboardError::Root(valid.id())));
     }
 
     #[test]

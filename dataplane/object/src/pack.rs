@@ -2,11 +2,12 @@
 //! tree.
 //!
 //! Every node makes the same packs of the same directory, so packs are shared, fetched and verified like any
-//! other blob. Pack bytes are not compressed; each content is verified by its own hash before anyone indexes it.
+//! other blob. Pack bytes are not compressed; each content is verified by its own hash before anyone indexes
+//! it.
 //!
 //! Format, version 1, little-endian; `n` contents:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | | the contents, end to end, with nothing between, from offset 0 |
 //! | 36 × `n` | the index, in the same order: 32 bytes id, u32 length of the content, at most 128 KiB |

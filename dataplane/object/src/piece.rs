@@ -48,7 +48,7 @@ impl Pieces {
         range.end - range.start
     }
 
-    /// The indexes of the pieces that `bytes` touches; empty where `bytes` is empty or past the end.
+    /// The indexes of the pieces that `bytes` touches; empty if `bytes` is empty or past the end.
     pub fn covering(&self, bytes: Range<u64>) -> Range<u64> {
         let end = bytes.end.min(self.size_bytes);
         if bytes.start >= end {

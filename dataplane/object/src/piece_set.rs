@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// A set over `0..len`, one bit each; 17.5 KiB for the 140,000 pieces of 140 GB, nothing for all or none of them.
+/// A set over `0..len`, one bit each; 17.5 KiB for the 140,000 pieces of 140 GB, nothing for all or none of
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "Wire", into = "Wire")]
 pub struct PieceSet {
@@ -45,9 +46,9 @@ impl From<PieceSet> for Wire {
 impl TryFrom<Wire> for PieceSet {
     type Error = PieceSetError;
     fn try_from(wire: Wire) -> Result<Self, PieceSetError> {
-        let most = crate::outboard::MAX_BLOB_BYTES / crate::PIECE_BYTES;
+        let max = crate::outboard::MAX_BLOB_BYTES / crate::PIECE_BYTES;
         let (len, words) = match wire {
-            Wire::Empty(len) | Wire::Full(len) if len > most => return Err(PieceSetError { len, words: 0 }),
+            Wire::Empty(len) | Wire::Full(len) if len > max => return Err(PieceSetError { len, words: 0 }),
             Wire::Empty(len) => return Ok(Self::new(len)),
             Wire::Full(len) => return Ok(Self::full(len)),
             Wire::Bits(len, words) => (len, words),
@@ -184,7 +185,7 @@ impl PieceSet {
     /// A set from raw words, for instance from a file.
     ///
     /// # Errors
-    /// [`PieceSetError`] where the number of words does not fit, or bits are set past the end.
+    /// [`PieceSetError`] if the number of words does not fit, or bits are set past the end.
     pub fn from_words(len: u64, words: Vec<u64>) -> Result<Self, PieceSetError> {
         Self::try_from(Wire::Bits(len, words))
     }

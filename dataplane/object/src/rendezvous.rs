@@ -18,8 +18,8 @@ pub fn blob_number(blob: &BlobId) -> u64 {
 }
 
 /// Returns a member's weight for a key. The member with the highest weight is responsible.
-pub const fn weight(what: u64, node_key: u64) -> u64 {
-    mix(what.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node_key)
+pub const fn weight(key: u64, node_key: u64) -> u64 {
+    mix(key.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node_key)
 }
 
 /// The finaliser of SplitMix64.

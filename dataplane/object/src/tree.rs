@@ -5,7 +5,7 @@
 //!
 //! Format, version 1, little-endian; `n` entries, `p` packs:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 0..3 | `VTR` |
 //! | 3 | the version: `1` (0x31) |
@@ -22,7 +22,7 @@
 //!
 //! An entry:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 0..32 | BLAKE3 hash of the content (a link's content is its target); zero for a directory |
 //! | 32..40 | u64: size of the content in bytes, at most 2^46; 1 to 4095 for a link; zero for a directory |
@@ -31,16 +31,17 @@
 //! | 52..54 | u16: flags: 0 a regular file, 1 a symbolic link, 2 an empty directory; bit 8 (0x100): not everybody may read it |
 //! | 54..56 | zero |
 //!
-//! **Readers.** Bit 8 is set exactly where others may not read a file or an empty directory ([`Readers`]). Its permissions are then
-//! 0640 or 0600 for a file, 0750 or 0700 for an executable or a directory. A reader that does not know the bit refuses the tree and
-//! names the entry, so it never makes a private file readable. All other trees are as they were before the bit was defined.
+//! **Readers.** Bit 8 is set exactly where others may not read a file or an empty directory ([`Readers`]).
+//! Its permissions are then 0640 or 0600 for a file, 0750 or 0700 for an executable or a directory. A reader
+//! that does not know the bit refuses the tree and names the entry, so it never makes a private file
+//! readable. All other trees are as they were before the bit was defined.
 //!
 //! **Order.** Entries are strictly ascending by [`path_order`]: bytewise, with `/` before every other byte.
 //! Only *empty* directories are entries. Others are implied by their children, so no entry is below another.
 //! The root has no entry.
 //!
-//! **Paths** are bytes, not text. They are relative, at most 4096 bytes, of components of 1 to 255 bytes, none of
-//! them `.` or `..`, without zero bytes ([`check_path`]).
+//! **Paths** are bytes, not text. They are relative, at most 4096 bytes, of components of 1 to 255 bytes,
+//! none of them `.` or `..`, without zero bytes ([`check_path`]).
 //!
 //! **Packs.** Blobs of at most [`PACKED_FILE_BYTES`], including link targets and empty files, are packed in
 //! entry order at their first occurrence. Boundaries depend only on ids and sizes (see [`crate::pack`]), so
@@ -350,7 +351,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
     pub fn packed(&self) -> impl Iterator<Item = Packed<'_>> + '_ {
         let mut layout = Layout::default();
         self.first_contents().filter(Entry::is_packed).map(move |entry| {
-            let position = layout.place(&entry.blob, entry.size_bytes);
+            let position = layout.append(&entry.blob, entry.size_bytes);
             Packed { entry, pack: position.pack, offset_bytes: position.offset_bytes }
         })
     }

@@ -25,7 +25,7 @@ pub struct Mismatch {
 
 /// The data of a verified piece.
 #[derive(Debug)]
-pub enum Content<B> {
+enum Content<B> {
     /// Its bytes, at the front of this buffer.
     Bytes(B),
     /// All zeros, which are neither stored nor sent.
@@ -70,7 +70,7 @@ impl<B> Verified<B> {
     /// Checks that a piece is all zeros, `len` of them, without having its bytes.
     ///
     /// # Errors
-    /// [`Mismatch`] where it is not.
+    /// [`Mismatch`] if it is not.
     pub fn check_hole(len: usize, expected: Expected<'_>) -> Result<Self, Mismatch> {
         let (blob, index, size_bytes) = expected.coordinates(len as u64);
         let matches = match expected {
@@ -124,15 +124,10 @@ impl<B> Verified<B> {
     pub fn is_hole(&self) -> bool {
         matches!(self.content, Content::Hole)
     }
-
-    /// Returns the buffer for reuse.
-    pub fn into_content(self) -> Content<B> {
-        self.content
-    }
 }
 
 impl<B: AsRef<[u8]>> Verified<B> {
-    /// The bytes; none where it is a hole.
+    /// The bytes; `None` if it is a hole.
     pub fn bytes(&self) -> Option<&[u8]> {
         match &self.content {
             Content::Bytes(buffer) => Some(&buffer.as_ref()[..self.len]),
@@ -159,7 +154,7 @@ mod tests {
     use crate::OutboardBuilder;
 
     #[test]
-    fn only_the_right_bytes_at_the_right_place_pass() {
+    fn only_the_right_bytes_at_the_right_index_verify() {
         let content: Vec<u8> = (0..2 * PIECE_BYTES as usize + 7).map(|i| (i / 3) as u8).collect();
         let pieces = Pieces::new(content.len() as u64);
         let mut builder = OutboardBuilder::new(content.len() as u64);

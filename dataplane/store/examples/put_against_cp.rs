@@ -1,8 +1,8 @@
 //! Measures a put of one large file against `cp` of the same file, in turn, in the same directory.
 //!
-//! `cargo run --release -p velo-store --example put_against_cp -- [DIR] [MIB] [ROUNDS]`; the default is 4096 MiB in
-//! `/dev/shm`, three rounds. Prints medians and their ratio, and the CPU time that each took: on a busy machine that
-//! says more than the clock does.
+//! `cargo run --release -p velo-store --example put_against_cp -- [DIR] [MIB]
+//! [ROUNDS]`; the default is 4096 MiB in `/dev/shm`, three rounds. Prints medians and their ratio, and the
+//! CPU time that each took: on a busy machine that says more than the clock does.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -27,26 +27,26 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (mut copy_cpu, mut put_cpu) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         let target = dir.path().join("copy");
-        let (begun, (_, cpu)) = (Instant::now(), cpu_seconds()?);
+        let (started, (_, cpu)) = (Instant::now(), cpu_seconds()?);
         if !Command::new("cp").arg(&source).arg(&target).status()?.success() {
             return Err("cp failed".into());
         }
-        copies.push(begun.elapsed().as_secs_f64());
+        copies.push(started.elapsed().as_secs_f64());
         copy_cpu.push(cpu_seconds()?.1 - cpu);
         fs::remove_file(&target)?;
 
-        let place = dir.path().join("store");
-        let (store, _) = Store::open(StoreOptions::new(&place))?;
+        let directory = dir.path().join("store");
+        let (store, _) = Store::open(StoreOptions::new(&directory))?;
         let file = File::open(&source)?;
-        let (begun, (cpu, _)) = (Instant::now(), cpu_seconds()?);
+        let (started, (cpu, _)) = (Instant::now(), cpu_seconds()?);
         let mut put = store.begin_put()?;
         let ingested = put.file(&file)?;
         put.commit(ObjectId { kind: ObjectKind::Blob, blob: ingested.blob }, None)?;
-        puts.push(begun.elapsed().as_secs_f64());
+        puts.push(started.elapsed().as_secs_f64());
         put_cpu.push(cpu_seconds()?.0 - cpu);
         store.close()?;
         drop(store);
-        fs::remove_dir_all(&place)?;
+        fs::remove_dir_all(&directory)?;
     }
     let (copy, put) = (median(copies), median(puts));
     let gigabytes = (mib << 20) as f64 / 1e9;

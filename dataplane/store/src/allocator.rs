@@ -8,11 +8,11 @@ use velo_object::BlobId;
 
 use crate::StoreError;
 use crate::catalog::Catalog;
-use crate::catalog::index::{FileRecord, Indexed};
+use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
 use crate::pins::Pins;
 use crate::pins::spare::Spares;
-use crate::remove::{DELETED_AT_ONCE, Remover};
+use crate::remove::{DELETE_BATCH_SIZE, Remover};
 use crate::shared::Shared;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::Volume;
@@ -21,7 +21,7 @@ use crate::volumes::volume::Volume;
 const SLACK_BYTES: u64 = 64 << 20;
 /// Maximum number of eviction rounds per request. A round can fall short, because deleting a file with other
 /// hard links frees nothing.
-const EVICTIONS: usize = 3;
+const MAX_EVICTION_ROUNDS: usize = 3;
 
 /// Grants space reservations.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl Allocator {
             bytes <= volume.space.disk_bytes().map_or(0, |(free, _)| free) + self.evictable_bytes(volume)
         };
         let below_capacity = |capacity: u64| bytes <= capacity.saturating_sub(self.pinned_bytes());
-        volumes.taking().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
+        volumes.accepting().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
     }
 
     /// The bytes that pins keep from eviction.
@@ -77,22 +77,22 @@ impl Allocator {
 
     /// Chooses a volume for a file of about `expected_bytes`, reserves `bytes` on it, and calls `make` to
     /// create the file. Tries another volume if that one fails or rejects the write.
-    pub fn place<T>(
+    pub fn allocate<T>(
         &self,
         expected_bytes: u64,
         bytes: u64,
         mut make: impl FnMut(Reservation) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         loop {
-            self.change_lock.writable()?;
+            self.change_lock.ensure_open()?;
             let reserving = self.reserving.lock();
             let volume = self.choose(expected_bytes, bytes.max(1))?;
-            let reservation = self.promise(&volume, bytes);
+            let reservation = self.reserve_locked(&volume, bytes);
             drop(reserving);
             let was_last_resort = volume.refusal().is_some();
             match reservation.and_then(&mut make) {
                 Err(error) if !error.is_full() && volume.check().is_err() => {}
-                Err(_) if !was_last_resort && self.shared.volumes.has_better_than(&volume) => {}
+                Err(_) if !was_last_resort && self.shared.volumes.has_alternative_to(&volume) => {}
                 made => return made,
             }
         }
@@ -100,59 +100,62 @@ impl Allocator {
 
     /// Reserves space on a volume, evicting files if necessary.
     pub fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
-        self.change_lock.writable()?;
+        self.change_lock.ensure_open()?;
         let _reserving = self.reserving.lock();
-        self.promise(volume, bytes)
+        self.reserve_locked(volume, bytes)
     }
 
-    fn promise(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
-        volume.usable()?;
+    fn reserve_locked(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
+        volume.ensure_usable()?;
         if bytes > 0 {
-            self.make_room(volume, bytes)?;
+            self.make_space(volume, bytes)?;
         }
         Ok(Reservation::new(volume, bytes))
     }
 
     /// Chooses the volume with the most free space. If none has enough, chooses the one with the oldest
     /// evictable file, among those where eviction frees enough. Volumes with a recent write error are used
-    /// only if no other has `least_bytes`.
-    fn choose(&self, bytes: u64, least_bytes: u64) -> Result<Arc<Volume>, StoreError> {
-        let volumes: Vec<&Arc<Volume>> = self.shared.volumes.taking().collect();
+    /// only if no other has `min_bytes`.
+    fn choose(&self, bytes: u64, min_bytes: u64) -> Result<Arc<Volume>, StoreError> {
+        let volumes: Vec<&Arc<Volume>> = self.shared.volumes.accepting().collect();
         if let [only] = volumes[..] {
             return Ok(only.clone());
         }
         let mut free: Vec<(u64, &Arc<Volume>)> =
             volumes.into_iter().map(|volume| (volume.space.available_bytes(), volume)).collect();
         let possible = |(free, volume): &&(u64, &Arc<Volume>)| free + self.evictable_bytes(volume);
-        if free
-            .iter()
-            .any(|one| one.1.refusal().is_none() && (one.0 >= least_bytes || possible(&one) >= least_bytes))
-        {
+        if free.iter().any(|candidate| {
+            candidate.1.refusal().is_none() && (candidate.0 >= min_bytes || possible(&candidate) >= min_bytes)
+        }) {
             free.retain(|(_, volume)| volume.refusal().is_none());
         }
-        let (most_bytes, emptiest) = *free.iter().max_by_key(|(free, _)| *free).ok_or(StoreError::NoDisk)?;
-        if most_bytes >= bytes {
+        let (max_free_bytes, emptiest) =
+            *free.iter().max_by_key(|(free, _)| *free).ok_or(StoreError::NoDisk)?;
+        if max_free_bytes >= bytes {
             return Ok(emptiest.clone());
         }
-        let enough: Vec<_> = free.iter().filter(|one| possible(one) >= bytes).collect();
+        let enough: Vec<_> = free.iter().filter(|candidate| possible(candidate) >= bytes).collect();
         let on = |record: &FileRecord| enough.iter().find(|(_, volume)| volume.number == record.volume);
         let oldest = self.evictable()?.iter().find_map(|(_, record)| on(record)).copied();
         Ok(oldest.or_else(|| free.iter().max_by_key(possible)).map_or(emptiest, |(_, volume)| volume).clone())
     }
 
-    fn make_room(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
+    fn make_space(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
         let volumes = &self.shared.volumes;
         let commit = || self.shared.volumes.end_transaction(volume);
-        for evictions in 0..=EVICTIONS {
-            let over = volumes.over_capacity(bytes);
-            let short = volume.space.short_of(bytes, (over == 0).then_some(&commit))?;
-            if over == 0 && short == 0 {
+        for evictions in 0..=MAX_EVICTION_ROUNDS {
+            let excess = volumes.over_capacity(bytes);
+            let shortfall = volume.space.shortfall(bytes, (excess == 0).then_some(&commit))?;
+            if excess == 0 && shortfall == 0 {
                 return Ok(());
             }
             // Evict nothing for a request that cannot fit anyway.
-            let possible = over <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
-                && short <= self.evictable_bytes(volume);
-            if evictions == EVICTIONS || !possible || self.evict(over, (volume.number, short))? == 0 {
+            let possible = excess <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
+                && shortfall <= self.evictable_bytes(volume);
+            if evictions == MAX_EVICTION_ROUNDS
+                || !possible
+                || self.evict(excess, (volume.number, shortfall))? == 0
+            {
                 break;
             }
         }
@@ -168,50 +171,55 @@ impl Allocator {
         Ok(files)
     }
 
-    /// Tries to free `anywhere` bytes in the store and `there` bytes on one volume, plus some slack. Skips
-    /// pinned, leased and held files. Returns the bytes freed.
-    fn evict(&self, anywhere: u64, (volume, there): (u8, u64)) -> Result<u64, StoreError> {
+    /// Tries to free `total_bytes` bytes in the store and `volume_bytes` bytes on one volume, plus some
+    /// slack. Skips pinned, leased and held files. Returns the bytes freed.
+    fn evict(&self, total_bytes: u64, (volume, volume_bytes): (u8, u64)) -> Result<u64, StoreError> {
         // The slack avoids a scan of all files for every small blob.
         let slack =
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
-        let _changing = self.change_lock.acquire()?;
-        self.pins.learn_unread();
-        let (mut freed, mut gone, mut rest) = (0, Vec::new(), Vec::new());
-        let mut forget_all = || {
+        let _guard = self.change_lock.acquire()?;
+        self.pins.retry_unreadable();
+        let (mut freed, mut removed_files, mut rest) = (0, Vec::new(), Vec::new());
+        let mut unindex_all = || {
             for (id, record) in self.evictable()? {
-                if record.volume == volume && there > 0 && freed < there + slack {
-                    freed += self.evict_one(id, record, &mut gone)?;
+                if record.volume == volume && volume_bytes > 0 && freed < volume_bytes + slack {
+                    freed += self.evict_one(id, record, &mut removed_files)?;
                 } else {
                     rest.push((id, record));
                 }
             }
             for (id, record) in &rest {
-                if anywhere == 0 || freed >= anywhere + slack {
+                if total_bytes == 0 || freed >= total_bytes + slack {
                     break;
                 }
-                freed += self.evict_one(*id, *record, &mut gone)?;
+                freed += self.evict_one(*id, *record, &mut removed_files)?;
             }
             Ok(())
         };
-        let forgotten = forget_all();
+        let unindexed = unindex_all();
         // Files that have left the index are deleted even after an error.
-        self.remover.delete_files(&gone)?;
-        forgotten.map(|()| freed)
+        self.remover.delete_files(&removed_files)?;
+        unindexed.map(|()| freed)
     }
 
-    /// Removes an idle file from the index and returns its size. `gone` collects files for a batched
+    /// Removes an idle file from the index and returns its size. `removed_files` collects files for a batched
     /// deletion.
-    fn evict_one(&self, id: BlobId, record: FileRecord, gone: &mut Vec<Indexed>) -> Result<u64, StoreError> {
+    fn evict_one(
+        &self,
+        id: BlobId,
+        record: FileRecord,
+        removed_files: &mut Vec<IndexEntry>,
+    ) -> Result<u64, StoreError> {
         // Read the pack index before locking the open files, which blocks all readers.
         let file = [self.catalog.indexed(id, record)?];
-        if !self.catalog.files.forget_if_idle(&id, || self.catalog.index.remove(&file))? {
+        if !self.catalog.files.remove_if_idle(&id, || self.catalog.index.remove(&file))? {
             return Ok(0);
         }
-        gone.extend(file);
+        removed_files.extend(file);
         self.shared.counts.evicted.fetch_add(1, Relaxed);
         self.shared.counts.evicted_bytes.fetch_add(record.stored_bytes, Relaxed);
-        if gone.len() == DELETED_AT_ONCE {
-            self.remover.delete_files(&std::mem::take(gone))?;
+        if removed_files.len() == DELETE_BATCH_SIZE {
+            self.remover.delete_files(&std::mem::take(removed_files))?;
         }
         Ok(record.stored_bytes)
     }
@@ -225,7 +233,7 @@ mod tests {
     fn nothing_is_evicted_after_the_store_was_closed() {
         let dir = tempfile::tempdir().expect("a directory");
         let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("opens");
-        let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("room");
+        let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("free space");
         store.close().expect("flushed");
         // Simulates a reservation that started just before the store was closed.
         assert!(matches!(store.0.allocator.evict(1 << 20, (0, 0)), Err(StoreError::Closed)));

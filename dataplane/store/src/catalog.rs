@@ -19,18 +19,18 @@ use velo_object::tree::MAX_TABLE_BYTES;
 use velo_object::{BlobId, Outboard, OutboardBuilder, PieceSet, Pieces, Tree, TreeError, chaining_value};
 
 use crate::StoreError;
-use crate::catalog::index::{FileRecord, Index, Indexed};
-use crate::dir::{FileKind, is_there, remove_file};
+use crate::catalog::index::{FileRecord, Index, IndexEntry};
+use crate::dir::{FileKind, exists, remove_file};
 use crate::error::At as _;
 use crate::flush::lost_write;
 use crate::hashing::{Hasher, holes, pack_index};
-use crate::open_files::{Files, OpenFile};
+use crate::open_files::{OpenFile, OpenFiles};
 use crate::shared::Shared;
 use crate::volumes::volume::Volume;
 
 /// The location of a complete blob in the store.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Located {
+pub(crate) struct BlobLocation {
     /// The file: the blob itself, or its pack.
     pub file: BlobId,
     pub record: FileRecord,
@@ -42,9 +42,9 @@ pub(crate) struct Located {
 #[derive(Debug)]
 pub(crate) struct Catalog {
     pub index: Index,
-    pub files: Files,
+    pub files: OpenFiles,
     /// Set if an operation failed midway, so that the index may not match the files.
-    differing: AtomicBool,
+    stale: AtomicBool,
     shared: Arc<Shared>,
     hasher: Arc<Hasher>,
 }
@@ -53,8 +53,8 @@ impl Catalog {
     pub fn new(index: Index, shared: &Arc<Shared>, hasher: &Arc<Hasher>) -> Arc<Self> {
         Arc::new(Self {
             index,
-            files: Files::default(),
-            differing: AtomicBool::new(false),
+            files: OpenFiles::default(),
+            stale: AtomicBool::new(false),
             shared: shared.clone(),
             hasher: hasher.clone(),
         })
@@ -75,11 +75,16 @@ impl Catalog {
     }
 
     /// The file that has a complete blob: its own, or else a pack.
-    pub fn locate(&self, id: &BlobId) -> Result<Option<Located>, StoreError> {
+    pub fn locate(&self, id: &BlobId) -> Result<Option<BlobLocation>, StoreError> {
         if let Some(record) = self.index.file(id)? {
-            return Ok(Some(Located { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes }));
+            return Ok(Some(BlobLocation {
+                file: *id,
+                record,
+                offset_bytes: 0,
+                size_bytes: record.size_bytes,
+            }));
         }
-        Ok(self.index.locate(id)?.map(|(location, record)| Located {
+        Ok(self.index.locate(id)?.map(|(location, record)| BlobLocation {
             file: location.pack,
             record,
             offset_bytes: u64::from(location.offset_bytes),
@@ -88,9 +93,9 @@ impl Catalog {
     }
 
     /// The open file of a located blob.
-    pub fn open_located(&self, located: &Located) -> Result<Arc<OpenFile>, StoreError> {
+    pub fn open_located(&self, located: &BlobLocation) -> Result<Arc<OpenFile>, StoreError> {
         self.files.get_or_open(&located.file, || {
-            self.volume(&located.record).usable().map_err(|_| StoreError::NotFound(located.file))?;
+            self.volume(&located.record).ensure_usable().map_err(|_| StoreError::NotFound(located.file))?;
             let open = |kind| File::open(self.volume(&located.record).dir.file(&located.file, kind));
             let mut opened = open(located.record.kind);
             if opened.is_err() && located.record.kind == FileKind::Loose {
@@ -112,7 +117,7 @@ impl Catalog {
     }
 
     /// Pieces of a complete blob that are holes in its file.
-    pub fn known_holes(&self, located: Located) -> Result<PieceSet, StoreError> {
+    pub fn known_holes(&self, located: BlobLocation) -> Result<PieceSet, StoreError> {
         let pieces = Pieces::new(located.size_bytes);
         let own_file = located.record.size_bytes == located.size_bytes;
         if !own_file || located.record.stored_bytes >= located.size_bytes {
@@ -134,28 +139,28 @@ impl Catalog {
         }
         let path = self.outboard_path(id, &located.record);
         tracing::warn!(blob = %id, "an outboard is missing or damaged; rebuilding it");
-        let outboard = self.hash_again(id, &located)?;
+        let outboard = self.compute_outboard(id, &located)?;
         if let Err(error) = fs::write(&path, outboard.encode()) {
             tracing::warn!(path = %path.display(), %error, "the outboard could not be written");
         }
         Ok(Some(outboard))
     }
 
-    /// Like [`Self::outboard_beside`], but confirms the size, which a complete blob has proven.
-    pub fn stored_outboard(&self, id: &BlobId, located: &Located) -> Option<Outboard> {
+    /// Like [`Self::read_outboard`], but confirms the size, which a complete blob has proven.
+    pub fn stored_outboard(&self, id: &BlobId, located: &BlobLocation) -> Option<Outboard> {
         let mut outboard =
-            self.outboard_beside(id, FileRecord { size_bytes: located.size_bytes, ..located.record })?;
+            self.read_outboard(id, FileRecord { size_bytes: located.size_bytes, ..located.record })?;
         outboard.confirm();
         Some(outboard)
     }
 
     /// Reads the outboard of a stored file. Returns `None` if it is missing or invalid.
-    pub fn outboard_beside(&self, id: &BlobId, record: FileRecord) -> Option<Outboard> {
+    pub fn read_outboard(&self, id: &BlobId, record: FileRecord) -> Option<Outboard> {
         let stored = std::fs::read(self.outboard_path(id, &record)).ok()?;
         Outboard::decode(*id, &stored).ok().filter(|outboard| outboard.size_bytes() == record.size_bytes)
     }
 
-    fn hash_again(&self, id: &BlobId, located: &Located) -> Result<Outboard, StoreError> {
+    fn compute_outboard(&self, id: &BlobId, located: &BlobLocation) -> Result<Outboard, StoreError> {
         let open = self.open_located(located)?;
         let pieces = Pieces::new(located.size_bytes);
         let hash = |buffer: &mut [u8], index: u64| {
@@ -172,7 +177,7 @@ impl Catalog {
     }
 
     pub fn tree(&self, id: &BlobId) -> Result<Tree<Vec<u8>>, StoreError> {
-        let bytes = self.read_whole(id)?;
+        let bytes = self.read_table(id)?;
         if BlobId::of(&bytes) != *id {
             return Err(StoreError::Damaged(*id));
         }
@@ -181,7 +186,7 @@ impl Catalog {
 
     /// Reads the table of a tree. Checks the magic and the size first, because a huge sparse blob costs its
     /// sender nothing.
-    fn read_whole(&self, id: &BlobId) -> Result<Vec<u8>, StoreError> {
+    fn read_table(&self, id: &BlobId) -> Result<Vec<u8>, StoreError> {
         let located = self.locate(id)?.ok_or(StoreError::NotFound(*id))?;
         let open = self.open_located(&located)?;
         let mut bytes = vec![0; located.size_bytes.min(4) as usize];
@@ -198,7 +203,7 @@ impl Catalog {
     }
 
     /// An entry of the index with the contents of the pack, if it is one.
-    pub fn indexed(&self, id: BlobId, record: FileRecord) -> Result<Indexed, StoreError> {
+    pub fn indexed(&self, id: BlobId, record: FileRecord) -> Result<IndexEntry, StoreError> {
         let contents = match record.kind {
             FileKind::Loose => Vec::new(),
             FileKind::Pack => {
@@ -209,7 +214,7 @@ impl Catalog {
                 }
             }
         };
-        Ok(Indexed { id, record, contents })
+        Ok(IndexEntry { id, record, contents })
     }
 
     /// Moves a damaged file to `quarantine/` if it exists. Does not update the index.
@@ -217,7 +222,7 @@ impl Catalog {
         let path = self.path(id, record);
         match fs::rename(&path, self.volume(record).dir.quarantined(id)) {
             Ok(()) => _ = self.shared.counts.quarantined.fetch_add(1, Relaxed),
-            Err(error) if error.kind() == ErrorKind::NotFound && !is_there(&path)? => {}
+            Err(error) if error.kind() == ErrorKind::NotFound && !exists(&path)? => {}
             Err(error) => return Err(error).at(&path),
         }
         // Close after the rename, or a reader could put the file back into the cache.
@@ -253,12 +258,12 @@ impl Catalog {
     }
 
     /// Makes the next start rebuild the index, because it may no longer match the files.
-    pub fn differs(&self) {
-        self.differing.store(true, Relaxed);
+    pub fn mark_stale(&self) {
+        self.stale.store(true, Relaxed);
     }
 
     pub fn is_stale(&self) -> bool {
-        self.differing.load(Relaxed)
+        self.stale.load(Relaxed)
     }
 
     /// Saves the LRU order, flushes the index and closes the cached files.

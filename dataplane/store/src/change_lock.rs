@@ -21,22 +21,22 @@ use crate::references::References;
 use crate::shared::Shared;
 use crate::slots::TransferSlots;
 use crate::volumes::Volumes;
-use crate::volumes::registry::note_failed;
+use crate::volumes::registry::record_failure;
 use crate::volumes::volume::{HOME, Leftover, Volume};
 use crate::{Durability, StoreError};
 
 /// Interval between health checks of a disk.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The store's writer lock and its closed flag.
 #[derive(Debug)]
 pub(crate) struct ChangeLock {
     /// The volumes whose files are in the index.
-    changing: Mutex<Vec<Arc<Volume>>>,
+    in_use: Mutex<Vec<Arc<Volume>>>,
     closed: AtomicBool,
     shared: Arc<Shared>,
     references: Arc<References>,
-    book: Arc<MetadataDb>,
+    metadata_db: Arc<MetadataDb>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
     incomplete: Arc<IncompletePins>,
@@ -47,18 +47,18 @@ impl ChangeLock {
     pub fn new(
         shared: &Arc<Shared>,
         references: &Arc<References>,
-        book: &Arc<MetadataDb>,
+        metadata_db: &Arc<MetadataDb>,
         catalog: &Arc<Catalog>,
         pins: &Arc<Pins>,
         incomplete: &Arc<IncompletePins>,
         slots: &Arc<TransferSlots>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            changing: Mutex::new(shared.volumes.working().cloned().collect()),
+            in_use: Mutex::new(shared.volumes.working().cloned().collect()),
             closed: AtomicBool::new(false),
             shared: shared.clone(),
             references: references.clone(),
-            book: book.clone(),
+            metadata_db: metadata_db.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
             incomplete: incomplete.clone(),
@@ -67,15 +67,15 @@ impl ChangeLock {
     }
 
     /// Fails if the store is closed.
-    pub fn writable(&self) -> Result<(), StoreError> {
+    pub fn ensure_open(&self) -> Result<(), StoreError> {
         if self.closed.load(Relaxed) { Err(StoreError::Closed) } else { Ok(()) }
     }
 
     /// Takes the lock, retires failed volumes and retries failed deletions. Fails once the store is closed,
     /// because the index is marked as clean then.
     pub fn acquire(&self) -> Result<MutexGuard<'_, Vec<Arc<Volume>>>, StoreError> {
-        let mut in_use = self.changing.lock();
-        self.writable()?;
+        let mut in_use = self.in_use.lock();
+        self.ensure_open()?;
         self.retire_failed(&mut in_use)?;
         in_use.iter().for_each(|volume| self.delete_leftovers(volume));
         self.references.delete_leftovers();
@@ -84,18 +84,18 @@ impl ChangeLock {
 
     /// Implements [`crate::Store::close`].
     pub fn close(&self) -> Result<(), StoreError> {
-        let mut in_use = self.changing.lock();
+        let mut in_use = self.in_use.lock();
         if self.closed.swap(true, Relaxed) {
             return Ok(());
         }
         self.retire_failed(&mut in_use)?;
-        self.incomplete.note_lost(self.references.take_lost());
+        self.incomplete.record_lost(self.references.take_lost());
         self.catalog.close()?;
         if self.shared.volumes.durability == Durability::Process {
             // Commits were not flushed, and the next start will trust them.
             for volume in in_use.iter() {
                 if let Err(error) = self.catalog.flush_committed(volume) {
-                    note_failed(&self.book, volume, true)?;
+                    record_failure(&self.metadata_db, volume, true)?;
                     volume.opened()?.lock.mark_suspect(self.shared.volumes.durability)?;
                     return Err(error);
                 }
@@ -113,7 +113,7 @@ impl ChangeLock {
         for volume in self.shared.volumes.working().filter(|volume| volume.number != HOME) {
             let (volume, change_lock) = (volume.clone(), Arc::downgrade(self));
             let thread = std::thread::Builder::new().name("velo-disk".into());
-            thread.spawn(move || watch(&volume, &change_lock)).at("a thread")?;
+            thread.spawn(move || monitor_volume(&volume, &change_lock)).at("a thread")?;
         }
         Ok(())
     }
@@ -128,23 +128,23 @@ impl ChangeLock {
     }
 
     fn retire(&self, volume: &Volume) -> Result<(), StoreError> {
-        note_failed(&self.book, volume, true)?;
-        let gone = self.catalog.index.remove_volume(volume.number)?;
-        gone.iter().for_each(|id| self.catalog.files.close(id));
+        record_failure(&self.metadata_db, volume, true)?;
+        let removed_files = self.catalog.index.remove_volume(volume.number)?;
+        removed_files.iter().for_each(|id| self.catalog.files.close(id));
         self.slots.remove_volume(volume);
-        self.pins.pinned_lost(&gone.iter().copied().collect());
-        self.incomplete.note_incomplete_pins();
-        self.shared.counts.lost.fetch_add(gone.len() as u64, Relaxed);
-        self.shared.arrivals.notify();
+        self.pins.handle_lost(&removed_files.iter().copied().collect());
+        self.incomplete.suspect_all();
+        self.shared.counts.lost.fetch_add(removed_files.len() as u64, Relaxed);
+        self.shared.notifier.notify();
         Ok(())
     }
 
     /// Deletes the leftovers of a volume, until one deletion fails.
     fn delete_leftovers(&self, volume: &Volume) {
-        let (leftovers, mut refuses) = (volume.take_leftovers(), false);
+        let (leftovers, mut has_failed) = (volume.take_leftovers(), false);
         for leftover in leftovers {
             let deleted = match &leftover {
-                _ if refuses => None,
+                _ if has_failed => None,
                 Leftover::Put(path) => Some(volume.space.remove(path)),
                 Leftover::Staged(id) => {
                     self.slots.with_slot(id, |slot| slot.is_none().then(|| volume.delete_staged(id)))
@@ -153,7 +153,7 @@ impl ChangeLock {
                 Leftover::Unindexed(id, _) if self.slots.with_slot(id, |slot| slot.is_some()) => None,
                 Leftover::Unindexed(id, kind) => Some(self.catalog.delete_unindexed(volume, id, *kind)),
             };
-            refuses |= matches!(deleted, Some(Err(_)));
+            has_failed |= matches!(deleted, Some(Err(_)));
             if !matches!(deleted, Some(Ok(()))) {
                 volume.delete_later(leftover);
             }
@@ -163,8 +163,8 @@ impl ChangeLock {
 
 /// Checks a volume until it fails or the store is dropped. Each volume has its own thread, because a check
 /// may hang.
-fn watch(volume: &Volume, change_lock: &Weak<ChangeLock>) {
-    while volume.stays_open(CHECK_EVERY) && volume.check().is_ok() {}
+fn monitor_volume(volume: &Volume, change_lock: &Weak<ChangeLock>) {
+    while volume.stays_open(CHECK_INTERVAL) && volume.check().is_ok() {}
     while let Some(change_lock) = volume.failure().and_then(|_| change_lock.upgrade()) {
         // Acquiring the lock retires the volume.
         match change_lock.acquire().map(drop) {
@@ -174,6 +174,6 @@ fn watch(volume: &Volume, change_lock: &Weak<ChangeLock>) {
             }
         }
         drop(change_lock);
-        std::thread::sleep(CHECK_EVERY);
+        std::thread::sleep(CHECK_INTERVAL);
     }
 }

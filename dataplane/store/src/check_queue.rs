@@ -7,7 +7,7 @@ use parking_lot::{Condvar, Mutex};
 use velo_object::BlobId;
 
 #[derive(Debug, Default)]
-struct Queued {
+struct QueueState {
     order: VecDeque<BlobId>,
     /// The blobs in `order`, and those that are being checked.
     pending: HashSet<BlobId>,
@@ -17,7 +17,7 @@ struct Queued {
 /// Blobs with a file that must be hashed, or that has become available again.
 #[derive(Debug, Default)]
 pub(crate) struct CheckQueue {
-    queued: Mutex<Queued>,
+    queued: Mutex<QueueState>,
     pushed: Condvar,
     closing: Condvar,
 }

@@ -11,9 +11,9 @@ use velo_files::stamp::Stamp;
 use velo_object::BlobId;
 
 use crate::catalog::index::FileRecord;
-use crate::catalog::{Catalog, Located};
+use crate::catalog::{BlobLocation, Catalog};
 use crate::change_lock::ChangeLock;
-use crate::hashing::Watch;
+use crate::hashing::ScanControl;
 use crate::in_place::InPlace;
 use crate::references::References;
 use crate::references::reference::{Reference, State};
@@ -22,8 +22,8 @@ use crate::verifier::Verifier;
 use crate::{StoreError, Verification};
 
 /// Minimum size of a file for which progress is reported during hashing.
-const WATCHED_BYTES: u64 = 64 << 20;
-const TELL_EVERY: Duration = Duration::from_millis(100);
+const MIN_PROGRESS_BYTES: u64 = 64 << 20;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Dispatches stored files to the [`Verifier`] and references to [`InPlace`].
 #[derive(Debug)]
@@ -57,13 +57,13 @@ impl Checker {
 
     /// Implements [`crate::Store::confirm`].
     pub fn confirm(&self, id: &BlobId) -> Result<(), StoreError> {
-        if let Some(Located { file, record, .. }) = self.catalog.locate(id)? {
+        if let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? {
             let verified = self.catalog.index.verified(&file)?;
             let is_plausible = fs::metadata(self.catalog.path(&file, &record)).is_ok_and(|found| {
                 found.len() == record.size_bytes
                     && verified.is_none_or(|stamp| stamp.has_content_of(&Stamp::of(&found)))
             });
-            if is_plausible || self.verifier.sound_file(&file)?.is_some() {
+            if is_plausible || self.verifier.verified_record(&file)?.is_some() {
                 return Ok(());
             }
         }
@@ -82,44 +82,44 @@ impl Checker {
         blobs: Option<&[BlobId]>,
         mut progress: impl FnMut(&Verification) -> ControlFlow<()>,
     ) -> Result<Verification, StoreError> {
-        self.change_lock.writable()?;
+        self.change_lock.ensure_open()?;
         let files = self
             .catalog
             .index
             .files(None, usize::MAX)?
             .into_iter()
-            .map(|(id, record)| Scrubbed::Stored(id, record));
+            .map(|(id, record)| CheckTarget::Stored(id, record));
         let referred = self
             .references
             .all()
             .into_iter()
-            .filter(|one| !matches!(self.references.probe(one), State::Absent | State::Changed))
-            .map(Scrubbed::Referred);
-        let files: Vec<Scrubbed> = files.chain(referred).collect();
+            .filter(|location| !matches!(self.references.probe(location), State::Absent | State::Changed))
+            .map(CheckTarget::Referenced);
+        let files: Vec<CheckTarget> = files.chain(referred).collect();
         let holder = |id: &BlobId| self.catalog.locate(id).map(|found| found.map_or(*id, |found| found.file));
         let wanted: HashSet<BlobId> = blobs.into_iter().flatten().map(holder).collect::<Result<_, _>>()?;
         let files: Vec<_> =
             files.into_iter().filter(|file| blobs.is_none() || wanted.contains(&file.id())).collect();
-        let total_bytes = files.iter().map(Scrubbed::size_bytes).sum();
+        let total_bytes = files.iter().map(CheckTarget::size_bytes).sum();
         let mut state = Verification { total_bytes, ..Verification::default() };
         for file in files {
-            let watch = Watch::default();
+            let control = ScanControl::default();
             let before = state.bytes;
             let scrub = || match &file {
-                Scrubbed::Stored(id, record) => self.verifier.scrub(*id, *record, &watch),
-                Scrubbed::Referred(reference) => self.in_place.scrub_reference(reference, &watch),
+                CheckTarget::Stored(id, record) => self.verifier.scrub(*id, *record, &control),
+                CheckTarget::Referenced(reference) => self.in_place.scrub_reference(reference, &control),
             };
-            let scrubbed = if file.size_bytes() < WATCHED_BYTES {
+            let scrubbed = if file.size_bytes() < MIN_PROGRESS_BYTES {
                 scrub()
             } else {
-                watched(scrub, || {
-                    state.bytes = before + watch.bytes.load(Relaxed);
-                    if !watch.stopped.load(Relaxed) && progress(&state).is_break() {
-                        watch.stopped.store(true, Relaxed);
+                run_with_progress(scrub, || {
+                    state.bytes = before + control.bytes.load(Relaxed);
+                    if !control.stopped.load(Relaxed) && progress(&state).is_break() {
+                        control.stopped.store(true, Relaxed);
                     }
                 })
             };
-            let stopped = watch.stopped.load(Relaxed);
+            let stopped = control.stopped.load(Relaxed);
             match scrubbed {
                 Ok(Some(damage)) => state.damaged.push(damage),
                 Err(error) if !stopped => return Err(error),
@@ -140,15 +140,18 @@ impl Checker {
     /// Processes the check queue until the maintenance ends.
     pub fn run_checks(&self, on_available: &dyn Fn(BlobId, u64)) {
         while let Some(id) = self.shared.checks.pop() {
-            match self.verifier.sound_file(&id) {
+            match self.verifier.verified_record(&id) {
                 Ok(_) | Err(StoreError::Closed) => {}
                 Err(error) => tracing::warn!(blob = %id, %error, "cannot verify a stored file"),
             }
             let locations = self.references.locations(&id);
-            locations.iter().filter(|one| one.is_check_due()).for_each(|one| self.in_place.recheck(one));
+            locations
+                .iter()
+                .filter(|location| location.is_check_due())
+                .for_each(|location| self.in_place.recheck(location));
             self.shared.checks.finish(&id);
             if let Some(reference) = self.references.find(&id) {
-                self.shared.arrivals.notify();
+                self.shared.notifier.notify();
                 on_available(id, reference.size_bytes());
             }
         }
@@ -156,31 +159,31 @@ impl Checker {
 }
 
 /// A complete blob or pack whose bytes are checked.
-enum Scrubbed {
+enum CheckTarget {
     Stored(BlobId, FileRecord),
     /// A file outside the store.
-    Referred(Arc<Reference>),
+    Referenced(Arc<Reference>),
 }
 
-impl Scrubbed {
+impl CheckTarget {
     fn id(&self) -> BlobId {
         match self {
             Self::Stored(id, _) => *id,
-            Self::Referred(reference) => reference.id,
+            Self::Referenced(reference) => reference.id,
         }
     }
 
     fn size_bytes(&self) -> u64 {
         match self {
             Self::Stored(_, record) => record.size_bytes,
-            Self::Referred(reference) => reference.size_bytes(),
+            Self::Referenced(reference) => reference.size_bytes(),
         }
     }
 }
 
-/// Runs `job` on another thread. Calls `meanwhile` before it starts, and periodically until it ends.
-fn watched<T: Send>(job: impl FnOnce() -> T + Send, mut meanwhile: impl FnMut()) -> T {
-    meanwhile();
+/// Runs `job` on another thread. Calls `report` before it starts, and periodically until it ends.
+fn run_with_progress<T: Send>(job: impl FnOnce() -> T + Send, mut report: impl FnMut()) -> T {
+    report();
     std::thread::scope(|scope| {
         let watcher = std::thread::current();
         let working = scope.spawn(move || {
@@ -189,8 +192,8 @@ fn watched<T: Send>(job: impl FnOnce() -> T + Send, mut meanwhile: impl FnMut())
             result
         });
         while !working.is_finished() {
-            std::thread::park_timeout(TELL_EVERY);
-            meanwhile();
+            std::thread::park_timeout(PROGRESS_INTERVAL);
+            report();
         }
         working.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })

@@ -28,17 +28,17 @@ use crate::references::reference::Reference;
 use crate::slots::TransferSlots;
 use crate::staging::Staging;
 use crate::transfers::Transfers;
-use crate::verifier::AT_ONCE_BYTES;
+use crate::verifier::MAX_EAGER_BYTES;
 use crate::{StageKind, StoreError};
 
 /// Number of pieces copied between two checks of the deadline and of the reference.
-const STEP: usize = 32;
+const BATCH_PIECES: usize = 32;
 
 /// The running copies.
 #[derive(Debug)]
 pub(crate) struct Copier {
     /// Serialises synchronous copies, because several callers may need the same blob.
-    bringing: Mutex<()>,
+    copy_lock: Mutex<()>,
     /// Background copies. The thread works on the first, and ends when there is none.
     copies: Mutex<VecDeque<BlobId>>,
     references: Arc<References>,
@@ -66,7 +66,7 @@ impl Copier {
         ingester: &Arc<Ingester>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            bringing: Mutex::default(),
+            copy_lock: Mutex::default(),
             copies: Mutex::default(),
             references: references.clone(),
             hasher: hasher.clone(),
@@ -81,11 +81,11 @@ impl Copier {
     }
 
     /// Makes permanent copies of the referenced blobs of a root, and adds all its files to `hold`.
-    pub fn bring_in_all(&self, root: ObjectId, hold: &mut Hold) -> Result<(), StoreError> {
+    pub fn copy_root_to_store(&self, root: ObjectId, hold: &mut Hold) -> Result<(), StoreError> {
         for id in self.pins.files_of(root)? {
             hold.add(id);
             if self.catalog.index.file(&id)?.is_none() {
-                self.bring_in(&id)?;
+                self.copy_to_store(&id)?;
             }
             // Do this after the copy, during which a reader may have marked the blob as spare.
             self.spares.set_spare(&id, false)?;
@@ -94,38 +94,38 @@ impl Copier {
     }
 
     /// Copies a referenced blob into the store. Returns false if it is neither stored nor referenced.
-    pub fn bring_in(&self, id: &BlobId) -> Result<bool, StoreError> {
+    pub fn copy_to_store(&self, id: &BlobId) -> Result<bool, StoreError> {
         if self.catalog.index.file(id)?.is_some() {
             return Ok(true);
         }
-        self.references.find(id).map_or(Ok(false), |reference| self.copy_referred(&reference))
+        self.references.find(id).map_or(Ok(false), |reference| self.copy_reference(&reference))
     }
 
     /// Implements [`crate::Store::keep_received`].
     pub fn keep_received(&self, id: &BlobId) -> Result<bool, StoreError> {
-        self.references.held(id).map_or(Ok(false), |held| self.copy_referred(&held))
+        self.references.held(id).map_or(Ok(false), |held| self.copy_reference(&held))
     }
 
     /// Copies the blob of this reference into the store. Returns false if no location has it.
-    pub fn copy_referred(&self, reference: &Reference) -> Result<bool, StoreError> {
-        let (id, alone) = (&reference.id, self.bringing.lock());
+    pub fn copy_reference(&self, reference: &Reference) -> Result<bool, StoreError> {
+        let (id, guard) = (&reference.id, self.copy_lock.lock());
         // A copy that readers use is completed and not replaced.
         self.copy_range(id, 0..u64::MAX, None)?;
         if self.catalog.index.file(id)?.is_some() {
             return Ok(true);
         }
         tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
-        match reference.open().and_then(|file| self.ingester.copy_in(&file, *id)) {
+        match reference.open().and_then(|file| self.ingester.ingest_file(&file, *id)) {
             Ok(()) => {
                 // This copy was requested, so a file that was just received must not replace it.
-                self.references.let_go(&[*id]);
+                self.references.release_held(&[*id]);
                 Ok(true)
             }
             Err(StoreError::NotFound(_)) => Ok(false),
             Err(StoreError::Mismatch { .. } | StoreError::SourceChanged { .. }) => {
                 self.references.remove(reference);
-                drop(alone);
-                self.bring_in(id)
+                drop(guard);
+                self.copy_to_store(id)
             }
             Err(error) => Err(error),
         }
@@ -135,10 +135,10 @@ impl Copier {
     /// transfer writes the blob into a sink.
     pub fn begin_copy(self: &Arc<Self>, reference: &Reference) -> Result<Option<Arc<Staging>>, StoreError> {
         let (id, size_bytes) = (reference.id, reference.size_bytes());
-        if size_bytes <= AT_ONCE_BYTES {
+        if size_bytes <= MAX_EAGER_BYTES {
             return Ok(None);
         }
-        let outboard = self.references.referred_outboard(reference)?;
+        let outboard = self.references.required_outboard(reference)?;
         let staging = match self.transfers.stage(id, size_bytes, outboard, None, StageKind::Blob) {
             Ok(staging) if staging.reader().is_some() && staging.size_is_proven() => staging,
             // A sparse file may fit although its size does not.
@@ -181,7 +181,7 @@ impl Copier {
         range: Range<u64>,
         deadline: Option<Instant>,
     ) -> Result<(), StoreError> {
-        let Some(staging) = self.slots.open_staging(id).filter(|staging| !staging.is_sink()) else {
+        let Some(staging) = self.slots.active(id).filter(|staging| !staging.is_sink()) else {
             return Ok(());
         };
         let Some(reference) = self.references.find(id).or_else(|| self.references.held(id)) else {
@@ -191,8 +191,8 @@ impl Copier {
         let missing: Vec<u64> = pieces.covering(range.clone()).filter(|index| !staging.has(*index)).collect();
         let sparse = if missing.is_empty() { None } else { reference.open_sparse() };
         let holes = sparse.and_then(|file| holes(&file, reference.size_bytes()).ok());
-        for step in missing.chunks(STEP) {
-            self.change_lock.writable()?;
+        for step in missing.chunks(BATCH_PIECES) {
+            self.change_lock.ensure_open()?;
             match self.copy_step(&reference, &staging, step, holes.as_ref()) {
                 Err(StoreError::Damaged(_)) => {
                     self.references.remove(&reference);
@@ -208,7 +208,7 @@ impl Copier {
         // Readers do not wait for the flush.
         if deadline.is_none() && staging.remaining() == 0 {
             staging.commit()?;
-            self.references.let_go(&[*id]);
+            self.references.release_held(&[*id]);
         }
         Ok(())
     }

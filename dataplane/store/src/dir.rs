@@ -22,7 +22,7 @@ use rustix::fs::FlockOperation;
 use velo_object::BlobId;
 
 use crate::error::At as _;
-use crate::flush::{flush_folder, syncfs_reports};
+use crate::flush::{flush_dir, syncfs_reports};
 use crate::{Durability, StoreError};
 
 /// The kind of a stored file, which determines its directory.
@@ -74,14 +74,14 @@ impl Dir {
         for first in 0..=255u8 {
             make(self.folder("blobs").join(format!("{first:02x}")))?;
         }
-        if let Err(error) = flush_folder(&self.folder("blobs")).and_then(|()| flush_folder(root)) {
+        if let Err(error) = flush_dir(&self.folder("blobs")).and_then(|()| flush_dir(root)) {
             // The next start must not assume that the directories are durable.
             let _ = fs::remove_dir(self.folder("blobs").join("ff"));
             return Err(error);
         }
         if let Some(parent) = root.parent() {
             // The parent may be writable but not readable.
-            let _ = flush_folder(parent);
+            let _ = flush_dir(parent);
         }
         Ok(())
     }
@@ -259,17 +259,17 @@ impl Lock {
 }
 
 /// Returns the hash of the kernel's boot id.
-pub(crate) fn boot() -> [u8; 32] {
+pub(crate) fn boot_hash() -> [u8; 32] {
     *blake3::hash(boot_id().as_bytes()).as_bytes()
 }
 
 /// Whether a file exists. Errors are not treated as absence, because callers delete related files then.
-pub(crate) fn is_there(path: &Path) -> Result<bool, StoreError> {
+pub(crate) fn exists(path: &Path) -> Result<bool, StoreError> {
     path.try_exists().at(path)
 }
 
 /// Lists a directory. Skips names that are not UTF-8, which the store never creates.
-pub(crate) fn names(folder: &Path) -> Result<Vec<String>, StoreError> {
+pub(crate) fn list_dir(folder: &Path) -> Result<Vec<String>, StoreError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).at(folder)? {
         names.extend(entry.at(folder)?.file_name().into_string().ok());
@@ -282,10 +282,10 @@ pub(crate) fn names(folder: &Path) -> Result<Vec<String>, StoreError> {
 pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
     let mut removed = 0;
     let staging = dir.folder("staging");
-    for name in names(&staging)? {
+    for name in list_dir(&staging)? {
         let useful = match name.split_once('.') {
             Some((hex, "part" | "map" | "ob")) => match BlobId::from_hex(hex) {
-                Ok(id) => is_there(&dir.staged(&id, Part::Data))? && is_there(&dir.staged(&id, Part::Map))?,
+                Ok(id) => exists(&dir.staged(&id, Part::Data))? && exists(&dir.staged(&id, Part::Map))?,
                 Err(_) => false,
             },
             _ => false,
@@ -303,7 +303,7 @@ pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
 
 /// Ids with data and a have-map in `staging/`.
 pub(crate) fn staged_ids(dir: &Dir) -> Result<Vec<BlobId>, StoreError> {
-    let names = names(&dir.folder("staging"))?;
+    let names = list_dir(&dir.folder("staging"))?;
     Ok(names.iter().filter_map(|name| BlobId::from_hex(name.strip_suffix(".map")?).ok()).collect())
 }
 

@@ -205,7 +205,7 @@ pub enum StoreError {
     /// A directory for content was on a file system that is missing now.
     #[error("nothing is mounted at {} any more; mount the disk, or make {} an empty directory to use the file system that is there", mount_point.display(), dir.display())]
     NotMounted {
-        /// Where the file system was mounted.
+        /// The former mount point.
         mount_point: PathBuf,
         /// The directory.
         dir: PathBuf,
@@ -221,7 +221,7 @@ pub enum StoreError {
     /// There are too many directories for content.
     #[error("a store has at most {} directories for content", crate::MAX_DIRS)]
     TooManyDirs,
-    /// A pack of a put could not be written, so small contents of this put are missing.
+    /// A pack of a put could not be written, so small blobs of this put are missing.
     #[error("a pack of this put could not be written: begin the put again")]
     PutBroken,
     /// LMDB failed.

@@ -11,7 +11,7 @@ use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, Pieces, Verified};
 
 use crate::catalog::Catalog;
 use crate::error::At as _;
-use crate::hashing::{Hasher, Watch, holes};
+use crate::hashing::{Hasher, ScanControl, holes};
 use crate::reader::Reader;
 use crate::references::References;
 use crate::references::reference::State;
@@ -19,7 +19,7 @@ use crate::verifier::Verifier;
 use crate::{BlobFile, StoreError};
 
 /// A progress callback. It gets the length of each piece, and returns false to cancel.
-pub(crate) type Step<'a> = dyn Fn(u64) -> bool + Sync + 'a;
+pub(crate) type ProgressFn<'a> = dyn Fn(u64) -> bool + Sync + 'a;
 
 /// A blob in a file, to be copied.
 struct Source<'a> {
@@ -58,7 +58,7 @@ impl Exporter {
     }
 
     /// Implements [`crate::Store::copy_to`].
-    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &Step<'_>) -> Result<u64, StoreError> {
+    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &ProgressFn<'_>) -> Result<u64, StoreError> {
         if let Some(located) = self.catalog.locate(id)? {
             let copied = self.reader.open_blob(id, false).and_then(|opened| {
                 let BlobFile { file, offset_bytes, size_bytes, .. } = &opened;
@@ -68,7 +68,7 @@ impl Exporter {
             });
             match copied {
                 Err(StoreError::Damaged(_)) => {
-                    _ = self.verifier.scrub(located.file, located.record, &Watch::default())?
+                    _ = self.verifier.scrub(located.file, located.record, &ScanControl::default())?
                 }
                 copied => return copied,
             }
@@ -95,15 +95,18 @@ impl Exporter {
         id: &BlobId,
         source: Source<'_>,
         sink: &File,
-        step: &Step<'_>,
+        step: &ProgressFn<'_>,
     ) -> Result<u64, StoreError> {
         let Source { file: from, range, outboard, trusts_holes } = source;
         let (offset_bytes, size_bytes) = (range.start, range.end - range.start);
         let (source, destination) = (id.to_string(), "the destination");
         let pieces = Pieces::new(size_bytes);
-        let whole = offset_bytes == 0 && from.metadata().at(&source)?.len() == size_bytes;
-        let holes =
-            if whole && pieces.count() > 1 { Some(holes(from, size_bytes).at(&source)?) } else { None };
+        let is_entire_file = offset_bytes == 0 && from.metadata().at(&source)?.len() == size_bytes;
+        let holes = if is_entire_file && pieces.count() > 1 {
+            Some(holes(from, size_bytes).at(&source)?)
+        } else {
+            None
+        };
         sink.set_len(0).and_then(|()| sink.set_len(size_bytes)).at(destination)?;
         let writer = PieceWriter::new(sink, size_bytes);
         let copy = |buffer: &mut [u8], index: u64| -> Result<(), StoreError> {

@@ -18,7 +18,7 @@ use crate::StoreError;
 use crate::error::At as _;
 
 /// Number of files from which one `syncfs` is faster than flushing each file.
-pub(crate) const FLUSH_ALL_FROM: usize = 64;
+pub(crate) const SYNCFS_THRESHOLD: usize = 64;
 /// The first Linux whose `syncfs` reports lost writes. On overlayfs it never does.
 const REPORTING_LINUX: (u32, u32) = (5, 8);
 const OVERLAYFS: i64 = 0x794c_7630;
@@ -97,12 +97,12 @@ fn reports(release: &str) -> bool {
 /// Returns how many directories still need their own flush after a successful `syncfs`. One is needed even if
 /// `syncfs` reports lost writes: before Linux 5.17 it ignores journal errors, which the flush of any
 /// directory reports.
-pub(crate) fn left_to_flush(folders: usize, reports: bool) -> usize {
+pub(crate) fn remaining_flushes(folders: usize, reports: bool) -> usize {
     if reports { folders.min(1) } else { folders }
 }
 
 /// Clones an I/O error, to report it for several blobs.
-pub(crate) fn same(error: &io::Error) -> io::Error {
+pub(crate) fn clone_io_error(error: &io::Error) -> io::Error {
     error.raw_os_error().map_or_else(|| error.kind().into(), io::Error::from_raw_os_error)
 }
 
@@ -112,20 +112,21 @@ pub(crate) fn lost_write(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
 }
 
 /// Flushes the entries of a directory.
-pub(crate) fn flush_folder(path: &Path) -> Result<(), StoreError> {
+pub(crate) fn flush_dir(path: &Path) -> Result<(), StoreError> {
     File::open(path).at(path)?.sync_all().map_err(lost_write(path))
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::path::PathBuf;
     use std::process::Command;
 
     use super::*;
 
     #[test]
     fn a_silent_syncfs_saves_no_flush() {
-        assert_eq!((left_to_flush(100, true), left_to_flush(100, false)), (1, 100));
+        assert_eq!((remaining_flushes(100, true), remaining_flushes(100, false)), (1, 100));
     }
 
     /// An ext4 file system whose backing image runs out of space.
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_reports_lost_writes_where_it_is_believed_to() {
+    fn syncfs_reports_lost_writes_as_predicted() {
         let Some(disk) = FailingDisk::mount() else {
             println!("SKIP: lost writes: this needs root, loop devices and mkfs.ext4");
             return;

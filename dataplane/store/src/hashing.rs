@@ -27,18 +27,18 @@ use crate::hashing::pass::Pass;
 use crate::shared::Shared;
 
 /// Interval at which free memory is returned to the system.
-const TIDY_EVERY: Duration = Duration::from_secs(20);
+const TRIM_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Progress, cancellation and rate limit for the hashing of one file.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
+pub(crate) struct ScanControl {
     pub bytes: AtomicU64,
     pub stopped: AtomicBool,
     /// Set for the background scrub, which uses one thread.
     pacer: Option<Pacer>,
 }
 
-impl Watch {
+impl ScanControl {
     pub fn paced(pacer: Pacer) -> Self {
         Self { pacer: Some(pacer), ..Self::default() }
     }
@@ -50,7 +50,7 @@ pub(crate) struct Hasher {
     pub threads: usize,
     pub buffers: Buffers,
     /// The last time that free memory was returned to the system.
-    tidied: Mutex<Instant>,
+    last_trim: Mutex<Instant>,
     shared: Arc<Shared>,
 }
 
@@ -59,7 +59,7 @@ impl Hasher {
         Arc::new(Self {
             threads,
             buffers: Buffers::default(),
-            tidied: Mutex::new(Instant::now()),
+            last_trim: Mutex::new(Instant::now()),
             shared: shared.clone(),
         })
     }
@@ -99,7 +99,7 @@ impl Hasher {
     }
 
     /// Returns those of the `claimed` pieces that are valid in `file`.
-    pub fn proven(
+    pub fn valid_pieces(
         &self,
         id: BlobId,
         file: &File,
@@ -140,7 +140,7 @@ impl Hasher {
         file: &File,
         size_bytes: u64,
         outboard: Option<Outboard>,
-        watch: &Watch,
+        control: &ScanControl,
     ) -> Result<Vec<Option<u64>>, StoreError> {
         if file.metadata().at(id.to_string())?.len() != size_bytes {
             return Ok(vec![None]);
@@ -148,10 +148,10 @@ impl Hasher {
         let pieces = Pieces::new(size_bytes);
         let holes = holes(file, size_bytes).at(id.to_string())?;
         let hash = |buffer: &mut [u8], index: u64| -> Result<Option<[u8; 32]>, StoreError> {
-            if watch.stopped.load(Relaxed) {
+            if control.stopped.load(Relaxed) {
                 return Err(StoreError::Ended(*id));
             }
-            if let Some(pacer) = &watch.pacer {
+            if let Some(pacer) = &control.pacer {
                 // An evicted file takes disk space for as long as it is open.
                 let is_deleted = file.metadata().is_ok_and(|found| found.nlink() == 0);
                 if is_deleted || !pacer.admit(if holes.contains(index) { 0 } else { pieces.len(index) }) {
@@ -159,7 +159,7 @@ impl Hasher {
                 }
                 self.shared.counts.scrub_bytes.fetch_add(pieces.len(index), Relaxed);
             }
-            watch.bytes.fetch_add(pieces.len(index), Relaxed);
+            control.bytes.fetch_add(pieces.len(index), Relaxed);
             if pieces.count() > 1 && holes.contains(index) {
                 return Ok(Some(hole_chaining_value(index, pieces.len(index))));
             }
@@ -175,7 +175,7 @@ impl Hasher {
                 chaining_value(index, bytes)
             }))
         };
-        let threads = if watch.pacer.is_some() { 1 } else { self.threads };
+        let threads = if control.pacer.is_some() { 1 } else { self.threads };
         let mut values = on_all_cores(pieces.count(), threads, &self.buffers, &hash)?;
         values.sort_by_key(|(index, _)| *index);
         if pieces.count() == 1 {
@@ -194,8 +194,8 @@ impl Hasher {
             // Without an outboard, only the root hash can be checked.
             _ => {
                 let found = values.into_iter().filter_map(|(_, value)| value).collect();
-                let sound = Outboard::from_values(*id, size_bytes, found).is_ok();
-                Ok(if sound { Vec::new() } else { vec![None] })
+                let is_valid = Outboard::from_values(*id, size_bytes, found).is_ok();
+                Ok(if is_valid { Vec::new() } else { vec![None] })
             }
         }
     }
@@ -238,10 +238,10 @@ impl Hasher {
     }
 
     /// Returns idle buffers and free heap memory to the system.
-    pub fn tidy(&self) {
-        let mut tidied = self.tidied.lock();
-        if self.buffers.tidy() || tidied.elapsed() >= TIDY_EVERY {
-            *tidied = Instant::now();
+    pub fn trim_memory(&self) {
+        let mut last_trim = self.last_trim.lock();
+        if self.buffers.tidy() || last_trim.elapsed() >= TRIM_INTERVAL {
+            *last_trim = Instant::now();
             velo_files::memory::give_back();
         }
     }

@@ -40,14 +40,14 @@ pub struct Offered {
 
 /// A reference that has not been committed yet.
 #[derive(Debug)]
-pub(crate) struct New {
+pub(crate) struct NewReference {
     pub reference: Arc<Reference>,
     pub outboard: Option<Arc<[u8]>>,
     /// The same location with its old stamp.
     pub replaces: Option<Arc<Reference>>,
 }
 
-impl New {
+impl NewReference {
     pub fn id(&self) -> BlobId {
         self.reference.id
     }
@@ -92,29 +92,29 @@ impl InPlace {
 
     /// Implements [`crate::Store::refer`].
     pub fn refer(&self, files: Vec<Offered>) -> Result<Vec<BlobId>, StoreError> {
-        self.change_lock.writable()?;
+        self.change_lock.ensure_open()?;
         let (mut new, mut in_place) = (Vec::new(), Vec::new());
         for Offered { file, blob, mtime_ns } in files {
             if self.is_location(&blob, &file) {
                 in_place.push(blob);
                 continue;
             }
-            let stored = self.verifier.sound_file(&blob)?.is_some();
+            let stored = self.verifier.verified_record(&blob)?.is_some();
             let is_referred = self.references.find(&blob).is_some();
             if stored && self.references.held(&blob).is_none() {
                 continue;
             }
             // A small file costs more to track than to copy.
             let copied = (!is_referred && self.pins.protects(&blob)) || size_of(&file)? <= PIECE_BYTES;
-            let refers = if copied { None } else { self.referring(&file, &blob, mtime_ns)? };
+            let refers = if copied { None } else { self.prepare(&file, &blob, mtime_ns)? };
             match refers {
                 Some(one) => new.push(one),
                 None if stored || is_referred => {}
-                None => self.ingester.copy_in(&file, blob)?,
+                None => self.ingester.ingest_file(&file, blob)?,
             }
         }
-        in_place.extend(new.iter().map(New::id));
-        self.write_down(new)?;
+        in_place.extend(new.iter().map(NewReference::id));
+        self.commit(new)?;
         Ok(in_place)
     }
 
@@ -125,8 +125,8 @@ impl InPlace {
 
     /// Prepares a reference to a file with this blob, or returns `None` if the file is unsuitable. Hashes the
     /// file unless a transfer has verified it.
-    fn referring(&self, file: &File, id: &BlobId, mtime_ns: u64) -> Result<Option<New>, StoreError> {
-        let Some((path, file)) = self.place_of(file) else { return Ok(None) };
+    fn prepare(&self, file: &File, id: &BlobId, mtime_ns: u64) -> Result<Option<NewReference>, StoreError> {
+        let Some((path, file)) = self.reopen_by_path(file) else { return Ok(None) };
         let stamp = Stamp::of(&file.metadata().at(&path)?);
         if !settle(&stamp) {
             return Ok(None);
@@ -141,18 +141,26 @@ impl InPlace {
                 outboard
             }
         };
-        Ok(Some(New { reference: Arc::new(Reference::named(*id, stamp, path)), outboard, replaces: None }))
+        Ok(Some(NewReference {
+            reference: Arc::new(Reference::at_path(*id, stamp, path)),
+            outboard,
+            replaces: None,
+        }))
     }
 
     /// Like [`Self::prepare`], for a file with unknown content.
-    pub fn referring_unknown(&self, file: &File) -> Result<Option<New>, StoreError> {
-        let Some((path, file)) = self.place_of(file) else { return Ok(None) };
+    pub fn prepare_unknown(&self, file: &File) -> Result<Option<NewReference>, StoreError> {
+        let Some((path, file)) = self.reopen_by_path(file) else { return Ok(None) };
         let stamp = Stamp::of(&file.metadata().at(&path)?);
         if !settle(&stamp) {
             return Ok(None);
         }
         let Some((id, outboard)) = self.hash_in_place(&file, &stamp)? else { return Ok(None) };
-        Ok(Some(New { reference: Arc::new(Reference::named(id, stamp, path)), outboard, replaces: None }))
+        Ok(Some(NewReference {
+            reference: Arc::new(Reference::at_path(id, stamp, path)),
+            outboard,
+            replaces: None,
+        }))
     }
 
     /// Returns the id and outboard of a file, or `None` if it may be open for writing. Fails if the file no
@@ -181,7 +189,7 @@ impl InPlace {
 
     /// Finds the path of an open file and reopens it by that path. Returns `None` if the path is unreachable
     /// or inside the store, or if changes could go unnoticed.
-    fn place_of(&self, file: &File) -> Option<(PathBuf, File)> {
+    fn reopen_by_path(&self, file: &File) -> Option<(PathBuf, File)> {
         let found = file.metadata().ok()?;
         if !found.is_file() || !can_tell(file) {
             return None;
@@ -198,15 +206,15 @@ impl InPlace {
     }
 
     /// Makes references durable, then visible. Returns those with a new path.
-    pub fn write_down(&self, new: Vec<New>) -> Result<Vec<Arc<Reference>>, StoreError> {
+    pub fn commit(&self, new: Vec<NewReference>) -> Result<Vec<Arc<Reference>>, StoreError> {
         let mut added = Vec::new();
         if new.is_empty() {
             return Ok(added);
         }
-        self.change_lock.writable()?;
+        self.change_lock.ensure_open()?;
         let flush = self.shared.volumes.durability == Durability::Fsync;
         let prepare = |_: &mut [u8], index: u64| {
-            let New { reference, outboard, .. } = &new[index as usize];
+            let NewReference { reference, outboard, .. } = &new[index as usize];
             let file = reference.open()?;
             if flush {
                 file.sync_all()
@@ -215,20 +223,20 @@ impl InPlace {
             self.references.prepare(reference, outboard.as_deref(), flush)
         };
         let prepared = on_all_cores(new.len() as u64, 8, &self.hasher.buffers, &prepare)?;
-        let written = self.change_lock.acquire().and_then(|_changing| {
+        let written = self.change_lock.acquire().and_then(|_guard| {
             for (index, mut prepared) in prepared {
-                let New { reference, replaces, .. } = &new[index as usize];
+                let NewReference { reference, replaces, .. } = &new[index as usize];
                 if self.references.add(reference, replaces.as_deref(), &mut prepared)? {
                     added.push(reference.clone());
                 }
             }
             self.shared
                 .volumes
-                .flush_folders(self.shared.volumes.home(), vec![self.references.folder().to_owned()])
+                .flush_dirs(self.shared.volumes.home(), vec![self.references.folder().to_owned()])
         });
         written.inspect_err(|_| added.iter().for_each(|reference| self.references.remove(reference)))?;
         self.shared.counts.committed.fetch_add(new.len() as u64, Relaxed);
-        self.shared.arrivals.notify();
+        self.shared.notifier.notify();
         Ok(added)
     }
 }

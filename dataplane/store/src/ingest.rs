@@ -11,17 +11,17 @@ use velo_object::{BlobId, Outboard, PageBuffer};
 
 use crate::dir::FileKind;
 use crate::error::At as _;
-use crate::ingest::source::{adopt, read_whole_file};
-use crate::ingest::spool::{Spool, Spooled, Spooler};
+use crate::ingest::source::{adopt, spool_file};
+use crate::ingest::spool::{Spool, SpooledBlob, Spooler};
 use crate::pins::spare::Spares;
 use crate::publish::Publisher;
 use crate::shared::Shared;
-use crate::staged_file::Arrival;
+use crate::staged_file::StagedFile;
 use crate::verifier::Verifier;
 use crate::{Ingested, StoreError};
 
 /// Assumed size of a stream of unknown length, for choosing its volume.
-const UNKNOWN_BYTES: u64 = 1 << 30;
+const ASSUMED_STREAM_BYTES: u64 = 1 << 30;
 
 /// Writes a blob to a temporary file and commits it.
 #[derive(Debug)]
@@ -54,10 +54,10 @@ impl Ingester {
     pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
         // An existing pin must protect this copy, even if the content is also kept in place.
         self.spares.set_spare(&id, false)?;
-        if let Some(record) = self.verifier.sound_file(&id)? {
+        if let Some(record) = self.verifier.verified_record(&id)? {
             return Ok(Ingested { blob: id, size_bytes: record.size_bytes, known: true });
         }
-        self.ingest(reader, UNKNOWN_BYTES, |spooled| match spooled.hashed.id {
+        self.ingest(reader, ASSUMED_STREAM_BYTES, |spooled| match spooled.hashed.id {
             found if found != id => Err(StoreError::Mismatch { expected: id, found }),
             _ => Ok(()),
         })
@@ -77,7 +77,7 @@ impl Ingester {
         &self,
         reader: &mut dyn Read,
         expected_bytes: u64,
-        check: impl FnOnce(&Spooled) -> Result<(), StoreError>,
+        check: impl FnOnce(&SpooledBlob) -> Result<(), StoreError>,
     ) -> Result<Ingested, StoreError> {
         let mut spool = Spool::new(&self.spooler, expected_bytes)?;
         let mut buffer = PageBuffer::new(256 << 10);
@@ -92,42 +92,42 @@ impl Ingester {
         let spooled = spool.finish(&self.spooler)?;
         check(&spooled)?;
         self.shared.count_ingested(spooled.size_bytes);
-        self.keep_spooled(spooled)
+        self.commit_spooled(spooled)
     }
 
     /// Implements [`crate::Store::adopt`].
     pub fn adopt(&self, file: &File, size_bytes: u64) -> Result<Ingested, StoreError> {
-        self.keep_spooled(adopt(&self.spooler, file, size_bytes)?)
+        self.commit_spooled(adopt(&self.spooler, file, size_bytes)?)
     }
 
     /// Copies a caller's file into the store, if it hashes to `id`.
-    pub fn copy_in(&self, file: &File, id: BlobId) -> Result<(), StoreError> {
-        let spooled = read_whole_file(&self.spooler, file)?;
+    pub fn ingest_file(&self, file: &File, id: BlobId) -> Result<(), StoreError> {
+        let spooled = spool_file(&self.spooler, file)?;
         if spooled.hashed.id != id {
             return Err(StoreError::Mismatch { expected: id, found: spooled.hashed.id });
         }
-        self.keep_spooled(spooled).map(drop)
+        self.commit_spooled(spooled).map(drop)
     }
 
     /// Commits a temporary file as a loose blob, unless the store has an intact copy.
-    fn keep_spooled(&self, spooled: Spooled) -> Result<Ingested, StoreError> {
+    fn commit_spooled(&self, spooled: SpooledBlob) -> Result<Ingested, StoreError> {
         let (id, size_bytes) = (spooled.hashed.id, spooled.size_bytes);
-        if self.verifier.sound_file(&id)?.is_some() {
+        if self.verifier.verified_record(&id)?.is_some() {
             return Ok(Ingested { blob: id, size_bytes, known: true });
         }
-        let Spooled { scratch, file, hashed, .. } = &spooled;
-        let arrival = Arrival {
+        let SpooledBlob { temp_file, file, hashed, .. } = &spooled;
+        let staged = StagedFile {
             id,
             kind: FileKind::Loose,
-            volume: scratch.volume().clone(),
-            path: scratch.path().to_owned(),
+            volume: temp_file.volume().clone(),
+            path: temp_file.path().to_owned(),
             file: file.clone(),
             size_bytes,
             outboard: hashed.outboard.as_ref().map(Outboard::encode),
             contents: Vec::new(),
             resumed: false,
         };
-        self.publisher.publish(&[arrival], None)?;
+        self.publisher.publish(&[staged], None)?;
         Ok(Ingested { blob: id, size_bytes, known: false })
     }
 }

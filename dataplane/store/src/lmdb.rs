@@ -67,7 +67,7 @@ impl<T> Environment<T> {
         let path = path.to_owned();
         let (allocated_bytes, open) = (AtomicU64::new(0), RwLock::new(None));
         let environment = Self { name, path, map_bytes, flush, make_tables, allocated_bytes, open };
-        environment.open_again()?;
+        environment.reopen()?;
         Ok(environment)
     }
 
@@ -77,14 +77,14 @@ impl<T> Environment<T> {
         let mut open = self.open.read();
         while open.is_none() {
             drop(open);
-            self.open_again()?;
+            self.reopen()?;
             open = self.open.read();
         }
         let (env, tables) = open.as_ref().expect("the loop has ended");
         let result = job(env, tables);
-        let gave_up = result.is_err() && gave_up(env);
+        let needs_reopen = result.is_err() && needs_reopen(env);
         drop(open);
-        if gave_up && let Err(error) = self.open_again() {
+        if needs_reopen && let Err(error) = self.reopen() {
             tracing::error!(%error, "a database cannot be opened again after a failed write; the next access tries it");
         }
         result.map_err(failed)
@@ -133,9 +133,9 @@ impl<T> Environment<T> {
         *self.open.write() = None;
     }
 
-    fn open_again(&self) -> Result<(), StoreError> {
+    fn reopen(&self) -> Result<(), StoreError> {
         let mut open = self.open.write();
-        if open.as_ref().is_some_and(|(env, _)| !gave_up(env)) {
+        if open.as_ref().is_some_and(|(env, _)| !needs_reopen(env)) {
             return Ok(());
         }
         // Close first: an environment must not be open twice.
@@ -164,6 +164,6 @@ impl<T> Environment<T> {
     }
 }
 
-fn gave_up(env: &Env) -> bool {
+fn needs_reopen(env: &Env) -> bool {
     matches!(env.read_txn(), Err(heed::Error::Mdb(MdbError::Panic)))
 }

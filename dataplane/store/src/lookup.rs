@@ -5,17 +5,17 @@ use std::sync::Arc;
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::catalog::{Catalog, Located};
+use crate::catalog::{BlobLocation, Catalog};
 use crate::references::References;
 use crate::references::reference::Reference;
 use crate::staging::Staging;
 
 /// The result of a blob lookup.
 #[derive(Debug)]
-pub(crate) enum Found {
-    Complete(Located),
+pub(crate) enum BlobSource {
+    Complete(BlobLocation),
     /// A file outside the store.
-    Referred(Arc<Reference>),
+    Referenced(Arc<Reference>),
     Partial(Arc<Staging>),
 }
 
@@ -42,18 +42,18 @@ impl Lookup {
         &self,
         id: &BlobId,
         staging: impl FnOnce() -> Option<Arc<Staging>>,
-    ) -> Result<Option<Found>, StoreError> {
+    ) -> Result<Option<BlobSource>, StoreError> {
         if let Some(located) = self.catalog.locate(id)? {
-            return Ok(Some(Found::Complete(located)));
+            return Ok(Some(BlobSource::Complete(located)));
         }
         if let Some(reference) = self.references.find(id) {
-            return Ok(Some(Found::Referred(reference)));
+            return Ok(Some(BlobSource::Referenced(reference)));
         }
         if let Some(staging) = staging() {
-            return Ok(Some(Found::Partial(staging)));
+            return Ok(Some(BlobSource::Partial(staging)));
         }
         // The transfer may have been committed since the first lookup.
-        let committed = self.catalog.locate(id)?.map(Found::Complete);
-        Ok(committed.or_else(|| self.references.held(id).map(Found::Referred)))
+        let committed = self.catalog.locate(id)?.map(BlobSource::Complete);
+        Ok(committed.or_else(|| self.references.held(id).map(BlobSource::Referenced)))
     }
 }

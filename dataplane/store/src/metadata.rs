@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::StoreError;
-use crate::flush::{flush_folder, same};
+use crate::flush::{clone_io_error, flush_dir};
 use crate::lmdb::{Env, Environment, Flush};
 
 const MAP_BYTES: usize = 4 << 30;
 /// LMDB's key size limit.
-const MOST_KEY_BYTES: usize = 511;
-const MOST_TABLE_BYTES: usize = 64;
+const MAX_KEY_BYTES: usize = 511;
+const MAX_TABLE_NAME_BYTES: usize = 64;
 /// Name prefix of the store's own tables.
-const OWN_TABLES: &str = "store.";
+const STORE_TABLE_PREFIX: &str = "store.";
 
 /// Key-value pairs of a table.
 pub type Entries = Vec<(Vec<u8>, Vec<u8>)>;
@@ -34,7 +34,7 @@ type Table = Database<Bytes, Bytes>;
 pub struct MetadataDb {
     environment: Environment<Table>,
     /// Changes queued for the next transaction.
-    waiting: Mutex<Vec<Arc<Change>>>,
+    pending: Mutex<Vec<Arc<Change>>>,
     writing: Mutex<()>,
 }
 
@@ -45,52 +45,56 @@ struct Change {
     key: Vec<u8>,
     value: Option<Vec<u8>>,
     expect: Option<Option<Vec<u8>>>,
-    done: Mutex<Option<Result<(), StoreError>>>,
+    result: Mutex<Option<Result<(), StoreError>>>,
 }
 
-fn failed(error: heed::Error) -> StoreError {
+fn database_error(error: heed::Error) -> StoreError {
     StoreError::Database { name: "book", error }
 }
 
 /// Clones an error, to report it for each change of a failed transaction.
-fn again(error: &StoreError) -> StoreError {
+fn clone_error(error: &StoreError) -> StoreError {
     match error {
-        StoreError::Database { error: heed::Error::Io(error), .. } => failed(heed::Error::Io(same(error))),
-        StoreError::Database { error: heed::Error::Mdb(error), .. } => failed(heed::Error::Mdb(*error)),
-        other => failed(heed::Error::Io(std::io::Error::other(other.to_string()))),
+        StoreError::Database { error: heed::Error::Io(error), .. } => {
+            database_error(heed::Error::Io(clone_io_error(error)))
+        }
+        StoreError::Database { error: heed::Error::Mdb(error), .. } => {
+            database_error(heed::Error::Mdb(*error))
+        }
+        other => database_error(heed::Error::Io(std::io::Error::other(other.to_string()))),
     }
 }
 
 /// Opens or creates the LMDB database. Tries a read transaction first, because a write costs a flush.
 fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
-    let txn = env.read_txn().map_err(failed)?;
-    let present = env.open_database(&txn, Some("entries")).map_err(failed)?;
-    txn.commit().map_err(failed)?;
+    let txn = env.read_txn().map_err(database_error)?;
+    let present = env.open_database(&txn, Some("entries")).map_err(database_error)?;
+    txn.commit().map_err(database_error)?;
     if let Some(entries) = present {
         return Ok(entries);
     }
     // LMDB flushes its file but not the directories. Flush them first, because the next start assumes that
     // they are durable if the database exists.
-    flush_folder(path)?;
-    path.parent().map_or(Ok(()), flush_folder)?;
-    let mut txn = env.write_txn().map_err(failed)?;
-    let entries = env.create_database(&mut txn, Some("entries")).map_err(failed)?;
-    txn.commit().map_err(failed)?;
+    flush_dir(path)?;
+    path.parent().map_or(Ok(()), flush_dir)?;
+    let mut txn = env.write_txn().map_err(database_error)?;
+    let entries = env.create_database(&mut txn, Some("entries")).map_err(database_error)?;
+    txn.commit().map_err(database_error)?;
     Ok(entries)
 }
 
-fn whole_key(table: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
-    let whole = [&[table.len() as u8], table.as_bytes(), key].concat();
-    if table.is_empty() || table.len() > MOST_TABLE_BYTES || whole.len() > MOST_KEY_BYTES {
-        return Err(StoreError::Key { most: MOST_KEY_BYTES - 1 });
+fn encode_key(table: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
+    let encoded = [&[table.len() as u8], table.as_bytes(), key].concat();
+    if table.is_empty() || table.len() > MAX_TABLE_NAME_BYTES || encoded.len() > MAX_KEY_BYTES {
+        return Err(StoreError::Key { most: MAX_KEY_BYTES - 1 });
     }
-    Ok(whole)
+    Ok(encoded)
 }
 
 impl MetadataDb {
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
         let environment = Environment::open("book", path, MAP_BYTES, Flush::Always, open_entries)?;
-        Ok(Self { environment, waiting: Mutex::default(), writing: Mutex::default() })
+        Ok(Self { environment, pending: Mutex::default(), writing: Mutex::default() })
     }
 
     /// The value at `key`.
@@ -98,7 +102,7 @@ impl MetadataDb {
     /// # Errors
     /// [`StoreError::Key`], [`StoreError::Database`].
     pub fn get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let key = whole_key(table, key)?;
+        let key = encode_key(table, key)?;
         self.environment.run(|env, entries| {
             let txn = env.read_txn()?;
             Ok(entries.get(&txn, &key)?.map(<[u8]>::to_vec))
@@ -120,28 +124,28 @@ impl MetadataDb {
     ) -> Result<(), StoreError> {
         let change = Arc::new(Change {
             table: table.to_owned(),
-            key: whole_key(table, key)?,
+            key: encode_key(table, key)?,
             value: value.map(<[u8]>::to_vec),
             expect: expect.map(|expected| expected.map(<[u8]>::to_vec)),
-            done: Mutex::default(),
+            result: Mutex::default(),
         });
-        self.waiting.lock().push(change.clone());
+        self.pending.lock().push(change.clone());
         // Group commit: the next writer commits all queued changes with one flush.
         let _writing = self.writing.lock();
-        if change.done.lock().is_none() {
-            let changes = std::mem::take(&mut *self.waiting.lock());
+        if change.result.lock().is_none() {
+            let changes = std::mem::take(&mut *self.pending.lock());
             self.write(&changes);
         }
-        change.done.lock().take().unwrap_or(Err(StoreError::Closed))
+        change.result.lock().take().unwrap_or(Err(StoreError::Closed))
     }
 
     /// Writes changes in one transaction and stores the result in each.
     fn write(&self, changes: &[Arc<Change>]) {
         let mut written = self.try_write(changes).map(Vec::into_iter);
         for change in changes {
-            *change.done.lock() = match &mut written {
+            *change.result.lock() = match &mut written {
                 Ok(results) => results.next(),
-                Err(error) => Some(Err(again(error))),
+                Err(error) => Some(Err(clone_error(error))),
             };
         }
     }
@@ -156,11 +160,11 @@ impl MetadataDb {
                 let present = entries.get(&txn, &change.key)?;
                 let expected = change.expect.as_ref().is_none_or(|expected| present == expected.as_deref());
                 // New entries of clients must not use up the space that the store needs to remove content.
-                let needs_reserve = present.is_none() && !change.table.starts_with(OWN_TABLES);
+                let needs_reserve = present.is_none() && !change.table.starts_with(STORE_TABLE_PREFIX);
                 results.push(match &change.value {
                     _ if !expected => Err(StoreError::Conflict { table: change.table.clone() }),
                     Some(_) if needs_reserve && !has_reserve => {
-                        Err(failed(heed::Error::Io(Errno::NOSPC.into())))
+                        Err(database_error(heed::Error::Io(Errno::NOSPC.into())))
                     }
                     Some(value) => Ok(entries.put(&mut txn, &change.key, value)?),
                     None => Ok(entries.delete(&mut txn, &change.key).map(drop)?),
@@ -176,8 +180,8 @@ impl MetadataDb {
     /// # Errors
     /// [`StoreError::Key`], [`StoreError::Database`].
     pub fn scan(&self, table: &str, after: Option<&[u8]>, limit: usize) -> Result<Entries, StoreError> {
-        let prefix = whole_key(table, &[])?;
-        let start = whole_key(table, after.unwrap_or_default())?;
+        let prefix = encode_key(table, &[])?;
+        let start = encode_key(table, after.unwrap_or_default())?;
         let lower = if after.is_some() { Bound::Excluded(&start[..]) } else { Bound::Included(&start[..]) };
         self.environment.run(|env, entries| {
             let txn = env.read_txn()?;

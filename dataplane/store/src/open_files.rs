@@ -16,7 +16,7 @@ use velo_object::{BlobId, Outboard, PieceSet};
 use crate::StoreError;
 
 /// Number of open files above which idle ones are closed.
-const MOST_IDLE: usize = 512;
+const MAX_OPEN_FILES: usize = 512;
 
 /// A complete blob or pack, open for reading.
 #[derive(Debug)]
@@ -24,12 +24,12 @@ pub(crate) struct OpenFile {
     pub file: Arc<File>,
     pub size_bytes: u64,
     /// Set while the file is partly verified.
-    pub progress: Mutex<Option<Arc<Progress>>>,
+    pub progress: Mutex<Option<Arc<VerifyProgress>>>,
 }
 
 /// The progress of the verification of one version of a file.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct VerifyProgress {
     pub stamp: Stamp,
     pub outboard: Option<Outboard>,
     pub verified: Mutex<PieceSet>,
@@ -43,24 +43,24 @@ struct Table {
     /// Hold counts. A held file is neither evicted nor removed.
     held: HashMap<BlobId, u32>,
     /// Number of files closed because they were removed.
-    closings: u64,
+    removals: u64,
 }
 
 /// Open files by id, and the logical clock for LRU eviction.
 #[derive(Debug, Default)]
-pub(crate) struct Files {
+pub(crate) struct OpenFiles {
     table: Mutex<Table>,
     clock: AtomicU64,
 }
 
-impl Files {
+impl OpenFiles {
     /// Advances the clock and returns the new time.
     pub fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Relaxed) + 1
     }
 
     /// Advances the clock to at least `used`.
-    pub fn wind(&self, used: u64) {
+    pub fn advance_clock(&self, used: u64) {
         self.clock.fetch_max(used, Relaxed);
     }
 
@@ -83,19 +83,19 @@ impl Files {
         if let Some(file) = self.get(id) {
             return Ok(file);
         }
-        let mut closings = self.table.lock().closings;
+        let mut removals = self.table.lock().removals;
         let (file, mut table) = loop {
             let file = Arc::new(open()?);
             let table = self.table.lock();
-            if table.closings == closings {
+            if table.removals == removals {
                 break (file, table);
             }
-            closings = table.closings;
+            removals = table.removals;
         };
         let now = self.tick();
         table.closed.remove(id);
         let entry = table.open.entry(*id).or_insert((file, now)).0.clone();
-        if table.open.len() > MOST_IDLE {
+        if table.open.len() > MAX_OPEN_FILES {
             table.close_oldest(id);
         }
         Ok(entry)
@@ -119,7 +119,7 @@ impl Files {
 
     /// Calls `unindex` and closes the file, unless it is leased or held. Returns whether it did. The table
     /// stays locked meanwhile, so a thread that takes a hold afterwards finds the file absent from the index.
-    pub fn forget_if_idle(
+    pub fn remove_if_idle(
         &self,
         id: &BlobId,
         unindex: impl FnOnce() -> Result<(), StoreError>,
@@ -130,12 +130,12 @@ impl Files {
             return Ok(false);
         }
         unindex()?;
-        table.forget(id);
+        table.remove(id);
         Ok(true)
     }
 
     /// Calls `unindex` unless the file is held, and returns whether it did. Leases are ignored.
-    pub fn forget_unless_held(
+    pub fn remove_unless_held(
         &self,
         id: &BlobId,
         unindex: impl FnOnce() -> Result<(), StoreError>,
@@ -149,7 +149,7 @@ impl Files {
 
     /// Drops a removed file from the cache. Existing leases stay readable.
     pub fn close(&self, id: &BlobId) {
-        self.table.lock().forget(id);
+        self.table.lock().remove(id);
     }
 
     /// Returns the last use of each file that was used since the start.
@@ -169,18 +169,18 @@ impl Files {
 }
 
 impl Table {
-    fn forget(&mut self, id: &BlobId) {
-        self.closings += 1;
+    fn remove(&mut self, id: &BlobId) {
+        self.removals += 1;
         self.open.remove(id);
         self.closed.remove(id);
     }
 
     /// Closes a batch of the least recently used idle files.
-    fn close_oldest(&mut self, but: &BlobId) {
-        let idle = self.open.iter().filter(|(id, (file, _))| *id != but && Arc::strong_count(file) == 1);
+    fn close_oldest(&mut self, except: &BlobId) {
+        let idle = self.open.iter().filter(|(id, (file, _))| *id != except && Arc::strong_count(file) == 1);
         let mut idle: Vec<(u64, BlobId)> = idle.map(|(id, (_, used))| (*used, *id)).collect();
         idle.sort_by_key(|(used, _)| *used);
-        for (used, id) in idle.into_iter().take(MOST_IDLE / 8) {
+        for (used, id) in idle.into_iter().take(MAX_OPEN_FILES / 8) {
             self.open.remove(&id);
             self.closed.insert(id, used);
         }
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_file_that_was_replaced_while_it_was_opened_does_not_stay_open() {
-        let (files, id) = (Files::default(), BlobId::of(b"content"));
+        let (files, id) = (OpenFiles::default(), BlobId::of(b"content"));
         let opened = AtomicU64::new(0);
         let open = || {
             let size_bytes = opened.fetch_add(1, Relaxed);
@@ -215,24 +215,24 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_a_file_that_is_being_forgotten_finds_it_gone() {
-        let (files, id) = (Files::default(), BlobId::of(b"content"));
-        let forgotten = AtomicBool::new(false);
+    fn a_hold_waits_for_a_concurrent_removal() {
+        let (files, id) = (OpenFiles::default(), BlobId::of(b"content"));
+        let unindexed = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let forget = || {
+            let remove = || {
                 scope.spawn(|| {
                     files.hold(id);
-                    assert!(forgotten.load(Relaxed), "held while it could still be found");
+                    assert!(unindexed.load(Relaxed), "held while it could still be found");
                 });
                 std::thread::sleep(Duration::from_millis(30));
-                forgotten.store(true, Relaxed);
+                unindexed.store(true, Relaxed);
                 Ok(())
             };
-            assert!(files.forget_if_idle(&id, forget).expect("infallible"));
+            assert!(files.remove_if_idle(&id, remove).expect("infallible"));
         });
         let held = |unindex: &dyn Fn() -> Result<(), StoreError>| {
-            let idle = files.forget_if_idle(&id, forget).expect("not asked");
-            idle || files.forget_unless_held(&id, forget).expect("not asked")
+            let idle = files.remove_if_idle(&id, unindex).expect("not called");
+            idle || files.remove_unless_held(&id, unindex).expect("not called")
         };
         assert!(!held(&|| Err(StoreError::Closed)));
         files.release(&id);

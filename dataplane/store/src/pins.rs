@@ -21,16 +21,16 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use crate::StoreError;
 use crate::catalog::Catalog;
-use crate::catalog::index::{FileRecord, Indexed};
+use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::metadata::MetadataDb;
-use crate::pins::set::{Changed, Named, PinSet};
+use crate::pins::set::{PinSet, ProtectionChange, RootFiles};
 use crate::shared::Shared;
 use crate::volumes::volume::HOME;
 
 const TABLE: &str = "store.pins";
 /// Maps a pinned tree to the concatenated ids of its files. Versions with a delta chain have a list too:
 /// release 0.14.0 knows no chains, but protects the listed files.
-const LISTS: &str = "store.named";
+const FILE_LISTS: &str = "store.named";
 /// Pin owners, as bits of the stored value. An empty value means [`BY_CALLER`].
 pub(crate) const BY_CALLER: u8 = 1;
 pub(crate) const BY_POLICY: u8 = 2;
@@ -47,16 +47,16 @@ fn key(root: &ObjectId) -> Vec<u8> {
 pub(crate) struct Pins {
     set: Mutex<PinSet>,
     shared: Arc<Shared>,
-    book: Arc<MetadataDb>,
+    metadata_db: Arc<MetadataDb>,
     catalog: Arc<Catalog>,
 }
 
 impl Pins {
-    pub fn new(shared: &Arc<Shared>, book: &Arc<MetadataDb>, catalog: &Arc<Catalog>) -> Arc<Self> {
+    pub fn new(shared: &Arc<Shared>, metadata_db: &Arc<MetadataDb>, catalog: &Arc<Catalog>) -> Arc<Self> {
         Arc::new(Self {
             set: Mutex::default(),
             shared: shared.clone(),
-            book: book.clone(),
+            metadata_db: metadata_db.clone(),
             catalog: catalog.clone(),
         })
     }
@@ -66,15 +66,15 @@ impl Pins {
         self.set.lock().protects(file)
     }
 
-    /// Whether one of the owners in `by` pins this root.
-    pub fn is_pinned_by(&self, root: &ObjectId, by: u8) -> bool {
-        self.set.lock().by.get(root).is_some_and(|bits| bits & by != 0)
+    /// Whether one of `owners` pins this root.
+    pub fn is_pinned_by(&self, root: &ObjectId, owners: u8) -> bool {
+        self.set.lock().owners.get(root).is_some_and(|bits| bits & owners != 0)
     }
 
-    pub fn pinned_by(&self, by: u8) -> Vec<ObjectId> {
+    pub fn pinned_by(&self, owners: u8) -> Vec<ObjectId> {
         let pins = self.set.lock();
         let mut roots: Vec<ObjectId> =
-            pins.by.iter().filter(|(_, pinned)| *pinned & by != 0).map(|(root, _)| *root).collect();
+            pins.owners.iter().filter(|(_, pinned)| *pinned & owners != 0).map(|(root, _)| *root).collect();
         roots.sort();
         roots
     }
@@ -92,13 +92,13 @@ impl Pins {
         Ok(self.root_files(root)?.files)
     }
 
-    pub fn root_files(&self, root: ObjectId) -> Result<Named, StoreError> {
-        if let Some(named) = self.chain_files(root)? {
-            return Ok(named);
+    pub fn root_files(&self, root: ObjectId) -> Result<RootFiles, StoreError> {
+        if let Some(root_files) = self.chain_files(root)? {
+            return Ok(root_files);
         }
         let located = self.catalog.locate(&root.blob)?;
         let Some(located) = located else {
-            return self.listed(root, root.blob, false);
+            return self.saved_root_files(root, root.blob, false);
         };
         let mut files = vec![located.file];
         if root.kind == ObjectKind::Tree {
@@ -112,77 +112,82 @@ impl Pins {
                     | StoreError::Io { .. }),
                 ) => {
                     tracing::warn!(%root, %error, "cannot read the list of blobs of this root");
-                    let unread = matches!(error, StoreError::Io { .. });
-                    return self.listed(root, located.file, unread);
+                    let unreadable = matches!(error, StoreError::Io { .. });
+                    return self.saved_root_files(root, located.file, unreadable);
                 }
                 Err(error) => return Err(error),
             }
         }
-        let elsewhere = root.kind == ObjectKind::Tree && located.record.volume != HOME;
-        Ok(Named { files, known: true, unread: false, elsewhere, inherited: 0 })
+        let on_other_volume = root.kind == ObjectKind::Tree && located.record.volume != HOME;
+        Ok(RootFiles { files, is_complete: true, unreadable: false, on_other_volume, inherited: 0 })
     }
 
     /// Returns the saved file list of a root that cannot be read from `file`.
-    fn listed(&self, root: ObjectId, file: BlobId, unread: bool) -> Result<Named, StoreError> {
-        let list = self.book.get(LISTS, &key(&root))?.unwrap_or_default();
+    fn saved_root_files(
+        &self,
+        root: ObjectId,
+        file: BlobId,
+        unreadable: bool,
+    ) -> Result<RootFiles, StoreError> {
+        let list = self.metadata_db.get(FILE_LISTS, &key(&root))?.unwrap_or_default();
         let listed = list.as_chunks::<32>().0.iter().map(|id| BlobId::from_bytes(*id));
-        Ok(Named {
+        Ok(RootFiles {
             files: std::iter::once(file).chain(listed).collect(),
-            known: false,
-            unread,
-            elsewhere: false,
+            is_complete: false,
+            unreadable,
+            on_other_volume: false,
             inherited: 0,
         })
     }
 
     /// Like [`Self::root_files`], but also saves the list if the pin needs one.
-    fn named_for_pin(&self, root: ObjectId) -> Result<Named, StoreError> {
-        let named = self.root_files(root)?;
-        if named.elsewhere || named.inherited > 0 {
-            let listed = &named.files[usize::from(named.elsewhere)..];
+    fn save_root_files(&self, root: ObjectId) -> Result<RootFiles, StoreError> {
+        let root_files = self.root_files(root)?;
+        if root_files.on_other_volume || root_files.inherited > 0 {
+            let listed = &root_files.files[usize::from(root_files.on_other_volume)..];
             let list: Vec<u8> = listed.iter().flat_map(|id| *id.as_bytes()).collect();
-            if self.book.get(LISTS, &key(&root))?.as_ref() != Some(&list) {
-                self.book.put_if(LISTS, &key(&root), Some(&list), None)?;
+            if self.metadata_db.get(FILE_LISTS, &key(&root))?.as_ref() != Some(&list) {
+                self.metadata_db.put_if(FILE_LISTS, &key(&root), Some(&list), None)?;
             }
         }
-        Ok(named)
+        Ok(root_files)
     }
 
-    pub fn pin(&self, root: ObjectId, by: u8) -> Result<(), StoreError> {
-        let named = self.named_for_pin(root)?;
-        let by = by | self.set.lock().by.get(&root).copied().unwrap_or_default();
-        self.book.put_if(TABLE, &key(&root), Some(&[by]), None)?;
+    pub fn pin(&self, root: ObjectId, owners: u8) -> Result<(), StoreError> {
+        let root_files = self.save_root_files(root)?;
+        let owners = owners | self.set.lock().owners.get(&root).copied().unwrap_or_default();
+        self.metadata_db.put_if(TABLE, &key(&root), Some(&[owners]), None)?;
         let changed = {
             let mut pins = self.set.lock();
-            pins.by.insert(root, by);
-            pins.insert(root, named)
+            pins.owners.insert(root, owners);
+            pins.insert(root, root_files)
         };
-        self.count_changed(&changed)
+        self.update_pinned_bytes(&changed)
     }
 
-    pub fn unpin(&self, root: ObjectId, by: u8) -> Result<bool, StoreError> {
-        let before = self.set.lock().by.get(&root).copied().unwrap_or_default();
-        let left = before & !by;
+    pub fn unpin(&self, root: ObjectId, owners: u8) -> Result<bool, StoreError> {
+        let before = self.set.lock().owners.get(&root).copied().unwrap_or_default();
+        let left = before & !owners;
         if left == before {
             return Ok(false);
         }
         if left != 0 {
-            self.book.put_if(TABLE, &key(&root), Some(&[left]), None)?;
-            self.set.lock().by.insert(root, left);
+            self.metadata_db.put_if(TABLE, &key(&root), Some(&[left]), None)?;
+            self.set.lock().owners.insert(root, left);
             return Ok(true);
         }
         // Delete the list first: the next start writes it again if the pin still exists.
-        if self.book.get(LISTS, &key(&root))?.is_some() {
-            self.book.put_if(LISTS, &key(&root), None, None)?;
+        if self.metadata_db.get(FILE_LISTS, &key(&root))?.is_some() {
+            self.metadata_db.put_if(FILE_LISTS, &key(&root), None, None)?;
         }
-        self.book.put_if(TABLE, &key(&root), None, None)?;
+        self.metadata_db.put_if(TABLE, &key(&root), None, None)?;
         let changed = {
             let mut pins = self.set.lock();
-            pins.by.remove(&root);
+            pins.owners.remove(&root);
             pins.remove(&root)
         };
         if let Some(changed) = &changed {
-            self.count_changed(changed)?;
+            self.update_pinned_bytes(changed)?;
         }
         // Last: a pin must not outlive its chain.
         self.drop_dependencies(root)?;
@@ -190,80 +195,81 @@ impl Pins {
     }
 
     /// Loads the pins from the metadata database.
-    pub fn load_pins(&self) -> Result<(), StoreError> {
+    pub fn load(&self) -> Result<(), StoreError> {
         let mut pins = PinSet::default();
-        for (key, by) in self.book.scan(TABLE, None, usize::MAX)? {
+        for (key, owners) in self.metadata_db.scan(TABLE, None, usize::MAX)? {
             match std::str::from_utf8(&key).ok().and_then(|text| text.parse().ok()) {
                 Some(root) => {
-                    pins.by.insert(root, by.first().copied().unwrap_or(BY_CALLER));
+                    pins.owners.insert(root, owners.first().copied().unwrap_or(BY_CALLER));
                     // A full disk must not keep the store from starting.
-                    drop(pins.insert(root, self.named_for_pin(root).or_else(|_| self.root_files(root))?));
+                    drop(pins.insert(root, self.save_root_files(root).or_else(|_| self.root_files(root))?));
                 }
                 None => tracing::warn!(?key, "ignoring an invalid entry in the pin table"),
             }
         }
-        let protected = Changed { more: pins.protected_files(), less: Vec::new() };
+        let protected = ProtectionChange { protected: pins.protected_files(), unprotected: Vec::new() };
         *self.set.lock() = pins;
         if let Err(error) = self.drop_unpinned_chains() {
             tracing::warn!(%error, "cannot delete the chains of unpinned versions");
         }
         self.shared.volumes.all().iter().for_each(|volume| volume.space.pinned_bytes.store(0, Relaxed));
-        self.count_changed(&protected)
+        self.update_pinned_bytes(&protected)
     }
 
     /// Accounts for new files that are pinned, and resolves the pinned roots among them.
-    pub fn pinned_arrived(&self, added: &[Indexed]) {
+    pub fn handle_added(&self, added: &[IndexEntry]) {
         {
             let pins = self.set.lock();
-            for Indexed { record, .. } in added.iter().filter(|indexed| pins.protects(&indexed.id)) {
+            for IndexEntry { record, .. } in added.iter().filter(|indexed| pins.protects(&indexed.id)) {
                 self.catalog.volume(record).space.pinned_bytes.fetch_add(record.stored_bytes, Relaxed);
             }
         }
-        self.roots_arrived(added);
+        self.resolve_roots(added);
     }
 
     /// Updates the file lists of the unresolved roots that are in `added`.
-    pub fn roots_arrived(&self, added: &[Indexed]) {
+    pub fn resolve_roots(&self, added: &[IndexEntry]) {
         let roots = self.set.lock().unresolved_in(added);
-        self.learn(roots);
+        self.refresh(roots);
     }
 
     /// Updates the roots that were stored in lost files. Another file may contain them, now or after a
     /// repair.
-    pub fn pinned_lost(&self, lost: &HashSet<BlobId>) {
+    pub fn handle_lost(&self, lost: &HashSet<BlobId>) {
         let roots = self.set.lock().roots_stored_in(lost);
-        self.learn(roots);
+        self.refresh(roots);
     }
 
     /// Retries the roots that had a read error, so that their files are not evicted.
-    pub fn learn_unread(&self) {
-        let unread = self.set.lock().unread.iter().copied().collect();
-        self.learn(unread);
+    pub fn retry_unreadable(&self) {
+        let unreadable = self.set.lock().unreadable.iter().copied().collect();
+        self.refresh(unreadable);
     }
 
     /// Recomputes the file lists of pinned roots. A failure is retried before the next eviction.
-    fn learn(&self, roots: Vec<ObjectId>) {
+    fn refresh(&self, roots: Vec<ObjectId>) {
         for root in roots {
             // Protect the files even if there is no space to save their list.
-            let learnt = self.named_for_pin(root).or_else(|_| self.root_files(root)).and_then(|named| {
-                let changed = self.set.lock().insert(root, named);
-                self.count_changed(&changed)
-            });
-            if let Err(error) = learnt {
+            let refreshed =
+                self.save_root_files(root).or_else(|_| self.root_files(root)).and_then(|root_files| {
+                    let changed = self.set.lock().insert(root, root_files);
+                    self.update_pinned_bytes(&changed)
+                });
+            if let Err(error) = refreshed {
                 tracing::warn!(%root, %error, "the list of blobs of this root is not known yet");
-                self.set.lock().unread.insert(root);
+                self.set.lock().unreadable.insert(root);
             }
         }
     }
 
-    fn count_changed(&self, changed: &Changed) -> Result<(), StoreError> {
+    fn update_pinned_bytes(&self, changed: &ProtectionChange) -> Result<(), StoreError> {
         let records = |ids: &[BlobId]| -> Result<Vec<FileRecord>, StoreError> {
             ids.iter().filter_map(|id| self.catalog.index.file(id).transpose()).collect()
         };
-        for record in records(&changed.more)? {
+        for record in records(&changed.protected)? {
             self.catalog.volume(&record).space.pinned_bytes.fetch_add(record.stored_bytes, Relaxed);
         }
-        for record in records(&changed.less)? {
+        for record in records(&changed.unprotected)? {
             self.catalog.volume(&record).space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
         }
         Ok(())

@@ -24,23 +24,23 @@ use velo_files::stamp::Stamp;
 use velo_object::{BlobId, ObjectId, PackEntry};
 
 use crate::catalog::Catalog;
-use crate::catalog::index::{FileRecord, Indexed};
+use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
 use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At as _;
-use crate::flush::FLUSH_ALL_FROM;
+use crate::flush::SYNCFS_THRESHOLD;
 use crate::hashing::Hasher;
 use crate::pins::{BY_CALLER, Pins};
 use crate::remove::Remover;
 use crate::shared::Shared;
 use crate::slots::TransferSlots;
-use crate::staged_file::Arrival;
+use crate::staged_file::StagedFile;
 use crate::volumes::volume::Leftover;
 use crate::{Durability, StoreError};
 
 /// A root to pin together with a commit.
 #[derive(Debug)]
-pub(crate) struct Pinned<'a> {
+pub(crate) struct RootPin<'a> {
     pub root: ObjectId,
     /// Blobs of the root that must already be stored.
     pub known: &'a [BlobId],
@@ -82,25 +82,30 @@ impl Publisher {
     /// Makes all files durable, then visible, and pins the root if there is one.
     ///
     /// After [`StoreError::Lost`] the caller must discard the files.
-    pub fn publish(&self, arrivals: &[Arrival], pinned: Option<Pinned<'_>>) -> Result<(), StoreError> {
-        self.change_lock.writable()?;
-        arrivals.iter().try_for_each(|arrival| self.prepare(arrival))?;
-        match self.flush(arrivals).into_iter().next() {
+    pub fn publish(
+        &self,
+        staged_files: &[StagedFile],
+        pinned: Option<RootPin<'_>>,
+    ) -> Result<(), StoreError> {
+        self.change_lock.ensure_open()?;
+        staged_files.iter().try_for_each(|staged| self.prepare(staged))?;
+        match self.flush(staged_files).into_iter().next() {
             Some((_, error)) => Err(error),
-            None => self.show(arrivals, pinned),
+            None => self.make_visible(staged_files, pinned),
         }
     }
 
     /// Writes the outboard and makes the file read-only.
-    pub fn prepare(&self, arrival: &Arrival) -> Result<(), StoreError> {
-        let failed =
-            |error, path: &Path, bytes| self.shared.volumes.io(Some(&arrival.volume), error, path, bytes);
-        if let Some(bytes) = &arrival.outboard {
-            let path = arrival.volume.dir.outboard(&arrival.id, arrival.kind);
+    pub fn prepare(&self, staged: &StagedFile) -> Result<(), StoreError> {
+        let failed = |error, path: &Path, bytes| {
+            self.shared.volumes.write_error(Some(&staged.volume), error, path, bytes)
+        };
+        if let Some(bytes) = &staged.outboard {
+            let path = staged.volume.dir.outboard(&staged.id, staged.kind);
             fs::write(&path, bytes).map_err(|error| failed(error, &path, bytes.len() as u64))?;
         }
         let read_only = fs::Permissions::from_mode(0o444);
-        fs::set_permissions(&arrival.path, read_only).map_err(|error| match failed(error, &arrival.path, 0) {
+        fs::set_permissions(&staged.path, read_only).map_err(|error| match failed(error, &staged.path, 0) {
             // Every later attempt would fail in the same way.
             StoreError::Io { path, error } if error.kind() == std::io::ErrorKind::NotFound => {
                 StoreError::Lost { path, error }
@@ -110,100 +115,105 @@ impl Publisher {
     }
 
     /// Flushes files and their outboards. Returns the index and the error of each failure.
-    pub fn flush(&self, arrivals: &[Arrival]) -> Vec<(usize, StoreError)> {
+    pub fn flush(&self, staged_files: &[StagedFile]) -> Vec<(usize, StoreError)> {
         if self.shared.volumes.durability == Durability::Process {
             return Vec::new();
         }
         for volume in self.shared.volumes.working() {
-            let count = arrivals.iter().filter(|arrival| arrival.volume.number == volume.number).count();
-            if count >= FLUSH_ALL_FROM {
+            let count = staged_files.iter().filter(|staged| staged.volume.number == volume.number).count();
+            if count >= SYNCFS_THRESHOLD {
                 // This only speeds up the flushes below. Its error does not identify the affected file.
                 let _ = volume.opened().map(|opened| opened.disk.flush());
             }
         }
         let flush = |_: &mut [u8], index: u64| -> Result<_, Infallible> {
-            let arrival = &arrivals[index as usize];
-            Ok(arrival
+            let staged = &staged_files[index as usize];
+            Ok(staged
                 .flush()
                 .inspect_err(|error| {
-                    arrival.volume.refused(error);
-                    _ = arrival.volume.check();
+                    staged.volume.record_write_error(error);
+                    _ = staged.volume.check();
                 })
                 .err())
         };
-        let Ok(flushed) = on_all_cores(arrivals.len() as u64, 8, &self.hasher.buffers, &flush);
+        let Ok(flushed) = on_all_cores(staged_files.len() as u64, 8, &self.hasher.buffers, &flush);
         flushed.into_iter().filter_map(|(index, error)| Some((index as usize, error?))).collect()
     }
 
     /// Renames and indexes files that were flushed.
-    pub fn show(&self, arrivals: &[Arrival], pinned: Option<Pinned<'_>>) -> Result<(), StoreError> {
-        if arrivals.is_empty() && pinned.is_none() {
+    pub fn make_visible(
+        &self,
+        staged_files: &[StagedFile],
+        pinned: Option<RootPin<'_>>,
+    ) -> Result<(), StoreError> {
+        if staged_files.is_empty() && pinned.is_none() {
             return Ok(());
         }
-        let changing = self.change_lock.acquire()?;
-        arrivals.iter().try_for_each(|arrival| arrival.volume.usable())?;
-        if let Some(Pinned { root, known }) = &pinned {
-            self.still_here(*root, known)?;
+        let guard = self.change_lock.acquire()?;
+        staged_files.iter().try_for_each(|staged| staged.volume.ensure_usable())?;
+        if let Some(RootPin { root, known }) = &pinned {
+            self.check_stored(*root, known)?;
         }
-        let mut added = Vec::with_capacity(arrivals.len());
-        let named =
-            self.name(arrivals, &mut added).and_then(|stamps| self.catalog.index.add(&added, &stamps));
+        let mut added = Vec::with_capacity(staged_files.len());
+        let result = self
+            .rename_all(staged_files, &mut added)
+            .and_then(|stamps| self.catalog.index.add(&added, &stamps));
         let new: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
-        if let Err(error) = named {
+        if let Err(error) = result {
             // Roll back, so that the commit can be retried.
-            for arrival in arrivals.iter().filter(|arrival| new.contains(&arrival.id)) {
-                let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
-                if fs::rename(&path, &arrival.path).is_err() {
+            for staged in staged_files.iter().filter(|staged| new.contains(&staged.id)) {
+                let path = staged.volume.dir.file(&staged.id, staged.kind);
+                if fs::rename(&path, &staged.path).is_err() {
                     // `prepare` reports this file as lost in the next attempt.
-                    self.catalog.differs();
-                    arrival.volume.delete_later(Leftover::Unindexed(arrival.id, arrival.kind));
+                    self.catalog.mark_stale();
+                    staged.volume.delete_later(Leftover::Unindexed(staged.id, staged.kind));
                 }
             }
             // Report a failed disk as the cause, if there is one.
-            arrivals
+            staged_files
                 .chunk_by(|a, b| a.volume.number == b.volume.number)
-                .try_for_each(|some| some[0].volume.check())?;
-            return Err(self.no_room(error));
+                .try_for_each(|group| group[0].volume.check())?;
+            return Err(self.map_storage_full(error));
         }
-        for Indexed { record, .. } in &added {
+        for IndexEntry { record, .. } in &added {
             self.catalog.volume(record).space.used_bytes.fetch_add(record.stored_bytes, Relaxed);
         }
-        self.pins.pinned_arrived(&added);
+        self.pins.handle_added(&added);
         if let Some(Err(error)) = pinned.map(|pinned| self.pins.pin(pinned.root, BY_CALLER)) {
             self.remover.unpublish(&added)?;
-            return Err(self.no_room(error));
+            return Err(self.map_storage_full(error));
         }
         self.shared.counts.committed.fetch_add(added.len() as u64, Relaxed);
-        drop(changing);
-        for arrival in arrivals {
-            if !new.contains(&arrival.id) {
+        drop(guard);
+        for staged in staged_files {
+            if !new.contains(&staged.id) {
                 // The store already had this blob.
-                if remove_file(&arrival.path).is_err() {
-                    let is_staged = arrival.path == arrival.volume.dir.staged(&arrival.id, Part::Data);
+                if remove_file(&staged.path).is_err() {
+                    let is_staged = staged.path == staged.volume.dir.staged(&staged.id, Part::Data);
                     let leftover = if is_staged {
-                        Leftover::Staged(arrival.id)
+                        Leftover::Staged(staged.id)
                     } else {
-                        Leftover::Put(arrival.path.clone())
+                        Leftover::Put(staged.path.clone())
                     };
-                    arrival.volume.delete_later(leftover);
+                    staged.volume.delete_later(leftover);
                 }
-                let kept = self.catalog.index.file(&arrival.id).ok().flatten();
-                if kept.is_some_and(|record| record.volume != arrival.volume.number) {
-                    let _ = remove_file(&arrival.volume.dir.outboard(&arrival.id, arrival.kind));
+                let existing = self.catalog.index.file(&staged.id).ok().flatten();
+                if existing.is_some_and(|record| record.volume != staged.volume.number) {
+                    let _ = remove_file(&staged.volume.dir.outboard(&staged.id, staged.kind));
                 }
             }
-            if arrival.path != arrival.volume.dir.staged(&arrival.id, Part::Data)
-                && let Err(error) = self.slots.supersede(&arrival.id)
+            if staged.path != staged.volume.dir.staged(&staged.id, Part::Data)
+                && let Err(error) = self.slots.supersede(&staged.id)
             {
-                tracing::warn!(blob = %arrival.id, %error, "the blob is stored; leftover transfer files remain until the next start");
+                tracing::warn!(blob = %staged.id, %error, "the blob is stored; leftover transfer files remain until the next start");
             }
         }
-        self.shared.arrivals.notify();
+        self.shared.notifier.notify();
         Ok(())
     }
 
     /// Checks that blobs are still stored. A hold prevents eviction and removal, but not quarantine.
-    fn still_here(&self, root: ObjectId, known: &[BlobId]) -> Result<(), StoreError> {
+    fn check_stored(&self, root: ObjectId, known: &[BlobId]) -> Result<(), StoreError> {
         let mut missing = Vec::new();
         for id in known {
             if self.catalog.locate(id)?.is_none() {
@@ -218,37 +228,37 @@ impl Publisher {
 
     /// Durably renames files to their final paths, and appends each to `added`. Returns the stamps of the
     /// files that only this process could write.
-    fn name(
+    fn rename_all(
         &self,
-        arrivals: &[Arrival],
-        added: &mut Vec<Indexed>,
+        staged_files: &[StagedFile],
+        added: &mut Vec<IndexEntry>,
     ) -> Result<Vec<(BlobId, Stamp)>, StoreError> {
         let mut stamps = Vec::new();
         let mut folders: BTreeMap<u8, Vec<PathBuf>> = BTreeMap::new();
-        for arrival in arrivals {
-            if let Some(record) = self.catalog.index.file(&arrival.id)? {
-                if (record.kind, arrival.kind) == (FileKind::Loose, FileKind::Pack) {
-                    self.become_pack(arrival.id, record, arrival.contents.clone())?;
+        for staged in staged_files {
+            if let Some(record) = self.catalog.index.file(&staged.id)? {
+                if (record.kind, staged.kind) == (FileKind::Loose, FileKind::Pack) {
+                    self.convert_to_pack(staged.id, record, staged.contents.clone())?;
                 }
                 continue;
             }
-            let path = arrival.volume.dir.file(&arrival.id, arrival.kind);
-            let stored_bytes = fs::metadata(&arrival.path).at(&arrival.path)?.blocks() * 512;
-            fs::rename(&arrival.path, &path).at(&path)?;
-            let private = fs::metadata(&path).ok().filter(|found| found.nlink() == 1 && !arrival.resumed);
-            stamps.extend(private.map(|found| (arrival.id, Stamp::of(&found))));
-            folders.entry(arrival.volume.number).or_default().extend(path.parent().map(Path::to_owned));
+            let path = staged.volume.dir.file(&staged.id, staged.kind);
+            let stored_bytes = fs::metadata(&staged.path).at(&staged.path)?.blocks() * 512;
+            fs::rename(&staged.path, &path).at(&path)?;
+            let private = fs::metadata(&path).ok().filter(|found| found.nlink() == 1 && !staged.resumed);
+            stamps.extend(private.map(|found| (staged.id, Stamp::of(&found))));
+            folders.entry(staged.volume.number).or_default().extend(path.parent().map(Path::to_owned));
             let record = FileRecord {
-                kind: arrival.kind,
-                volume: arrival.volume.number,
-                size_bytes: arrival.size_bytes,
+                kind: staged.kind,
+                volume: staged.volume.number,
+                size_bytes: staged.size_bytes,
                 stored_bytes,
                 used: self.catalog.files.tick(),
             };
-            added.push(Indexed { id: arrival.id, record, contents: arrival.contents.clone() });
+            added.push(IndexEntry { id: staged.id, record, contents: staged.contents.clone() });
         }
         folders.into_iter().try_for_each(|(volume, folders)| {
-            self.shared.volumes.flush_folders(self.shared.volumes.get(volume), folders)
+            self.shared.volumes.flush_dirs(self.shared.volumes.get(volume), folders)
         })?;
         Ok(stamps)
     }
@@ -259,12 +269,12 @@ impl Publisher {
         if record.kind == FileKind::Pack {
             return Ok(true);
         }
-        self.change_lock.writable()?;
+        self.change_lock.ensure_open()?;
         let path = self.catalog.path(id, &record);
         let contents = self.hasher.check_pack(id, &File::open(&path).at(&path)?, record.size_bytes)?;
-        let _changing = self.change_lock.acquire()?;
+        let _guard = self.change_lock.acquire()?;
         match self.catalog.index.file(id)? {
-            Some(record) if record.kind == FileKind::Loose => self.become_pack(*id, record, contents)?,
+            Some(record) if record.kind == FileKind::Loose => self.convert_to_pack(*id, record, contents)?,
             Some(_) => {}
             None => return Ok(false),
         }
@@ -273,7 +283,7 @@ impl Publisher {
 
     /// Turns a loose blob into a pack and indexes its entries. The caller holds the change lock. The file has
     /// both paths meanwhile, so that concurrent readers find it and an index error loses nothing.
-    fn become_pack(
+    fn convert_to_pack(
         &self,
         id: BlobId,
         record: FileRecord,
@@ -292,28 +302,25 @@ impl Publisher {
             }
         }
         let folders = file[1].parent().map(Path::to_owned).into_iter().collect();
-        let added = [Indexed { id, record: FileRecord { kind: FileKind::Pack, ..record }, contents }];
-        if let Err(error) = self
-            .shared
-            .volumes
-            .flush_folders(volume, folders)
-            .and_then(|()| self.catalog.index.add(&added, &[]))
+        let added = [IndexEntry { id, record: FileRecord { kind: FileKind::Pack, ..record }, contents }];
+        if let Err(error) =
+            self.shared.volumes.flush_dirs(volume, folders).and_then(|()| self.catalog.index.add(&added, &[]))
         {
             for [_, to] in [&outboard, &file] {
                 let _ = remove_file(to);
             }
-            return Err(self.no_room(error));
+            return Err(self.map_storage_full(error));
         }
-        self.pins.roots_arrived(&added);
+        self.pins.resolve_roots(&added);
         // If the old path remains, the index rebuild at the next start removes it.
         if [&file[0], &outboard[0]].into_iter().any(|path| remove_file(path).is_err()) {
-            self.catalog.differs();
+            self.catalog.mark_stale();
         }
         Ok(())
     }
 
     /// Converts a database's out-of-space error into [`StoreError::Full`].
-    fn no_room(&self, error: StoreError) -> StoreError {
+    fn map_storage_full(&self, error: StoreError) -> StoreError {
         match error {
             StoreError::Database { error: heed::Error::Io(io), .. }
                 if io.kind() == std::io::ErrorKind::StorageFull =>

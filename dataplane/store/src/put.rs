@@ -15,21 +15,23 @@ use crate::catalog::Catalog;
 use crate::copier::Copier;
 use crate::dir::FileKind;
 use crate::hashing::Hasher;
-use crate::in_place::{InPlace, New};
-use crate::ingest::source::{ReadIn, SIDE_BY_SIDE_BYTES, TOGETHER, read_all_in, read_in, size_of};
-use crate::ingest::spool::{Spool, Spooled, Spooler};
+use crate::in_place::{InPlace, NewReference};
+use crate::ingest::source::{
+    MAX_BATCH_SIZE, MAX_CONCURRENT_FILE_BYTES, SourceContent, read_source, read_sources, size_of,
+};
+use crate::ingest::spool::{Spool, SpooledBlob, Spooler};
 use crate::pins::spare::Spares;
-use crate::publish::{Pinned, Publisher};
+use crate::publish::{Publisher, RootPin};
 use crate::references::References;
 use crate::shared::Shared;
-use crate::staged_file::Arrival;
+use crate::staged_file::StagedFile;
 use crate::verifier::Verifier;
 use crate::volumes::reservation::Reservation;
 use crate::{Ingested, StoreError};
 
 /// Maximum number of files that a put keeps open until their flush. For further files, a lost write is
 /// reported only while the kernel caches their inodes.
-const KEPT_OPEN: usize = 64;
+const MAX_OPEN_FILES: usize = 64;
 
 /// The parts of the store that a put uses.
 #[derive(Debug)]
@@ -80,7 +82,7 @@ impl PutContext {
 #[derive(Debug)]
 pub struct Put {
     context: Arc<PutContext>,
-    arrivals: Vec<Arrival>,
+    staged_files: Vec<StagedFile>,
     /// One for each volume with staged files.
     reservations: Vec<Reservation>,
     /// New and existing files that this put protects from eviction.
@@ -91,9 +93,9 @@ pub struct Put {
     /// Set if a pack could not be written. Small blobs are then missing, so the put cannot be committed.
     broken: bool,
     spool: Option<Spool>,
-    made_packs: Vec<Ingested>,
+    finished_packs: Vec<Ingested>,
     /// Files that stay where they are.
-    in_place: Vec<New>,
+    in_place: Vec<NewReference>,
     /// The loose blobs, packs and references of this put.
     large: HashSet<BlobId>,
 }
@@ -102,14 +104,14 @@ impl Put {
     pub(crate) fn new(context: &Arc<PutContext>) -> Self {
         Self {
             context: context.clone(),
-            arrivals: Vec::new(),
+            staged_files: Vec::new(),
             reservations: Vec::new(),
             held: HashSet::new(),
             known: HashSet::new(),
             packs: Some(PackBuilder::new()),
             broken: false,
             spool: None,
-            made_packs: Vec::new(),
+            finished_packs: Vec::new(),
             in_place: Vec::new(),
             large: HashSet::new(),
         }
@@ -124,8 +126,8 @@ impl Put {
     /// [`StoreError::PutBroken`] from then on.
     pub fn file(&mut self, file: &File) -> Result<Ingested, StoreError> {
         let size_bytes = size_of(file)?;
-        let read = read_in(&self.context.spooler, file, size_bytes, self.context.hasher.threads)?;
-        self.take_read(read)
+        let read = read_source(&self.context.spooler, file, size_bytes, self.context.hasher.threads)?;
+        self.add_content(read)
     }
 
     /// Ingests several files, in the order of the tree: as [`Put::file`] for each, but on all cores.
@@ -138,18 +140,18 @@ impl Put {
         let mut at = 0;
         while at < files.len() {
             // A large file uses all cores. Smaller files are read concurrently.
-            let run = sizes[at..].iter().take_while(|size| **size <= SIDE_BY_SIDE_BYTES).count();
+            let run = sizes[at..].iter().take_while(|size| **size <= MAX_CONCURRENT_FILE_BYTES).count();
             if run == 0 {
                 ingested.push(self.file(&files[at])?);
                 at += 1;
                 continue;
             }
-            let together = run.div_ceil(self.context.hasher.threads).min(TOGETHER);
+            let batch_size = run.div_ceil(self.context.hasher.threads).min(MAX_BATCH_SIZE);
             let groups: Vec<_> =
-                files[at..at + run].chunks(together).zip(sizes[at..at + run].chunks(together)).collect();
+                files[at..at + run].chunks(batch_size).zip(sizes[at..at + run].chunks(batch_size)).collect();
             let read = |_: &mut [u8], index: u64| {
                 let (files, sizes) = groups[index as usize];
-                read_all_in(&self.context.spooler, files, sizes)
+                read_sources(&self.context.spooler, files, sizes)
             };
             let mut all = on_all_cores(
                 groups.len() as u64,
@@ -159,7 +161,7 @@ impl Put {
             )?;
             all.sort_by_key(|(index, _)| *index);
             for read in all.into_iter().flat_map(|(_, group)| group) {
-                ingested.push(self.take_read(read)?);
+                ingested.push(self.add_content(read)?);
             }
             at += run;
         }
@@ -187,10 +189,10 @@ impl Put {
     }
 
     fn file_in_place(&mut self, file: &File) -> Result<Ingested, StoreError> {
-        let Some(new) = self.context.in_place.referring_unknown(file)? else { return self.file(file) };
+        let Some(new) = self.context.in_place.prepare_unknown(file)? else { return self.file(file) };
         let (blob, size_bytes) = (new.id(), new.size_bytes());
         self.hold(blob);
-        let stored = self.context.verifier.sound_file(&blob)?.is_some();
+        let stored = self.context.verifier.verified_record(&blob)?.is_some();
         if stored {
             self.known.insert(blob);
         }
@@ -201,10 +203,10 @@ impl Put {
         Ok(Ingested { blob, size_bytes, known })
     }
 
-    fn take_read(&mut self, read: ReadIn) -> Result<Ingested, StoreError> {
+    fn add_content(&mut self, read: SourceContent) -> Result<Ingested, StoreError> {
         match read {
-            ReadIn::Small(blob, content) => self.lay(blob, &content),
-            ReadIn::Large(spooled) => self.take(spooled, FileKind::Loose, Vec::new()),
+            SourceContent::Small(blob, content) => self.add_to_pack(blob, &content),
+            SourceContent::Large(spooled) => self.add_file(spooled, FileKind::Loose, Vec::new()),
         }
     }
 
@@ -228,13 +230,13 @@ impl Put {
         BlobId::of_many(contents)
             .into_iter()
             .zip(contents)
-            .map(|(id, content)| self.lay(id, content))
+            .map(|(id, content)| self.add_to_pack(id, content))
             .collect()
     }
 
     /// Appends a small blob to the current pack.
-    fn lay(&mut self, blob: BlobId, content: &[u8]) -> Result<Ingested, StoreError> {
-        self.check_whole()?;
+    fn add_to_pack(&mut self, blob: BlobId, content: &[u8]) -> Result<Ingested, StoreError> {
+        self.check_not_broken()?;
         let size_bytes = content.len() as u64;
         let Self { context, packs, broken, spool, .. } = self;
         let Some(builder) = packs.as_mut() else { return Err(StoreError::Ended(blob)) };
@@ -243,13 +245,13 @@ impl Put {
             builder.push(blob, content, |step| pack_step(&context.spooler, spool, &mut closed, step));
         let fresh = pushed.inspect_err(|_| *broken = true)?;
         for (spooled, entries) in closed {
-            self.take_pack(spooled, entries)?;
+            self.add_pack(spooled, entries)?;
         }
         self.context.shared.count_ingested(size_bytes);
         Ok(Ingested { blob, size_bytes, known: !fresh })
     }
 
-    fn check_whole(&self) -> Result<(), StoreError> {
+    fn check_not_broken(&self) -> Result<(), StoreError> {
         if self.broken { Err(StoreError::PutBroken) } else { Ok(()) }
     }
 
@@ -259,17 +261,17 @@ impl Put {
     /// # Errors
     /// [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from then on.
     pub fn finish_packs(&mut self) -> Result<Vec<Ingested>, StoreError> {
-        self.check_whole()?;
+        self.check_not_broken()?;
         if let Some(builder) = self.packs.take() {
             let mut closed = Vec::new();
             let Self { context, broken, spool, .. } = self;
             let finished = builder.finish(|step| pack_step(&context.spooler, spool, &mut closed, step));
             finished.inspect_err(|_| *broken = true)?;
             for (spooled, entries) in closed {
-                self.take_pack(spooled, entries)?;
+                self.add_pack(spooled, entries)?;
             }
         }
-        Ok(self.made_packs.clone())
+        Ok(self.finished_packs.clone())
     }
 
     /// Makes the content durable and visible, and pins `root`. For a tree, pass its `table` unless that is
@@ -286,13 +288,14 @@ impl Put {
             return Err(StoreError::Missing { root, first: root.blob, count: 1 });
         }
         let known: Vec<BlobId> = self.known.iter().copied().collect();
-        let in_place = self.context.in_place.write_down(std::mem::take(&mut self.in_place))?;
-        self.context.publisher.publish(&self.arrivals, Some(Pinned { root, known: &known })).inspect_err(
-            |_| {
+        let in_place = self.context.in_place.commit(std::mem::take(&mut self.in_place))?;
+        self.context
+            .publisher
+            .publish(&self.staged_files, Some(RootPin { root, known: &known }))
+            .inspect_err(|_| {
                 in_place.iter().for_each(|reference| self.context.references.remove(reference));
-            },
-        )?;
-        self.arrivals.clear();
+            })?;
+        self.staged_files.clear();
         Ok(())
     }
 
@@ -329,20 +332,20 @@ impl Put {
         }
         let Some(bytes) = table else { return Ok(()) };
         self.hold(root.blob);
-        if self.context.verifier.sound_file(&root.blob)?.is_some() {
+        if self.context.verifier.verified_record(&root.blob)?.is_some() {
             self.known.insert(root.blob);
         } else if !self.large.contains(&root.blob) {
             let mut spool = Spool::new(&self.context.spooler, bytes.len() as u64)?;
             spool.append(&self.context.spooler, bytes)?;
             let spooled = spool.finish(&self.context.spooler)?;
-            self.take(spooled, FileKind::Loose, Vec::new())?;
+            self.add_file(spooled, FileKind::Loose, Vec::new())?;
         }
         Ok(())
     }
 
     /// Whether a new pack of this put contains the blob.
     fn has_packed(&self, id: &BlobId) -> bool {
-        self.arrivals.iter().flat_map(|arrival| &arrival.contents).any(|entry| entry.blob == *id)
+        self.staged_files.iter().flat_map(|staged| &staged.contents).any(|entry| entry.blob == *id)
     }
 
     /// Whether the blob is a file of this put or is stored. If so, it is held until the put ends.
@@ -361,7 +364,7 @@ impl Put {
                     return Ok(true);
                 }
                 Some(_) => {}
-                None if self.context.copier.bring_in(id)? => {}
+                None if self.context.copier.copy_to_store(id)? => {}
                 None => return Ok(false),
             }
         }
@@ -376,30 +379,30 @@ impl Put {
         fresh
     }
 
-    fn take_pack(&mut self, spooled: Spooled, entries: Vec<PackEntry>) -> Result<(), StoreError> {
-        let pack = self.take(spooled, FileKind::Pack, entries);
+    fn add_pack(&mut self, spooled: SpooledBlob, entries: Vec<PackEntry>) -> Result<(), StoreError> {
+        let pack = self.add_file(spooled, FileKind::Pack, entries);
         self.broken |= pack.is_err();
-        self.made_packs.push(pack?);
+        self.finished_packs.push(pack?);
         Ok(())
     }
 
     /// Keeps a temporary file for the commit, or deletes it if the blob is already stored.
-    fn take(
+    fn add_file(
         &mut self,
-        spooled: Spooled,
+        spooled: SpooledBlob,
         kind: FileKind,
         contents: Vec<PackEntry>,
     ) -> Result<Ingested, StoreError> {
-        let Spooled { scratch, file, hashed, size_bytes, reservation } = spooled;
+        let SpooledBlob { temp_file, file, hashed, size_bytes, reservation } = spooled;
         let blob = hashed.id;
         // Hold before the lookup, so that the file cannot be evicted in between.
         self.hold(blob);
         // A loose copy does not replace a pack, because its entries are not indexed.
-        let found = self.context.verifier.sound_file(&blob)?;
+        let found = self.context.verifier.verified_record(&blob)?;
         self.context.spares.set_spare(&blob, false)?;
         let stored = found.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
         if kind == FileKind::Pack
-            && let Some(pending) = self.arrivals.iter_mut().find(|arrival| arrival.id == blob)
+            && let Some(pending) = self.staged_files.iter_mut().find(|staged| staged.id == blob)
         {
             // This put already has the same bytes as a loose blob.
             (pending.kind, pending.contents) = (kind, contents.clone());
@@ -409,12 +412,12 @@ impl Put {
             self.known.insert(blob);
         }
         if !known {
-            self.arrivals.push(Arrival {
+            self.staged_files.push(StagedFile {
                 id: blob,
                 kind,
-                volume: scratch.volume().clone(),
-                path: scratch.keep(),
-                file: file.filter(|_| self.arrivals.len() < KEPT_OPEN),
+                volume: temp_file.volume().clone(),
+                path: temp_file.keep(),
+                file: file.filter(|_| self.staged_files.len() < MAX_OPEN_FILES),
                 size_bytes,
                 outboard: hashed.outboard.as_ref().map(Outboard::encode),
                 contents,
@@ -433,7 +436,7 @@ impl Put {
 fn pack_step(
     spooler: &Spooler,
     spool: &mut Option<Spool>,
-    closed: &mut Vec<(Spooled, Vec<PackEntry>)>,
+    closed: &mut Vec<(SpooledBlob, Vec<PackEntry>)>,
     step: PackStep<'_>,
 ) -> Result<(), StoreError> {
     match step {
@@ -455,8 +458,8 @@ fn pack_step(
 
 impl Drop for Put {
     fn drop(&mut self) {
-        for arrival in &self.arrivals {
-            arrival.volume.discard(&arrival.path);
+        for staged in &self.staged_files {
+            staged.volume.discard(&staged.path);
         }
         for id in &self.held {
             self.context.catalog.files.release(id);

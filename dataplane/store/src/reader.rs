@@ -13,15 +13,15 @@ use std::time::Instant;
 
 use velo_object::BlobId;
 
-use crate::catalog::{Catalog, Located};
+use crate::catalog::{BlobLocation, Catalog};
 use crate::copier::Copier;
 use crate::error::At as _;
-use crate::lookup::{Found, Lookup};
+use crate::lookup::{BlobSource, Lookup};
 use crate::pins::spare::Spares;
 use crate::shared::Shared;
 use crate::slots::{Slot, TransferSlots};
 use crate::transfers::Transfers;
-use crate::verifier::{ALL, AT_ONCE_BYTES, Verifier};
+use crate::verifier::{ALL, MAX_EAGER_BYTES, Verifier};
 use crate::{BlobFile, Lease, StoreError};
 
 /// The read path for local processes.
@@ -71,27 +71,27 @@ impl Reader {
             }
         }
         let staging = match self.lookup.find(id, || partial.then(|| self.transfers.staging(id)).flatten())? {
-            Some(Found::Complete(located)) => return self.open_complete(&located, partial),
-            Some(Found::Referred(reference)) => {
+            Some(BlobSource::Complete(located)) => return self.open_complete(&located, partial),
+            Some(BlobSource::Referenced(reference)) => {
                 if partial {
                     self.spares.mark_if_pinned(id)?;
                 }
                 let copy = if partial { self.copier.begin_copy(&reference)? } else { None };
                 let Some(staging) = copy else {
-                    self.copier.copy_referred(&reference)?;
+                    self.copier.copy_reference(&reference)?;
                     return self
                         .open_complete(&self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
                 };
                 staging
             }
-            Some(Found::Partial(staging)) => staging,
+            Some(BlobSource::Partial(staging)) => staging,
             None => return Err(StoreError::NotFound(*id)),
         };
         let Some(reader) = staging.reader().filter(|_| !staging.is_sink() && staging.size_is_proven()) else {
             return Err(StoreError::NotFound(*id));
         };
         staging.note_reader();
-        let file = open_again(&reader)?;
+        let file = reopen(&reader)?;
         if file.metadata().at(staging.path())?.nlink() == 0 {
             // The transfer just ended, possibly because the blob was stored from another source.
             return self.open_complete(&self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
@@ -105,12 +105,12 @@ impl Reader {
         })
     }
 
-    fn open_complete(&self, located: &Located, partial: bool) -> Result<BlobFile, StoreError> {
-        let range = if partial && located.size_bytes > AT_ONCE_BYTES { 0..0 } else { ALL };
+    fn open_complete(&self, located: &BlobLocation, partial: bool) -> Result<BlobFile, StoreError> {
+        let range = if partial && located.size_bytes > MAX_EAGER_BYTES { 0..0 } else { ALL };
         let (open, complete) =
             self.verifier.verify_range(located, range)?.ok_or(StoreError::NotFound(located.file))?;
         Ok(BlobFile {
-            file: open_again(&open.file)?,
+            file: reopen(&open.file)?,
             offset_bytes: located.offset_bytes,
             size_bytes: located.size_bytes,
             complete,
@@ -123,18 +123,18 @@ impl Reader {
         // Load a parked transfer first, because the wait below only polls.
         drop(self.transfers.staging_unless_busy(id));
         self.copier.copy_range(id, range.clone(), Some(deadline))?;
-        let arrived = || match self.is_here(id, &range) {
+        let arrived = || match self.is_range_readable(id, &range) {
             Ok(false) => None,
             Ok(true) => Some(Ok(())),
             Err(error) => Some(Err(error)),
         };
         let timed_out = StoreError::TimedOut { blob: *id, start: range.start, end: range.end };
-        self.shared.arrivals.wait(deadline, arrived).unwrap_or(Err(timed_out))
+        self.shared.notifier.wait(deadline, arrived).unwrap_or(Err(timed_out))
     }
 
     /// Whether a range of the file from [`Self::open_blob`] may be read. A transfer takes precedence over
     /// other copies, because the reader may have its file open.
-    pub fn is_here(&self, id: &BlobId, range: &Range<u64>) -> Result<bool, StoreError> {
+    pub fn is_range_readable(&self, id: &BlobId, range: &Range<u64>) -> Result<bool, StoreError> {
         let in_transfer = self.slots.with_slot(id, |slot| match slot? {
             Slot::Active(staging) => (!staging.is_sink()).then(|| staging.covers(range.clone())),
             Slot::Busy | Slot::Parked(_) => Some(false),
@@ -154,7 +154,7 @@ impl Reader {
 
 /// Reopens a file read-only through `/proc`. A duplicated descriptor would share the file position, and the
 /// path changes when a transfer is committed.
-fn open_again(file: &File) -> Result<File, StoreError> {
+fn reopen(file: &File) -> Result<File, StoreError> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     File::open(&path).at(&path)
 }

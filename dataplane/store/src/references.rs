@@ -30,7 +30,7 @@ use velo_files::stamp::Stamp;
 use velo_object::{BlobId, Outboard, Pieces};
 
 use crate::check_queue::CheckQueue;
-use crate::dir::{Dir, names, remove_file};
+use crate::dir::{Dir, list_dir, remove_file};
 use crate::error::At as _;
 use crate::references::reference::{Reference, ReferencedFile, State};
 use crate::{Location, StoreError};
@@ -43,7 +43,7 @@ type Slots = BTreeMap<u8, Arc<Reference>>;
 
 #[derive(Debug, Default)]
 struct Table {
-    named: BTreeMap<BlobId, Slots>,
+    locations: BTreeMap<BlobId, Slots>,
     /// Each with its serial number.
     held: HashMap<BlobId, (u64, Arc<Reference>)>,
     /// Files of the folder that could not be deleted yet.
@@ -67,7 +67,7 @@ impl Table {
     }
 
     fn slot_of(&self, reference: &Reference) -> Option<u8> {
-        let mut slots = self.named.get(&reference.id)?.iter();
+        let mut slots = self.locations.get(&reference.id)?.iter();
         slots.find(|(_, other)| std::ptr::eq(Arc::as_ptr(other), reference)).map(|(slot, _)| *slot)
     }
 }
@@ -84,13 +84,13 @@ pub(crate) struct References {
 
 /// The temporary files of a reference. Dropping it deletes those that [`References::add`] has not renamed.
 #[derive(Debug)]
-pub(crate) struct Prepared<'a> {
+pub(crate) struct PreparedReference<'a> {
     references: &'a References,
     record: Option<PathBuf>,
     outboard: Option<PathBuf>,
 }
 
-impl Drop for Prepared<'_> {
+impl Drop for PreparedReference<'_> {
     fn drop(&mut self) {
         for path in self.record.take().into_iter().chain(self.outboard.take()) {
             self.references.table.lock().delete(path);
@@ -106,26 +106,26 @@ impl References {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error).at(&folder),
             _ => {}
         }
-        let mut named: BTreeMap<BlobId, Slots> = BTreeMap::new();
-        for name in names(&folder)? {
+        let mut locations: BTreeMap<BlobId, Slots> = BTreeMap::new();
+        for name in list_dir(&folder)? {
             let path = folder.join(&name);
             let (hex, slot) = name.split_once('.').unwrap_or((&name, "0"));
             let (Ok(id), Ok(slot)) = (BlobId::from_hex(hex), slot.parse()) else { continue };
             match Reference::decode(id, &fs::read(&path).at(&path)?) {
-                Some(reference) => _ = named.entry(id).or_default().insert(slot, Arc::new(reference)),
+                Some(reference) => _ = locations.entry(id).or_default().insert(slot, Arc::new(reference)),
                 None => {
                     tracing::warn!(blob = %id, "the reference to a file is unusable: put it in place again");
                     remove_file(&path)?;
                 }
             }
         }
-        for name in names(&folder)? {
+        for name in list_dir(&folder)? {
             let id = name.split('.').next().and_then(|hex| BlobId::from_hex(hex).ok());
-            if name.ends_with(".new") || id.is_some_and(|id| !named.contains_key(&id)) {
+            if name.ends_with(".new") || id.is_some_and(|id| !locations.contains_key(&id)) {
                 remove_file(&folder.join(&name))?;
             }
         }
-        let table = Mutex::new(Table { named, ..Table::default() });
+        let table = Mutex::new(Table { locations, ..Table::default() });
         Ok(Self { folder, table, checks, serial: AtomicU64::new(0), generation: AtomicU64::new(0) })
     }
 
@@ -149,7 +149,7 @@ impl References {
     /// All locations of a blob, the available ones first. Their files are not checked.
     pub fn locations(&self, id: &BlobId) -> Vec<Arc<Reference>> {
         let mut all: Vec<_> =
-            self.table.lock().named.get(id).into_iter().flat_map(Slots::values).cloned().collect();
+            self.table.lock().locations.get(id).into_iter().flat_map(Slots::values).cloned().collect();
         all.sort_by_cached_key(|reference| !reference.is_available());
         all
     }
@@ -200,10 +200,10 @@ impl References {
     }
 
     /// Removes all locations of a blob. False if it had none.
-    pub fn forget(&self, id: &BlobId) -> bool {
-        let was_held = self.let_go(std::slice::from_ref(id));
+    pub fn remove_all(&self, id: &BlobId) -> bool {
+        let was_held = self.release_held(std::slice::from_ref(id));
         let mut table = self.table.lock();
-        let Some(slots) = table.named.remove(id) else { return was_held };
+        let Some(slots) = table.locations.remove(id) else { return was_held };
         slots.keys().rev().for_each(|slot| table.delete(self.record_path(id, *slot)));
         table.delete(self.outboard_path(id));
         table.lost.insert(*id);
@@ -219,7 +219,7 @@ impl References {
         }
         let Some(slot) = table.slot_of(reference) else { return };
         tracing::info!(blob = %id, path = %reference.path().display(), "the node no longer uses this file");
-        let mut slots = table.named.remove(id).unwrap_or_default();
+        let mut slots = table.locations.remove(id).unwrap_or_default();
         slots.remove(&slot);
         // The last location fills the gap, so that slot 0 stays in use.
         let gap = self.record_path(id, slot);
@@ -233,7 +233,7 @@ impl References {
         if slots.is_empty() {
             table.delete(self.outboard_path(id));
         } else {
-            table.named.insert(*id, slots);
+            table.locations.insert(*id, slots);
         }
         table.lost.insert(*id);
         self.generation.fetch_add(1, Relaxed);
@@ -262,7 +262,7 @@ impl References {
     }
 
     /// Closes held files. Returns whether there were any.
-    pub fn let_go(&self, ids: &[BlobId]) -> bool {
+    pub fn release_held(&self, ids: &[BlobId]) -> bool {
         let mut table = self.table.lock();
         let before = table.held.len();
         ids.iter().for_each(|id| drop(table.held.remove(id)));
@@ -287,14 +287,14 @@ impl References {
         reference: &Reference,
         outboard: Option<&[u8]>,
         flush: bool,
-    ) -> Result<Prepared<'_>, StoreError> {
+    ) -> Result<PreparedReference<'_>, StoreError> {
         let write = |name: &mut Option<PathBuf>, bytes: &[u8]| {
             let path: &Path =
                 name.insert(self.folder.join(format!("{}.new", self.serial.fetch_add(1, Relaxed))));
             fs::write(path, bytes).at(path)?;
             if flush { File::open(path).at(path)?.sync_all().at(path) } else { Ok(()) }
         };
-        let mut prepared = Prepared { references: self, record: None, outboard: None };
+        let mut prepared = PreparedReference { references: self, record: None, outboard: None };
         if let Some(bytes) = outboard {
             write(&mut prepared.outboard, bytes)?;
         }
@@ -308,14 +308,14 @@ impl References {
         &self,
         reference: &Arc<Reference>,
         replaces: Option<&Reference>,
-        prepared: &mut Prepared<'_>,
+        prepared: &mut PreparedReference<'_>,
     ) -> Result<bool, StoreError> {
         let (mut table, id) = (self.table.lock(), reference.id);
         if replaces.is_some_and(|old| table.slot_of(old).is_none()) {
             return Ok(false);
         }
         let (slot, is_new) =
-            table.named.get(&id).map_or((0, true), |slots| slot_for(slots, reference.path()));
+            table.locations.get(&id).map_or((0, true), |slots| slot_for(slots, reference.path()));
         // The outboard first: without a reference it is garbage, which the next start removes.
         let renames = [
             (&mut prepared.outboard, self.outboard_path(&id)),
@@ -323,14 +323,14 @@ impl References {
         ];
         for (from, to) in renames {
             if let Some(Err(error)) = from.as_ref().map(|from| table.rename(from, &to)) {
-                if !table.named.contains_key(&id) {
+                if !table.locations.contains_key(&id) {
                     table.delete(self.outboard_path(&id));
                 }
                 return Err(error);
             }
             *from = None;
         }
-        table.named.entry(id).or_default().insert(slot, reference.clone());
+        table.locations.entry(id).or_default().insert(slot, reference.clone());
         if replaces.is_none() {
             table.held.remove(&id);
         }
@@ -356,39 +356,42 @@ impl References {
     pub fn ids(&self, after: Option<BlobId>) -> impl Iterator<Item = BlobId> + '_ {
         let next = move |after: Option<BlobId>| {
             let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            self.table.lock().named.range(range).next().map(|(id, _)| *id)
+            self.table.lock().locations.range(range).next().map(|(id, _)| *id)
         };
         std::iter::successors(next(after), move |id| next(Some(*id)))
     }
 
     /// All locations of all blobs. Their files are not checked.
     pub fn all(&self) -> Vec<Arc<Reference>> {
-        self.table.lock().named.values().flat_map(Slots::values).cloned().collect()
+        self.table.lock().locations.values().flat_map(Slots::values).cloned().collect()
     }
 
     /// Ids from `first` on, at most `limit`.
     pub fn ids_from(&self, first: &BlobId, limit: usize) -> Vec<BlobId> {
-        self.table.lock().named.range(first..).take(limit).map(|(id, _)| *id).collect()
+        self.table.lock().locations.range(first..).take(limit).map(|(id, _)| *id).collect()
     }
 
     /// The numbers of blobs with and without an available location.
     pub fn count(&self) -> (u64, u64) {
         let table = self.table.lock();
-        let available =
-            table.named.values().filter(|slots| slots.values().any(|one| one.is_available())).count();
-        (available as u64, (table.named.len() - available) as u64)
+        let available = table
+            .locations
+            .values()
+            .filter(|slots| slots.values().any(|location| location.is_available()))
+            .count();
+        (available as u64, (table.locations.len() - available) as u64)
     }
 
     /// Returns the outboard of a referenced blob. Removes the blob's references if the outboard is damaged,
     /// because they are useless without it.
-    pub fn referred_outboard(&self, reference: &Reference) -> Result<Option<Outboard>, StoreError> {
+    pub fn required_outboard(&self, reference: &Reference) -> Result<Option<Outboard>, StoreError> {
         if Pieces::new(reference.size_bytes()).count() == 1 {
             return Ok(None);
         }
         let outboard = self.outboard(reference);
         if outboard.is_none() {
             tracing::warn!(blob = %reference.id, "the outboard of this file is damaged: put it in place again");
-            self.forget(&reference.id);
+            self.remove_all(&reference.id);
         }
         outboard.map(Some).ok_or(StoreError::NotFound(reference.id))
     }

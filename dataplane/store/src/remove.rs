@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use velo_object::{BlobId, ObjectId};
 
 use crate::catalog::Catalog;
-use crate::catalog::index::{FileRecord, Indexed};
+use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
 use crate::dir::remove_file;
 use crate::pins::spare::Spares;
@@ -19,7 +19,7 @@ use crate::volumes::volume::Volume;
 use crate::{Removed, StoreError};
 
 /// Number of files deleted per flush. Each needs a descriptor until the flush.
-pub(crate) const DELETED_AT_ONCE: usize = 128;
+pub(crate) const DELETE_BATCH_SIZE: usize = 128;
 
 /// The result of [`Remover::remove_root`].
 pub(crate) struct RootRemoval {
@@ -61,47 +61,47 @@ impl Remover {
 
     /// Implements [`crate::Store::forget`].
     pub fn remove_cached(&self, ids: &[BlobId]) -> Result<Removed, StoreError> {
-        self.references.let_go(ids);
-        let _changing = self.change_lock.acquire()?;
+        self.references.release_held(ids);
+        let _guard = self.change_lock.acquire()?;
         let mut removed = Removed::default();
-        let mut gone = Vec::new();
-        let forgotten = ids.iter().try_for_each(|id| {
+        let mut removed_files = Vec::new();
+        let unindexed = ids.iter().try_for_each(|id| {
             let Some(record) = self.catalog.index.file(id)? else { return Ok(()) };
             if self.spares.must_keep(id) {
                 removed.kept += 1;
                 return Ok(());
             }
-            self.unindex(*id, record, &mut gone, &mut removed)
+            self.unindex(*id, record, &mut removed_files, &mut removed)
         });
         // Files that have left the index are deleted even after an error.
-        removed.blobs = gone.len() as u64;
-        removed.bytes = self.delete_files(&gone)?;
-        forgotten.map(|()| removed)
+        removed.blobs = removed_files.len() as u64;
+        removed.bytes = self.delete_files(&removed_files)?;
+        unindexed.map(|()| removed)
     }
 
     /// Unpins a root and deletes its complete files, except those that another pin needs.
     pub fn remove_root(&self, root: ObjectId) -> Result<RootRemoval, StoreError> {
-        let _changing = self.change_lock.acquire()?;
+        let _guard = self.change_lock.acquire()?;
         if self.pins.is_pinned_by(&root, BY_POLICY) {
             return Err(StoreError::Kept(root));
         }
-        let mut named = self.pins.root_files(root)?;
+        let mut root_files = self.pins.root_files(root)?;
         // Earlier versions may have names. They become cache unless another pin needs them.
-        named.files.truncate(named.files.len() - named.inherited);
+        root_files.files.truncate(root_files.files.len() - root_files.inherited);
         let was_pinned = self.pins.unpin(root, BY_USER)?;
         let mut removed = Removed::default();
-        let mut gone: Vec<Indexed> = Vec::new();
+        let mut removed_files: Vec<IndexEntry> = Vec::new();
         let mut absent = Vec::new();
         let mut in_place = 0;
-        let forgotten = named.files.into_iter().try_for_each(|id| {
+        let unindexed = root_files.files.into_iter().try_for_each(|id| {
             if self.pins.protects(&id) {
                 removed.kept += 1;
                 return Ok(());
             }
             // The referenced file belongs to its owner and is not deleted.
-            let referred = self.references.forget(&id);
+            let referred = self.references.remove_all(&id);
             if let Some(record) = self.catalog.index.file(&id)? {
-                self.unindex(id, record, &mut gone, &mut removed)?;
+                self.unindex(id, record, &mut removed_files, &mut removed)?;
             } else if referred {
                 in_place += 1;
             } else {
@@ -109,9 +109,9 @@ impl Remover {
             }
             Ok(())
         });
-        removed.blobs = gone.len() as u64 + in_place;
-        removed.bytes = self.delete_files(&gone)?;
-        forgotten.map(|()| RootRemoval { removed, was_pinned, absent })
+        removed.blobs = removed_files.len() as u64 + in_place;
+        removed.bytes = self.delete_files(&removed_files)?;
+        unindexed.map(|()| RootRemoval { removed, was_pinned, absent })
     }
 
     /// Removes a file from the index, unless it is held.
@@ -119,16 +119,16 @@ impl Remover {
         &self,
         id: BlobId,
         record: FileRecord,
-        gone: &mut Vec<Indexed>,
+        removed_files: &mut Vec<IndexEntry>,
         removed: &mut Removed,
     ) -> Result<(), StoreError> {
         let indexed = self.catalog.indexed(id, record)?;
         if self
             .catalog
             .files
-            .forget_unless_held(&id, || self.catalog.index.remove(std::slice::from_ref(&indexed)))?
+            .remove_unless_held(&id, || self.catalog.index.remove(std::slice::from_ref(&indexed)))?
         {
-            gone.push(indexed);
+            removed_files.push(indexed);
         } else {
             removed.kept += 1;
         }
@@ -136,34 +136,34 @@ impl Remover {
     }
 
     /// Removes files from the index and deletes them. The caller holds the change lock.
-    pub fn unpublish(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
-        self.catalog.index.remove(gone)?;
-        self.delete_files(gone)
+    pub fn unpublish(&self, removed_files: &[IndexEntry]) -> Result<u64, StoreError> {
+        self.catalog.index.remove(removed_files)?;
+        self.delete_files(removed_files)
     }
 
     /// Deletes files that have left the index, continuing after errors, and returns the bytes freed. The
     /// caller holds the change lock.
-    pub fn delete_files(&self, gone: &[Indexed]) -> Result<u64, StoreError> {
+    pub fn delete_files(&self, removed_files: &[IndexEntry]) -> Result<u64, StoreError> {
         let (mut freed, mut failed) = (0, None);
         for volume in self.shared.volumes.all() {
-            let here: Vec<&Indexed> =
-                gone.iter().filter(|indexed| indexed.record.volume == volume.number).collect();
-            for some in here.chunks(DELETED_AT_ONCE) {
-                let (bytes, error) = self.delete_from(volume, some);
+            let on_volume: Vec<&IndexEntry> =
+                removed_files.iter().filter(|indexed| indexed.record.volume == volume.number).collect();
+            for batch in on_volume.chunks(DELETE_BATCH_SIZE) {
+                let (bytes, error) = self.delete_from(volume, batch);
                 freed += bytes;
                 // Errors of a failed disk do not matter: all its files leave the store.
                 failed = error.filter(|_| volume.check().is_ok()).or(failed);
             }
         }
         if let Some(error) = failed {
-            self.catalog.differs();
+            self.catalog.mark_stale();
             return Err(error);
         }
         Ok(freed)
     }
 
     /// Deletes files of one volume durably. Returns the bytes freed and the last error.
-    fn delete_from(&self, volume: &Volume, gone: &[&Indexed]) -> (u64, Option<StoreError>) {
+    fn delete_from(&self, volume: &Volume, removed_files: &[&IndexEntry]) -> (u64, Option<StoreError>) {
         let space = &volume.space;
         let free_before = space.disk_bytes().map_or(0, |(free, _)| free);
         let (mut freed, mut failed, mut folder) = (0, None, None);
@@ -171,7 +171,7 @@ impl Remover {
         // After a power loss the file would be back with other bytes. An open file keeps its blocks, and the
         // flush of any folder commits the journal.
         let mut open = Vec::new();
-        for Indexed { id, record, .. } in gone {
+        for IndexEntry { id, record, .. } in removed_files {
             space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
             if self.pins.protects(id) {
                 space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
@@ -187,7 +187,7 @@ impl Remover {
             }
             folder = path.parent().map(Path::to_owned);
         }
-        failed = self.shared.volumes.flush_folders(volume, folder.into_iter().collect()).err().or(failed);
+        failed = self.shared.volumes.flush_dirs(volume, folder.into_iter().collect()).err().or(failed);
         drop(open);
         space.deleted(freed, free_before);
         (freed, failed)

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use velo_object::{BlobId, Outboard, Pieces};
 
 use crate::catalog::Catalog;
-use crate::lookup::{Found, Lookup};
+use crate::lookup::{BlobSource, Lookup};
 use crate::references::References;
 use crate::references::reference::Reference;
-use crate::serve::outboard_cache::Outboards;
+use crate::serve::outboard_cache::OutboardCache;
 use crate::slots::TransferSlots;
 use crate::staging::Staging;
 use crate::verifier::Verifier;
@@ -20,7 +20,7 @@ use crate::{Lease, Served, ServedContent, StoreError, What};
 /// The read path for peers.
 #[derive(Debug)]
 pub(crate) struct Server {
-    outboards: Outboards,
+    outboards: OutboardCache,
     references: Arc<References>,
     catalog: Arc<Catalog>,
     slots: Arc<TransferSlots>,
@@ -37,7 +37,7 @@ impl Server {
         lookup: &Arc<Lookup>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            outboards: Outboards::default(),
+            outboards: OutboardCache::default(),
             references: references.clone(),
             catalog: catalog.clone(),
             slots: slots.clone(),
@@ -52,7 +52,7 @@ impl Server {
             What::Blob => self.serve_blob(id, range),
             What::Outboard => {
                 let bytes = self.encoded_outboard(id)?;
-                let range = cut(id, &range, bytes.len() as u64)?;
+                let range = clamp_range(id, &range, bytes.len() as u64)?;
                 let part: Arc<[u8]> = bytes[range.start as usize..range.end as usize].into();
                 Ok(Served {
                     len_bytes: part.len() as u64,
@@ -68,22 +68,24 @@ impl Server {
     fn encoded_outboard(&self, id: &BlobId) -> Result<Arc<[u8]>, StoreError> {
         let encode =
             |outboard: Option<Outboard>| outboard.map(|o| o.encode()).ok_or(StoreError::NotFound(*id));
-        match self.lookup.find(id, || self.slots.open_staging(id))? {
-            Some(Found::Complete(located)) => self.outboards.get_or_make(id, located.size_bytes, || {
-                let stored = self.catalog.stored_outboard(id, &located);
-                if stored.is_none() && Pieces::new(located.size_bytes).count() > 1 {
-                    self.verifier.mend_outboard(id, &located);
-                    return Err(StoreError::NotHere { blob: *id, start: 0, end: 0 });
-                }
-                encode(stored)
-            }),
-            Some(Found::Referred(reference)) => {
-                self.outboards.get_or_make(id, reference.size_bytes(), || {
-                    encode(self.references.referred_outboard(&reference)?)
+        match self.lookup.find(id, || self.slots.active(id))? {
+            Some(BlobSource::Complete(located)) => {
+                self.outboards.get_or_insert_with(id, located.size_bytes, || {
+                    let stored = self.catalog.stored_outboard(id, &located);
+                    if stored.is_none() && Pieces::new(located.size_bytes).count() > 1 {
+                        self.verifier.start_outboard_rebuild(id, &located);
+                        return Err(StoreError::NotHere { blob: *id, start: 0, end: 0 });
+                    }
+                    encode(stored)
                 })
             }
-            Some(Found::Partial(staging)) => {
-                self.outboards.get_or_make(id, staging.size_bytes(), || encode(staging.outboard()))
+            Some(BlobSource::Referenced(reference)) => {
+                self.outboards.get_or_insert_with(id, reference.size_bytes(), || {
+                    encode(self.references.required_outboard(&reference)?)
+                })
+            }
+            Some(BlobSource::Partial(staging)) => {
+                self.outboards.get_or_insert_with(id, staging.size_bytes(), || encode(staging.outboard()))
             }
             None => Err(StoreError::NotFound(*id)),
         }
@@ -96,16 +98,16 @@ impl Server {
                 let size_bytes = open.size_bytes;
                 (open, 0, size_bytes)
             }
-            None => match self.lookup.find(id, || self.slots.open_staging(id))? {
-                Some(Found::Complete(located)) => {
+            None => match self.lookup.find(id, || self.slots.active(id))? {
+                Some(BlobSource::Complete(located)) => {
                     (self.catalog.open_located(&located)?, located.offset_bytes, located.size_bytes)
                 }
-                Some(Found::Referred(reference)) => return serve_referred(&reference, range),
-                Some(Found::Partial(staging)) => return serve_partial(&staging, id, range),
+                Some(BlobSource::Referenced(reference)) => return serve_reference(&reference, range),
+                Some(BlobSource::Partial(staging)) => return serve_partial(&staging, id, range),
                 None => return Err(StoreError::NotFound(*id)),
             },
         };
-        let range = cut(id, &range, size_bytes)?;
+        let range = clamp_range(id, &range, size_bytes)?;
         let content = ServedContent::File { file: open.file.clone(), offset_bytes: base + range.start };
         let len_bytes = range.end - range.start;
         Ok(Served { content, len_bytes, lease: Lease(Some(open)), foreign: false })
@@ -113,14 +115,14 @@ impl Server {
 }
 
 /// Serves a file outside the store. It may change while it is sent, but the receiver verifies it.
-fn serve_referred(reference: &Reference, range: Range<u64>) -> Result<Served, StoreError> {
-    let range = cut(&reference.id, &range, reference.size_bytes())?;
+fn serve_reference(reference: &Reference, range: Range<u64>) -> Result<Served, StoreError> {
+    let range = clamp_range(&reference.id, &range, reference.size_bytes())?;
     let content = ServedContent::File { file: reference.open()?, offset_bytes: range.start };
     Ok(Served { content, len_bytes: range.end - range.start, lease: Lease(None), foreign: true })
 }
 
 fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Served, StoreError> {
-    let range = cut(id, &range, staging.size_bytes())?;
+    let range = clamp_range(id, &range, staging.size_bytes())?;
     let not_here = StoreError::NotHere { blob: *id, start: range.start, end: range.end };
     match staging.reader() {
         Some(file) if staging.covers(range.clone()) => {
@@ -133,7 +135,7 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
 }
 
 /// The part of a range within `size_bytes`.
-fn cut(id: &BlobId, range: &Range<u64>, size_bytes: u64) -> Result<Range<u64>, StoreError> {
+fn clamp_range(id: &BlobId, range: &Range<u64>, size_bytes: u64) -> Result<Range<u64>, StoreError> {
     let end = range.end.min(size_bytes);
     if range.start > end || (range.start == end && range.start < range.end && size_bytes > 0) {
         return Err(StoreError::NotHere { blob: *id, start: range.start, end: range.end });

@@ -13,15 +13,15 @@ use crate::volumes::Volumes;
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub volumes: Volumes,
-    pub counts: Counts,
+    pub counts: AtomicCounters,
     /// Notified when a piece or a blob becomes available.
-    pub arrivals: Notifier,
+    pub notifier: Notifier,
     pub checks: Arc<CheckQueue>,
 }
 
 /// Monotonic counters.
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct AtomicCounters {
     pub ingested_bytes: AtomicU64,
     pub received_pieces: AtomicU64,
     pub duplicate_pieces: AtomicU64,

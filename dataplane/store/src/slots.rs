@@ -29,12 +29,12 @@ pub(crate) enum Slot {
 pub(crate) struct Claim<'a> {
     slots: &'a TransferSlots,
     id: BlobId,
-    leave: Option<Slot>,
+    next: Option<Slot>,
 }
 
 /// The result of claiming a slot.
 #[derive(Debug)]
-pub(crate) enum Claimed<'a> {
+pub(crate) enum ClaimResult<'a> {
     Present(Arc<Staging>),
     /// No transfer is open, and the caller may open or create one.
     Vacant(Claim<'a>),
@@ -43,30 +43,30 @@ pub(crate) enum Claimed<'a> {
 impl Claim<'_> {
     /// Returns the number of the volume that has a parked transfer of this blob.
     pub fn parked_on(&self) -> Option<u8> {
-        if let Some(Slot::Parked(volume)) = self.leave { Some(volume) } else { None }
+        if let Some(Slot::Parked(volume)) = self.next { Some(volume) } else { None }
     }
 
     /// Records that the parked transfer no longer exists.
     pub fn clear(&mut self) {
-        self.leave = None;
+        self.next = None;
     }
 
     /// Releases the claim and stores the transfer in the slot.
-    pub fn settle(mut self, staging: &Arc<Staging>) {
-        self.leave = Some(Slot::Active(staging.clone()));
+    pub fn activate(mut self, staging: &Arc<Staging>) {
+        self.next = Some(Slot::Active(staging.clone()));
     }
 }
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let mut slots = self.slots.table.lock();
-        match self.leave.take() {
+        match self.next.take() {
             Some(slot) => drop(slots.insert(self.id, slot)),
             None => drop(slots.remove(&self.id)),
         }
         drop(slots);
-        self.slots.settled.notify_all();
-        self.slots.shared.arrivals.notify();
+        self.slots.released.notify_all();
+        self.slots.shared.notifier.notify();
     }
 }
 
@@ -75,7 +75,7 @@ impl Drop for Claim<'_> {
 pub(crate) struct TransferSlots {
     table: Mutex<HashMap<BlobId, Slot>>,
     /// Notified when a slot is no longer busy.
-    settled: Condvar,
+    released: Condvar,
     shared: Arc<Shared>,
     catalog: Arc<Catalog>,
 }
@@ -84,14 +84,14 @@ impl TransferSlots {
     pub fn new(shared: &Arc<Shared>, catalog: &Arc<Catalog>) -> Arc<Self> {
         Arc::new(Self {
             table: Mutex::default(),
-            settled: Condvar::new(),
+            released: Condvar::new(),
             shared: shared.clone(),
             catalog: catalog.clone(),
         })
     }
 
     /// Registers the transfers on disk as parked, and returns their number.
-    pub fn load_stagings(&self) -> Result<u64, StoreError> {
+    pub fn load(&self) -> Result<u64, StoreError> {
         let mut slots = self.table.lock();
         self.shared.volumes.on_each_volume(|volume| {
             for id in staged_ids(&volume.dir)? {
@@ -123,7 +123,7 @@ impl TransferSlots {
     }
 
     /// The transfer of `id` if it is open; never waits.
-    pub fn open_staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
+    pub fn active(&self, id: &BlobId) -> Option<Arc<Staging>> {
         match self.table.lock().get(id) {
             Some(Slot::Active(staging)) => Some(staging.clone()),
             _ => None,
@@ -131,19 +131,19 @@ impl TransferSlots {
     }
 
     /// Returns the open transfer of `id`, or claims its slot. Waits while the slot is busy.
-    pub fn claim(&self, id: &BlobId) -> Claimed<'_> {
+    pub fn claim(&self, id: &BlobId) -> ClaimResult<'_> {
         let mut slots = self.table.lock();
         let parked = loop {
             match slots.get(id) {
                 Some(Slot::Active(staging)) if staging.has_failed_disk() => break None,
-                Some(Slot::Active(staging)) => return Claimed::Present(staging.clone()),
-                Some(Slot::Busy) => self.settled.wait(&mut slots),
+                Some(Slot::Active(staging)) => return ClaimResult::Present(staging.clone()),
+                Some(Slot::Busy) => self.released.wait(&mut slots),
                 Some(Slot::Parked(volume)) => break Some(*volume),
                 None => break None,
             }
         };
         slots.insert(*id, Slot::Busy);
-        Claimed::Vacant(Claim { slots: self, id: *id, leave: parked.map(Slot::Parked) })
+        ClaimResult::Vacant(Claim { slots: self, id: *id, next: parked.map(Slot::Parked) })
     }
 
     /// Ends the transfer of a blob that was committed from another file.
@@ -158,7 +158,7 @@ impl TransferSlots {
             Some(Slot::Parked(volume)) => {
                 slots.insert(*id, Slot::Busy);
                 drop(slots);
-                let _claim = Claim { slots: self, id: *id, leave: None };
+                let _claim = Claim { slots: self, id: *id, next: None };
                 remove_staged(self.shared.volumes.get(volume), id)
             }
             Some(Slot::Busy) | None => Ok(()),
@@ -172,7 +172,7 @@ impl TransferSlots {
         match slots.get(&id) {
             Some(Slot::Active(present)) if std::ptr::eq(Arc::as_ptr(present), staging) => {
                 slots.insert(id, Slot::Busy);
-                Some(Claim { slots: self, id, leave: None })
+                Some(Claim { slots: self, id, next: None })
             }
             _ => None,
         }

@@ -14,7 +14,7 @@ use crate::volumes::volume::Volume;
 
 /// A complete, verified file in `staging/`.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct StagedFile {
     pub id: BlobId,
     pub kind: FileKind,
     pub volume: Arc<Volume>,
@@ -31,7 +31,7 @@ pub(crate) struct Arrival {
     pub resumed: bool,
 }
 
-impl Arrival {
+impl StagedFile {
     /// Flushes the file and its outboard.
     pub fn flush(&self) -> Result<(), StoreError> {
         match &self.file {

@@ -17,7 +17,7 @@ use crate::dir::{FileKind, Part};
 use crate::error::At as _;
 use crate::hashing::Hasher;
 use crate::shared::Shared;
-use crate::staged_file::Arrival;
+use crate::staged_file::StagedFile;
 use crate::staging::have_map::HaveMap;
 use crate::staging::open_watch::{OpenWatch, OpenWatches};
 use crate::volumes::reservation::Reservation;
@@ -81,7 +81,7 @@ pub struct Staging {
 }
 
 /// The initial state of a [`Staging`].
-pub(crate) struct Made {
+pub(crate) struct StagingInit {
     pub id: BlobId,
     pub size_bytes: u64,
     pub kind: StageKind,
@@ -98,41 +98,41 @@ pub(crate) struct Made {
 
 impl Staging {
     pub(crate) fn new(
-        made: Made,
+        init: StagingInit,
         shared: &Arc<Shared>,
         owner: Weak<dyn StagingOwner>,
         direct_io: DirectIo,
         open_watches: &Arc<Mutex<OpenWatches>>,
     ) -> Arc<Self> {
-        let committed = made.file.is_none();
+        let committed = init.file.is_none();
         let flushed = shared.volumes.durability == Durability::Fsync;
         // A pack is read again when it is committed.
-        let direct_io = if made.kind == StageKind::Blob { direct_io } else { DirectIo::Never };
+        let direct_io = if init.kind == StageKind::Blob { direct_io } else { DirectIo::Never };
         Arc::new(Self {
-            id: made.id,
-            pieces: Pieces::new(made.size_bytes),
-            kind: made.kind,
-            outboard: made.outboard,
-            writer: made
+            id: init.id,
+            pieces: Pieces::new(init.size_bytes),
+            kind: init.kind,
+            outboard: init.outboard,
+            writer: init
                 .file
                 .as_ref()
-                .map(|file| PieceWriter::with_direct_io(file, made.size_bytes, direct_io)),
+                .map(|file| PieceWriter::with_direct_io(file, init.size_bytes, direct_io)),
             // After the writer, which may open the file again.
-            open_watch: made
+            open_watch: init
                 .file
                 .as_ref()
-                .filter(|_| made.map.is_none())
+                .filter(|_| init.map.is_none())
                 .and_then(|sink| OpenWatch::new(open_watches, sink)),
-            file: made.file,
-            reader: made.reader,
-            map: made.map,
-            volume: made.reservation.as_ref().map(|reservation| reservation.volume.clone()),
-            dirty: made.dirty,
+            file: init.file,
+            reader: init.reader,
+            map: init.map,
+            volume: init.reservation.as_ref().map(|reservation| reservation.volume.clone()),
+            dirty: init.dirty,
             flushed,
-            state: Mutex::new(made.state),
+            state: Mutex::new(init.state),
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
-            reservation: Mutex::new(made.reservation),
-            unreserved_bytes: Mutex::new(made.unreserved_bytes),
+            reservation: Mutex::new(init.reservation),
+            unreserved_bytes: Mutex::new(init.unreserved_bytes),
             owner,
             shared: shared.clone(),
         })
@@ -166,7 +166,7 @@ impl Staging {
     /// Whether the disk caused the last error and another volume may work. The caller must then abandon the
     /// transfer and stage the blob again.
     pub fn is_stranded(&self) -> bool {
-        self.volume.as_ref().is_some_and(|volume| self.shared.volumes.has_better_than(volume))
+        self.volume.as_ref().is_some_and(|volume| self.shared.volumes.has_alternative_to(volume))
     }
 
     pub(crate) fn has_failed_disk(&self) -> bool {
@@ -231,7 +231,7 @@ impl Staging {
         if piece.blob() != self.id || index >= self.pieces.count() || len != self.pieces.len(index) {
             return Err(StoreError::Stranger { blob: self.id, index });
         }
-        self.volume.as_ref().map_or(Ok(()), |volume| volume.usable())?;
+        self.volume.as_ref().map_or(Ok(()), |volume| volume.ensure_usable())?;
         if self.has(index) {
             self.shared.counts.duplicate_pieces.fetch_add(1, Relaxed);
             return Ok(false);
@@ -256,14 +256,14 @@ impl Staging {
             None if self.dirty => punch(file, offset, len),
             None => writer.hole(file, offset),
         };
-        written
-            .and_then(|()| self.map.as_ref().map_or(Ok(()), |map| map.set(index, hole)))
-            .map_err(|error| self.shared.volumes.io(self.volume.as_deref(), error, &self.path(), len))?;
+        written.and_then(|()| self.map.as_ref().map_or(Ok(()), |map| map.set(index, hole))).map_err(
+            |error| self.shared.volumes.write_error(self.volume.as_deref(), error, &self.path(), len),
+        )?;
         if self.flushed && !hole {
             begin_writeback(file, offset, len);
         }
         if let Some(reservation) = &*self.reservation.lock() {
-            if hole { reservation.not_needed(len) } else { reservation.written(len) }
+            if hole { reservation.release(len) } else { reservation.written(len) }
         }
         let fresh = {
             let mut state = self.state.lock();
@@ -275,7 +275,7 @@ impl Staging {
         let counter =
             if fresh { &self.shared.counts.received_pieces } else { &self.shared.counts.duplicate_pieces };
         counter.fetch_add(1, Relaxed);
-        self.shared.arrivals.notify();
+        self.shared.notifier.notify();
         Ok(fresh)
     }
 
@@ -322,7 +322,7 @@ impl Staging {
     pub(crate) fn invalidate(&self) -> Result<(), StoreError> {
         let count = self.pieces.count();
         *self.state.lock() = ReceivedPieces { have: PieceSet::new(count), holes: PieceSet::new(count) };
-        self.map.as_ref().map_or(Ok(()), HaveMap::void).at(self.path())
+        self.map.as_ref().map_or(Ok(()), HaveMap::invalidate).at(self.path())
     }
 
     /// Hashes a complete sink again if another program may have written to it.
@@ -335,7 +335,11 @@ impl Staging {
     }
 
     /// Returns the file to publish. `None` for a sink or a committed transfer.
-    pub(crate) fn staged_file(&self, hasher: &Hasher, phase: Phase) -> Result<Option<Arrival>, StoreError> {
+    pub(crate) fn staged_file(
+        &self,
+        hasher: &Hasher,
+        phase: Phase,
+    ) -> Result<Option<StagedFile>, StoreError> {
         match phase {
             Phase::Committed => return Ok(None),
             Phase::Abandoned => return Err(StoreError::Ended(self.id)),
@@ -346,7 +350,7 @@ impl Staging {
             return Err(StoreError::Incomplete { blob: self.id, missing });
         }
         let (Some(file), Some(volume)) = (&self.file, &self.volume) else { return Ok(None) };
-        volume.usable()?;
+        volume.ensure_usable()?;
         let (kind, contents) = match self.kind {
             StageKind::Blob => (FileKind::Loose, Vec::new()),
             StageKind::Pack => (
@@ -354,7 +358,7 @@ impl Staging {
                 hasher.check_pack(&self.id, file, self.size_bytes()).inspect_err(|_| _ = volume.check())?,
             ),
         };
-        Ok(Some(Arrival {
+        Ok(Some(StagedFile {
             id: self.id,
             kind,
             volume: volume.clone(),

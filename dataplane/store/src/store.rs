@@ -15,9 +15,9 @@ use crate::maintenance::watcher;
 use crate::maintenance::{CHECK_THREADS, Maintenance};
 use crate::metadata::MetadataDb;
 use crate::store::parts::Parts;
-use crate::volumes::registry::{has_had_others, note_failed};
+use crate::volumes::registry::{has_had_extra_volumes, record_failure};
 use crate::volumes::volume::{HOME, Volume};
-use crate::volumes::{Left, Volumes};
+use crate::volumes::{RecoveryPlan, Volumes};
 use crate::{MAX_DIRS, Recovery, ScrubOptions, StoreError, StoreOptions, Verification};
 
 /// The L1 store: complete blobs and packs, running transfers, pins and metadata. It is cheap to clone. Every
@@ -37,39 +37,39 @@ impl Store {
         }
         let (home, last) = Volume::open(HOME, &options.dir, options.durability)?;
         let (dir, clean) = (home.dir.clone(), last.clean);
-        let book = MetadataDb::open(&dir.folder("book"))?;
-        let (volumes, left) = Volumes::open((home, last), &options, &book)?;
-        if !left.index_is_valid {
+        let metadata_db = MetadataDb::open(&dir.folder("book"))?;
+        let (volumes, plan) = Volumes::open((home, last), &options, &metadata_db)?;
+        if !plan.index_is_valid {
             drop_index(&dir)?;
         }
-        let store = Self(Arc::new(Parts::open(volumes, book, &options)?));
-        let recovery = Recovery { clean, ..store.recover(&left)? };
+        let store = Self(Arc::new(Parts::open(volumes, metadata_db, &options)?));
+        let recovery = Recovery { clean, ..store.recover(&plan)? };
         Ok((store, recovery))
     }
 
     /// Cleans up after the previous process and loads the state of all parts.
-    fn recover(&self, left: &Left) -> Result<Recovery, StoreError> {
+    fn recover(&self, plan: &RecoveryPlan) -> Result<Recovery, StoreError> {
         let orphans = self.0.shared.volumes.on_each_volume(|volume| sweep(&volume.dir))?.iter().sum();
         let mut recovery = Recovery { orphans, ..Recovery::default() };
-        if !left.index_is_valid {
+        if !plan.index_is_valid {
             recovery.rebuilt = true;
-            recovery.rehashed = !left.suspect.is_empty();
-            recovery.damaged = self.0.catalog.rebuild_index(&left.suspect)?;
+            recovery.rehashed = !plan.suspect.is_empty();
+            recovery.damaged = self.0.catalog.rebuild_index(&plan.suspect)?;
             self.0.shared.volumes.on_each_volume(|volume| {
-                if left.suspect.contains(&volume.number) {
+                if plan.suspect.contains(&volume.number) {
                     volume.opened()?.lock.mark_open(self.0.shared.volumes.durability)?;
-                    note_failed(&self.0.book, volume, false)?;
+                    record_failure(&self.0.metadata_db, volume, false)?;
                 }
                 Ok(())
             })?;
         }
-        recovery.resumable = self.0.slots.load_stagings()?;
-        recovery.files = self.0.catalog.load_figures()?;
-        self.0.pins.load_pins()?;
-        self.0.spares.load_spares()?;
-        self.0.incomplete.load_incomplete_pins()?;
-        if has_had_others(&self.0.book)? {
-            self.0.incomplete.note_incomplete_pins();
+        recovery.resumable = self.0.slots.load()?;
+        recovery.files = self.0.catalog.load_usage()?;
+        self.0.pins.load()?;
+        self.0.spares.load()?;
+        self.0.incomplete.load()?;
+        if has_had_extra_volumes(&self.0.metadata_db)? {
+            self.0.incomplete.suspect_all();
         }
         self.0.change_lock.watch_volumes()?;
         // A volume may have failed since it was opened.
@@ -88,7 +88,7 @@ impl Store {
 
     /// Returns the metadata database.
     pub fn metadata(&self) -> &MetadataDb {
-        &self.0.book
+        &self.0.metadata_db
     }
 
     /// Rebuilds the index from the files, and returns the malformed packs that it quarantined. The metadata
@@ -97,10 +97,10 @@ impl Store {
     /// # Errors
     /// [`StoreError::Io`], [`StoreError::Database`].
     pub fn rebuild(&self) -> Result<Vec<BlobId>, StoreError> {
-        let _changing = self.0.change_lock.acquire()?;
-        let damaged = self.0.catalog.rebuild_index(&[]).inspect_err(|_| self.0.catalog.differs())?;
-        self.0.catalog.load_figures()?;
-        self.0.pins.load_pins()?;
+        let _guard = self.0.change_lock.acquire()?;
+        let damaged = self.0.catalog.rebuild_index(&[]).inspect_err(|_| self.0.catalog.mark_stale())?;
+        self.0.catalog.load_usage()?;
+        self.0.pins.load()?;
         Ok(damaged)
     }
 

@@ -20,10 +20,10 @@ use crate::dir::{Part, remove_file};
 use crate::error::At as _;
 use crate::hashing::Hasher;
 use crate::shared::Shared;
-use crate::slots::{Claimed, Slot, TransferSlots};
+use crate::slots::{ClaimResult, Slot, TransferSlots};
 use crate::staging::have_map::HaveMap;
 use crate::staging::open_watch::OpenWatches;
-use crate::staging::{Made, ReceivedPieces, Staging};
+use crate::staging::{ReceivedPieces, Staging, StagingInit};
 use crate::transfers::commit::Committer;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::{Volume, remove_staged};
@@ -77,7 +77,7 @@ impl Transfers {
         sink: Option<File>,
         kind: StageKind,
     ) -> Result<Arc<Staging>, StoreError> {
-        self.change_lock.writable()?;
+        self.change_lock.ensure_open()?;
         let outboard = outboard.filter(|outboard| outboard.id() == id && outboard.size_bytes() == size_bytes);
         let claim = loop {
             let claimed = self.claim(&id)?;
@@ -86,8 +86,8 @@ impl Transfers {
                 return self.ended(id, size_bytes, kind);
             }
             let present = match claimed {
-                Claimed::Vacant(claim) => break claim,
-                Claimed::Present(present) => present,
+                ClaimResult::Vacant(claim) => break claim,
+                ClaimResult::Present(present) => present,
             };
             let proven = present.has(Pieces::new(present.size_bytes()).last());
             // A sink replaces a transfer that no job uses: only the slot and `present` refer to it.
@@ -115,30 +115,30 @@ impl Transfers {
         if pieces.count() > 1 && outboard.is_none() {
             return Err(StoreError::NoOutboard(id));
         }
-        let made = match sink {
+        let init = match sink {
             Some(sink) => self.stage_sink(id, size_bytes, outboard, sink, kind)?,
             None => {
                 let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
                 let reserved_bytes = if proven { size_bytes } else { size_bytes.min(PIECE_BYTES) };
                 let stage = |reservation: Reservation| {
                     let volume = Arc::clone(&reservation.volume);
-                    let made = self.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
-                    made.inspect_err(|_| _ = volume.discard_staged(&id))
+                    let init = self.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
+                    init.inspect_err(|_| _ = volume.discard_staged(&id))
                 };
-                let made = self.allocator.place(size_bytes, reserved_bytes, stage)?;
-                Made { unreserved_bytes: size_bytes - reserved_bytes, ..made }
+                let init = self.allocator.allocate(size_bytes, reserved_bytes, stage)?;
+                StagingInit { unreserved_bytes: size_bytes - reserved_bytes, ..init }
             }
         };
-        let staging = self.new_staging(made);
-        claim.settle(&staging);
+        let staging = self.new_staging(init);
+        claim.activate(&staging);
         Ok(staging)
     }
 
     /// Implements [`crate::Store::staging`].
     pub fn staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
         match self.claim(id) {
-            Ok(Claimed::Present(staging)) => Some(staging),
-            Ok(Claimed::Vacant(_)) => None,
+            Ok(ClaimResult::Present(staging)) => Some(staging),
+            Ok(ClaimResult::Vacant(_)) => None,
             Err(error) => {
                 tracing::warn!(blob = %id, %error, "cannot read the data of an earlier transfer");
                 None
@@ -157,30 +157,30 @@ impl Transfers {
     }
 
     /// Returns the transfer of `id`, loading it if it is parked. Claims the slot if there is none.
-    fn claim(&self, id: &BlobId) -> Result<Claimed<'_>, StoreError> {
+    fn claim(&self, id: &BlobId) -> Result<ClaimResult<'_>, StoreError> {
         let mut claim = match self.slots.claim(id) {
-            Claimed::Vacant(claim) => claim,
+            ClaimResult::Vacant(claim) => claim,
             present => return Ok(present),
         };
         let Some(volume) = claim.parked_on().map(|number| self.shared.volumes.get(number)) else {
-            return Ok(Claimed::Vacant(claim));
+            return Ok(ClaimResult::Vacant(claim));
         };
-        let loaded = match volume.usable().and_then(|()| self.load_staging(volume, *id)) {
+        let loaded = match volume.ensure_usable().and_then(|()| self.load_staging(volume, *id)) {
             Err(_) if volume.check().is_err() => None,
             loaded => loaded?,
         };
-        let Some(made) = loaded else {
+        let Some(init) = loaded else {
             claim.clear();
-            return Ok(Claimed::Vacant(claim));
+            return Ok(ClaimResult::Vacant(claim));
         };
-        let staging = self.new_staging(made);
-        claim.settle(&staging);
-        Ok(Claimed::Present(staging))
+        let staging = self.new_staging(init);
+        claim.activate(&staging);
+        Ok(ClaimResult::Present(staging))
     }
 
-    fn new_staging(&self, made: Made) -> Arc<Staging> {
+    fn new_staging(&self, init: StagingInit) -> Arc<Staging> {
         let owner = Arc::downgrade(&self.committer);
-        Staging::new(made, &self.shared, owner, self.direct_io, &self.open_watches)
+        Staging::new(init, &self.shared, owner, self.direct_io, &self.open_watches)
     }
 
     /// Returns a completed transfer for a blob that is already stored.
@@ -188,7 +188,7 @@ impl Transfers {
         let count = Pieces::new(size_bytes).count();
         let state = ReceivedPieces { have: PieceSet::full(count), holes: PieceSet::new(count) };
         let outboard = self.catalog.outboard(&id)?;
-        Ok(self.new_staging(Made {
+        Ok(self.new_staging(StagingInit {
             id,
             size_bytes,
             kind,
@@ -210,10 +210,11 @@ impl Transfers {
         outboard: Option<Outboard>,
         kind: StageKind,
         reservation: Reservation,
-    ) -> Result<Made, StoreError> {
+    ) -> Result<StagingInit, StoreError> {
         let volume = &reservation.volume;
         let path = volume.dir.staged(&id, Part::Data);
-        let failed = |error: std::io::Error| self.shared.volumes.io(Some(volume), error, &path, size_bytes);
+        let failed =
+            |error: std::io::Error| self.shared.volumes.write_error(Some(volume), error, &path, size_bytes);
         // Remove a stale have-map first, or it would describe the new file.
         remove_file(&volume.dir.staged(&id, Part::Map))?;
         if let Some(outboard) = &outboard {
@@ -226,7 +227,7 @@ impl Transfers {
         let map =
             HaveMap::create(&volume.dir.staged(&id, Part::Map), kind, size_bytes, proven).map_err(failed)?;
         let count = Pieces::new(size_bytes).count();
-        Ok(Made {
+        Ok(StagingInit {
             id,
             size_bytes,
             kind,
@@ -248,7 +249,7 @@ impl Transfers {
         outboard: Option<Outboard>,
         sink: File,
         kind: StageKind,
-    ) -> Result<Made, StoreError> {
+    ) -> Result<StagingInit, StoreError> {
         let name = "the destination";
         let count = Pieces::new(size_bytes).count();
         let mut have = PieceSet::new(count);
@@ -261,7 +262,7 @@ impl Transfers {
             for range in data_ranges(&sink, size_bytes).at(name)? {
                 Pieces::new(size_bytes).covering(range).for_each(|index| _ = claimed.insert(index));
             }
-            have = self.hasher.proven(
+            have = self.hasher.valid_pieces(
                 id,
                 &sink,
                 size_bytes,
@@ -272,7 +273,7 @@ impl Transfers {
         }
         let reader = if readable { Some(Arc::new(sink.try_clone().at(name)?)) } else { None };
         let state = ReceivedPieces { have, holes: PieceSet::new(count) };
-        Ok(Made {
+        Ok(StagingInit {
             id,
             size_bytes,
             kind,
@@ -288,10 +289,10 @@ impl Transfers {
     }
 
     /// Loads a transfer of an earlier process. Deletes it and returns `None` if it is unusable.
-    fn load_staging(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<Made>, StoreError> {
-        let made = self.try_load(volume, id);
-        match made {
-            Ok(Some(made)) => Ok(Some(made)),
+    fn load_staging(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<StagingInit>, StoreError> {
+        let init = self.try_load(volume, id);
+        match init {
+            Ok(Some(init)) => Ok(Some(init)),
             Ok(None) => {
                 tracing::warn!(blob = %id, "removing unusable data of an earlier transfer");
                 remove_staged(volume, &id)?;
@@ -301,7 +302,7 @@ impl Transfers {
         }
     }
 
-    fn try_load(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<Made>, StoreError> {
+    fn try_load(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<StagingInit>, StoreError> {
         let path = volume.dir.staged(&id, Part::Data);
         let map_path = volume.dir.staged(&id, Part::Map);
         let Some(mut loaded) = HaveMap::load(&map_path).at(&map_path)? else { return Ok(None) };
@@ -335,8 +336,14 @@ impl Transfers {
             return Ok(None);
         }
         if !loaded.same_boot {
-            let proven =
-                self.hasher.proven(id, &file, size_bytes, outboard.as_ref(), &loaded.have, &loaded.holes)?;
+            let proven = self.hasher.valid_pieces(
+                id,
+                &file,
+                size_bytes,
+                outboard.as_ref(),
+                &loaded.have,
+                &loaded.holes,
+            )?;
             let lost: Vec<u64> = loaded.have.iter().filter(|index| !proven.contains(*index)).collect();
             loaded.map.clear(&lost).at(&map_path)?;
             loaded.map.renew(loaded.kind, size_bytes, loaded.proven).at(&map_path)?;
@@ -347,9 +354,9 @@ impl Transfers {
         let reservation = Reservation::new(volume, size_bytes);
         for index in loaded.have.iter() {
             let len = pieces.len(index);
-            if loaded.holes.contains(index) { reservation.not_needed(len) } else { reservation.written(len) }
+            if loaded.holes.contains(index) { reservation.release(len) } else { reservation.written(len) }
         }
-        Ok(Some(Made {
+        Ok(Some(StagingInit {
             id,
             size_bytes,
             kind: loaded.kind,

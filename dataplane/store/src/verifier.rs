@@ -17,24 +17,24 @@ use parking_lot::Mutex;
 use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
 use velo_object::{BlobId, PieceSet, Pieces};
 
-use crate::catalog::index::{FileRecord, Indexed};
-use crate::catalog::{Catalog, Located};
+use crate::catalog::index::{FileRecord, IndexEntry};
+use crate::catalog::{BlobLocation, Catalog};
 use crate::change_lock::ChangeLock;
 use crate::dir::FileKind;
 use crate::error::At as _;
-use crate::hashing::{Hasher, Watch};
-use crate::open_files::{OpenFile, Progress};
+use crate::hashing::{Hasher, ScanControl};
+use crate::open_files::{OpenFile, VerifyProgress};
 use crate::pins::Pins;
 use crate::pins::incomplete::IncompletePins;
 use crate::shared::Shared;
 use crate::{Damage, StoreError};
 
 /// Pieces that are hashed before the progress is shared with other readers.
-const STEP: u64 = 64;
+const BATCH_PIECES: u64 = 64;
 /// The range that covers any file.
 pub(crate) const ALL: Range<u64> = 0..u64::MAX;
 /// Maximum size of a file that is copied or verified completely before its reader gets it.
-pub(crate) const AT_ONCE_BYTES: u64 = 16 << 20;
+pub(crate) const MAX_EAGER_BYTES: u64 = 16 << 20;
 
 /// Whether each later change of a stored file changes its stamp. Only a hard link lets users write to it.
 pub(crate) fn has_reliable_stamp(file: &File, metadata: &Metadata) -> bool {
@@ -46,7 +46,7 @@ pub(crate) fn has_reliable_stamp(file: &File, metadata: &Metadata) -> bool {
 #[derive(Debug)]
 pub(crate) struct Verifier {
     /// Set while a thread rebuilds an outboard.
-    mending: AtomicBool,
+    rebuilding_outboard: AtomicBool,
     shared: Arc<Shared>,
     hasher: Arc<Hasher>,
     catalog: Arc<Catalog>,
@@ -65,7 +65,7 @@ impl Verifier {
         change_lock: &Arc<ChangeLock>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            mending: AtomicBool::new(false),
+            rebuilding_outboard: AtomicBool::new(false),
             shared: shared.clone(),
             hasher: hasher.clone(),
             catalog: catalog.clone(),
@@ -77,9 +77,9 @@ impl Verifier {
 
     /// The record of a stored file whose content is verified. Good bytes must not be dropped in favour of a
     /// damaged file.
-    pub fn sound_file(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
+    pub fn verified_record(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
         let Some(record) = self.catalog.index.file(id)? else { return Ok(None) };
-        let located = Located { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes };
+        let located = BlobLocation { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes };
         Ok(self.verify_range(&located, ALL)?.map(|_| record))
     }
 
@@ -87,19 +87,25 @@ impl Verifier {
     /// if the file is damaged or missing.
     pub fn verify_range(
         &self,
-        located: &Located,
+        located: &BlobLocation,
         range: Range<u64>,
     ) -> Result<Option<(Arc<OpenFile>, bool)>, StoreError> {
         match self.check_range(located, range) {
             Err(StoreError::Damaged(_)) => self.remove_damaged(located.file, located.record, Vec::new())?,
             // It may only have been evicted or replaced.
-            Err(StoreError::NotFound(_)) => self.scrub(located.file, located.record, &Watch::default())?,
+            Err(StoreError::NotFound(_)) => {
+                self.scrub(located.file, located.record, &ScanControl::default())?
+            }
             checked => return checked.map(Some),
         };
         Ok(None)
     }
 
-    fn check_range(&self, located: &Located, range: Range<u64>) -> Result<(Arc<OpenFile>, bool), StoreError> {
+    fn check_range(
+        &self,
+        located: &BlobLocation,
+        range: Range<u64>,
+    ) -> Result<(Arc<OpenFile>, bool), StoreError> {
         let (id, size_bytes) = (&located.file, located.record.size_bytes);
         let path = self.catalog.path(id, &located.record);
         let mut open = self.catalog.open_located(located)?;
@@ -120,8 +126,8 @@ impl Verifier {
         let progress = self.progress(id, &open, stamp)?;
         let wanted = pieces.covering(range.start.min(size_bytes)..range.end.min(size_bytes));
         let wanted = if range == ALL { 0..pieces.count() } else { wanted };
-        for first in wanted.clone().step_by(STEP as usize) {
-            let mut step: Vec<u64> = (first..wanted.end.min(first + STEP)).collect();
+        for first in wanted.clone().step_by(BATCH_PIECES as usize) {
+            let mut step: Vec<u64> = (first..wanted.end.min(first + BATCH_PIECES)).collect();
             step.retain(|index| !is_reliable || !progress.verified.lock().contains(*index));
             if !self.hasher.pieces_match(id, &open.file, pieces, progress.outboard.as_ref(), &step)? {
                 return Err(StoreError::Damaged(*id));
@@ -147,14 +153,19 @@ impl Verifier {
         Ok((open, is_verified || range == ALL))
     }
 
-    fn progress(&self, id: &BlobId, open: &OpenFile, stamp: Stamp) -> Result<Arc<Progress>, StoreError> {
+    fn progress(
+        &self,
+        id: &BlobId,
+        open: &OpenFile,
+        stamp: Stamp,
+    ) -> Result<Arc<VerifyProgress>, StoreError> {
         let mut current = open.progress.lock();
         if let Some(progress) = current.as_ref().filter(|progress| progress.stamp == stamp) {
             return Ok(progress.clone());
         }
         let verified = Mutex::new(PieceSet::new(Pieces::new(stamp.size_bytes).count()));
         Ok(current
-            .insert(Arc::new(Progress { stamp, outboard: self.catalog.outboard(id)?, verified }))
+            .insert(Arc::new(VerifyProgress { stamp, outboard: self.catalog.outboard(id)?, verified }))
             .clone())
     }
 
@@ -164,13 +175,18 @@ impl Verifier {
             || self
                 .change_lock
                 .acquire()
-                .and_then(|_changing| self.catalog.index.set_verified(id, stamp))
+                .and_then(|_guard| self.catalog.index.set_verified(id, stamp))
                 .is_ok()
     }
 
     /// Hashes a stored file. If it is damaged, quarantines it and returns the damage.
-    pub fn scrub(&self, id: BlobId, record: FileRecord, watch: &Watch) -> Result<Option<Damage>, StoreError> {
-        match self.find_damage(&id, record, watch) {
+    pub fn scrub(
+        &self,
+        id: BlobId,
+        record: FileRecord,
+        control: &ScanControl,
+    ) -> Result<Option<Damage>, StoreError> {
+        match self.find_damage(&id, record, control) {
             Ok(None) => Ok(None),
             Ok(Some(pieces)) => self.remove_damaged(id, record, pieces.into_iter().flatten().collect()),
             Err(_) if self.catalog.volume(&record).check().is_err() => {
@@ -186,7 +202,7 @@ impl Verifier {
         &self,
         id: &BlobId,
         record: FileRecord,
-        watch: &Watch,
+        control: &ScanControl,
     ) -> Result<Option<Vec<Option<u64>>>, StoreError> {
         let path = self.catalog.path(id, &record);
         let file = match File::open(&path) {
@@ -199,8 +215,8 @@ impl Verifier {
             id,
             &file,
             record.size_bytes,
-            self.catalog.outboard_beside(id, record),
-            watch,
+            self.catalog.read_outboard(id, record),
+            control,
         )?;
         if pieces.is_empty() && is_reliable {
             self.record_verified(id, Stamp::of(&metadata));
@@ -219,7 +235,7 @@ impl Verifier {
         if self.catalog.volume(&record).check().is_err() {
             return self.change_lock.acquire().map(|_| None);
         }
-        let _changing = self.change_lock.acquire()?;
+        let _guard = self.change_lock.acquire()?;
         // It may have been removed meanwhile.
         if self.catalog.index.file(&id)? != Some(record) {
             return Ok(None);
@@ -227,47 +243,47 @@ impl Verifier {
         tracing::error!(blob = %id, ?pieces, "a stored file is damaged or missing; moving it to quarantine");
         let contents =
             if record.kind == FileKind::Pack { self.catalog.index.contents(&id)? } else { Vec::new() };
-        let gone = [Indexed { id, record, contents }];
+        let removed_files = [IndexEntry { id, record, contents }];
         // Move the file first, or an index rebuild would accept it again.
         self.catalog.quarantine(&id, &record)?;
-        self.catalog.index.remove(&gone).inspect_err(|_| self.catalog.differs())?;
+        self.catalog.index.remove(&removed_files).inspect_err(|_| self.catalog.mark_stale())?;
         let space = &self.catalog.volume(&record).space;
         space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
         let pinned = self.pins.protects(&id);
         if pinned {
             space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
-            self.incomplete.note_lost([id].into());
-            self.pins.pinned_lost(&[id].into());
+            self.incomplete.record_lost([id].into());
+            self.pins.handle_lost(&[id].into());
         }
         // The rename must survive a power loss.
         let folder = self.catalog.path(&id, &record).parent().map(Into::into);
-        self.shared.volumes.flush_folders(self.catalog.volume(&record), folder.into_iter().collect())?;
-        let contents = gone[0].contents.len() as u64;
+        self.shared.volumes.flush_dirs(self.catalog.volume(&record), folder.into_iter().collect())?;
+        let contents = removed_files[0].contents.len() as u64;
         Ok(Some(Damage { blob: id, pieces, contents, pinned }))
     }
 
     /// Rebuilds an outboard in the background, unless another rebuild is running. Requests for it fail
     /// meanwhile. A damaged blob is quarantined, so that it is not hashed for each request.
-    pub fn mend_outboard(self: &Arc<Self>, id: &BlobId, located: &Located) {
-        if self.mending.swap(true, Relaxed) {
+    pub fn start_outboard_rebuild(self: &Arc<Self>, id: &BlobId, located: &BlobLocation) {
+        if self.rebuilding_outboard.swap(true, Relaxed) {
             return;
         }
         let (verifier, id, located) = (self.clone(), *id, *located);
-        let mend = move || {
-            let mended = match verifier.catalog.outboard(&id) {
+        let rebuild = move || {
+            let rebuilt = match verifier.catalog.outboard(&id) {
                 Err(StoreError::Damaged(_)) if located.file == id => {
-                    verifier.scrub(id, located.record, &Watch::default()).map(drop)
+                    verifier.scrub(id, located.record, &ScanControl::default()).map(drop)
                 }
                 made => made.map(drop),
             };
-            if let Err(error) = mended {
+            if let Err(error) = rebuilt {
                 tracing::warn!(blob = %id, %error, "cannot rebuild an outboard");
             }
-            verifier.mending.store(false, Relaxed);
+            verifier.rebuilding_outboard.store(false, Relaxed);
         };
-        if let Err(error) = std::thread::Builder::new().name("velo-outboard".into()).spawn(mend) {
+        if let Err(error) = std::thread::Builder::new().name("velo-outboard".into()).spawn(rebuild) {
             tracing::warn!(blob = %id, %error, "cannot start a thread to rebuild an outboard");
-            self.mending.store(false, Relaxed);
+            self.rebuilding_outboard.store(false, Relaxed);
         }
     }
 }

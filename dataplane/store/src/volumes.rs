@@ -22,9 +22,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::dir::LastRun;
-use crate::flush::{FLUSH_ALL_FROM, flush_folder, left_to_flush};
+use crate::flush::{SYNCFS_THRESHOLD, flush_dir, remaining_flushes};
 use crate::metadata::MetadataDb;
-use crate::volumes::registry::{open_other, token};
+use crate::volumes::registry::{open_extra_volume, token};
 use crate::volumes::space::Space;
 use crate::volumes::volume::{HOME, Volume};
 use crate::{DiskUsage, Durability, StoreError, StoreOptions};
@@ -43,7 +43,7 @@ pub(crate) struct Volumes {
 
 /// The recovery that the volumes need after the previous run.
 #[derive(Debug)]
-pub(crate) struct Left {
+pub(crate) struct RecoveryPlan {
     /// Whether the index describes these volumes.
     pub index_is_valid: bool,
     /// The volumes whose files must be hashed.
@@ -59,19 +59,19 @@ impl Volumes {
     pub fn open(
         (home, last): (Volume, LastRun),
         options: &StoreOptions,
-        book: &MetadataDb,
-    ) -> Result<(Self, Left), StoreError> {
+        metadata_db: &MetadataDb,
+    ) -> Result<(Self, RecoveryPlan), StoreError> {
         let home = Arc::new(home);
-        let (mut all, mut listed, mut lasts) = (vec![home.clone()], Vec::new(), vec![(HOME, last)]);
+        let (mut all, mut listed, mut last_runs) = (vec![home.clone()], Vec::new(), vec![(HOME, last)]);
         for root in &options.content_dirs {
             if root == home.dir.root() {
                 listed.push(home.clone());
                 continue;
             }
             let number = all.len() as u8;
-            let volume = match open_other(book, number, root, options.durability) {
+            let volume = match open_extra_volume(metadata_db, number, root, options.durability) {
                 Ok((volume, last)) => {
-                    lasts.push((number, last));
+                    last_runs.push((number, last));
                     volume
                 }
                 Err(error @ (StoreError::Locked { .. } | StoreError::Database { .. })) => return Err(error),
@@ -83,16 +83,17 @@ impl Volumes {
         if listed.is_empty() {
             listed.push(home);
         }
-        let token = lasts[0].1.seal.as_deref().and_then(|seal| seal.split(' ').next()).unwrap_or_default();
+        let token =
+            last_runs[0].1.seal.as_deref().and_then(|seal| seal.split(' ').next()).unwrap_or_default();
         let is_sealed = |(number, last): &(u8, LastRun)| {
-            last.clean && !last.suspect && last.seal == seal(token, *number, lasts.len())
+            last.clean && !last.suspect && last.seal == seal(token, *number, last_runs.len())
         };
-        let left = Left {
-            index_is_valid: lasts.iter().all(is_sealed),
-            suspect: lasts.iter().filter(|(_, last)| last.suspect).map(|(number, _)| *number).collect(),
+        let plan = RecoveryPlan {
+            index_is_valid: last_runs.iter().all(is_sealed),
+            suspect: last_runs.iter().filter(|(_, last)| last.suspect).map(|(number, _)| *number).collect(),
         };
         let StoreOptions { capacity_bytes, durability, .. } = *options;
-        Ok((Self { all, listed, capacity_bytes, durability, refused: AtomicU64::new(0) }, left))
+        Ok((Self { all, listed, capacity_bytes, durability, refused: AtomicU64::new(0) }, plan))
     }
 
     /// Records a clean shutdown on these volumes, the home volume last. The index must describe exactly these
@@ -123,14 +124,14 @@ impl Volumes {
     }
 
     /// Returns the working volumes that accept new content.
-    pub fn taking(&self) -> impl Iterator<Item = &Arc<Volume>> {
+    pub fn accepting(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.listed.iter().filter(|volume| volume.failure().is_none())
     }
 
     /// Whether a file that this volume has refused should be tried on another one.
-    pub fn has_better_than(&self, volume: &Volume) -> bool {
+    pub fn has_alternative_to(&self, volume: &Volume) -> bool {
         volume.failure().is_some()
-            || volume.refusal().is_some() && self.taking().any(|other| other.refusal().is_none())
+            || volume.refusal().is_some() && self.accepting().any(|other| other.refusal().is_none())
     }
 
     /// Sums a counter over the working volumes.
@@ -145,15 +146,15 @@ impl Volumes {
 
     /// By how much the capacity would be exceeded with `more` bytes.
     pub fn over_capacity(&self, more: u64) -> u64 {
-        let promised =
+        let committed_bytes =
             || self.sum(|space| &space.used_bytes) + self.sum(|space| &space.reserved_bytes) + more;
-        self.capacity_bytes.map_or(0, |capacity| promised().saturating_sub(capacity))
+        self.capacity_bytes.map_or(0, |capacity| committed_bytes().saturating_sub(capacity))
     }
 
     /// Free bytes and size of each file system that takes new content.
     fn file_systems(&self) -> Vec<(u64, u64)> {
         let mut seen = HashSet::new();
-        let distinct = self.taking().filter(|volume| seen.insert(volume.identity.0));
+        let distinct = self.accepting().filter(|volume| seen.insert(volume.identity.0));
         distinct.filter_map(|volume| volume.space.disk_bytes().ok()).collect()
     }
 
@@ -194,14 +195,14 @@ impl Volumes {
 
     /// An error of a write: with the sizes if the disk is full, and [`StoreError::DiskFailed`] if the volume
     /// has failed.
-    pub fn io(
+    pub fn write_error(
         &self,
         volume: Option<&Volume>,
         error: io::Error,
         path: &Path,
         needed_bytes: u64,
     ) -> StoreError {
-        volume.inspect(|volume| volume.refused(&error));
+        volume.inspect(|volume| volume.record_write_error(&error));
         // Without a volume the file is a caller's, and its disk is not the store's concern.
         if volume.is_some()
             && matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
@@ -232,17 +233,20 @@ impl Volumes {
     }
 
     /// Flushes directories of one volume.
-    pub fn flush_folders(&self, volume: &Volume, mut folders: Vec<PathBuf>) -> Result<(), StoreError> {
+    pub fn flush_dirs(&self, volume: &Volume, mut folders: Vec<PathBuf>) -> Result<(), StoreError> {
         if self.durability == Durability::Process {
             return Ok(());
         }
         folders.sort();
         folders.dedup();
         let disk = &volume.opened()?.disk;
-        if folders.len() >= FLUSH_ALL_FROM && disk.flush().is_ok() {
-            folders.truncate(left_to_flush(folders.len(), disk.reports_errors()));
+        if folders.len() >= SYNCFS_THRESHOLD && disk.flush().is_ok() {
+            folders.truncate(remaining_flushes(folders.len(), disk.reports_errors()));
         }
-        folders.iter().try_for_each(|folder| flush_folder(folder)).inspect_err(|error| volume.refused(error))
+        folders
+            .iter()
+            .try_for_each(|folder| flush_dir(folder))
+            .inspect_err(|error| volume.record_write_error(error))
     }
 
     /// Commits the file system's transaction, because btrfs frees deleted space only then. This consumes any

@@ -10,7 +10,7 @@ use velo_object::{Expected, PIECE_BYTES, PageBuffer, Verified};
 use velo_store::{StageKind, Store, StoreOptions, What};
 
 #[test]
-fn a_peer_or_a_local_reader_brings_a_transfer_back_to_the_page_cache() {
+fn a_reader_switches_a_transfer_to_the_page_cache() {
     const PIECE: usize = PIECE_BYTES as usize;
     let content = vec![7; 256 * PIECE];
     let (id, outboard) = (velo_object::BlobId::of(&content), outboard_of(&content).expect("several pieces"));
@@ -24,19 +24,20 @@ fn a_peer_or_a_local_reader_brings_a_transfer_back_to_the_page_cache() {
         let store = Store::open(options).expect("opens").0;
         let staging = store
             .stage(id, content.len() as u64, Some(outboard.clone()), None, StageKind::Blob)
-            .expect("room");
-        // Writes a piece, and tells whether the file then has a piece in the page cache. The have-map is far smaller.
+            .expect("free space");
+        // Writes a piece, and tells whether the file then has a piece in the page cache. The have-map is far
+        // smaller.
         let is_cached_after = |index| {
             let mut buffer = PageBuffer::new(PIECE);
             buffer.fill(7);
             let piece =
                 Verified::check(&buffer[..], PIECE, Expected::Piece(&outboard, index)).expect("a piece");
-            staging.write(&piece).expect("room");
-            let files = std::fs::read_dir(dir.path().join("staging")).expect("there").flatten();
+            staging.write(&piece).expect("free space");
+            let files = std::fs::read_dir(dir.path().join("staging")).expect("exists").flatten();
             let mut fincore = Command::new("fincore");
             fincore.args(["--bytes", "--noheadings", "--output", "RES"]).args(files.map(|file| file.path()));
-            let said = String::from_utf8(fincore.output().expect("fincore").stdout).expect("text");
-            said.split_whitespace().any(|bytes| bytes.parse::<u64>().expect("a number") >= PIECE_BYTES)
+            let output = String::from_utf8(fincore.output().expect("fincore").stdout).expect("text");
+            output.split_whitespace().any(|bytes| bytes.parse::<u64>().expect("a number") >= PIECE_BYTES)
         };
         assert!(!is_cached_after(255));
         // Neither call reads a byte.

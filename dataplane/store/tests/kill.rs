@@ -22,24 +22,25 @@ fn victim() {
     let (Some(dir), Ok(round)) = (std::env::var_os(DIR), std::env::var(ROUND)) else { return };
     let round: u64 = round.parse().expect("a number");
     let (store, _) = Store::open(StoreOptions { threads: 2, ..StoreOptions::new(dir) }).expect("opens");
-    say("open");
+    print_report("open");
     for step in 0.. {
         let seed = round * 1000 + step;
-        say(&format!("put {}", put_tree(&store, seed).blob.to_hex()));
+        print_report(&format!("put {}", put_tree(&store, seed).blob.to_hex()));
         let content = noise((2 << 20) + 5, seed + 500);
         let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
-        let staging =
-            store.stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob).expect("room");
+        let staging = store
+            .stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob)
+            .expect("free space");
         for index in 0..3 {
-            staging.write(&piece(&content, outboard.as_ref(), index)).expect("room");
-            say(&format!("piece {} {index}", id.to_hex()));
+            staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space");
+            print_report(&format!("piece {} {index}", id.to_hex()));
         }
-        staging.commit().expect("whole");
-        say(&format!("received {}", id.to_hex()));
+        staging.commit().expect("complete");
+        print_report(&format!("received {}", id.to_hex()));
     }
 }
 
-fn say(line: &str) {
+fn print_report(line: &str) {
     let mut out = std::io::stdout().lock();
     writeln!(out, "@{line}").and_then(|()| out.flush()).expect("the parent listens");
 }
@@ -48,19 +49,20 @@ fn put_tree(store: &Store, seed: u64) -> ObjectId {
     let mut put = store.begin_put().expect("open");
     let mut builder = TreeBuilder::new();
     for n in 0..20u64 {
-        let ingested = put.file(&file_of(&noise((n * n * 700) as usize, seed + n * 7919))).expect("room");
+        let ingested =
+            put.file(&file_of(&noise((n * n * 700) as usize, seed + n * 7919))).expect("free space");
         let path = format!("{n:03}");
         builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }
-    let packs = put.finish_packs().expect("room");
+    let packs = put.finish_packs().expect("free space");
     let tree = builder.finish(&packs.iter().map(named).collect::<Vec<_>>()).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
-    put.commit(root, Some(tree.as_bytes())).expect("room");
+    put.commit(root, Some(tree.as_bytes())).expect("free space");
     root
 }
 
 #[test]
-fn what_was_acknowledged_survives_kills_at_random_moments() {
+fn acknowledged_content_survives_kills() {
     let dir = tempdir();
     let mut roots: Vec<BlobId> = Vec::new();
     let mut received: Vec<BlobId> = Vec::new();
@@ -75,7 +77,8 @@ fn what_was_acknowledged_survives_kills_at_random_moments() {
                 assert_eq!(BlobId::of(&read(&store, &entry.blob)), entry.blob);
             }
         }
-        let mut pinned: Vec<BlobId> = store.pins().expect("book").into_iter().map(|root| root.blob).collect();
+        let mut pinned: Vec<BlobId> =
+            store.pins().expect("metadata").into_iter().map(|root| root.blob).collect();
         pinned.retain(|root| !roots.contains(root));
         assert!(pinned.len() <= 1, "at most the put that was cut off just before it was acknowledged");
         for root in pinned {
@@ -122,8 +125,8 @@ fn run_and_kill(
     let mut seen = 0;
     for line in lines {
         let line = line.expect("text");
-        let Some((_, said)) = line.split_once('@') else { continue };
-        let words: Vec<&str> = said.split(' ').collect();
+        let Some((_, output)) = line.split_once('@') else { continue };
+        let words: Vec<&str> = output.split(' ').collect();
         let id = |at: usize| BlobId::from_hex(words[at]).expect("an id");
         match words[0] {
             "put" => roots.push(id(1)),

@@ -19,39 +19,42 @@ fn every_length_around_the_boundaries_reads_back() {
     for len in [0, 1, 128 << 10, (128 << 10) + 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES + 77] {
         let content = noise(len as usize, len);
         let mut put = store.begin_put().expect("open");
-        let ingested = put.file(&file_of(&content)).expect("room");
+        let ingested = put.file(&file_of(&content)).expect("free space");
         assert_eq!((ingested.blob, ingested.size_bytes), (BlobId::of(&content), len));
         assert!(!store.has(&ingested.blob).expect("index"), "not visible before the commit");
-        put.commit(blob_root(ingested.blob), None).expect("room");
+        put.commit(blob_root(ingested.blob), None).expect("free space");
         assert_eq!(read(&store, &ingested.blob), content, "{len} bytes");
-        let stat = store.stat(&ingested.blob).expect("index").expect("here");
+        let stat = store.stat(&ingested.blob).expect("index").expect("stored");
         assert!(stat.complete && stat.pinned && stat.size_bytes == len);
-        assert_eq!(store.outboard(&ingested.blob).expect("here").is_some(), len > PIECE_BYTES);
+        assert_eq!(store.outboard(&ingested.blob).expect("stored").is_some(), len > PIECE_BYTES);
     }
 }
 
 #[test]
-fn the_outboard_is_served_in_parts_and_made_anew_where_it_is_damaged() {
+fn an_outboard_is_served_in_parts_and_rebuilt_if_damaged() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(5 << 20, 1);
     let id = put_blob(&store, &content);
-    let outboard = store.outboard(&id).expect("here").expect("five pieces");
+    let outboard = store.outboard(&id).expect("stored").expect("five pieces");
     let bytes = outboard.encode();
-    let served = store.serve(&id, What::Outboard, 10..bytes.len() as u64 + 50).expect("here");
+    let served = store.serve(&id, What::Outboard, 10..bytes.len() as u64 + 50).expect("stored");
     assert_eq!(served_bytes(&served), &bytes[10..]);
     let hex = id.to_hex();
     let path = dir.path().join("blobs").join(&hex[..2]).join(format!("{hex}.ob"));
     assert_eq!(fs::read(&path).expect("beside the blob"), bytes);
     for damage in [Vec::new(), bytes[..40].to_vec(), vec![7; bytes.len()]] {
         fs::write(&path, damage).expect("writable");
-        assert_eq!(store.outboard(&id).expect("here"), Some(outboard.clone()));
-        assert_eq!(Outboard::decode(id, &fs::read(&path).expect("there")).expect("whole").encode(), bytes);
+        assert_eq!(store.outboard(&id).expect("stored"), Some(outboard.clone()));
+        assert_eq!(
+            Outboard::decode(id, &fs::read(&path).expect("exists")).expect("complete").encode(),
+            bytes
+        );
     }
 }
 
 #[test]
-fn serving_does_not_wait_until_an_outboard_is_made_anew() {
+fn serving_does_not_wait_for_an_outboard_rebuild() {
     let dir = tempdir();
     let content = noise(5 << 20, 1);
     let damaged = noise(5 << 20, 2);
@@ -63,7 +66,7 @@ fn serving_does_not_wait_until_an_outboard_is_made_anew() {
     for id in [&id, &bad] {
         fs::remove_file(path(id).with_extension("ob")).expect("beside it");
     }
-    fs::set_permissions(path(&bad), fs::Permissions::from_mode(0o600)).expect("ours");
+    fs::set_permissions(path(&bad), fs::Permissions::from_mode(0o600)).expect("permitted");
     fs::write(path(&bad), &content).expect("writable");
     let store = open(&dir);
     let until = |done: &dyn Fn() -> bool| {
@@ -77,7 +80,7 @@ fn serving_does_not_wait_until_an_outboard_is_made_anew() {
     assert!(matches!(serve(&id), Err(StoreError::NotHere { .. })));
     until(&|| serve(&id).is_ok());
     let encoded = outboard_of(&content).expect("five pieces").encode();
-    assert_eq!(served_bytes(&serve(&id).expect("made anew")), encoded);
+    assert_eq!(served_bytes(&serve(&id).expect("rebuilt")), encoded);
     assert_eq!(fs::read(path(&id).with_extension("ob")).expect("written"), encoded);
     until(&|| matches!(serve(&bad), Err(StoreError::NotFound(_))));
     assert!(!store.has(&bad).expect("index"), "what is found to be damaged does not stay");
@@ -94,22 +97,22 @@ fn a_tree_is_one_unit_with_its_packs() {
         (0..300).map(|n| (format!("d/{n:04}"), noise(n * 13, n as u64))).collect();
     contents.push(("large".into(), large.clone()));
     for (path, content) in &contents {
-        let ingested = put.file(&file_of(content)).expect("room");
+        let ingested = put.file(&file_of(content)).expect("free space");
         builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }
-    let packs = put.finish_packs().expect("room");
+    let packs = put.finish_packs().expect("free space");
     assert_eq!(packs.len(), 1);
     assert_eq!(put.finish_packs().expect("again"), packs);
     assert!(matches!(put.small(b"late"), Err(StoreError::Ended(_))));
     let tree = builder.finish(&packs.iter().map(named).collect::<Vec<_>>()).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
-    put.commit(root, Some(tree.as_bytes())).expect("room");
-    assert_eq!(store.pins().expect("book"), [root]);
-    assert_eq!(store.tree(&root.blob).expect("here").as_bytes(), tree.as_bytes());
+    put.commit(root, Some(tree.as_bytes())).expect("free space");
+    assert_eq!(store.pins().expect("metadata"), [root]);
+    assert_eq!(store.tree(&root.blob).expect("stored").as_bytes(), tree.as_bytes());
     for (path, content) in &contents {
         assert_eq!(&read(&store, &BlobId::of(content)), content, "{path}");
     }
-    let usage = store.usage().expect("figures");
+    let usage = store.usage().expect("usage");
     assert_eq!((usage.blobs, usage.packs, usage.packed), (2, 1, 300));
     assert!(matches!(store.tree(&BlobId::of(&large)), Err(StoreError::Tree { .. })));
 }
@@ -121,18 +124,18 @@ fn a_tree_that_has_its_own_pack_as_a_file_finds_its_small_files() {
         let dir = tempdir();
         let store = open(&dir);
         let mut put = store.begin_put().expect("open");
-        smalls.iter().for_each(|small| _ = put.small(small).expect("room"));
-        let pack = put.finish_packs().expect("room")[0].blob;
-        put.commit(blob_root(pack), None).expect("room");
+        smalls.iter().for_each(|small| _ = put.small(small).expect("free space"));
+        let pack = put.finish_packs().expect("free space")[0].blob;
+        put.commit(blob_root(pack), None).expect("free space");
         read(&store, &pack)
     };
     let dir = tempdir();
     let store = open(&dir);
     let mut put = store.begin_put().expect("open");
-    let file = put.file(&file_of(&pack)).expect("room").blob;
-    smalls.iter().for_each(|small| _ = put.small(small).expect("room"));
-    assert_eq!(put.finish_packs().expect("room")[0].blob, file);
-    put.commit(blob_root(file), None).expect("room");
+    let file = put.file(&file_of(&pack)).expect("free space").blob;
+    smalls.iter().for_each(|small| _ = put.small(small).expect("free space"));
+    assert_eq!(put.finish_packs().expect("free space")[0].blob, file);
+    put.commit(blob_root(file), None).expect("free space");
     assert!(store.has_pack(&file).expect("index"));
     for small in &smalls {
         assert_eq!(&read(&store, &BlobId::of(small)), small);
@@ -140,11 +143,11 @@ fn a_tree_that_has_its_own_pack_as_a_file_finds_its_small_files() {
 }
 
 #[test]
-fn a_tree_that_names_what_is_not_here_is_refused_and_nothing_is_visible() {
+fn a_tree_with_missing_blobs_is_not_committed() {
     let dir = tempdir();
     let store = open(&dir);
     let mut put = store.begin_put().expect("open");
-    let here = put.file(&file_of(&noise(200 << 10, 1))).expect("room");
+    let here = put.file(&file_of(&noise(200 << 10, 1))).expect("free space");
     let mut builder = TreeBuilder::new();
     builder.content(b"a", EntryKind::File, named(&here), 0).expect("in order");
     builder
@@ -157,11 +160,11 @@ fn a_tree_that_names_what_is_not_here_is_refused_and_nothing_is_visible() {
         other => panic!("{other:?}"),
     }
     assert!(!store.has(&here.blob).expect("index"));
-    assert!(store.pins().expect("book").is_empty());
-    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0, "nothing is left");
+    assert!(store.pins().expect("metadata").is_empty());
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0, "nothing is left");
     let put = store.begin_put().expect("open");
-    let lie = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"another") };
-    assert!(matches!(put.commit(lie, Some(tree.as_bytes())), Err(StoreError::Mismatch { .. })));
+    let forged = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"another") };
+    assert!(matches!(put.commit(forged, Some(tree.as_bytes())), Err(StoreError::Mismatch { .. })));
 }
 
 #[test]
@@ -171,10 +174,10 @@ fn a_table_that_is_too_large_is_refused_before_it_is_read() {
     let file = tempfile::tempfile_in(dir.path()).expect("a file");
     let size_bytes = (4 << 30) + 1;
     file.set_len(size_bytes).expect("sparse");
-    file.write_all_at(b"VTR1", 0).expect("room");
+    file.write_all_at(b"VTR1", 0).expect("free space");
     let mut put = store.begin_put().expect("open");
-    let ingested = put.file(&file).expect("room");
-    put.commit(blob_root(ingested.blob), None).expect("room");
+    let ingested = put.file(&file).expect("free space");
+    put.commit(blob_root(ingested.blob), None).expect("free space");
     match store.tree(&ingested.blob) {
         Err(StoreError::Tree { error: TreeError::TooLarge(found), .. }) => assert_eq!(found, size_bytes),
         other => panic!("{other:?}"),
@@ -187,27 +190,27 @@ fn sparse_stays_sparse_and_takes_no_time() {
     let store = open(&dir);
     let file = tempfile::tempfile_in(dir.path()).expect("a file");
     file.set_len(1 << 30).expect("sparse");
-    file.write_all_at(&noise(3 << 20, 5), (100 << 20) + 4096).expect("room");
-    file.write_all_at(b"x", (700 << 20) + 123).expect("room");
-    let begun = Instant::now();
+    file.write_all_at(&noise(3 << 20, 5), (100 << 20) + 4096).expect("free space");
+    file.write_all_at(b"x", (700 << 20) + 123).expect("free space");
+    let started = Instant::now();
     let mut put = store.begin_put().expect("open");
-    let ingested = put.file(&file).expect("room");
-    put.commit(blob_root(ingested.blob), None).expect("room");
-    assert!(begun.elapsed() < Duration::from_secs(20));
-    let opened = store.open_blob(&ingested.blob, false).expect("here");
+    let ingested = put.file(&file).expect("free space");
+    put.commit(blob_root(ingested.blob), None).expect("free space");
+    assert!(started.elapsed() < Duration::from_secs(20));
+    let opened = store.open_blob(&ingested.blob, false).expect("stored");
     let metadata = opened.file.metadata().expect("open");
     assert_eq!(metadata.len(), 1 << 30);
     assert!(metadata.blocks() * 512 < 8 << 20, "{} bytes on disk", metadata.blocks() * 512);
-    let have = store.have(&ingested.blob).expect("index").expect("here");
+    let have = store.have(&ingested.blob).expect("index").expect("stored");
     assert!(have.holes.contains(0) && !have.holes.contains(100) && !have.holes.contains(700));
     let mut back = vec![0; 3 << 20];
-    opened.file.read_exact_at(&mut back, (100 << 20) + 4096).expect("there");
+    opened.file.read_exact_at(&mut back, (100 << 20) + 4096).expect("exists");
     assert_eq!(back, noise(3 << 20, 5));
     // The id is that of the same bytes put densely, which an independent hash confirms.
     let mut hasher = blake3::Hasher::new();
     let mut buffer = vec![0; 1 << 20];
     for index in 0..1024 {
-        file.read_exact_at(&mut buffer, index << 20).expect("there");
+        file.read_exact_at(&mut buffer, index << 20).expect("exists");
         hasher.update(&buffer);
     }
     assert_eq!(ingested.blob.as_bytes(), hasher.finalize().as_bytes());
@@ -221,7 +224,7 @@ fn zeros_that_were_written_become_holes() {
     content[1 << 20..7 << 20].fill(0);
     let id = put_blob(&store, &content);
     assert_eq!(read(&store, &id), content);
-    assert!(store.stat(&id).expect("index").expect("here").stored_bytes <= 3 << 20);
+    assert!(store.stat(&id).expect("index").expect("stored").stored_bytes <= 3 << 20);
 }
 
 #[test]
@@ -232,17 +235,17 @@ fn stored_files_are_read_only_and_put_twice_costs_nothing() {
     let id = put_blob(&store, &content);
     let hex = id.to_hex();
     let path = dir.path().join("blobs").join(&hex[..2]).join(&hex);
-    assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o444);
-    let used = store.usage().expect("figures").used_bytes;
+    assert_eq!(fs::metadata(&path).expect("exists").permissions().mode() & 0o777, 0o444);
+    let used = store.usage().expect("usage").used_bytes;
     let mut put = store.begin_put().expect("open");
-    assert!(put.file(&file_of(&content)).expect("room").known);
-    put.commit(blob_root(id), None).expect("room");
-    assert_eq!(store.usage().expect("figures").used_bytes, used);
-    assert_eq!(store.usage().expect("figures").staged_bytes, 0);
+    assert!(put.file(&file_of(&content)).expect("free space").known);
+    put.commit(blob_root(id), None).expect("free space");
+    assert_eq!(store.usage().expect("usage").used_bytes, used);
+    assert_eq!(store.usage().expect("usage").staged_bytes, 0);
 }
 
 #[test]
-fn a_source_that_shrinks_is_an_error_and_the_put_goes_on() {
+fn a_put_continues_after_a_source_shrinks() {
     let dir = tempdir();
     let store = open(&dir);
     let file = file_of(&noise(64 << 20, 1));
@@ -263,13 +266,13 @@ fn a_source_that_shrinks_is_an_error_and_the_put_goes_on() {
         Ok(ingested) => assert!([1 << 20, 64 << 20].contains(&ingested.size_bytes)),
         Err(other) => panic!("{other}"),
     }
-    let after = put.file(&file_of(b"still usable")).expect("room");
-    put.commit(blob_root(after.blob), None).expect("room");
+    let after = put.file(&file_of(b"still usable")).expect("free space");
+    put.commit(blob_root(after.blob), None).expect("free space");
     assert_eq!(read(&store, &after.blob), b"still usable");
 }
 
 #[test]
-fn a_stream_must_be_what_it_is_said_to_be() {
+fn a_stream_must_match_its_id() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise((2 << 20) + 5, 4);
@@ -277,12 +280,12 @@ fn a_stream_must_be_what_it_is_said_to_be() {
     let wrong = store.ingest_expected(&mut &content[1..], id);
     assert!(matches!(wrong, Err(StoreError::Mismatch { expected, .. }) if expected == id));
     assert!(!store.has(&id).expect("index"));
-    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
-    let ingested = store.ingest_expected(&mut &content[..], id).expect("room");
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
+    let ingested = store.ingest_expected(&mut &content[..], id).expect("free space");
     assert_eq!(ingested.size_bytes, content.len() as u64);
     assert_eq!(read(&store, &id), content);
-    assert!(!store.stat(&id).expect("index").expect("here").pinned, "a stream is cache");
-    assert!(store.ingest_expected(&mut &b""[..], id).expect("here").known);
+    assert!(!store.stat(&id).expect("index").expect("stored").pinned, "a stream is cache");
+    assert!(store.ingest_expected(&mut &b""[..], id).expect("stored").known);
     assert!(store.ingest_expected(&mut &b""[..], BlobId::of(b"")).is_ok());
 }
 
@@ -294,23 +297,26 @@ fn a_file_that_nobody_may_write_to_is_linked_and_any_other_copied() {
         let content = noise((2 << 20) + 5, 10 + at);
         let path = dir.path().join(format!("source{at}"));
         fs::write(&path, &content).expect("written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("ours");
-        let file = fs::File::open(&path).expect("there");
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("permitted");
+        let file = fs::File::open(&path).expect("exists");
         let size_bytes = content.len() as u64;
         for wrong in [size_bytes - 1, size_bytes + 1] {
             let refused = store.adopt(&file, wrong);
             assert!(matches!(refused, Err(StoreError::SourceChanged { .. })), "{refused:?}");
         }
-        assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
-        let ingested = store.adopt(&file, size_bytes).expect("room");
+        assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
+        let ingested = store.adopt(&file, size_bytes).expect("free space");
         assert_eq!((ingested.blob, ingested.known), (BlobId::of(&content), false));
-        assert_eq!(fs::metadata(&path).expect("there").nlink(), links, "mode {mode:o}");
-        assert!(store.adopt(&file, size_bytes).expect("here").known);
-        assert_eq!(fs::metadata(&path).expect("there").nlink(), links, "nothing is left of it");
+        assert_eq!(fs::metadata(&path).expect("exists").nlink(), links, "mode {mode:o}");
+        assert!(store.adopt(&file, size_bytes).expect("stored").known);
+        assert_eq!(fs::metadata(&path).expect("exists").nlink(), links, "nothing is left of it");
         // Deleting the source does not affect the store.
-        fs::remove_file(&path).expect("ours");
+        fs::remove_file(&path).expect("permitted");
         assert_eq!(read(&store, &ingested.blob), content);
-        assert_eq!(store.outboard(&ingested.blob).expect("here").expect("three pieces").id(), ingested.blob);
+        assert_eq!(
+            store.outboard(&ingested.blob).expect("stored").expect("three pieces").id(),
+            ingested.blob
+        );
     }
 }
 

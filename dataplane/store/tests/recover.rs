@@ -29,11 +29,11 @@ fn only_its_owner_may_enter_a_store() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempdir();
     let root = dir.path().join("above/store");
-    let mode = |path: &std::path::Path| fs::metadata(path).expect("there").permissions().mode() & 0o777;
+    let mode = |path: &std::path::Path| fs::metadata(path).expect("exists").permissions().mode() & 0o777;
     let opened = |root: &std::path::Path| Store::open(velo_store::StoreOptions::new(root)).expect("opens").0;
     opened(&root).close().expect("closed");
     assert_eq!((mode(&root), mode(&dir.path().join("above")) & 0o066), (0o700, 0));
-    fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).expect("ours");
+    fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).expect("permitted");
     opened(&root).close().expect("closed");
     assert_eq!(mode(&root), 0o700);
 }
@@ -55,9 +55,9 @@ fn a_clean_end_needs_no_rebuild_and_an_unclean_one_rebuilds() {
         assert_eq!(recovery.files, 3);
         for (id, content) in ids.iter().zip(&contents) {
             assert_eq!(&read(&store, id), content);
-            assert!(store.stat(id).expect("index").expect("here").pinned);
+            assert!(store.stat(id).expect("index").expect("stored").pinned);
         }
-        assert_eq!(store.pins().expect("book").len(), 3);
+        assert_eq!(store.pins().expect("metadata").len(), 3);
         // No close.
     }
 }
@@ -99,13 +99,13 @@ fn a_crash_of_the_machine_without_flushes_hashes_everything() {
     };
     let path = |id: &BlobId| dir.path().join("blobs").join(&id.to_hex()[..2]).join(id.to_hex());
     for (id, len) in [(torn, 3 << 20), (short, 1000)] {
-        fs::set_permissions(path(&id), fs::Permissions::from_mode(0o600)).expect("ours");
-        let mut bytes = fs::read(path(&id)).expect("there");
+        fs::set_permissions(path(&id), fs::Permissions::from_mode(0o600)).expect("permitted");
+        let mut bytes = fs::read(path(&id)).expect("exists");
         bytes.truncate(len);
         bytes[900..1000].fill(0);
         fs::write(path(&id), bytes).expect("writable");
     }
-    let lock = fs::read_to_string(dir.path().join("LOCK")).expect("there");
+    let lock = fs::read_to_string(dir.path().join("LOCK")).expect("exists");
     let boot = lock.lines().nth(1).expect("a boot id");
     fs::write(dir.path().join("LOCK"), lock.replace(boot, "another-boot")).expect("writable");
     let (store, recovery) = reopen(&dir);
@@ -120,22 +120,22 @@ fn a_crash_of_the_machine_without_flushes_hashes_everything() {
 }
 
 #[test]
-fn hashing_that_was_cut_off_is_done_again() {
+fn interrupted_recovery_hashing_is_repeated() {
     let dir = tempdir();
     let torn = put_blob(&open(&dir), &noise(2 << 20, 1));
     let path = dir.path().join("blobs").join(&torn.to_hex()[..2]).join(torn.to_hex());
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("ours");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("permitted");
     fs::write(&path, noise(2 << 20, 2)).expect("writable");
     let lock = dir.path().join("LOCK");
-    let left = fs::read_to_string(&lock).expect("there");
+    let left = fs::read_to_string(&lock).expect("exists");
     let boot = left.lines().nth(1).expect("a boot id");
     fs::write(&lock, left.replace(boot, "another-boot")).expect("writable");
     // Make the start fail before it hashes anything: a file blocks the index directory.
     let index = dir.path().join("index");
-    fs::remove_dir_all(&index).expect("ours");
+    fs::remove_dir_all(&index).expect("permitted");
     fs::write(&index, b"in the way").expect("writable");
     assert!(Store::open(options(&dir)).is_err());
-    fs::remove_file(&index).expect("ours");
+    fs::remove_file(&index).expect("permitted");
     let (store, recovery) = reopen(&dir);
     assert!(recovery.rehashed);
     assert_eq!(recovery.damaged, [torn]);
@@ -150,52 +150,53 @@ fn a_pinned_table_that_is_gone_does_not_keep_the_store_from_starting() {
     let (store, _) = reopen(&dir);
     let mut put = store.begin_put().expect("open");
     let content = noise(300 << 10, 1);
-    let ingested = put.file(&file_of(&content)).expect("room");
+    let ingested = put.file(&file_of(&content)).expect("free space");
     let mut builder = TreeBuilder::new();
     builder.content(b"a", EntryKind::File, named(&ingested), 0).expect("in order");
     let tree = builder.finish(&[]).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
-    put.commit(root, Some(tree.as_bytes())).expect("room");
+    put.commit(root, Some(tree.as_bytes())).expect("free space");
     store.close().expect("flushed");
     drop(store);
     let table = dir.path().join("blobs").join(&root.blob.to_hex()[..2]).join(root.blob.to_hex());
-    fs::remove_file(&table).expect("there");
+    fs::remove_file(&table).expect("exists");
     // A directory in place of the table causes a read error other than "not found".
     for folder in [false, true] {
         if folder {
-            fs::create_dir(&table).expect("room");
+            fs::create_dir(&table).expect("free space");
         }
         let (store, _) = reopen(&dir);
-        assert_eq!(store.pins().expect("book"), [root]);
+        assert_eq!(store.pins().expect("metadata"), [root]);
         store.close().expect("flushed");
     }
-    fs::remove_dir(&table).expect("ours");
+    fs::remove_dir(&table).expect("permitted");
     let (store, _) = reopen(&dir);
     let report = store.verify(|_| std::ops::ControlFlow::Continue(())).expect("readable");
     assert_eq!(report.damaged.iter().map(|damage| damage.blob).collect::<Vec<_>>(), [root.blob]);
     cache_blob(&store, tree.as_bytes());
     for id in [root.blob, ingested.blob] {
-        assert!(store.stat(&id).expect("index").expect("here").pinned, "all of it, once the table is back");
+        assert!(store.stat(&id).expect("index").expect("stored").pinned, "all of it, once the table is back");
     }
 }
 
 #[test]
-fn a_commit_that_was_cut_off_after_its_rename_is_whole() {
+fn a_commit_interrupted_after_its_rename_is_complete() {
     let dir = tempdir();
     let content = noise(2 << 20, 5);
     let id = BlobId::of(&content);
     let outboard = outboard_of(&content);
     {
         let store = open(&dir);
-        let staging =
-            store.stage(id, 2 << 20, outboard.clone(), None, velo_store::StageKind::Blob).expect("room");
+        let staging = store
+            .stage(id, 2 << 20, outboard.clone(), None, velo_store::StageKind::Blob)
+            .expect("free space");
         for index in 0..2 {
-            staging.write(&piece(&content, outboard.as_ref(), index)).expect("room");
+            staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space");
         }
     }
     // As the commit leaves it when it is killed between the flush and the rename ...
     let part = dir.path().join("staging").join(format!("{}.part", id.to_hex()));
-    fs::set_permissions(&part, fs::Permissions::from_mode(0o444)).expect("ours");
+    fs::set_permissions(&part, fs::Permissions::from_mode(0o444)).expect("permitted");
     let (store, recovery) = reopen(&dir);
     assert_eq!(recovery.resumable, 1);
     assert_eq!(store.staging(&id).expect("resumable").remaining(), 0);
@@ -204,39 +205,40 @@ fn a_commit_that_was_cut_off_after_its_rename_is_whole() {
     fs::rename(&part, dir.path().join("blobs").join(&id.to_hex()[..2]).join(id.to_hex())).expect("one disk");
     let (store, recovery) = reopen(&dir);
     assert_eq!((recovery.resumable, recovery.files), (0, 1));
-    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
     assert_eq!(read(&store, &id), content);
-    assert_eq!(store.outboard(&id).expect("made anew"), outboard);
+    assert_eq!(store.outboard(&id).expect("rebuilt"), outboard);
 }
 
 #[test]
-fn rebuild_finds_what_lies_in_the_folders() {
+fn a_rebuild_indexes_the_files_and_ignores_garbage() {
     let dir = tempdir();
     let store = open(&dir);
     let mut put = store.begin_put().expect("open");
     let mut builder = TreeBuilder::new();
     for n in 0..40u64 {
-        let ingested = put.file(&file_of(&noise(n as usize * 100, n))).expect("room");
+        let ingested = put.file(&file_of(&noise(n as usize * 100, n))).expect("free space");
         let path = format!("{n:03}");
         builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }
-    let packs = put.finish_packs().expect("room");
+    let packs = put.finish_packs().expect("free space");
     let tree = builder.finish(&packs.iter().map(named).collect::<Vec<_>>()).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
-    put.commit(root, Some(tree.as_bytes())).expect("room");
-    let before = store.usage().expect("figures");
+    put.commit(root, Some(tree.as_bytes())).expect("free space");
+    let before = store.usage().expect("usage");
     // Garbage of several kinds must neither stop it nor be taken for content.
     let blobs = dir.path().join("blobs").join("ab");
-    fs::write(blobs.join("README"), b"not ours").expect("room");
-    fs::write(blobs.join(format!("{}.ob", "ab".repeat(32))), b"an outboard without its blob").expect("room");
+    fs::write(blobs.join("README"), b"not ours").expect("free space");
+    fs::write(blobs.join(format!("{}.ob", "ab".repeat(32))), b"an outboard without its blob")
+        .expect("free space");
     let false_pack = BlobId::of(b"no pack");
-    fs::write(dir.path().join("packs").join(false_pack.to_hex()), b"no pack").expect("room");
+    fs::write(dir.path().join("packs").join(false_pack.to_hex()), b"no pack").expect("free space");
     assert_eq!(store.rebuild().expect("rebuilt"), [false_pack]);
-    let after = store.usage().expect("figures");
+    let after = store.usage().expect("usage");
     assert_eq!((after.blobs, after.packs, after.packed), (before.blobs, before.packs, before.packed));
     assert_eq!((after.used_bytes, after.pinned_bytes), (before.used_bytes, before.pinned_bytes));
     assert_eq!(read(&store, &BlobId::of(&noise(1700, 17))), noise(1700, 17));
-    assert!(store.stat(&packs[0].blob).expect("index").expect("here").pinned);
+    assert!(store.stat(&packs[0].blob).expect("index").expect("stored").pinned);
     assert!(!store.has(&false_pack).expect("index"));
 }
 
@@ -250,7 +252,7 @@ fn prefixes_and_lists() {
     ids.push(BlobId::of(&partial));
     store
         .stage(BlobId::of(&partial), 2 << 20, outboard_of(&partial), None, velo_store::StageKind::Blob)
-        .expect("room");
+        .expect("free space");
     for id in ids.iter().chain([&small]) {
         let prefix: IdPrefix = id.to_hex()[..10].parse().expect("digits");
         assert_eq!(store.resolve(&prefix, 16).expect("index"), [*id]);
@@ -270,36 +272,42 @@ fn prefixes_and_lists() {
 }
 
 #[test]
-fn the_book_compares_and_sets_and_survives() {
+fn metadata_compare_and_swap_is_atomic_and_durable() {
     let dir = tempdir();
     let store = open(&dir);
-    let book = store.metadata();
-    book.put_if("refs", b"a", Some(b"1"), Some(None)).expect("nothing stood there");
-    assert!(matches!(book.put_if("refs", b"a", Some(b"2"), Some(None)), Err(StoreError::Conflict { .. })));
-    assert!(matches!(book.put_if("refs", b"a", None, Some(Some(b"0"))), Err(StoreError::Conflict { .. })));
-    book.put_if("refs", b"a", Some(b"2"), Some(Some(b"1"))).expect("as expected");
-    book.put_if("refs", b"b", Some(b""), None).expect("whatever stood there");
-    book.put_if("refs2", b"c", Some(b"other"), None).expect("another table");
-    book.put_if("ref", b"s", Some(b"other"), None).expect("another table");
+    let metadata_db = store.metadata();
+    metadata_db.put_if("refs", b"a", Some(b"1"), Some(None)).expect("a new key");
+    assert!(matches!(
+        metadata_db.put_if("refs", b"a", Some(b"2"), Some(None)),
+        Err(StoreError::Conflict { .. })
+    ));
+    assert!(matches!(
+        metadata_db.put_if("refs", b"a", None, Some(Some(b"0"))),
+        Err(StoreError::Conflict { .. })
+    ));
+    metadata_db.put_if("refs", b"a", Some(b"2"), Some(Some(b"1"))).expect("as expected");
+    metadata_db.put_if("refs", b"b", Some(b""), None).expect("unconditional");
+    metadata_db.put_if("refs2", b"c", Some(b"other"), None).expect("another table");
+    metadata_db.put_if("ref", b"s", Some(b"other"), None).expect("another table");
     drop(store);
     let store = open(&dir);
-    let book = store.metadata();
-    assert_eq!(book.get("refs", b"a").expect("book"), Some(b"2".to_vec()));
-    assert_eq!(book.get("refs", b"c").expect("book"), None);
-    let all = book.scan("refs", None, 10).expect("book");
+    let metadata_db = store.metadata();
+    assert_eq!(metadata_db.get("refs", b"a").expect("metadata"), Some(b"2".to_vec()));
+    assert_eq!(metadata_db.get("refs", b"c").expect("metadata"), None);
+    let all = metadata_db.scan("refs", None, 10).expect("metadata");
     assert_eq!(all, [(b"a".to_vec(), b"2".to_vec()), (b"b".to_vec(), b"".to_vec())]);
-    assert_eq!(book.scan("refs", Some(b"a"), 10).expect("book"), all[1..]);
-    assert_eq!(book.scan("refs", None, 1).expect("book"), all[..1]);
-    book.put_if("refs", b"a", None, Some(Some(b"2"))).expect("as expected");
-    assert_eq!(book.get("refs", b"a").expect("book"), None);
+    assert_eq!(metadata_db.scan("refs", Some(b"a"), 10).expect("metadata"), all[1..]);
+    assert_eq!(metadata_db.scan("refs", None, 1).expect("metadata"), all[..1]);
+    metadata_db.put_if("refs", b"a", None, Some(Some(b"2"))).expect("as expected");
+    assert_eq!(metadata_db.get("refs", b"a").expect("metadata"), None);
     for (table, key) in
         [("", 1), ("t", 511), ("a-table-with-a-name-of-more-than-64-bytes-is-refused-as-it-must-be", 1)]
     {
-        assert!(matches!(book.put_if(table, &vec![1; key], None, None), Err(StoreError::Key { .. })));
+        assert!(matches!(metadata_db.put_if(table, &vec![1; key], None, None), Err(StoreError::Key { .. })));
     }
     let racers: Vec<bool> = std::thread::scope(|scope| {
         let handles: Vec<_> = (0..4u8)
-            .map(|n| scope.spawn(move || book.put_if("refs", b"race", Some(&[n]), Some(None)).is_ok()))
+            .map(|n| scope.spawn(move || metadata_db.put_if("refs", b"race", Some(&[n]), Some(None)).is_ok()))
             .collect();
         handles.into_iter().map(|handle| handle.join().expect("no panic")).collect()
     });
@@ -307,14 +315,14 @@ fn the_book_compares_and_sets_and_survives() {
 }
 
 #[test]
-fn changes_of_the_book_that_share_a_flush_have_each_their_own_answer() {
+fn a_group_commit_reports_each_result() {
     let dir = tempdir();
     let store = open(&dir);
-    let book = store.metadata();
+    let metadata_db = store.metadata();
     let results: Vec<Result<(), StoreError>> = std::thread::scope(|scope| {
         let put = |n: u8| {
             let expect = if n == 40 { Some(Some(&b"something else"[..])) } else { None };
-            move || book.put_if("many", &[n], Some(&[n, n]), expect)
+            move || metadata_db.put_if("many", &[n], Some(&[n, n]), expect)
         };
         let handles: Vec<_> = (0..64).map(|n| scope.spawn(put(n))).collect();
         handles.into_iter().map(|handle| handle.join().expect("no panic")).collect()
@@ -323,7 +331,7 @@ fn changes_of_the_book_that_share_a_flush_have_each_their_own_answer() {
     assert_eq!(refused, [40]);
     assert!(matches!(results[40], Err(StoreError::Conflict { .. })));
     drop(store);
-    let noted = open(&dir).metadata().scan("many", None, 100).expect("book");
+    let noted = open(&dir).metadata().scan("many", None, 100).expect("metadata");
     let expected = (0..64).filter(|n| *n != 40).map(|n: u8| (vec![n], vec![n, n]));
     assert!(noted.into_iter().eq(expected));
 }

@@ -23,27 +23,27 @@ fn every_length_arrives_and_reads_back() {
         let content = noise(len, len as u64);
         let id = stage_all(&store, &content, BLOB);
         assert_eq!(read(&store, &id), content, "{len} bytes");
-        let stat = store.stat(&id).expect("index").expect("here");
+        let stat = store.stat(&id).expect("index").expect("stored");
         assert!(stat.complete && !stat.pinned, "what was fetched is cache");
     }
-    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
-    assert_eq!(store.usage().expect("figures").staged_bytes, 0);
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
+    assert_eq!(store.usage().expect("usage").staged_bytes, 0);
 }
 
 #[test]
-fn many_are_committed_at_once_and_each_has_its_own_answer() {
+fn a_batch_commit_reports_each_result() {
     let dir = tempdir();
     let store = Store::open(StoreOptions { threads: 2, ..StoreOptions::new(dir.path()) }).expect("opens").0;
     let contents: Vec<Vec<u8>> = (0..90).map(|n| noise(2000 + n, n as u64)).collect();
     let mut stagings = Vec::new();
     for content in &contents {
         let id = BlobId::of(content);
-        let staging = store.stage(id, content.len() as u64, None, None, BLOB).expect("room");
-        staging.write(&piece(content, None, 0)).expect("room");
+        let staging = store.stage(id, content.len() as u64, None, None, BLOB).expect("free space");
+        staging.write(&piece(content, None, 0)).expect("free space");
         stagings.push(staging);
     }
     let short = noise(7, 7);
-    stagings.push(store.stage(BlobId::of(&short), 7, None, None, BLOB).expect("room"));
+    stagings.push(store.stage(BlobId::of(&short), 7, None, None, BLOB).expect("free space"));
     stagings.push(stagings[0].clone());
     let (first, second) = std::thread::scope(|scope| {
         let other = scope.spawn(|| store.commit_all(&stagings[40..]));
@@ -63,21 +63,21 @@ fn many_are_committed_at_once_and_each_has_its_own_answer() {
 }
 
 #[test]
-fn what_is_committed_is_never_absent_on_the_way() {
+fn a_blob_stays_visible_during_its_commit() {
     let dir = tempdir();
     let store = open(&dir);
     let contents: Vec<Vec<u8>> = (0..40).map(|n| noise((1 << 20) + 1 + n, n as u64)).collect();
     for content in &contents {
         let (id, len) = (BlobId::of(content), content.len() as u64);
         let outboard = outboard_of(content);
-        let staging = store.stage(id, len, outboard.clone(), None, BLOB).expect("room");
+        let staging = store.stage(id, len, outboard.clone(), None, BLOB).expect("free space");
         for index in 0..2 {
-            staging.write(&piece(content, outboard.as_ref(), index)).expect("room");
+            staging.write(&piece(content, outboard.as_ref(), index)).expect("free space");
         }
         let committed = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                staging.commit().expect("whole");
+                staging.commit().expect("complete");
                 committed.store(true, Ordering::Release);
             });
             while !committed.load(Ordering::Acquire) {
@@ -99,7 +99,7 @@ fn many_threads_write_and_each_piece_counts_once() {
     let content = noise(24 << 20, 1);
     let id = BlobId::of(&content);
     let outboard = outboard_of(&content);
-    let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("room");
+    let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("free space");
     let fresh = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for thread in 0..6u64 {
@@ -107,7 +107,7 @@ fn many_threads_write_and_each_piece_counts_once() {
             scope.spawn(move || {
                 for step in 0..24 {
                     let verified = piece(content, outboard.as_ref(), (step * 5 + thread * 7) % 24);
-                    let was_fresh = staging.write(&verified).expect("room");
+                    let was_fresh = staging.write(&verified).expect("free space");
                     fresh.fetch_add(u64::from(was_fresh), Ordering::Relaxed);
                     assert!(staging.has(verified.index()));
                 }
@@ -128,15 +128,15 @@ fn many_threads_write_and_each_piece_counts_once() {
 }
 
 #[test]
-fn what_has_arrived_is_served_while_the_rest_is_on_its_way() {
+fn received_pieces_are_served_during_a_transfer() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise((4 << 20) + 100, 2);
     let id = BlobId::of(&content);
     let outboard = outboard_of(&content);
-    let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("room");
-    staging.write(&piece(&content, outboard.as_ref(), 1)).expect("room");
-    staging.write(&piece(&content, outboard.as_ref(), 4)).expect("room");
+    let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("free space");
+    staging.write(&piece(&content, outboard.as_ref(), 1)).expect("free space");
+    staging.write(&piece(&content, outboard.as_ref(), 4)).expect("free space");
     let served = store.serve(&id, What::Blob, PIECE_BYTES + 7..2 * PIECE_BYTES).expect("piece 1 is here");
     assert_eq!(served_bytes(&served), &content[(1 << 20) + 7..2 << 20]);
     let last = store.serve(&id, What::Blob, 4 * PIECE_BYTES..9 * PIECE_BYTES).expect("cut off at the end");
@@ -149,7 +149,7 @@ fn what_has_arrived_is_served_while_the_rest_is_on_its_way() {
         assert!(matches!(store.serve(&id, What::Blob, outside), Err(StoreError::NotHere { .. })));
     }
     assert_eq!(
-        served_bytes(&store.serve(&id, What::Outboard, 0..u64::MAX).expect("here")),
+        served_bytes(&store.serve(&id, What::Outboard, 0..u64::MAX).expect("stored")),
         outboard.as_ref().expect("five").encode()
     );
     assert!(matches!(staging.commit(), Err(StoreError::Incomplete { missing: 3, .. })));
@@ -158,9 +158,9 @@ fn what_has_arrived_is_served_while_the_rest_is_on_its_way() {
     assert!(!opened.complete);
     assert!(opened.file.write_at(b"x", 0).is_err(), "the descriptor is for reading only");
     for index in [0, 2, 3] {
-        staging.write(&piece(&content, outboard.as_ref(), index)).expect("room");
+        staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space");
     }
-    staging.commit().expect("whole");
+    staging.commit().expect("complete");
     let mut bytes = Vec::new();
     let mut file = opened.file;
     file.read_to_end(&mut bytes).expect("the same file goes on");
@@ -180,41 +180,42 @@ fn a_wait_ends_with_its_range_or_its_deadline() {
             scope.spawn(|| store.wait(&id, 5..(1 << 20) + 5, Instant::now() + Duration::from_secs(20)));
         let outboard = outboard_of(&content);
         std::thread::sleep(Duration::from_millis(20));
-        let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("room");
-        staging.write(&piece(&content, outboard.as_ref(), 0)).expect("room");
+        let staging =
+            store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("free space");
+        staging.write(&piece(&content, outboard.as_ref(), 0)).expect("free space");
         assert!(!waiting.is_finished());
-        staging.write(&piece(&content, outboard.as_ref(), 1)).expect("room");
+        staging.write(&piece(&content, outboard.as_ref(), 1)).expect("free space");
         waiting.join().expect("no panic").expect("arrived");
         assert!(matches!(store.wait(&id, 0..3 << 20, soon()), Err(StoreError::TimedOut { .. })));
         let waiting = scope.spawn(|| store.wait(&id, 0..u64::MAX, Instant::now() + Duration::from_secs(20)));
-        staging.write(&piece(&content, outboard.as_ref(), 2)).expect("room");
+        staging.write(&piece(&content, outboard.as_ref(), 2)).expect("free space");
         waiting.join().expect("no panic").expect("arrived");
-        staging.commit().expect("whole");
+        staging.commit().expect("complete");
         store.wait(&id, 0..3 << 20, soon()).expect("complete");
     });
 }
 
 #[test]
-fn what_came_by_another_way_does_not_make_zeros_of_a_transfer_readable() {
+fn a_superseded_transfer_exposes_no_missing_pieces() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(3 << 20, 8);
     let id = BlobId::of(&content);
     // As a peer sent it.
     let outboard = outboard_of(&content).and_then(|outboard| Outboard::decode(id, &outboard.encode()).ok());
-    let stage = || store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("room");
+    let stage = || store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("free space");
     let soon = || Instant::now() + Duration::from_millis(30);
     let staging = stage();
-    staging.write(&piece(&content, outboard.as_ref(), 0)).expect("room");
+    staging.write(&piece(&content, outboard.as_ref(), 0)).expect("free space");
     assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "its size may be a lie");
-    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("room");
+    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("free space");
     let links = |file: &fs::File| file.metadata().expect("open").nlink();
     // When a new transfer replaces it, the old file is unlinked before a wait succeeds.
     let first = store.open_blob(&id, true).expect("its size is proven").file;
     store.remove(blob_root(id)).expect("arriving");
     let staging = stage();
-    staging.write(&piece(&content, outboard.as_ref(), 1)).expect("room");
-    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("room");
+    staging.write(&piece(&content, outboard.as_ref(), 1)).expect("free space");
+    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("free space");
     store.wait(&id, 1 << 20..2 << 20, soon()).expect("of the second");
     assert_eq!(links(&first), 0);
     // The complete blob is stored from another source.
@@ -224,24 +225,24 @@ fn what_came_by_another_way_does_not_make_zeros_of_a_transfer_readable() {
     cache_blob(&store, &content);
     store.wait(&id, 0..1, soon()).expect("complete");
     assert_eq!(links(&second), 0, "piece 0 is a hole in it");
-    assert_eq!(store.usage().expect("figures").staged_bytes, 0);
-    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
+    assert_eq!(store.usage().expect("usage").staged_bytes, 0);
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
     // The writer of the superseded transfer sees no error.
-    assert!(!staging.write(&piece(&content, outboard.as_ref(), 0)).expect("here"));
-    staging.commit().expect("here");
+    assert!(!staging.write(&piece(&content, outboard.as_ref(), 0)).expect("stored"));
+    staging.commit().expect("stored");
     assert_eq!(read(&store, &id), content);
     // A committed file stays linked.
     let other = noise(3 << 20, 9);
     let (id, outboard) = (BlobId::of(&other), outboard_of(&other));
-    let staging = store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("room");
-    (0..3).for_each(|index| _ = staging.write(&piece(&other, outboard.as_ref(), index)).expect("room"));
+    let staging = store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("free space");
+    (0..3).for_each(|index| _ = staging.write(&piece(&other, outboard.as_ref(), index)).expect("free space"));
     let opened = store.open_blob(&id, true).expect("its size is proven").file;
-    staging.commit().expect("whole");
+    staging.commit().expect("complete");
     assert_eq!(links(&opened), 1);
 }
 
 #[test]
-fn who_begins_anew_while_another_gives_up_keeps_what_is_made() {
+fn abandoning_a_transfer_does_not_affect_its_successor() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise((1 << 20) + 5, 3);
@@ -259,7 +260,7 @@ fn who_begins_anew_while_another_gives_up_keeps_what_is_made() {
         });
         let mut failed = Vec::new();
         for _ in 0..400 {
-            let staging = stage().expect("room");
+            let staging = stage().expect("free space");
             let write = |index| staging.write(&piece(&content, outboard.as_ref(), index)).map(drop);
             match write(0).and_then(|()| write(1)).and_then(|()| staging.commit()) {
                 Ok(()) => drop(store.remove(blob_root(id))),
@@ -272,8 +273,8 @@ fn who_begins_anew_while_another_gives_up_keeps_what_is_made() {
         assert_eq!(failed, Vec::<String>::new());
     });
     let _ = store.remove(blob_root(id));
-    assert_eq!(store.usage().expect("figures").staged_bytes, 0);
-    assert_eq!(std::fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
+    assert_eq!(store.usage().expect("usage").staged_bytes, 0);
+    assert_eq!(std::fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
 }
 
 #[test]
@@ -283,24 +284,24 @@ fn hashing_a_destination_holds_up_nobody_else() {
     let content = noise(96 << 20, 7);
     let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
     let other = BlobId::of(b"something else");
-    let mut answered = false;
+    let mut responded = false;
     // Retry, because on a busy machine this thread may not run while the other hashes.
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(60) {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(60) {
         let (outboard, sink) = (outboard.clone(), file_of(&content));
         std::thread::scope(|scope| {
             let hashing =
-                scope.spawn(|| store.stage(id, 96 << 20, outboard, Some(sink), BLOB).expect("room"));
+                scope.spawn(|| store.stage(id, 96 << 20, outboard, Some(sink), BLOB).expect("free space"));
             while !hashing.is_finished() {
                 assert!(matches!(store.serve(&other, What::Blob, 0..1), Err(StoreError::NotFound(_))));
-                let begun = store.usage().expect("figures").partial == 1;
-                answered |= begun && store.have(&id).expect("index").is_none();
+                let started = store.usage().expect("usage").partial == 1;
+                responded |= started && store.have(&id).expect("index").is_none();
             }
             let staging = hashing.join().expect("no panic");
             assert_eq!(staging.remaining(), 0);
             staging.abandon().expect("nothing to delete");
         });
-        if answered {
+        if responded {
             return;
         }
     }
@@ -308,23 +309,23 @@ fn hashing_a_destination_holds_up_nobody_else() {
 }
 
 #[test]
-fn strangers_are_refused() {
+fn foreign_pieces_and_sizes_are_rejected() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(3 << 20, 8);
     let id = BlobId::of(&content);
     let outboard = outboard_of(&content);
-    let staging = store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("room");
+    let staging = store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("free space");
     let other = noise(4 << 20, 9);
-    let stranger = piece(&other, outboard_of(&other).as_ref(), 1);
-    assert!(matches!(staging.write(&stranger), Err(StoreError::Stranger { .. })));
+    let foreign_piece = piece(&other, outboard_of(&other).as_ref(), 1);
+    assert!(matches!(staging.write(&foreign_piece), Err(StoreError::Stranger { .. })));
     let foreign = outboard_of(&other);
     assert!(matches!(
         store.stage(BlobId::of(b"x"), 4 << 20, foreign, None, BLOB),
         Err(StoreError::NoOutboard(_))
     ));
     // The last piece proves the size; another one is then refused.
-    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("room");
+    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("free space");
     assert!(matches!(
         store.stage(id, 2 << 20, outboard.clone(), None, BLOB),
         Err(StoreError::SizeConflict { present_bytes: 0x30_0000, asked_bytes: 0x20_0000, .. })
@@ -333,32 +334,32 @@ fn strangers_are_refused() {
     assert!(matches!(staging.write(&piece(&content, outboard.as_ref(), 0)), Err(StoreError::Ended(_))));
     assert!(matches!(staging.commit(), Err(StoreError::Ended(_))));
     assert!(store.stat(&id).expect("index").is_none());
-    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
     stage_all(&store, &content, BLOB);
     assert!(staging.abandon().is_ok() && store.has(&id).expect("index"), "the old one touches nothing");
 }
 
 #[test]
-fn a_lie_about_the_size_gives_way_to_the_truth() {
+fn a_transfer_with_a_false_size_is_replaced() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(4 << 20, 10);
     let id = BlobId::of(&content);
-    let honest = outboard_of(&content).expect("four");
-    let merged: Vec<[u8; 32]> = honest
+    let valid = outboard_of(&content).expect("four");
+    let merged: Vec<[u8; 32]> = valid
         .values()
         .chunks(2)
         .map(|pair| blake3::hazmat::merge_subtrees_non_root(&pair[0], &pair[1], blake3::hazmat::Mode::Hash))
         .collect();
-    let lie = velo_object::Outboard::from_values(id, 2 << 20, merged).expect("merges to the root");
-    store.stage(id, 2 << 20, Some(lie), None, BLOB).expect("room");
+    let forged = velo_object::Outboard::from_values(id, 2 << 20, merged).expect("merges to the root");
+    store.stage(id, 2 << 20, Some(forged), None, BLOB).expect("free space");
     let staging =
-        store.stage(id, 4 << 20, Some(honest.clone()), None, BLOB).expect("the lie has proven nothing");
+        store.stage(id, 4 << 20, Some(valid.clone()), None, BLOB).expect("the lie has proven nothing");
     assert_eq!(staging.have().len(), 4);
     for index in 0..4 {
-        staging.write(&piece(&content, Some(&honest), index)).expect("room");
+        staging.write(&piece(&content, Some(&valid), index)).expect("free space");
     }
-    staging.commit().expect("whole");
+    staging.commit().expect("complete");
     assert_eq!(read(&store, &id), content);
 }
 
@@ -390,21 +391,22 @@ fn the_contents_of_a_received_pack_are_indexed_when_they_match() {
     }
     assert_eq!(read(&store, &id), bytes);
     // A pack with a wrong index entry is rejected, although the pack matches its own id.
-    let mut bent = bytes.clone();
-    bent[5000] ^= 1;
-    let bent_id = BlobId::of(&bent);
-    let outboard = outboard_of(&bent);
-    let staging =
-        store.stage(bent_id, bent.len() as u64, outboard.clone(), None, StageKind::Pack).expect("room");
+    let mut corrupted = bytes.clone();
+    corrupted[5000] ^= 1;
+    let corrupted_id = BlobId::of(&corrupted);
+    let outboard = outboard_of(&corrupted);
+    let staging = store
+        .stage(corrupted_id, corrupted.len() as u64, outboard.clone(), None, StageKind::Pack)
+        .expect("free space");
     for index in 0..staging.have().len() {
-        staging.write(&piece(&bent, outboard.as_ref(), index)).expect("room");
+        staging.write(&piece(&corrupted, outboard.as_ref(), index)).expect("free space");
     }
     assert!(matches!(staging.commit(), Err(StoreError::Pack { .. })));
-    assert!(!store.has(&bent_id).expect("index"));
+    assert!(!store.has(&corrupted_id).expect("index"));
     let not_a_pack = noise(3000, 1);
     let id = BlobId::of(&not_a_pack);
-    let staging = store.stage(id, 3000, None, None, StageKind::Pack).expect("room");
-    staging.write(&piece(&not_a_pack, None, 0)).expect("room");
+    let staging = store.stage(id, 3000, None, None, StageKind::Pack).expect("free space");
+    staging.write(&piece(&not_a_pack, None, 0)).expect("free space");
     assert!(matches!(staging.commit(), Err(StoreError::Pack { .. })));
 }
 
@@ -419,12 +421,13 @@ fn a_sink_becomes_the_blob_and_the_store_keeps_nothing() {
     let mut sink = tempfile::tempfile().expect("a file");
     // State after an interrupted run: pieces 0 and 3 are correct, 1 (a hole) and 4 are wrong, and the file is
     // too long.
-    sink.write_all_at(&content[..1 << 20], 0).expect("room");
-    sink.write_all_at(&[9; 1 << 20], 1 << 20).expect("room");
-    sink.write_all_at(&content[3 << 20..4 << 20], 3 << 20).expect("room");
-    sink.write_all_at(&[8; 4 << 20], 4 << 20).expect("room");
+    sink.write_all_at(&content[..1 << 20], 0).expect("free space");
+    sink.write_all_at(&[9; 1 << 20], 1 << 20).expect("free space");
+    sink.write_all_at(&content[3 << 20..4 << 20], 3 << 20).expect("free space");
+    sink.write_all_at(&[8; 4 << 20], 4 << 20).expect("free space");
     let handed = sink.try_clone().expect("a descriptor");
-    let staging = store.stage(id, content.len() as u64, outboard.clone(), Some(handed), BLOB).expect("room");
+    let staging =
+        store.stage(id, content.len() as u64, outboard.clone(), Some(handed), BLOB).expect("free space");
     assert!(staging.is_sink());
     assert_eq!(staging.have().iter().collect::<Vec<_>>(), [0, 3]);
     let again = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB);
@@ -434,29 +437,29 @@ fn a_sink_becomes_the_blob_and_the_store_keeps_nothing() {
     let hole = Verified::<Vec<u8>>::check_hole(1 << 20, Expected::Piece(outboard.as_ref().expect("six"), 1));
     staging.write(&hole.expect("zeros")).expect("punched");
     for index in [2, 4, 5] {
-        staging.write(&piece(&content, outboard.as_ref(), index)).expect("room");
+        staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space");
     }
-    staging.commit().expect("whole");
+    staging.commit().expect("complete");
     let mut bytes = Vec::new();
     sink.seek(SeekFrom::Start(0)).expect("a file");
-    sink.read_to_end(&mut bytes).expect("there");
+    sink.read_to_end(&mut bytes).expect("exists");
     assert!(bytes == content);
     assert!(!store.has(&id).expect("index"));
     assert!(store.stat(&id).expect("index").is_some(), "it is served until its owner lets it go");
     store.let_go(&[id]);
     assert!(store.stat(&id).expect("index").is_none());
-    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("there").count(), 0);
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
 }
 
 #[test]
-fn what_an_ended_transfer_left_keeps_no_sink_out() {
+fn an_unused_transfer_does_not_block_a_sink() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(3 << 20, 12);
     let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
     let size = content.len() as u64;
-    let staging = store.stage(id, size, outboard.clone(), None, BLOB).expect("room");
-    staging.write(&piece(&content, outboard.as_ref(), 0)).expect("room");
+    let staging = store.stage(id, size, outboard.clone(), None, BLOB).expect("free space");
+    staging.write(&piece(&content, outboard.as_ref(), 0)).expect("free space");
     let sink = || Some(tempfile::tempfile().expect("a file"));
     let refused = store.stage(id, size, outboard.clone(), sink(), BLOB);
     assert!(matches!(refused, Err(StoreError::InUse(_))), "somebody receives it");
@@ -466,7 +469,7 @@ fn what_an_ended_transfer_left_keeps_no_sink_out() {
 }
 
 #[test]
-fn holes_cost_no_room() {
+fn holes_take_no_space() {
     let dir = tempdir();
     let store = open(&dir);
     let mut builder = velo_object::OutboardBuilder::new(64 << 20);
@@ -480,29 +483,31 @@ fn holes_cost_no_room() {
     }
     let outboard = builder.finish();
     let id = outboard.id();
-    let staging = store.stage(id, 64 << 20, Some(outboard.clone()), None, BLOB).expect("room");
+    let staging = store.stage(id, 64 << 20, Some(outboard.clone()), None, BLOB).expect("free space");
     for index in 0..64 {
         let expected = Expected::Piece(&outboard, index);
         if index == 9 {
             let verified = Verified::check(piece_bytes.clone(), 1 << 20, expected).expect("right");
-            staging.write(&verified).expect("room");
+            staging.write(&verified).expect("free space");
         } else {
-            staging.write(&Verified::<Vec<u8>>::check_hole(1 << 20, expected).expect("zeros")).expect("room");
+            staging
+                .write(&Verified::<Vec<u8>>::check_hole(1 << 20, expected).expect("zeros"))
+                .expect("free space");
         }
     }
-    staging.commit().expect("whole");
-    let opened = store.open_blob(&id, false).expect("here");
+    staging.commit().expect("complete");
+    let opened = store.open_blob(&id, false).expect("stored");
     assert!(opened.file.metadata().expect("open").blocks() * 512 < 2 << 20);
-    assert_eq!(store.have(&id).expect("index").expect("here").holes.count(), 63);
+    assert_eq!(store.have(&id).expect("index").expect("stored").holes.count(), 63);
 }
 
 #[test]
-fn a_blob_that_is_here_gives_an_ended_transfer() {
+fn staging_a_stored_blob_returns_a_complete_transfer() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(3 << 20, 12);
     let id = put_blob(&store, &content);
-    let staging = store.stage(id, 3 << 20, outboard_of(&content), None, BLOB).expect("here");
+    let staging = store.stage(id, 3 << 20, outboard_of(&content), None, BLOB).expect("stored");
     assert_eq!((staging.have(), staging.remaining()), (PieceSet::full(3), 0));
     staging.commit().expect("nothing to do");
 }
@@ -510,8 +515,8 @@ fn a_blob_that_is_here_gives_an_ended_transfer() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
-    /// Any pieces in any order, any number of kills in between: at the end the content is there, and every piece was
-    /// fresh exactly once.
+    /// Any pieces in any order, any number of kills in between: at the end the content is there, and every
+    /// piece was fresh exactly once.
     #[test]
     fn any_order_with_kills(
         order in Just((0..7u64).collect::<Vec<_>>()).prop_shuffle(),
@@ -525,16 +530,16 @@ proptest! {
         let mut store = open(&dir);
         let mut expected = PieceSet::new(7);
         for (index, kill) in order.into_iter().zip(kills) {
-            let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("room");
+            let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("free space");
             prop_assert_eq!(&staging.have(), &expected);
-            prop_assert!(staging.write(&piece(&content, outboard.as_ref(), index)).expect("room"));
+            prop_assert!(staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space"));
             expected.insert(index);
             if kill {
                 drop((staging, store));
                 store = open(&dir);
             }
         }
-        store.staging(&id).expect("still there").commit().expect("whole");
+        store.staging(&id).expect("still there").commit().expect("complete");
         drop(store);
         let store = open(&dir);
         prop_assert!(read(&store, &id) == content);

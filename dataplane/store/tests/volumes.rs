@@ -76,17 +76,17 @@ impl Machine {
     }
 
     /// The disks that have the file of a blob.
-    fn having(&self, id: &BlobId) -> Vec<usize> {
+    fn disks_with(&self, id: &BlobId) -> Vec<usize> {
         (0..self.disks.len()).filter(|disk| self.file(*disk, id).exists()).collect()
     }
 
     /// Simulates unplugging a disk: its directory becomes empty, and open files stay usable.
-    fn pull(&self, disk: usize) {
+    fn unplug(&self, disk: usize) {
         fs::rename(self.dir(disk), self.disks[disk].join("away")).expect("renamed");
         fs::create_dir(self.dir(disk)).expect("a folder");
     }
 
-    fn put_back(&self, disk: usize) {
+    fn replug(&self, disk: usize) {
         fs::rename(self.disks[disk].join("away"), self.dir(disk)).expect("renamed");
     }
 }
@@ -110,7 +110,7 @@ fn four_pinned(machine: &Machine, store: &Store) -> Vec<(BlobId, Vec<u8>, usize)
     let put = |seed| {
         let content = noise(3 * MIB, seed);
         let id = put_blob(store, &content);
-        (id, content, machine.having(&id)[0])
+        (id, content, machine.disks_with(&id)[0])
     };
     let blobs: Vec<_> = (0..4).map(put).collect();
     assert_eq!(blobs.iter().filter(|(.., disk)| *disk == 0).count(), 2);
@@ -127,7 +127,7 @@ fn content_is_spread_and_found_again_in_any_order_of_the_disks() {
     let (store, recovery) = machine.open(&[0, 1]);
     assert!(recovery.clean && recovery.rebuilt && !recovery.rehashed);
     let blobs = four_pinned(&machine, &store);
-    let usage = store.usage().expect("figures");
+    let usage = store.usage().expect("usage");
     assert_eq!((usage.used_bytes, usage.pinned_bytes), (14 * PIECE_BYTES, 14 * PIECE_BYTES));
     assert!(store.disks().iter().all(|disk| disk.used_bytes == 6 * PIECE_BYTES));
     assert_eq!(usage.disk_free_bytes, store.disks().iter().map(|disk| disk.free_bytes).sum::<u64>());
@@ -138,13 +138,13 @@ fn content_is_spread_and_found_again_in_any_order_of_the_disks() {
         assert_eq!((recovery.rebuilt, recovery.files), (rebuilt, 5), "{order:?}");
         assert_eq!(read(&store, &earlier), noise(2 * MIB, 9));
         blobs.iter().for_each(|(id, content, _)| assert!(read(&store, id) == *content));
-        assert_eq!(store.usage().expect("figures").incomplete_pins, 0);
+        assert_eq!(store.usage().expect("usage").incomplete_pins, 0);
         close(store);
     }
-    let lock = fs::read_to_string(machine.home().join("LOCK")).expect("there");
+    let lock = fs::read_to_string(machine.home().join("LOCK")).expect("exists");
     assert_ne!(lock.lines().last(), Some("clean"), "earlier releases would believe this index");
     let (store, recovery) = machine.open(&[]);
-    assert_eq!((recovery.files, store.usage().expect("figures").incomplete_pins), (1, 4));
+    assert_eq!((recovery.files, store.usage().expect("usage").incomplete_pins), (1, 4));
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn the_oldest_cache_is_evicted_whichever_disk_has_it() {
     assert!(refused.is_err_and(|error| error.is_full()) && !store.may_fit(23 * PIECE_BYTES));
     assert!(cached.iter().map(|id| store.has(id).expect("index")).eq(here), "nothing is evicted in vain");
     // Only the larger disk can take this one.
-    assert_eq!(machine.having(&stage_all(&store, &noise(13 * MIB, 201), StageKind::Blob)), [1]);
+    assert_eq!(machine.disks_with(&stage_all(&store, &noise(13 * MIB, 201), StageKind::Blob)), [1]);
 }
 
 #[test]
@@ -186,45 +186,45 @@ fn a_failed_disk_costs_only_its_own_content_and_may_return() {
     let (store, _) = machine.open(&[0, 1]);
     let blobs = four_pinned(&machine, &store);
     let (lost, kept): (Vec<_>, Vec<_>) = blobs.iter().partition(|(.., disk)| *disk == 0);
-    machine.pull(0);
+    machine.unplug(0);
     let scrubbed = store.verify(|_| std::ops::ControlFlow::Continue(())).expect("the other disk is checked");
     assert_eq!((scrubbed.damaged, failed(&store)), (vec![], vec![true, false]));
     assert!(lost.iter().all(|(id, ..)| !store.has(id).expect("index")));
     kept.iter().for_each(|(id, content, _)| assert!(read(&store, id) == *content));
-    let usage = store.usage().expect("figures");
+    let usage = store.usage().expect("usage");
     assert_eq!((usage.used_bytes, usage.pinned_bytes), (6 * PIECE_BYTES, 6 * PIECE_BYTES));
     assert_eq!((usage.incomplete_pins, store.counters().lost, store.pins().expect("pins").len()), (2, 2, 4));
 
     stage_all(&store, &lost[0].1, StageKind::Blob);
-    let usage = store.usage().expect("figures");
+    let usage = store.usage().expect("usage");
     assert_eq!((usage.incomplete_pins, usage.pinned_bytes), (1, 9 * PIECE_BYTES));
     close(store);
 
-    machine.put_back(0);
+    machine.replug(0);
     let (store, recovery) = machine.open(&[0, 1]);
     assert!(recovery.rehashed && recovery.damaged.is_empty());
     for (id, content, _) in &blobs {
         assert!(read(&store, id) == *content);
-        assert_eq!(machine.having(id).len(), 1, "what was fetched again is kept once");
+        assert_eq!(machine.disks_with(id).len(), 1, "what was fetched again is kept once");
     }
-    assert_eq!((store.usage().expect("figures").incomplete_pins, failed(&store)), (0, vec![false, false]));
+    assert_eq!((store.usage().expect("usage").incomplete_pins, failed(&store)), (0, vec![false, false]));
     close(store);
     assert!(!machine.open(&[0, 1]).1.rebuilt, "it is hashed once");
 }
 
 #[test]
-fn what_a_returning_disk_has_damaged_is_not_used() {
+fn damaged_files_of_a_returning_disk_are_not_used() {
     let Some(machine) = Machine::with(&[32]) else { return };
     let (store, _) = machine.open(&[0]);
     let id = put_blob(&store, &noise(2 * MIB, 1));
-    machine.pull(0);
+    machine.unplug(0);
     let refused = store.ingest_sized(&mut &b"more"[..], 4);
     assert!(matches!(refused, Err(StoreError::NoDisk)), "{refused:?}");
     close(store);
-    machine.put_back(0);
+    machine.replug(0);
     fs::remove_file(machine.file(0, &id))
         .and_then(|()| fs::write(machine.file(0, &id), noise(2 * MIB, 2)))
-        .expect("ours");
+        .expect("permitted");
     let (store, recovery) = machine.open(&[0]);
     assert_eq!((recovery.damaged, store.has(&id).expect("index")), (vec![id], false));
 }
@@ -236,17 +236,18 @@ fn puts_and_transfers_move_to_another_disk() {
     let content = noise(3 * MIB, 1);
     let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
     let staging =
-        store.stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob).expect("room");
-    (0..3).for_each(|index| _ = staging.write(&piece(&content, outboard.as_ref(), index)).expect("room"));
-    machine.pull(0);
+        store.stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob).expect("free space");
+    (0..3)
+        .for_each(|index| _ = staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space"));
+    machine.unplug(0);
     assert!(matches!(staging.commit(), Err(StoreError::DiskFailed { .. })) && staging.is_stranded());
-    assert_eq!(machine.having(&stage_all(&store, &content, StageKind::Blob)), [1]);
+    assert_eq!(machine.disks_with(&stage_all(&store, &content, StageKind::Blob)), [1]);
     assert_eq!(read(&store, &id), content);
 
-    machine.pull(1);
-    assert_eq!(machine.having(&put_blob(&store, &noise(2 * MIB, 2))), [2]);
+    machine.unplug(1);
+    assert_eq!(machine.disks_with(&put_blob(&store, &noise(2 * MIB, 2))), [2]);
     assert_eq!(failed(&store), [true, true, false]);
-    let usage = store.usage().expect("figures");
+    let usage = store.usage().expect("usage");
     assert_eq!((usage.blobs, usage.partial, usage.staged_bytes), (1, 0, 0));
 }
 
@@ -255,13 +256,13 @@ fn small_files_go_with_their_pack() {
     let Some(machine) = Machine::with(&[64, 32]) else { return };
     let (store, _) = machine.open(&[0, 1]);
     let small = put_blob(&store, b"small");
-    machine.pull(0);
+    machine.unplug(0);
     cache_blob(&store, b"finds the failure");
     assert!(!store.has(&small).expect("index"));
-    let usage = store.usage().expect("figures");
+    let usage = store.usage().expect("usage");
     assert_eq!((usage.packs, usage.packed, usage.incomplete_pins), (0, 0, 1));
     store.remove(blob_root(small)).expect("it is pinned");
-    assert_eq!(store.usage().expect("figures").incomplete_pins, 0);
+    assert_eq!(store.usage().expect("usage").incomplete_pins, 0);
 }
 
 #[test]
@@ -275,13 +276,13 @@ fn an_unmounted_disk_is_not_mistaken_for_a_new_one() {
     let (store, recovery) = machine.open(&[0, 1]);
     let reason = store.disks().remove(0).failure.expect("it is missing");
     assert!(reason.contains("nothing is mounted at") && !machine.dir(0).exists(), "{reason}");
-    assert_eq!((recovery.files, store.usage().expect("figures").incomplete_pins), (2, 2));
+    assert_eq!((recovery.files, store.usage().expect("usage").incomplete_pins), (2, 2));
     close(store);
 
     assert!(mount(&machine.disks[0], 32));
     let (store, _) = machine.open(&[0, 1]);
-    assert_eq!((failed(&store), store.usage().expect("figures").incomplete_pins), (vec![false, false], 2));
-    assert_eq!(machine.having(&put_blob(&store, &noise(MIB, 7))), [0]);
+    assert_eq!((failed(&store), store.usage().expect("usage").incomplete_pins), (vec![false, false], 2));
+    assert_eq!(machine.disks_with(&put_blob(&store, &noise(MIB, 7))), [0]);
 }
 
 #[test]
@@ -313,23 +314,23 @@ fn a_disk_of_another_store_is_used_only_when_the_operator_hands_it_over() {
     close(store);
     assert!(!machine.open(&[0]).1.rebuilt, "nothing was changed");
 
-    fs::remove_file(machine.dir(0).join("owner")).expect("there");
+    fs::remove_file(machine.dir(0).join("owner")).expect("exists");
     let (store, recovery) = other();
     assert!(recovery.rehashed && read(&store, &id) == noise(MIB, 1));
 }
 
 #[test]
-fn of_two_files_of_a_blob_the_sound_one_stays() {
+fn the_intact_duplicate_is_kept() {
     let Some(machine) = Machine::with(&[32, 32]) else { return };
     let (store, _) = machine.open(&[0, 1]);
     let blobs = four_pinned(&machine, &store);
     drop(store);
     for (id, content, disk) in &blobs {
-        fs::write(machine.file(1 - disk, id), &content[..MIB]).expect("room");
+        fs::write(machine.file(1 - disk, id), &content[..MIB]).expect("free space");
     }
     let (store, _) = machine.open(&[0, 1]);
     for (id, content, disk) in &blobs {
-        assert!(read(&store, id) == *content && machine.having(id) == [*disk]);
+        assert!(read(&store, id) == *content && machine.disks_with(id) == [*disk]);
     }
 }
 
@@ -341,23 +342,23 @@ fn a_pinned_tree_stays_protected_while_the_disk_with_its_table_is_missing() {
     let mut put = store.begin_put().expect("open");
     let mut tree = TreeBuilder::new();
     for (number, content) in contents.iter().enumerate() {
-        let file = put.file(&file_of(content)).expect("room");
+        let file = put.file(&file_of(content)).expect("free space");
         tree.content(number.to_string().as_bytes(), EntryKind::File, named(&file), 0).expect("in order");
     }
     let table = tree.finish(&[]).expect("a tree").into_bytes();
     let root = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(&table) };
-    put.commit(root, Some(&table)).expect("room");
+    put.commit(root, Some(&table)).expect("free space");
     close(store);
 
-    let other = 1 - machine.having(&root.blob)[0];
+    let other = 1 - machine.disks_with(&root.blob)[0];
     let (store, _) = machine.open(&[other]);
-    assert_eq!(store.usage().expect("figures").pinned_bytes, 6 * PIECE_BYTES);
+    assert_eq!(store.usage().expect("usage").pinned_bytes, 6 * PIECE_BYTES);
     (10..20).for_each(|seed| _ = stage_all(&store, &noise(3 * MIB, seed), StageKind::Blob));
     close(store);
     let (store, _) = machine.open(&[0, 1]);
     contents.iter().for_each(|content| assert!(read(&store, &BlobId::of(content)) == *content));
     store.remove(root).expect("it is pinned");
-    assert_eq!(store.metadata().scan("store.named", None, 1).expect("the book"), []);
+    assert_eq!(store.metadata().scan("store.named", None, 1).expect("metadata"), []);
 }
 
 #[test]
@@ -368,8 +369,8 @@ fn a_disk_that_takes_no_new_file_does_not_keep_content_from_the_others() {
     let filled =
         (0..400).take_while(|number| fs::write(machine.disks[0].join(number.to_string()), "").is_ok());
     assert!(filled.count() < 400);
-    assert_eq!(machine.having(&put_blob(&store, &noise(2 * MIB, 1))), [1]);
-    assert_eq!(machine.having(&stage_all(&store, &noise(2 * MIB, 2), StageKind::Blob)), [1]);
+    assert_eq!(machine.disks_with(&put_blob(&store, &noise(2 * MIB, 1))), [1]);
+    assert_eq!(machine.disks_with(&stage_all(&store, &noise(2 * MIB, 2), StageKind::Blob)), [1]);
     assert_eq!(read(&store, &put_blob(&store, b"small")), b"small");
     assert!(store.disks()[0].refusal.is_some() && failed(&store) == [false, false]);
 }
@@ -381,11 +382,11 @@ fn files_that_could_not_be_deleted_go_with_the_next_change() {
     let staging = machine.dir(0).join("staging");
     let left = || fs::read_dir(&staging).expect("a folder").count();
     let mut put = store.begin_put().expect("open");
-    put.file(&file_of(&noise(2 * MIB, 1))).expect("room");
+    put.file(&file_of(&noise(2 * MIB, 1))).expect("free space");
     let content = noise(2 * MIB, 2);
     let staged =
         store.stage(BlobId::of(&content), 2 * PIECE_BYTES, outboard_of(&content), None, StageKind::Blob);
-    let transfer = staged.expect("room");
+    let transfer = staged.expect("free space");
     if !run("chattr", &["+i"], &staging) {
         return println!("SKIP: files that cannot be deleted: this tmpfs has no immutable folders");
     }
@@ -406,7 +407,7 @@ fn a_transfer_that_cannot_create_all_its_files_leaves_none() {
         assert!(run("mount", &["-o", "remount,nr_inodes=1000"], &machine.disks[0]));
         let filler = |number: usize| machine.disks[0].join(number.to_string());
         assert!((0..1000).any(|number| fs::write(filler(number), "").is_err()));
-        (0..free_inodes).for_each(|number| fs::remove_file(filler(number)).expect("it is there"));
+        (0..free_inodes).for_each(|number| fs::remove_file(filler(number)).expect("exists"));
         let staged =
             store.stage(BlobId::of(&content), 2 * PIECE_BYTES, outboard_of(&content), None, StageKind::Blob);
         assert!(staged.is_err(), "a transfer has three files");
@@ -419,14 +420,15 @@ fn received(store: &Store, content: &[u8]) -> Arc<Staging> {
     let outboard = outboard_of(content);
     let staged =
         store.stage(BlobId::of(content), content.len() as u64, outboard.clone(), None, StageKind::Blob);
-    let staging = staged.expect("room");
+    let staging = staged.expect("free space");
     for index in 0..staging.have().len() {
-        assert!(staging.write(&piece(content, outboard.as_ref(), index)).expect("room"));
+        assert!(staging.write(&piece(content, outboard.as_ref(), index)).expect("free space"));
     }
     staging
 }
 
-/// The first file gets its final name and the second does not. An append-only folder then refuses to give the first one back.
+/// The first file gets its final name and the second does not. An append-only folder then refuses to give the
+/// first one back.
 #[test]
 fn a_commit_that_cannot_be_undone_does_not_block_its_blob() {
     for is_fetched_again in [true, false] {
@@ -440,7 +442,7 @@ fn a_commit_that_cannot_be_undone_does_not_block_its_blob() {
             .each_ref()
             .map(|content| machine.dir(0).join("blobs").join(&BlobId::of(content).to_hex()[..2]));
         // An outboard that exists can be written in an immutable folder.
-        fs::write(second.join(BlobId::of(&contents[1]).to_hex() + ".ob"), "").expect("room");
+        fs::write(second.join(BlobId::of(&contents[1]).to_hex() + ".ob"), "").expect("free space");
         if !(run("chattr", &["+a"], &first) && run("chattr", &["+i"], &second)) {
             return println!("SKIP: files that cannot be renamed: this tmpfs has no append-only folders");
         }
@@ -467,7 +469,7 @@ fn a_transfer_whose_file_was_deleted_begins_again() {
     let content = noise(2 * MIB, 1);
     let transfer = received(&store, &content);
     let file = machine.dir(0).join("staging").join(BlobId::of(&content).to_hex() + ".part");
-    fs::remove_file(file).expect("it is there");
+    fs::remove_file(file).expect("exists");
     assert!(matches!(transfer.commit(), Err(StoreError::Lost { .. })));
     assert!(read(&store, &stage_all(&store, &content, StageKind::Blob)) == content);
 }

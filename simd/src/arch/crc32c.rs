@@ -11,7 +11,7 @@ const WORD: usize = 8;
 const CHAINS: [usize; 3] = [256, 128, 64];
 const LINE: usize = 64;
 /// Prefetch distance for source and destination. The hardware prefetcher does not follow three chains.
-const AHEAD: usize = 768;
+const PREFETCH_BYTES: usize = 768;
 
 /// Lookup tables, one per state byte, that advance a CRC over a fixed number of zeros.
 struct Zeros([[u32; 256]; 4]);
@@ -61,8 +61,10 @@ pub(crate) fn copy(crc: u32, dst: &mut [u8], src: &[u8]) -> u32 {
             for line in (0..len).step_by(LINE) {
                 for chain in 0..3 {
                     // A prefetch beyond the end is harmless.
-                    _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(AHEAD + chain * len + line).cast());
-                    _mm_prefetch::<_MM_HINT_ET0>(to.wrapping_add(AHEAD + chain * len + line).cast());
+                    _mm_prefetch::<_MM_HINT_T0>(
+                        from.wrapping_add(PREFETCH_BYTES + chain * len + line).cast(),
+                    );
+                    _mm_prefetch::<_MM_HINT_ET0>(to.wrapping_add(PREFETCH_BYTES + chain * len + line).cast());
                 }
                 for at in (line..line + LINE).step_by(WORD) {
                     // SAFETY: `at + WORD` is at most `len`, and both sides have three times `len` bytes.

@@ -16,69 +16,69 @@ macro_rules! vector {
 
             #[inline(always)]
             unsafe fn load(from: *const u8) -> Self {
-                // SAFETY: the caller says that the bytes are readable; this load takes any alignment.
+                // SAFETY: the caller guarantees that the bytes are readable; this load takes any alignment.
                 unsafe { $load(from.cast::<$pointer>()) }
             }
             #[inline(always)]
             unsafe fn store(self, to: *mut u8) {
-                // SAFETY: the caller says that the bytes are writable; this store takes any alignment.
+                // SAFETY: the caller guarantees that the bytes are writable; this store takes any alignment.
                 unsafe { $store(to.cast::<$pointer>(), self) }
             }
             #[inline(always)]
             unsafe fn stream(self, to: *mut u8) {
-                // SAFETY: the caller says that the bytes are writable and aligned.
+                // SAFETY: the caller guarantees that the bytes are writable and aligned.
                 unsafe { $stream(to.cast::<$pointer>(), self) }
             }
             #[inline(always)]
             unsafe fn zero() -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $zero() }
             }
             #[inline(always)]
             unsafe fn xor(self, other: Self) -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $xor(self, other) }
             }
             #[inline(always)]
             unsafe fn or(self, other: Self) -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $or(self, other) }
             }
             #[inline(always)]
             unsafe fn is_zero(self) -> bool {
                 let $v = self;
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $is_zero }
             }
             #[inline(always)]
             unsafe fn nonzero_bytes(self) -> u64 {
                 let $v = self;
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $nonzero }
             }
             #[inline(always)]
             unsafe fn add32(self, other: Self) -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $add32(self, other) }
             }
             #[inline(always)]
             unsafe fn even16(self) -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $and(self, $set32(0xffff)) }
             }
             #[inline(always)]
             unsafe fn odd16(self) -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $shift::<16>(self) }
             }
             #[inline(always)]
             unsafe fn sum4(self) -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $madd($maddubs(self, $set32(0x0101_0101)), $set16(1)) }
             }
             #[inline(always)]
             unsafe fn weigh4(self) -> Self {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { $madd($maddubs(self, $set32(0x0102_0304)), $set16(1)) }
             }
             #[inline(always)]
@@ -88,7 +88,7 @@ macro_rules! vector {
             }
             #[inline(always)]
             unsafe fn fence() {
-                // SAFETY: the caller has these instructions.
+                // SAFETY: the caller guarantees the CPU features.
                 unsafe { _mm_sfence() }
             }
         }

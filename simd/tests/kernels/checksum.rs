@@ -79,10 +79,10 @@ fn sums_at_every_length_alignment_and_level() {
 }
 
 #[test]
-fn crc32c_is_what_the_other_crate_says_and_copies_what_it_sums() {
+fn crc32c_and_the_fused_copy_match_the_definition() {
     // The longest inputs use non-temporal stores.
-    let most = (4 << 20) + 4109;
-    let (mut from, mut to) = (Guarded::new(most), Guarded::new(most));
+    let max_bytes = (4 << 20) + 4109;
+    let (mut from, mut to) = (Guarded::new(max_bytes), Guarded::new(max_bytes));
     for len in (0..=300).chain([
         383,
         384,
@@ -97,7 +97,7 @@ fn crc32c_is_what_the_other_crate_says_and_copies_what_it_sums() {
         16_384,
         50_000,
         4 << 20,
-        most,
+        max_bytes,
     ]) {
         let content = bytes(len as u64, len);
         let (src, dst) = (from.tail(len), to.tail(len));

@@ -14,47 +14,47 @@ fn bitmap(a: &[u8], b: &[u8], grain: usize, words: usize) -> Vec<u64> {
 
 /// Checks each kernel on one pair of buffers. The output bitmaps start with garbage.
 pub fn check(kernels: Kernels, dst: &mut [u8], a: &[u8], b: &[u8]) {
-    let what = (kernels.level(), a.len(), dst.as_ptr().addr() % 64, a.as_ptr().addr() % 64);
+    let case = (kernels.level(), a.len(), dst.as_ptr().addr() % 64, a.as_ptr().addr() % 64);
     let xor: Vec<u8> = a.iter().zip(b).map(|(a, b)| a ^ b).collect();
     let lines = bitmap(a, b, 64, line_words(a.len()));
     let pages = bitmap(a, b, 4096, page_words(a.len()));
     let rubbish = || vec![0xdead_beef_dead_beef; lines.len()];
 
     let equal = a.iter().zip(b).filter(|(a, b)| a == b).count();
-    assert_eq!(kernels.equal_bytes(a, b), equal, "equal_bytes {what:?}");
+    assert_eq!(kernels.equal_bytes(a, b), equal, "equal_bytes {case:?}");
 
-    for past_caches in [false, true] {
+    for non_temporal in [false, true] {
         dst.fill(0x5a);
-        kernels.copy(dst, a, past_caches);
-        assert!(dst == a, "copy {what:?}");
+        kernels.copy(dst, a, non_temporal);
+        assert!(dst == a, "copy {case:?}");
     }
 
     dst.fill(0x5a);
     kernels.xor_into(dst, a, b);
-    assert!(dst == xor, "xor_into {what:?}");
+    assert!(dst == xor, "xor_into {case:?}");
 
     dst.fill(0x5a);
     let mut found = rubbish();
     kernels.xor_into_lines(dst, a, b, &mut found);
-    assert!(dst == xor && found == lines, "xor_into_lines {what:?}");
+    assert!(dst == xor && found == lines, "xor_into_lines {case:?}");
 
     dst.copy_from_slice(a);
     kernels.xor_in_place(dst, b);
-    assert!(dst == xor, "xor_in_place {what:?}");
+    assert!(dst == xor, "xor_in_place {case:?}");
     kernels.xor_in_place(dst, b);
-    assert!(dst == a, "a delta applied to what it was made from gives the other back {what:?}");
+    assert!(dst == a, "a delta applied to what it was made from gives the other back {case:?}");
 
     let mut found = rubbish();
     kernels.xor_in_place_lines(dst, b, &mut found);
-    assert!(dst == xor && found == lines, "xor_in_place_lines {what:?}");
+    assert!(dst == xor && found == lines, "xor_in_place_lines {case:?}");
 
     let mut found = rubbish();
     kernels.differing_lines(a, b, &mut found);
-    assert!(found == lines, "differing_lines {what:?}");
+    assert!(found == lines, "differing_lines {case:?}");
 
     let mut found = vec![u64::MAX; pages.len()];
     let count = kernels.differing_pages(a, b, &mut found);
-    assert!(found == pages, "differing_pages {what:?}");
+    assert!(found == pages, "differing_pages {case:?}");
     assert_eq!(count, pages.iter().map(|word| word.count_ones() as usize).sum::<usize>());
 }
 
@@ -95,10 +95,11 @@ fn every_short_length_at_every_alignment() {
 #[test]
 fn long_buffers_before_and_behind_guards() {
     // The longest inputs use non-temporal stores.
-    let most = (4 << 20) + 4096 + 17;
-    let (mut to, mut one, mut two) = (Guarded::new(most), Guarded::new(most), Guarded::new(most));
+    let max_bytes = (4 << 20) + 4096 + 17;
+    let (mut to, mut one, mut two) =
+        (Guarded::new(max_bytes), Guarded::new(max_bytes), Guarded::new(max_bytes));
     for kernels in levels() {
-        for len in [1000, 4095, 4096, 4097, 65_536, 262_144 + 100, 300_000, 4 << 20, most] {
+        for len in [1000, 4095, 4096, 4097, 65_536, 262_144 + 100, 300_000, 4 << 20, max_bytes] {
             let a = bytes(len as u64, len);
             let b = other(&a, 3);
             one.tail(len).copy_from_slice(&a);

@@ -34,7 +34,8 @@ impl Guarded {
     /// The last `len` bytes before the guard.
     pub fn tail(&mut self, len: usize) -> &mut [u8] {
         assert!(len <= self.capacity);
-        // SAFETY: within the writable part of the mapping, which lives as long as `self`, borrowed for as long.
+        // SAFETY: within the writable part of the mapping, which lives as long as `self`, borrowed for as
+        // long.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr().add(self.capacity - len), len) }
     }
 

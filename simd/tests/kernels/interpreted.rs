@@ -1,4 +1,5 @@
-//! All kernels on a few lengths, in memory of exactly that size: little enough for Miri, which sees what guard pages do not.
+//! All kernels on a few lengths, in memory of exactly that size: little enough for Miri, which sees what
+//! guard pages do not.
 
 use velo_simd::*;
 

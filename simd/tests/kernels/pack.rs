@@ -38,7 +38,7 @@ fn round_trip(delta: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn deltas_come_back() {
+fn deltas_round_trip() {
     assert_eq!(round_trip(&[]).len(), 2);
     assert!(round_trip(&[0; 1 << 20]).len() < 10);
     assert!(round_trip(&bytes(1, 100_000)).len() <= 100_016);
@@ -51,7 +51,7 @@ fn deltas_come_back() {
 }
 
 #[test]
-fn a_frame_of_zstd_that_hides_more_than_it_may_is_refused() {
+fn a_zstd_bomb_is_rejected() {
     // The header declares 80 bytes of runs, but the frame expands to 100 MiB.
     let bomb = zstd::bulk::compress(&vec![1; 100 << 20], 3).expect("it fits");
     assert!(bomb.len() < 10_000);
@@ -71,7 +71,7 @@ fn golden() {
 
 #[test]
 fn malformed_input_is_an_error() {
-    let too_long = PackError::TooLong { declared: 300, most: 299 };
+    let too_long = PackError::TooLong { declared: 300, max_bytes: 299 };
     assert_eq!(unpack(&pack(&[0; 300]), 299), Err(too_long));
     for bad in [
         &[][..],
@@ -113,7 +113,7 @@ fn a_declared_length_allocates_nothing_by_itself() {
 
 proptest! {
     #[test]
-    fn any_delta_comes_back(parts in prop::collection::vec((0usize..300, 0usize..300, any::<u64>()), 0..40)) {
+    fn any_delta_round_trips(parts in prop::collection::vec((0usize..300, 0usize..300, any::<u64>()), 0..40)) {
         let mut delta = Vec::new();
         for (zeros, literal, seed) in parts {
             delta.resize(delta.len() + zeros, 0);
@@ -123,7 +123,7 @@ proptest! {
     }
 
     #[test]
-    fn bent_input_never_panics(seed in any::<u64>(), at in any::<prop::sample::Index>(), to in any::<u8>(), cut in any::<prop::sample::Index>()) {
+    fn corrupt_input_never_panics(seed in any::<u64>(), at in any::<prop::sample::Index>(), to in any::<u8>(), cut in any::<prop::sample::Index>()) {
         let mut packed = pack(&image_delta(seed, 8));
         let index = at.index(packed.len());
         packed[index] = to;

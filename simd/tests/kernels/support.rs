@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use velo_simd::{Kernels, Level};
 
 /// Reports a skip once to `tests/run`, which does not show the output of passing tests.
 fn skip(reason: &str) {
-    static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if !SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(reason.to_owned()) {
+    static REPORTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if !REPORTED.lock().expect("no panic").insert(reason.to_owned()) {
         return;
     }
     eprintln!("SKIP: {reason}");

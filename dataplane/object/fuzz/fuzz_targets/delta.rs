@@ -28,9 +28,9 @@ fuzz_target!(|bytes: &[u8]| {
         let mut made = vec![0; target.size_bytes as usize];
         for (at, part) in made.chunks_mut(part_bytes).enumerate() {
             let Ok(()) = body.apply(at * part_bytes, part, |from, to| {
-                let there = base.get(from as usize..).unwrap_or_default();
-                let len = there.len().min(to.len());
-                to[..len].copy_from_slice(&there[..len]);
+                let existing = base.get(from as usize..).unwrap_or_default();
+                let len = existing.len().min(to.len());
+                to[..len].copy_from_slice(&existing[..len]);
                 to[len..].fill(0);
                 Ok::<_, Infallible>(())
             });

@@ -1,6 +1,6 @@
 //! The body of a changed piece: its changed pages and their content.
 //!
-//! | part | what |
+//! | part | content |
 //! |---|---|
 //! | 2 bytes | number of extents |
 //! | extents | 4 bytes each: first page in the piece (bits 0 to 11), number of pages (12 to 23), kind (24 to 31); a copy is followed by the number of its first page in the base (8 bytes) |
@@ -94,15 +94,16 @@ impl Delta {
     /// # Errors
     /// [`DeltaError`] if the body is malformed.
     pub fn open(&self, piece: &ChangedPiece, body: &[u8]) -> Result<PieceBody, DeltaError> {
-        const CUT: DeltaError = DeltaError::Format("the extents of a piece are cut off, or of no known kind");
+        const TRUNCATED: DeltaError =
+            DeltaError::Format("the extents of a piece are cut off, or of no known kind");
         let index = piece.index();
         let (len, unit) = (Pieces::new(self.target.size_bytes).len(index) as usize, unit(self.page_bytes()));
-        let (count, mut rest) = body.split_first_chunk().ok_or(CUT)?;
+        let (count, mut rest) = body.split_first_chunk().ok_or(TRUNCATED)?;
         let count = usize::from(u16::from_le_bytes(*count));
         let mut extents = Vec::with_capacity(count.min(rest.len() / 4));
         let (mut end, mut packed_bytes) = (0, 0);
         for _ in 0..count {
-            let extent = Extent::read(&mut rest).ok_or(CUT)?;
+            let extent = Extent::read(&mut rest).ok_or(TRUNCATED)?;
             let begin = usize::from(extent.first) * unit;
             if begin < end {
                 return Err(DeltaError::Overlap(index));

@@ -5,7 +5,7 @@ use velo_simd::{Compression, Packer, kernels};
 use super::body::{Extent, Kind, unit};
 
 /// The page size of the SIMD comparison kernel.
-const GRAIN: usize = 4096;
+const KERNEL_PAGE_BYTES: usize = 4096;
 
 /// Encodes delta bodies and reuses its buffers. Pieces are independent, so several encoders can work in any
 /// order.
@@ -28,8 +28,8 @@ impl PieceEncoder {
     /// Adds the part of the piece at offset `start`. The shorter of `base` and `new` must be padded with
     /// zeros. Parts must be page-aligned and in order. Omitted ranges count as unchanged.
     ///
-    /// `elsewhere` is called for full pages that were mostly replaced. It returns the number of an identical
-    /// page in the base, if there is one.
+    /// `find_in_base` is called for full pages that were mostly replaced. It returns the number of an
+    /// identical page in the base, if there is one.
     ///
     /// # Panics
     /// If the lengths differ, or the part begins within a page.
@@ -38,7 +38,7 @@ impl PieceEncoder {
         start: usize,
         base: &[u8],
         new: &[u8],
-        mut elsewhere: impl FnMut(&[u8]) -> Option<u64>,
+        mut find_in_base: impl FnMut(&[u8]) -> Option<u64>,
     ) {
         assert_eq!(base.len(), new.len(), "the same part of both");
         assert!(start.is_multiple_of(self.unit), "a part begins at a page");
@@ -50,7 +50,7 @@ impl PieceEncoder {
                 continue;
             }
             let range = page * self.unit..new.len().min((page + 1) * self.unit);
-            let kind = self.page(&base[range.clone()], &new[range], &mut elsewhere);
+            let kind = self.page(&base[range.clone()], &new[range], &mut find_in_base);
             self.push((start / self.unit + page) as u16, kind);
         }
     }
@@ -82,13 +82,13 @@ impl PieceEncoder {
         body.extend_from_slice(&0u16.to_le_bytes());
     }
 
-    /// Sets the bits of the pages that differ; false where there is none.
+    /// Sets the bits of the pages that differ; false if there is none.
     fn compare(&mut self, base: &[u8], new: &[u8]) -> bool {
         let pages = new.len().div_ceil(self.unit);
         self.differing.clear();
         self.differing.resize(pages.div_ceil(64).max(velo_simd::page_words(new.len())), 0);
         let kernels = kernels();
-        if self.unit == GRAIN {
+        if self.unit == KERNEL_PAGE_BYTES {
             return kernels.differing_pages(base, new, &mut self.differing) > 0;
         }
         let mut any = false;
@@ -101,12 +101,13 @@ impl PieceEncoder {
     }
 
     /// Chooses the encoding of a page and buffers its data.
-    fn page(&mut self, base: &[u8], new: &[u8], elsewhere: &mut impl FnMut(&[u8]) -> Option<u64>) -> Kind {
+    fn page(&mut self, base: &[u8], new: &[u8], find_in_base: &mut impl FnMut(&[u8]) -> Option<u64>) -> Kind {
         let kernels = kernels();
         if kernels.is_zero(new) {
             return Kind::Zero;
         }
-        // Equal bytes are zeros of the XOR, which cost next to nothing; a page that was replaced packs better as it is.
+        // Equal bytes are zeros of the XOR, which cost next to nothing; a page that was replaced packs better
+        // as it is.
         let equal = kernels.equal_bytes(base, new);
         let at = self.data.len();
         if 2 * equal >= new.len() && equal >= zeros(new) {
@@ -115,7 +116,7 @@ impl PieceEncoder {
             return Kind::Xor;
         }
         if new.len() == self.unit
-            && let Some(source) = elsewhere(new)
+            && let Some(source) = find_in_base(new)
         {
             return Kind::Copy(source);
         }
@@ -128,11 +129,11 @@ impl PieceEncoder {
         if let Some(last) = self.extents.last_mut()
             && last.first + last.pages == page
         {
-            let goes_on = match (last.kind, kind) {
+            let is_contiguous = match (last.kind, kind) {
                 (Kind::Copy(from), Kind::Copy(source)) => from + u64::from(last.pages) == source,
                 (before, now) => before == now,
             };
-            if goes_on {
+            if is_contiguous {
                 last.pages += 1;
                 return;
             }
@@ -143,7 +144,7 @@ impl PieceEncoder {
 
 /// Counts the zero bytes.
 fn zeros(bytes: &[u8]) -> usize {
-    const NONE: [u8; GRAIN] = [0; GRAIN];
+    const NONE: [u8; KERNEL_PAGE_BYTES] = [0; KERNEL_PAGE_BYTES];
     let kernels = kernels();
-    bytes.chunks(GRAIN).map(|part| kernels.equal_bytes(part, &NONE[..part.len()])).sum()
+    bytes.chunks(KERNEL_PAGE_BYTES).map(|part| kernels.equal_bytes(part, &NONE[..part.len()])).sum()
 }

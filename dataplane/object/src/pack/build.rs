@@ -15,12 +15,12 @@ pub enum PackStep<'a> {
     Close(Vec<PackEntry>),
 }
 
-/// Makes the packs of one tree from its small contents, given in the order of the tree.
+/// Makes the packs of one tree from its small blobs, given in the order of the tree.
 ///
 /// Nothing but ids and the index of the open pack is kept in memory: 32 bytes for each content.
 #[derive(Debug, Default)]
 pub struct PackBuilder {
-    laid: HashSet<BlobId>,
+    added: HashSet<BlobId>,
     layout: Layout,
     open: Vec<PackEntry>,
 }
@@ -45,10 +45,10 @@ impl PackBuilder {
         mut step: impl FnMut(PackStep<'_>) -> Result<(), E>,
     ) -> Result<bool, E> {
         assert!(content.len() as u64 <= PACKED_FILE_BYTES, "too large for a pack: {id}");
-        if !self.laid.insert(id) {
+        if !self.added.insert(id) {
             return Ok(false);
         }
-        let position = self.layout.place(&id, content.len() as u64);
+        let position = self.layout.append(&id, content.len() as u64);
         if position.ends_before {
             self.close(&mut step)?;
         }
@@ -81,8 +81,8 @@ impl PackBuilder {
 
 /// The index and the trailer.
 fn encode_index(entries: &[PackEntry]) -> Vec<u8> {
-    let room = entries.len() * INDEX_ENTRY_BYTES as usize + PACK_TRAILER_BYTES as usize;
-    let mut bytes = Vec::with_capacity(room);
+    let capacity = entries.len() * INDEX_ENTRY_BYTES as usize + PACK_TRAILER_BYTES as usize;
+    let mut bytes = Vec::with_capacity(capacity);
     for entry in entries {
         bytes.extend_from_slice(entry.blob.as_bytes());
         bytes.extend_from_slice(&entry.len.to_le_bytes());

@@ -120,7 +120,7 @@ impl PackIndex {
             if u64::from(len) > PACKED_FILE_BYTES {
                 return Err(PackError::Content { blob, len });
             }
-            let position = layout.place(&blob, u64::from(len));
+            let position = layout.append(&blob, u64::from(len));
             if ended || position.ends_before {
                 return Err(PackError::Boundary(blob));
             }
@@ -155,7 +155,8 @@ fn first_duplicate(entries: &[PackEntry]) -> Option<BlobId> {
     ids.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| *pair[0])
 }
 
-/// A whole pack: its bytes (a slice, a vector, a mapping, which must not change while this exists) and its index.
+/// A whole pack: its bytes (a slice, a vector, a mapping, which must not change while this exists) and its
+/// index.
 #[derive(Debug, Clone)]
 pub struct PackReader<B> {
     bytes: B,
@@ -163,7 +164,8 @@ pub struct PackReader<B> {
 }
 
 impl<B: AsRef<[u8]>> PackReader<B> {
-    /// Checks the index of a whole pack. The contents are checked by [`PackReader::verify`] or [`PackReader::content`].
+    /// Checks the index of a whole pack. The contents are checked by [`PackReader::verify`] or
+    /// [`PackReader::content`].
     ///
     /// # Errors
     /// [`PackError`].

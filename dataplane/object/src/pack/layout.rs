@@ -26,7 +26,7 @@ pub(crate) struct PackPosition {
 
 impl Layout {
     /// Appends a blob. The caller skips duplicates.
-    pub fn place(&mut self, id: &BlobId, len: u64) -> PackPosition {
+    pub fn append(&mut self, id: &BlobId, len: u64) -> PackPosition {
         let weight = len + INDEX_ENTRY_BYTES;
         let ends_before = self.count > 0 && self.pack_bytes() + weight > MAX_PACK_BYTES;
         if ends_before {
@@ -83,11 +83,11 @@ mod tests {
             .collect()
     }
 
-    fn lay(contents: &[(BlobId, u64)]) -> Vec<(usize, Vec<BlobId>)> {
+    fn split_into_packs(contents: &[(BlobId, u64)]) -> Vec<(usize, Vec<BlobId>)> {
         let mut layout = Layout::default();
         let mut packs: Vec<(usize, Vec<BlobId>)> = Vec::new();
         for (id, len) in contents {
-            let position = layout.place(id, *len);
+            let position = layout.append(id, *len);
             if packs.last().is_none_or(|(pack, _)| *pack != position.pack) {
                 packs.push((position.pack, Vec::new()));
             }
@@ -101,26 +101,26 @@ mod tests {
         let mut layout = Layout::default();
         let contents = contents(200_000);
         contents.iter().for_each(|(id, len)| {
-            layout.place(id, *len);
+            layout.append(id, *len);
         });
         let sizes = layout.finish();
         let total: u64 = contents.iter().map(|(_, len)| len + INDEX_ENTRY_BYTES).sum();
         assert_eq!(sizes.iter().sum::<u64>(), total + PACK_TRAILER_BYTES * sizes.len() as u64);
-        let (last, whole) = sizes.split_last().expect("some");
+        let (last, closed) = sizes.split_last().expect("some");
         assert!(*last <= MAX_PACK_BYTES);
-        assert!(whole.iter().all(|size| (MIN_PACK_BYTES..=MAX_PACK_BYTES).contains(size)), "{sizes:?}");
-        let mean = whole.iter().sum::<u64>() / whole.len() as u64;
+        assert!(closed.iter().all(|size| (MIN_PACK_BYTES..=MAX_PACK_BYTES).contains(size)), "{sizes:?}");
+        let mean = closed.iter().sum::<u64>() / closed.len() as u64;
         assert!((50 << 20..75 << 20).contains(&mean), "mean {mean}");
     }
 
     #[test]
     fn one_added_file_changes_few_packs() {
         let contents = contents(200_000);
-        let before = lay(&contents);
+        let before = split_into_packs(&contents);
         for at in [0, 1000, 77_777] {
             let mut more = contents.clone();
             more.insert(at, (BlobId::of(b"a new file"), 100_000));
-            let after = lay(&more);
+            let after = split_into_packs(&more);
             let kept = before.iter().filter(|(_, pack)| after.iter().any(|(_, other)| other == pack)).count();
             assert!(kept + 6 >= before.len(), "only {kept} of {} packs are kept", before.len());
         }
@@ -132,7 +132,7 @@ mod tests {
         let id = BlobId::from_bytes([0xff; 32]);
         let mut layout = Layout::default();
         (0..2000).for_each(|_| {
-            layout.place(&id, super::super::PACKED_FILE_BYTES);
+            layout.append(&id, super::super::PACKED_FILE_BYTES);
         });
         let sizes = layout.finish();
         assert_eq!(sizes.len(), 3);

@@ -46,8 +46,8 @@ impl TreeBuilder {
         Self::default()
     }
 
-    /// Adds a file, an executable or a link (whose content is its target). `mtime_ns` is 0 unless the user asked for
-    /// times.
+    /// Adds a file, an executable or a link (whose content is its target). `mtime_ns` is 0 unless the user
+    /// asked for times.
     ///
     /// # Errors
     /// [`TreeError::Path`]; everything else is found by [`TreeBuilder::finish`].
@@ -89,7 +89,7 @@ impl TreeBuilder {
         }
     }
 
-    /// The table. `packs` are those that a [`PackBuilder`](crate::PackBuilder) made of the small contents in the
+    /// The table. `packs` are those that a [`PackBuilder`](crate::PackBuilder) made of the small blobs in the
     /// order of the tree.
     ///
     /// # Errors
@@ -130,8 +130,8 @@ impl TreeBuilder {
         let total = self.entries.iter().try_fold(0u64, |sum, entry| sum.checked_add(entry.size_bytes));
         let total = total.ok_or(TreeError::Total { stated: u64::MAX })?;
 
-        let room = HEADER_BYTES + (ENTRY_BYTES + 4) * self.entries.len() + names as usize + 12;
-        let mut table = Vec::with_capacity(room + PACK_BYTES * packs.len());
+        let capacity = HEADER_BYTES + (ENTRY_BYTES + 4) * self.entries.len() + names as usize + 12;
+        let mut table = Vec::with_capacity(capacity + PACK_BYTES * packs.len());
         table.extend_from_slice(&MAGIC);
         table.push(VERSION);
         table.extend_from_slice(&(count as u32).to_le_bytes());

@@ -178,7 +178,7 @@ fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
 fn check_packs(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut layout = Layout::default();
     for entry in tree.first_contents().filter(|entry| entry.size_bytes <= PACKED_FILE_BYTES) {
-        layout.place(&entry.blob, entry.size_bytes);
+        layout.append(&entry.blob, entry.size_bytes);
     }
     let expected = layout.finish();
     if expected.len() != tree.packs {

@@ -27,7 +27,7 @@ pub enum TreeError {
     #[error("the names of the tree take {0} bytes; 2 GiB is the limit: split the directory")]
     TooManyNames(u64),
     /// The length does not match the header.
-    #[error("the tree table has {found} bytes where its header asks for {expected}")]
+    #[error("the tree table has {found} bytes, but its header declares {expected}")]
     Length {
         /// The length according to the header.
         expected: u64,
@@ -38,12 +38,12 @@ pub enum TreeError {
     #[error("the name of entry {0} has a wrong offset")]
     NameOffset(usize),
     /// An invalid path.
-    #[error("the path `{path}` is not allowed in a tree: {why}")]
+    #[error("the path `{path}` is not allowed in a tree: {reason}")]
     Path {
         /// The path (its beginning, if it is long).
         path: String,
         /// The violated rule.
-        why: PathError,
+        reason: PathError,
     },
     /// The entries are not in order.
     #[error("`{path}` is out of order in the tree: it follows `{before}`")]
@@ -145,6 +145,6 @@ pub enum TreeError {
 
 impl TreeError {
     pub(super) fn path(path: &[u8], reason: PathError) -> Self {
-        Self::Path { path: path_text(&path[..path.len().min(super::MAX_PATH_BYTES)]), why: reason }
+        Self::Path { path: path_text(&path[..path.len().min(super::MAX_PATH_BYTES)]), reason }
     }
 }

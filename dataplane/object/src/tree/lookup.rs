@@ -22,10 +22,10 @@ impl Tree<Vec<u8>> {
         let mut firsts = self
             .packed()
             .map(|packed| Place { pack: packed.pack as u32, offset_bytes: packed.offset_bytes as u32 });
-        let place = |entry: Entry<'_>| {
+        let location = |entry: Entry<'_>| {
             entry.is_packed().then(|| *known.entry(entry.blob).or_insert_with(|| firsts.next()))?
         };
-        self.iter().map(place).collect()
+        self.iter().map(location).collect()
     }
 }
 
@@ -34,7 +34,8 @@ impl Tree<Vec<u8>> {
 pub struct Lookup {
     tree: Tree<Vec<u8>>,
     places: Vec<Option<Place>>,
-    /// The indexes of the files, in the byte order of their paths. The table has another order: see [`path_order`](super::path_order).
+    /// The indexes of the files, in the byte order of their paths. The table has another order: see
+    /// [`path_order`](super::path_order).
     files: Vec<u32>,
 }
 
@@ -62,10 +63,11 @@ impl Lookup {
         self.tree.as_bytes().len() + size_of_val(&*self.places) + size_of_val(&*self.files)
     }
 
-    /// The entry at `path`. A small content comes with its pack and its offset there.
+    /// The entry at `path`. A small blob comes with its pack and its offset there.
     pub fn find(&self, path: &[u8]) -> Option<(Entry<'_>, Option<(Named, u64)>)> {
         let index = self.tree.index_of(path)?;
-        let in_pack = |place: Place| (self.tree.pack(place.pack as usize), place.offset_bytes.into());
+        let in_pack =
+            |location: Place| (self.tree.pack(location.pack as usize), location.offset_bytes.into());
         Some((self.tree.entry(index), self.places[index].map(in_pack)))
     }
 

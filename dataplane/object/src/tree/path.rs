@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_under_a_path_follows_it_at_once() {
+    fn children_directly_follow_their_parent() {
         let sorted: [&[u8]; 8] = [b"a", b"a/b", b"a/b/c", b"a/c", b"a\x01", b"a-b", b"a0", b"b"];
         assert!(sorted.is_sorted_by(|a, b| path_order(a, b) == Ordering::Less));
         assert_eq!(path_order(b"a/b", b"a/b"), Ordering::Equal);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_cannot_stand_in_a_tree() {
+    fn invalid_paths_are_rejected() {
         let long = [b'x'; MAX_COMPONENT_BYTES + 1];
         let deep = b"d/".repeat(MAX_PATH_BYTES / 2);
         for (path, reason) in [

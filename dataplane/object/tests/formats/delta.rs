@@ -34,10 +34,11 @@ pub fn encode(base: &[u8], new: &[u8], page_bytes: u32, compression: Compression
         (PieceEncoder::new(page_bytes, compression), DeltaBuilder::default(), vec![]);
     let mut only = BlobId::of(base);
     let unit = page_bytes.min(PIECE as u32) as usize;
-    let elsewhere = |page: &[u8]| base.chunks_exact(unit).position(|there| there == page).map(|at| at as u64);
+    let find_in_base =
+        |page: &[u8]| base.chunks_exact(unit).position(|existing| existing == page).map(|at| at as u64);
     for index in 0..pieces.count() {
         let content = piece(new, index, pieces.len(index) as usize);
-        encoder.part(0, &piece(base, index, content.len()), &content, elsewhere);
+        encoder.part(0, &piece(base, index, content.len()), &content, find_in_base);
         let mut body = Vec::new();
         if encoder.finish(&mut body) == 0 {
             if index < own {
@@ -75,11 +76,11 @@ fn decode(base: &[u8], bytes: &[u8], part_bytes: usize) -> Result<Vec<u8>, Delta
             let body = &bytes[changed.body().start as usize..changed.body().end as usize];
             let body = delta.open(changed, body)?;
             for (at, part) in content.chunks_mut(part_bytes).enumerate() {
-                part.fill(0x5a); // what stands there before is of no meaning
+                part.fill(0x5a); // the previous content must not matter
                 body.apply(at * part_bytes, part, |from, to| -> Result<(), DeltaError> {
-                    let there = base.get(from as usize..).unwrap_or_default();
-                    let len = there.len().min(to.len());
-                    to[..len].copy_from_slice(&there[..len]);
+                    let existing = base.get(from as usize..).unwrap_or_default();
+                    let len = existing.len().min(to.len());
+                    to[..len].copy_from_slice(&existing[..len]);
                     to[len..].fill(0);
                     Ok(())
                 })?;
@@ -144,7 +145,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_target_comes_back_and_its_id_is_the_plain_hash(
+    fn a_delta_round_trips_and_derives_the_plain_hash(
         len in prop_oneof![0..5000usize, PIECE - 3..PIECE + 3, 0..3 * PIECE],
         grows in prop_oneof![3 => Just(0i64), 1 => -(PIECE as i64)..2 * PIECE as i64],
         changes in changes(),
@@ -156,12 +157,12 @@ proptest! {
         let (base, new) = pair(len, new_len, &changes);
         let (bytes, id) = encode(&base, &new, 1 << page_log2, compression);
         prop_assert_eq!(id, BlobId::of(&new));
-        let made = decode(&base, &bytes, part).expect("an honest delta");
+        let made = decode(&base, &bytes, part).expect("a valid delta");
         prop_assert!(made == new, "it makes something else");
     }
 
     #[test]
-    fn a_bent_delta_is_an_error_or_makes_bytes_that_do_not_verify(
+    fn a_corrupt_delta_fails_decoding_or_verification(
         at in any::<prop::sample::Index>(),
         bit in 0..8u8,
         compression in prop_oneof![Just(Compression::Lz4), Just(Compression::Zstd)],
@@ -179,19 +180,19 @@ proptest! {
 }
 
 #[test]
-fn lies_have_names() {
+fn each_malformation_has_its_own_error() {
     let (base, new) = pair(3 * PIECE, 3 * PIECE, &[(7, Change::Noise), (4000, Change::Bytes(3))]);
-    let (honest, _) = encode(&base, &new, 4096, Compression::Lz4);
-    let total = honest.len();
+    let (valid, _) = encode(&base, &new, 4096, Compression::Lz4);
+    let total = valid.len();
     for len in [0, 50, 103, total - 1] {
-        assert!(Delta::parse(&honest[total - len..], len as u64).is_err(), "the last {len} bytes");
-        assert!(Delta::parse(&honest[..len], len as u64).is_err(), "the first {len} bytes");
+        assert!(Delta::parse(&valid[total - len..], len as u64).is_err(), "the last {len} bytes");
+        assert!(Delta::parse(&valid[..len], len as u64).is_err(), "the first {len} bytes");
     }
-    let longer = Delta::parse(&honest, total as u64 + 1);
+    let longer = Delta::parse(&valid, total as u64 + 1);
     assert!(matches!(longer, Err(DeltaError::Length { .. })), "{longer:?}");
 
     let other = sample::noise(b"another base", 3 * PIECE);
-    let wrong = decode(&other, &honest, PIECE).expect_err("a wrong base");
+    let wrong = decode(&other, &valid, PIECE).expect_err("a wrong base");
     let (needed, given) = (BlobId::of(&base), BlobId::of(&other));
     assert_eq!(wrong, DeltaError::Base { needed, given });
     assert!(
@@ -199,8 +200,8 @@ fn lies_have_names() {
     );
 
     // Malicious bodies for the first piece.
-    let delta = Delta::parse(&honest, total as u64).expect("honest");
-    let try_body = |body: &[u8]| delta.open(&delta.changed()[0], body).expect_err("a lie");
+    let delta = Delta::parse(&valid, total as u64).expect("valid");
+    let try_body = |body: &[u8]| delta.open(&delta.changed()[0], body).expect_err("invalid");
     let extent = |first: u32, pages: u32, kind: u32| (first | pages << 12 | kind << 24).to_le_bytes();
     let overlap = [&2u16.to_le_bytes()[..], &extent(1, 3, 0), &extent(3, 1, 0)].concat();
     assert_eq!(try_body(&overlap), DeltaError::Overlap(0));
@@ -230,5 +231,5 @@ fn pages_that_moved_are_copied_and_zeros_cost_nothing() {
     new[3 * PIECE..].fill(0);
     let (bytes, _) = encode(&base, &new, 4096, Compression::Lz4);
     assert!(bytes.len() < 300, "{} bytes for half a moved piece and one of zeros", bytes.len());
-    assert!(decode(&base, &bytes, PIECE).expect("honest") == new);
+    assert!(decode(&base, &bytes, PIECE).expect("valid") == new);
 }

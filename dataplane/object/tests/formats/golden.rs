@@ -10,7 +10,7 @@ use crate::sample;
 
 fn check(name: &str, made: &[u8], id: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
-    if std::env::var_os("VELO_GOLDEN").is_some_and(|what| what == "write") && !path.exists() {
+    if std::env::var_os("VELO_GOLDEN").is_some_and(|mode| mode == "write") && !path.exists() {
         std::fs::write(&path, made).expect("the folder can be written");
     }
     let golden = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));

@@ -7,8 +7,8 @@ use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, Pieces, Verified};
 
 use crate::sample;
 
-const MOST: usize = 20 << 20;
-static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| sample::noise(b"outboards", MOST));
+const MAX_BYTES: usize = 20 << 20;
+static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| sample::noise(b"outboards", MAX_BYTES));
 
 /// Checks that the root is the plain hash, and that the first, middle and last pieces verify.
 fn check(content: &[u8]) {
@@ -38,10 +38,10 @@ fn check(content: &[u8]) {
 #[test]
 fn every_length_around_every_boundary() {
     let mut lengths = vec![0, 1, 2, 63, 64, 65, 1023, 1024, 1025, 2048, 2049];
-    for piece in 1..=MOST / PIECE_BYTES as usize {
+    for piece in 1..=MAX_BYTES / PIECE_BYTES as usize {
         let boundary = piece * PIECE_BYTES as usize;
         lengths.extend([boundary - 1025, boundary - 1, boundary]);
-        if boundary < MOST {
+        if boundary < MAX_BYTES {
             lengths.extend([boundary + 1, boundary + 1024]);
         }
     }
@@ -55,13 +55,13 @@ fn a_piece_with_one_bit_flipped_is_refused_everywhere() {
     let pieces = outboard.pieces();
     for index in 0..pieces.count() {
         let range = pieces.range(index);
-        let honest = &content[range.start as usize..range.end as usize];
-        for at in [0, honest.len() / 2, honest.len() - 1] {
-            let mut bent = honest.to_vec();
-            bent[at] ^= 1 << (at % 8);
-            let len = bent.len();
-            let (buffer, mismatch) =
-                Verified::check(bent, len, Expected::Piece(&outboard, index)).expect_err("a flipped bit");
+        let valid = &content[range.start as usize..range.end as usize];
+        for at in [0, valid.len() / 2, valid.len() - 1] {
+            let mut corrupted = valid.to_vec();
+            corrupted[at] ^= 1 << (at % 8);
+            let len = corrupted.len();
+            let (buffer, mismatch) = Verified::check(corrupted, len, Expected::Piece(&outboard, index))
+                .expect_err("a flipped bit");
             assert_eq!((buffer.len(), mismatch.index), (len, index));
         }
     }
@@ -71,7 +71,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn random_lengths(len in 0..=MOST) {
+    fn random_lengths(len in 0..=MAX_BYTES) {
         check(&NOISE[..len]);
     }
 }
@@ -80,7 +80,7 @@ proptest! {
     /// A corrupt outboard is rejected, or states another size for the same root. The real last piece then
     /// fails verification, so that size is never confirmed.
     #[test]
-    fn bent_outboards(bends in bends(16 + 4 * 32), cut in 0usize..4) {
+    fn corrupt_outboards(corruptions in corruptions(16 + 4 * 32), cut in 0usize..4) {
         static HONEST: LazyLock<(BlobId, Vec<u8>)> = LazyLock::new(|| {
             let outboard = sample::outboard(content());
             (outboard.id(), outboard.encode())
@@ -88,15 +88,15 @@ proptest! {
         fn content() -> &'static [u8] {
             &NOISE[..(4 << 20) - 3]
         }
-        let (id, honest) = &*HONEST;
-        let mut bent = honest.clone();
-        bend(&mut bent, &bends);
-        bent.truncate(bent.len() - cut);
-        if let Ok(outboard) = Outboard::decode(*id, &bent) {
-            prop_assert_eq!(&outboard.encode(), &bent);
+        let (id, valid) = &*HONEST;
+        let mut corrupted = valid.clone();
+        corrupt(&mut corrupted, &corruptions);
+        corrupted.truncate(corrupted.len() - cut);
+        if let Ok(outboard) = Outboard::decode(*id, &corrupted) {
+            prop_assert_eq!(&outboard.encode(), &corrupted);
             prop_assert!(!outboard.is_confirmed());
             if outboard.size_bytes() == content().len() as u64 {
-                prop_assert_eq!(&bent, honest);
+                prop_assert_eq!(&corrupted, valid);
             } else {
                 let last = &content()[3 << 20..];
                 prop_assert!(Verified::check(last, last.len(), Expected::Piece(&outboard, 3)).is_err());
@@ -106,13 +106,13 @@ proptest! {
 }
 
 /// Generates offsets with XOR masks.
-pub fn bends(most: usize) -> impl Strategy<Value = Vec<(usize, u8)>> {
-    prop::collection::vec((0..most, any::<u8>()), 1..4)
+pub fn corruptions(max: usize) -> impl Strategy<Value = Vec<(usize, u8)>> {
+    prop::collection::vec((0..max, any::<u8>()), 1..4)
 }
 
 /// Applies the masks whose offsets are in bounds.
-pub fn bend(bytes: &mut [u8], bends: &[(usize, u8)]) {
-    for &(at, change) in bends {
+pub fn corrupt(bytes: &mut [u8], corruptions: &[(usize, u8)]) {
+    for &(at, change) in corruptions {
         if let Some(byte) = bytes.get_mut(at) {
             *byte ^= change;
         }

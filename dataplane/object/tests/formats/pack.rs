@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use velo_object::pack::{MAX_PACK_BYTES, PACK_TRAILER_BYTES, PackError};
 use velo_object::{BlobId, EntryKind, PACKED_FILE_BYTES, PackIndex, PackReader};
 
-use crate::outboard::{bend, bends};
+use crate::outboard::{corrupt, corruptions};
 use crate::sample::{self, Directory};
 
 /// A pack with any index, as version 1 would write it.
@@ -52,7 +52,7 @@ fn packs_that_are_refused() {
 }
 
 #[test]
-fn a_pack_that_goes_on_past_its_end_is_refused() {
+fn a_pack_that_crosses_a_boundary_is_rejected() {
     // Ids that end in zeros end a pack as soon as it weighs 32 MiB; ids that end in ones never do.
     let id = |index: u32, last: u8| {
         let mut bytes = [last; 32];
@@ -82,7 +82,7 @@ fn a_pack_that_goes_on_past_its_end_is_refused() {
 }
 
 #[test]
-fn a_tree_of_several_packs_says_where_everything_lies() {
+fn a_tree_locates_blobs_in_several_packs() {
     let mut directory: Directory = (0..900u32)
         .map(|index| {
             let content = sample::noise(&index.to_le_bytes(), 100_000 + index as usize);
@@ -124,7 +124,7 @@ fn a_step_that_fails_is_reported() {
 
 proptest! {
     #[test]
-    fn what_is_laid_can_be_read(contents in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..60)) {
+    fn packs_round_trip(contents in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..60)) {
         let packs = sample::packs(contents.iter().map(Vec::as_slice));
         let mut seen = std::collections::HashSet::new();
         let distinct: Vec<_> = contents.iter().filter(|content| seen.insert(*content)).collect();
@@ -139,15 +139,15 @@ proptest! {
 
     /// Every single change is found, by the index or by the hash of a content.
     #[test]
-    fn bent_packs(bends in bends(200), cut in 0usize..40, front in 0usize..2) {
+    fn corrupt_packs(corruptions in corruptions(200), cut in 0usize..40, front in 0usize..2) {
         let contents: [&[u8]; 4] = [b"first", b"", b"second", b"third content"];
-        let honest = sample::packs(contents).remove(0);
-        let mut bent = honest.clone();
-        bend(&mut bent, &bends);
-        bent.truncate(bent.len() - cut);
-        let bent = &bent[front.min(bent.len())..];
-        let verified = PackReader::parse(bent).and_then(|reader| reader.verify());
-        if bent == honest { prop_assert_eq!(verified, Ok(())) } else { prop_assert!(verified.is_err()) }
+        let valid = sample::packs(contents).remove(0);
+        let mut corrupted = valid.clone();
+        corrupt(&mut corrupted, &corruptions);
+        corrupted.truncate(corrupted.len() - cut);
+        let corrupted = &corrupted[front.min(corrupted.len())..];
+        let verified = PackReader::parse(corrupted).and_then(|reader| reader.verify());
+        if corrupted == valid { prop_assert_eq!(verified, Ok(())) } else { prop_assert!(verified.is_err()) }
     }
 
     #[test]

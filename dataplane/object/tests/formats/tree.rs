@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use velo_object::tree::{MAX_ENTRIES, PathError, is_under, path_order};
 use velo_object::{BlobId, EntryKind, Lookup, MAX_BLOB_BYTES, Named, Readers, Tree, TreeBuilder, TreeError};
 
-use crate::outboard::{bend, bends};
+use crate::outboard::{corrupt, corruptions};
 use crate::sample::{self, Directory, rebuild};
 
 /// A table that is encoded without validation.
@@ -102,9 +102,9 @@ fn paths_that_are_refused() {
         (&[&deep[..], b"x"].concat(), PathError::TooLong(4097)),
     ] {
         let error = Raw::files(&[path]).error();
-        assert!(matches!(&error, TreeError::Path { why, .. } if *why == expected), "{error}");
+        assert!(matches!(&error, TreeError::Path { reason, .. } if *reason == expected), "{error}");
         let built = TreeBuilder::new().directory(path, 0).expect_err("refused by the builder too");
-        assert!(matches!(&built, TreeError::Path { why, .. } if *why == expected), "{built}");
+        assert!(matches!(&built, TreeError::Path { reason, .. } if *reason == expected), "{built}");
     }
 }
 
@@ -169,7 +169,7 @@ fn records_that_are_refused() {
 }
 
 #[test]
-fn who_may_read_an_entry() {
+fn read_restrictions_round_trip() {
     let build = |restrict: bool| {
         let mut builder = TreeBuilder::new();
         let large = |seed: &[u8]| Named { blob: BlobId::of(seed), size_bytes: 1 << 20 };
@@ -225,9 +225,9 @@ fn who_may_read_an_entry() {
 fn frames_that_are_refused() {
     let good = Raw::files(&[b"a", b"bc"]).encode();
     let error = |at: usize, bytes: &[u8]| {
-        let mut bent = good.clone();
-        bent[at..at + bytes.len()].copy_from_slice(bytes);
-        Tree::parse(bent).expect_err("refused")
+        let mut corrupted = good.clone();
+        corrupted[at..at + bytes.len()].copy_from_slice(bytes);
+        Tree::parse(corrupted).expect_err("refused")
     };
     let found = good.len() as u64;
     assert_eq!(Tree::parse(b"".as_slice()).expect_err("empty"), TreeError::Magic);
@@ -235,8 +235,8 @@ fn frames_that_are_refused() {
     assert_eq!(error(0, b"X"), TreeError::Magic);
     assert_eq!(error(3, b"2"), TreeError::Version(b'2'));
     assert_eq!(error(4, &[0xff; 4]), TreeError::TooManyEntries(u64::from(u32::MAX)));
-    let most = (MAX_ENTRIES as u32).to_le_bytes();
-    assert!(matches!(error(4, &most), TreeError::Length { found: f, .. } if f == found));
+    let max = (MAX_ENTRIES as u32).to_le_bytes();
+    assert!(matches!(error(4, &max), TreeError::Length { found: f, .. } if f == found));
     assert!(matches!(error(8, &[0xff; 4]), TreeError::Length { .. }));
     assert_eq!(error(12, &[0xff; 4]), TreeError::TooManyNames(u64::from(u32::MAX)));
     assert_eq!(error(16, &[1]), TreeError::Total { stated: (2 << 20) + 1 });
@@ -384,7 +384,7 @@ fn directories() -> impl Strategy<Value = Directory> {
 
 proptest! {
     #[test]
-    fn what_is_built_can_be_read(directory in directories()) {
+    fn trees_round_trip(directory in directories()) {
         let (packs, tree) = sample::tree(&directory);
         let tree = tree.expect("a good directory");
         prop_assert_eq!(tree.len(), directory.len());
@@ -434,17 +434,17 @@ proptest! {
 
     /// A corrupt table is rejected, or is the canonical table of another directory.
     #[test]
-    fn bent_trees(bends in bends(1200), cut in 0usize..3, swap in any::<bool>()) {
+    fn corrupt_trees(corruptions in corruptions(1200), cut in 0usize..3, swap in any::<bool>()) {
         let (_, tree) = sample::tree(&sample::everything());
-        let mut bent = tree.expect("a good directory").into_bytes();
-        bend(&mut bent, &bends);
+        let mut corrupted = tree.expect("a good directory").into_bytes();
+        corrupt(&mut corrupted, &corruptions);
         if swap {
-            let (first, second) = bent.split_at_mut(32 + 56);
+            let (first, second) = corrupted.split_at_mut(32 + 56);
             first[32..].swap_with_slice(&mut second[..56]);
         }
-        bent.truncate(bent.len() - cut);
-        if let Ok(tree) = Tree::parse(bent.as_slice()) {
-            prop_assert_eq!(rebuild(&tree).into_bytes(), bent);
+        corrupted.truncate(corrupted.len() - cut);
+        if let Ok(tree) = Tree::parse(corrupted.as_slice()) {
+            prop_assert_eq!(rebuild(&tree).into_bytes(), corrupted);
         }
     }
 

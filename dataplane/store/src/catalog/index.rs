@@ -26,7 +26,7 @@ use crate::lmdb::{Env, Environment, Flush};
 /// Maximum size of the index. This reserves address space, not memory.
 const MAP_BYTES: usize = 16 << 30;
 /// Number of changed entries from which LMDB's page copies are freed. It keeps up to one page per entry.
-const MANY_ENTRIES: usize = 1024;
+const RELEASE_MEMORY_THRESHOLD: usize = 1024;
 
 type Table = Database<Bytes, Bytes>;
 
@@ -100,7 +100,7 @@ impl PackLocation {
 
 /// A complete file and, for a pack, its entries.
 #[derive(Debug, Clone)]
-pub(crate) struct Indexed {
+pub(crate) struct IndexEntry {
     pub id: BlobId,
     pub record: FileRecord,
     pub contents: Vec<PackEntry>,
@@ -116,7 +116,7 @@ struct Tables {
 #[derive(Debug)]
 pub(crate) struct Index(Environment<Tables>);
 
-fn failed(error: heed::Error) -> StoreError {
+fn database_error(error: heed::Error) -> StoreError {
     StoreError::Database { name: "index", error }
 }
 
@@ -138,19 +138,22 @@ fn id_of(key: &[u8]) -> Option<BlobId> {
 
 /// Visits the entries of packs sorted by id, so that LMDB accesses its pages sequentially. In pack order,
 /// page lookups take most of the time for a million entries.
-fn in_order(packs: &[Indexed], mut each: impl FnMut(&[u8], &[u8]) -> heed::Result<()>) -> heed::Result<()> {
-    let begin = |id: &BlobId| u64::from_be_bytes(*id.as_bytes().first_chunk().expect("32 bytes"));
+fn for_each_sorted(
+    packs: &[IndexEntry],
+    mut each: impl FnMut(&[u8], &[u8]) -> heed::Result<()>,
+) -> heed::Result<()> {
+    let sort_key = |id: &BlobId| u64::from_be_bytes(*id.as_bytes().first_chunk().expect("32 bytes"));
     let entries = packs.iter().enumerate().flat_map(|(pack, indexed)| {
         indexed
             .contents
             .iter()
             .enumerate()
-            .map(move |(at, entry)| (begin(&entry.blob), pack as u32, at as u32))
+            .map(move |(at, entry)| (sort_key(&entry.blob), pack as u32, at as u32))
     });
     let mut order: Vec<(u64, u32, u32)> = entries.collect();
     order.sort_unstable();
     order.into_iter().try_for_each(|(_, pack, at)| {
-        let Indexed { id, contents, .. } = &packs[pack as usize];
+        let IndexEntry { id, contents, .. } = &packs[pack as usize];
         let entry = &contents[at as usize];
         let location = PackLocation { pack: *id, offset_bytes: entry.offset_bytes, len: entry.len };
         each(entry.blob.as_bytes(), &location.encode())
@@ -172,18 +175,18 @@ impl Tables {
         Ok(Self { files, packed, verified })
     }
 
-    fn put(&self, txn: &mut RwTxn<'_>, added: &[Indexed]) -> heed::Result<()> {
-        for Indexed { id, record, .. } in added {
+    fn put(&self, txn: &mut RwTxn<'_>, added: &[IndexEntry]) -> heed::Result<()> {
+        for IndexEntry { id, record, .. } in added {
             self.files.put(txn, id.as_bytes(), &record.encode())?;
         }
-        in_order(added, |key, location| self.packed.put(txn, key, location))
+        for_each_sorted(added, |key, location| self.packed.put(txn, key, location))
     }
 }
 
 impl Index {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         Ok(Self(Environment::open("index", path, MAP_BYTES, Flush::OnClose, |env, _| {
-            Tables::make(env).map_err(failed)
+            Tables::make(env).map_err(database_error)
         })?))
     }
 
@@ -206,11 +209,11 @@ impl Index {
     /// Runs a write transaction that adds or removes the files in `changed`.
     fn change(
         &self,
-        changed: &[Indexed],
+        changed: &[IndexEntry],
         job: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
     ) -> Result<(), StoreError> {
         let written = self.write(job);
-        if changed.iter().map(|one| 1 + one.contents.len()).sum::<usize>() >= MANY_ENTRIES {
+        if changed.iter().map(|one| 1 + one.contents.len()).sum::<usize>() >= RELEASE_MEMORY_THRESHOLD {
             self.0.release_memory();
         }
         written
@@ -240,7 +243,7 @@ impl Index {
     /// Returns the entries of a pack. Scans the entire `packed` database.
     pub fn contents(&self, pack: &BlobId) -> Result<Vec<PackEntry>, StoreError> {
         let mut contents = Vec::new();
-        self.each_location(|its, entry| contents.extend((its == pack).then_some(entry)))?;
+        self.each_location(|entry_pack, entry| contents.extend((entry_pack == pack).then_some(entry)))?;
         Ok(contents)
     }
 
@@ -325,7 +328,7 @@ impl Index {
     }
 
     /// Adds files, and the stamps of verified files, in one transaction.
-    pub fn add(&self, added: &[Indexed], stamps: &[(BlobId, Stamp)]) -> Result<(), StoreError> {
+    pub fn add(&self, added: &[IndexEntry], stamps: &[(BlobId, Stamp)]) -> Result<(), StoreError> {
         self.change(added, |tables, txn| {
             for (id, stamp) in stamps {
                 tables.verified.put(txn, id.as_bytes(), &encode_stamp(*stamp))?;
@@ -345,13 +348,13 @@ impl Index {
     }
 
     /// Removes files and their pack entries in one transaction.
-    pub fn remove(&self, removed: &[Indexed]) -> Result<(), StoreError> {
+    pub fn remove(&self, removed: &[IndexEntry]) -> Result<(), StoreError> {
         self.change(removed, |tables, txn| {
-            for Indexed { id, .. } in removed {
+            for IndexEntry { id, .. } in removed {
                 tables.files.delete(txn, id.as_bytes())?;
                 tables.verified.delete(txn, id.as_bytes())?;
             }
-            in_order(removed, |key, location| {
+            for_each_sorted(removed, |key, location| {
                 tables.packed.delete_one_duplicate(txn, key, location).map(drop)
             })
         })
@@ -360,16 +363,16 @@ impl Index {
     /// Removes all files of a failed volume and returns their ids. Its packs cannot be read, so this scans
     /// the `packed` database once.
     pub fn remove_volume(&self, volume: u8) -> Result<Vec<BlobId>, StoreError> {
-        let mut gone = self.files(None, usize::MAX)?;
-        gone.retain(|(_, record)| record.volume == volume);
+        let mut removed_files = self.files(None, usize::MAX)?;
+        removed_files.retain(|(_, record)| record.volume == volume);
         let mut contents: HashMap<BlobId, Vec<PackEntry>> =
-            gone.iter().map(|(id, _)| (*id, Vec::new())).collect();
+            removed_files.iter().map(|(id, _)| (*id, Vec::new())).collect();
         self.each_location(|pack, entry| contents.get_mut(pack).into_iter().for_each(|all| all.push(entry)))?;
         let indexed =
-            |(id, record)| Indexed { id, record, contents: contents.remove(&id).unwrap_or_default() };
-        let gone: Vec<Indexed> = gone.into_iter().map(indexed).collect();
-        self.remove(&gone)?;
-        Ok(gone.iter().map(|indexed| indexed.id).collect())
+            |(id, record)| IndexEntry { id, record, contents: contents.remove(&id).unwrap_or_default() };
+        let removed_files: Vec<IndexEntry> = removed_files.into_iter().map(indexed).collect();
+        self.remove(&removed_files)?;
+        Ok(removed_files.iter().map(|indexed| indexed.id).collect())
     }
 
     /// Records the last use of files.
@@ -385,7 +388,7 @@ impl Index {
     }
 
     /// Replaces the entire index in one transaction.
-    pub fn replace(&self, all: &[Indexed]) -> Result<(), StoreError> {
+    pub fn replace(&self, all: &[IndexEntry]) -> Result<(), StoreError> {
         self.change(all, |tables, txn| {
             tables.files.clear(txn)?;
             tables.packed.clear(txn)?;

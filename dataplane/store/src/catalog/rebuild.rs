@@ -12,10 +12,10 @@ use velo_object::BlobId;
 
 use crate::StoreError;
 use crate::catalog::Catalog;
-use crate::catalog::index::{FileRecord, Indexed};
-use crate::dir::{Dir, FileKind, is_there, names, remove_file};
+use crate::catalog::index::{FileRecord, IndexEntry};
+use crate::dir::{Dir, FileKind, exists, list_dir, remove_file};
 use crate::error::At as _;
-use crate::hashing::{Watch, is_damage, pack_index};
+use crate::hashing::{ScanControl, is_damage, pack_index};
 use crate::volumes::volume::Volume;
 
 impl Catalog {
@@ -26,42 +26,43 @@ impl Catalog {
             .shared
             .volumes
             .on_each_volume(|volume| self.scan(volume, hashed.contains(&volume.number), &mut damaged))?;
-        let found = self.without_doubles(found, hashed);
+        let found = self.deduplicate(found, hashed);
         self.index.replace(&found)?;
         self.index.flush()?;
         Ok(damaged)
     }
 
     /// Initialises the space accounting and the LRU clock from the index. Returns the number of files.
-    pub fn load_figures(&self) -> Result<u64, StoreError> {
+    pub fn load_usage(&self) -> Result<u64, StoreError> {
         let files = self.index.files(None, usize::MAX)?;
         for volume in self.shared.volumes.all() {
-            let here = files.iter().filter(|(_, record)| record.volume == volume.number);
-            volume.space.used_bytes.store(here.map(|(_, record)| record.stored_bytes).sum(), Relaxed);
+            let on_volume = files.iter().filter(|(_, record)| record.volume == volume.number);
+            volume.space.used_bytes.store(on_volume.map(|(_, record)| record.stored_bytes).sum(), Relaxed);
         }
-        self.files.wind(files.iter().map(|(_, record)| record.used).max().unwrap_or(0));
+        self.files.advance_clock(files.iter().map(|(_, record)| record.used).max().unwrap_or(0));
         Ok(files.len() as u64)
     }
 
     /// Keeps one intact file per id and deletes the others. Duplicates occur if a disk returns after its
     /// content was fetched again.
-    fn without_doubles(&self, mut volumes: Vec<Vec<Indexed>>, hashed: &[u8]) -> Vec<Indexed> {
+    fn deduplicate(&self, mut volumes: Vec<Vec<IndexEntry>>, hashed: &[u8]) -> Vec<IndexEntry> {
         if volumes.len() == 1 {
             return volumes.remove(0);
         }
-        let mut kept: HashMap<BlobId, Indexed> = HashMap::new();
+        let mut kept: HashMap<BlobId, IndexEntry> = HashMap::new();
         for mut file in volumes.into_iter().flatten() {
             match kept.entry(file.id) {
-                Entry::Vacant(place) => _ = place.insert(file),
+                Entry::Vacant(vacant) => _ = vacant.insert(file),
                 Entry::Occupied(mut first) => {
-                    let is_sound = |Indexed { id, record, .. }: &Indexed| {
+                    let is_intact = |IndexEntry { id, record, .. }: &IndexEntry| {
                         hashed.contains(&record.volume)
                             || self.examine(id, &self.path(id, record), *record, true).is_ok()
                     };
                     // Prefer a pack to a loose blob with the same bytes.
                     let prefers_second =
                         (first.get().record.kind, file.record.kind) == (FileKind::Loose, FileKind::Pack);
-                    let takes_second = if prefers_second { is_sound(&file) } else { !is_sound(first.get()) };
+                    let takes_second =
+                        if prefers_second { is_intact(&file) } else { !is_intact(first.get()) };
                     if takes_second {
                         file = first.insert(file);
                     }
@@ -71,7 +72,7 @@ impl Catalog {
                 }
             }
         }
-        let mut kept: Vec<Indexed> = kept.into_values().collect();
+        let mut kept: Vec<IndexEntry> = kept.into_values().collect();
         kept.sort_unstable_by_key(|indexed| indexed.id);
         kept
     }
@@ -82,14 +83,14 @@ impl Catalog {
         volume: &Volume,
         hash: bool,
         damaged: &mut Vec<BlobId>,
-    ) -> Result<Vec<Indexed>, StoreError> {
+    ) -> Result<Vec<IndexEntry>, StoreError> {
         let used = self.files.used();
         let mut found = Vec::new();
         for (kind, folder) in folders(&volume.dir) {
-            for name in names(&folder)? {
+            for name in list_dir(&folder)? {
                 let path = folder.join(&name);
                 if let Some(hex) = name.strip_suffix(".ob") {
-                    if !is_there(&folder.join(hex))? {
+                    if !exists(&folder.join(hex))? {
                         remove_file(&path)?;
                     }
                     continue;
@@ -98,7 +99,7 @@ impl Catalog {
                     tracing::warn!(path = %path.display(), "ignoring a file that does not belong to the store");
                     continue;
                 };
-                if kind == FileKind::Loose && is_there(&volume.dir.file(&id, FileKind::Pack))? {
+                if kind == FileKind::Loose && exists(&volume.dir.file(&id, FileKind::Pack))? {
                     // Its conversion to a pack was interrupted.
                     remove_file(&path)?;
                     remove_file(&volume.dir.outboard(&id, kind))?;
@@ -115,9 +116,9 @@ impl Catalog {
                 };
                 let examine = || self.examine(&id, &path, record, hash);
                 // Retry once, so that a transient read error does not quarantine a good file.
-                match examine().or_else(|error| if is_of_content(&error) { examine() } else { Err(error) }) {
-                    Ok(contents) => found.push(Indexed { id, record, contents }),
-                    Err(error) if is_of_content(&error) => {
+                match examine().or_else(|error| if is_corruption(&error) { examine() } else { Err(error) }) {
+                    Ok(contents) => found.push(IndexEntry { id, record, contents }),
+                    Err(error) if is_corruption(&error) => {
                         tracing::error!(blob = %id, %error, "moved a damaged file to quarantine");
                         self.quarantine(&id, &record)?;
                         damaged.push(id);
@@ -141,11 +142,11 @@ impl Catalog {
             // After a lost write, the page cache has data that the disk lacks.
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
         }
-        let outboard = || self.outboard_beside(id, record);
+        let outboard = || self.read_outboard(id, record);
         if hash
             && !self
                 .hasher
-                .damaged_pieces(id, &file, record.size_bytes, outboard(), &Watch::default())?
+                .damaged_pieces(id, &file, record.size_bytes, outboard(), &ScanControl::default())?
                 .is_empty()
         {
             return Err(StoreError::Damaged(*id));
@@ -166,7 +167,7 @@ fn folders(dir: &Dir) -> Vec<(FileKind, std::path::PathBuf)> {
 }
 
 /// Whether an error means that the file is damaged, rather than inaccessible.
-fn is_of_content(error: &StoreError) -> bool {
+fn is_corruption(error: &StoreError) -> bool {
     match error {
         StoreError::Damaged(_) | StoreError::Pack { .. } => true,
         StoreError::Io { error, .. } => is_damage(error),

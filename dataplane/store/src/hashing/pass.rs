@@ -15,7 +15,7 @@ use velo_object::{
 
 /// The result of hashing a file.
 #[derive(Debug)]
-pub(crate) struct Hashed {
+pub(crate) struct BlobHash {
     pub id: BlobId,
     /// `None` for a blob of one piece.
     pub outboard: Option<Outboard>,
@@ -25,7 +25,7 @@ pub(crate) struct Hashed {
 #[derive(Debug)]
 pub(crate) enum CopyError {
     /// The source ended early.
-    Short,
+    Truncated,
     Read(io::Error),
     Write(io::Error),
 }
@@ -48,7 +48,7 @@ pub(crate) fn copy_and_hash(
     size_bytes: u64,
     pass: Pass<'_>,
     written: &(dyn Fn(u64) + Sync),
-) -> Result<Hashed, CopyError> {
+) -> Result<BlobHash, CopyError> {
     target.set_len(size_bytes).map_err(CopyError::Write)?;
     let writer = PieceWriter::new(target, size_bytes);
     hash_each(source, size_bytes, pass, &|bytes, offset_bytes| {
@@ -60,29 +60,29 @@ pub(crate) fn copy_and_hash(
 }
 
 /// Hashes a file of `size_bytes`.
-pub(crate) fn hash(file: &File, size_bytes: u64, pass: Pass<'_>) -> Result<Hashed, CopyError> {
+pub(crate) fn hash(file: &File, size_bytes: u64, pass: Pass<'_>) -> Result<BlobHash, CopyError> {
     hash_each(file, size_bytes, pass, &|_, _| Ok(()))
 }
 
 /// A callback that gets each piece and its offset. `None` stands for a piece of zeros.
-type Each<'a> = dyn Fn(Option<&[u8]>, u64) -> Result<(), CopyError> + Sync + 'a;
+type PieceVisitor<'a> = dyn Fn(Option<&[u8]>, u64) -> Result<(), CopyError> + Sync + 'a;
 
 /// Hashes a file and passes each piece to `each`.
 fn hash_each(
     source: &File,
     size_bytes: u64,
     Pass { threads, buffers, read }: Pass<'_>,
-    each: &Each<'_>,
-) -> Result<Hashed, CopyError> {
+    each: &PieceVisitor<'_>,
+) -> Result<BlobHash, CopyError> {
     if size_bytes <= PIECE_BYTES {
         let mut buffer = buffers.take();
         let bytes = &mut buffer[..size_bytes as usize];
-        read_whole(source, bytes, 0)?;
+        read_exact(source, bytes, 0)?;
         let id = BlobId::of(bytes);
         each(Some(bytes), 0)?;
         buffers.put(buffer);
         read.fetch_add(size_bytes, Relaxed);
-        return Ok(Hashed { id, outboard: None });
+        return Ok(BlobHash { id, outboard: None });
     }
     let (pieces, data) = (Pieces::new(size_bytes), data_ranges(source, size_bytes).map_err(CopyError::Read)?);
     let piece = |buffer: &mut [u8], index: u64| -> Result<[u8; 32], CopyError> {
@@ -94,7 +94,7 @@ fn hash_each(
             return hole();
         }
         let bytes = &mut buffer[..len as usize];
-        read_whole(source, bytes, range.start)?;
+        read_exact(source, bytes, range.start)?;
         if velo_simd::is_zero(bytes) {
             return hole();
         }
@@ -106,12 +106,12 @@ fn hash_each(
     let mut builder = OutboardBuilder::new(size_bytes);
     values.into_iter().for_each(|(index, value)| builder.set(index, value));
     let outboard = builder.finish();
-    Ok(Hashed { id: outboard.id(), outboard: Some(outboard) })
+    Ok(BlobHash { id: outboard.id(), outboard: Some(outboard) })
 }
 
-fn read_whole(source: &File, bytes: &mut [u8], offset_bytes: u64) -> Result<(), CopyError> {
+fn read_exact(source: &File, bytes: &mut [u8], offset_bytes: u64) -> Result<(), CopyError> {
     source.read_exact_at(bytes, offset_bytes).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => CopyError::Short,
+        io::ErrorKind::UnexpectedEof => CopyError::Truncated,
         _ => CopyError::Read(error),
     })
 }

@@ -8,8 +8,8 @@ use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
 use velo_object::{BlobId, Pieces};
 
 use crate::error::At as _;
-use crate::hashing::Watch;
-use crate::in_place::{InPlace, New};
+use crate::hashing::ScanControl;
+use crate::in_place::{InPlace, NewReference};
 use crate::references::reference::{Reference, State};
 use crate::{Damage, StoreError};
 
@@ -23,7 +23,7 @@ impl InPlace {
     pub fn recheck(&self, reference: &Arc<Reference>) {
         let _checking = reference.checking.lock();
         let is_current =
-            self.references.locations(&reference.id).iter().any(|one| Arc::ptr_eq(one, reference));
+            self.references.locations(&reference.id).iter().any(|location| Arc::ptr_eq(location, reference));
         if !is_current || !matches!(self.references.probe(reference), State::Touched | State::Suspect) {
             return;
         }
@@ -43,14 +43,14 @@ impl InPlace {
         if stamp.size_bytes != old.size_bytes() {
             return Ok(());
         }
-        let reference = Arc::new(Reference::named(old.id, stamp, path.to_owned()));
+        let reference = Arc::new(Reference::at_path(old.id, stamp, path.to_owned()));
         let file = reference.open()?;
         if !can_tell(&*file) || !settle(&stamp) || is_written_to(&file) {
             return Ok(());
         }
         if self.holds_blob(old, &file)? {
             // After a change during the read, the file differs from this stamp too.
-            self.write_down(vec![New { reference, outboard: None, replaces: Some(old.clone()) }])?;
+            self.commit(vec![NewReference { reference, outboard: None, replaces: Some(old.clone()) }])?;
         } else if stamp.inode == old.stamp.inode {
             self.references.remove(old);
         } else {
@@ -62,7 +62,7 @@ impl InPlace {
 
     fn holds_blob(&self, reference: &Reference, file: &File) -> Result<bool, StoreError> {
         let (pieces, outboard) =
-            (Pieces::new(reference.size_bytes()), self.references.referred_outboard(reference)?);
+            (Pieces::new(reference.size_bytes()), self.references.required_outboard(reference)?);
         let all: Vec<u64> = (0..pieces.count()).collect();
         self.hasher.pieces_match(&reference.id, file, pieces, outboard.as_ref(), &all)
     }
@@ -71,10 +71,12 @@ impl InPlace {
     /// has changed, and on tmpfs, where a write through a mapping leaves no trace.
     pub fn is_location(&self, id: &BlobId, file: &File) -> bool {
         let Ok(stamp) = file.metadata().map(|found| Stamp::of(&found)) else { return false };
-        let candidates =
-            || self.references.locations(id).into_iter().filter(|one| one.stamp.inode == stamp.inode);
+        let candidates = || {
+            self.references.locations(id).into_iter().filter(|location| location.stamp.inode == stamp.inode)
+        };
         candidates().for_each(|reference| self.recheck(&reference));
-        let same = candidates().find(|one| one.stamp == stamp && self.references.probe(one) == State::Same);
+        let same = candidates()
+            .find(|location| location.stamp == stamp && self.references.probe(location) == State::Same);
         let Some(reference) = same else { return false };
         if !is_in_memory(file) {
             return true;
@@ -90,7 +92,7 @@ impl InPlace {
     pub fn scrub_reference(
         &self,
         reference: &Arc<Reference>,
-        watch: &Watch,
+        control: &ScanControl,
     ) -> Result<Option<Damage>, StoreError> {
         if self.references.probe(reference) != State::Same {
             self.recheck(reference);
@@ -102,8 +104,13 @@ impl InPlace {
         };
         let (id, size_bytes) = (reference.id, reference.size_bytes());
 
-        let pieces =
-            self.hasher.damaged_pieces(&id, &file, size_bytes, self.references.outboard(reference), watch)?;
+        let pieces = self.hasher.damaged_pieces(
+            &id,
+            &file,
+            size_bytes,
+            self.references.outboard(reference),
+            control,
+        )?;
         // A file that its owner changed meanwhile does not count as damaged.
         if pieces.is_empty() || reference.state() != State::Same {
             return Ok(None);

@@ -11,24 +11,24 @@ use std::time::Duration;
 use velo_object::{BlobId, PACKED_FILE_BYTES, PIECE_BYTES};
 
 use crate::error::At as _;
-use crate::hashing::pass::{CopyError, Hashed, copy_and_hash, hash};
-use crate::ingest::spool::{Scratch, Spooled, Spooler};
+use crate::hashing::pass::{BlobHash, CopyError, copy_and_hash, hash};
+use crate::ingest::spool::{SpooledBlob, Spooler, TempFile};
 use crate::volumes::reservation::Reservation;
 use crate::{Durability, StoreError};
 
 /// Maximum size of files that are read concurrently, one per core.
-pub(crate) const SIDE_BY_SIDE_BYTES: u64 = 8 << 20;
+pub(crate) const MAX_CONCURRENT_FILE_BYTES: u64 = 8 << 20;
 /// Maximum number of such files that one thread hashes as a batch.
-pub(crate) const TOGETHER: usize = 8;
+pub(crate) const MAX_BATCH_SIZE: usize = 8;
 /// Bytes copied between two background flushes.
 const FLUSH_BYTES: u64 = 64 << 20;
 
 /// The content of a source file.
 #[derive(Debug)]
-pub(crate) enum ReadIn {
+pub(crate) enum SourceContent {
     /// Small enough for a pack.
     Small(BlobId, Vec<u8>),
-    Large(Spooled),
+    Large(SpooledBlob),
 }
 
 /// The size of a regular file.
@@ -38,16 +38,16 @@ pub(crate) fn size_of(file: &File) -> Result<u64, StoreError> {
 }
 
 /// Reads a file of `size_bytes` and hashes it, on up to `threads` threads.
-pub(crate) fn read_in(
+pub(crate) fn read_source(
     spooler: &Spooler,
     file: &File,
     size_bytes: u64,
     threads: usize,
-) -> Result<ReadIn, StoreError> {
+) -> Result<SourceContent, StoreError> {
     let read = if size_bytes <= PACKED_FILE_BYTES {
-        read_small(file, size_bytes).map(|content| ReadIn::Small(BlobId::of(&content), content))
+        read_small(file, size_bytes).map(|content| SourceContent::Small(BlobId::of(&content), content))
     } else {
-        read_large(spooler, file, size_bytes, threads).map(ReadIn::Large)
+        read_large(spooler, file, size_bytes, threads).map(SourceContent::Large)
     };
     unchanged(file, size_bytes, read)
 }
@@ -55,7 +55,7 @@ pub(crate) fn read_in(
 /// Converts the error of a pass over a source file. Returns `None` if the file ended early.
 pub(crate) fn source_error(error: CopyError) -> Option<StoreError> {
     match error {
-        CopyError::Short => None,
+        CopyError::Truncated => None,
         CopyError::Read(error) | CopyError::Write(error) => {
             Some(StoreError::Io { path: "the source".into(), error })
         }
@@ -63,29 +63,29 @@ pub(crate) fn source_error(error: CopyError) -> Option<StoreError> {
 }
 
 /// Hard-links an immutable file and hashes it. Copies it if it cannot be linked.
-pub(crate) fn adopt(spooler: &Spooler, file: &File, size_bytes: u64) -> Result<Spooled, StoreError> {
-    let linked = Scratch::link(spooler, file).map(|scratch| {
+pub(crate) fn adopt(spooler: &Spooler, file: &File, size_bytes: u64) -> Result<SpooledBlob, StoreError> {
+    let linked = TempFile::link(spooler, file).map(|temp_file| {
         let hashed = hash(file, size_bytes, spooler.hasher.pass(spooler.hasher.threads));
         let hashed = hashed.map_err(source_error)?;
-        let reservation = spooler.allocator.reserve(scratch.volume(), 0).map_err(Some)?;
-        Ok(Spooled { scratch, file: None, hashed, size_bytes, reservation })
+        let reservation = spooler.allocator.reserve(temp_file.volume(), 0).map_err(Some)?;
+        Ok(SpooledBlob { temp_file, file: None, hashed, size_bytes, reservation })
     });
     let read = linked.unwrap_or_else(|| read_large(spooler, file, size_bytes, spooler.hasher.threads));
     unchanged(file, size_bytes, read)
 }
 
 /// Copies a file and hashes it, whatever its size.
-pub(crate) fn read_whole_file(spooler: &Spooler, file: &File) -> Result<Spooled, StoreError> {
+pub(crate) fn spool_file(spooler: &Spooler, file: &File) -> Result<SpooledBlob, StoreError> {
     let size_bytes = size_of(file)?;
     unchanged(file, size_bytes, read_large(spooler, file, size_bytes, spooler.hasher.threads))
 }
 
 /// Calls [`read_source`] for each file on this thread, but hashes the small files as a batch.
-pub(crate) fn read_all_in(
+pub(crate) fn read_sources(
     spooler: &Spooler,
     files: &[File],
     sizes: &[u64],
-) -> Result<Vec<ReadIn>, StoreError> {
+) -> Result<Vec<SourceContent>, StoreError> {
     let mut smalls = Vec::new();
     let mut read = Vec::with_capacity(files.len());
     for (file, &size_bytes) in files.iter().zip(sizes) {
@@ -93,11 +93,11 @@ pub(crate) fn read_all_in(
             smalls.push(unchanged(file, size_bytes, read_small(file, size_bytes))?);
             read.push(None);
         } else {
-            read.push(Some(read_in(spooler, file, size_bytes, 1)?));
+            read.push(Some(read_source(spooler, file, size_bytes, 1)?));
         }
     }
     let ids = BlobId::of_many(&smalls.iter().map(Vec::as_slice).collect::<Vec<_>>());
-    let mut smalls = ids.into_iter().zip(smalls).map(|(id, content)| ReadIn::Small(id, content));
+    let mut smalls = ids.into_iter().zip(smalls).map(|(id, content)| SourceContent::Small(id, content));
     Ok(read.into_iter().map(|large| large.or_else(|| smalls.next()).expect("one of the two")).collect())
 }
 
@@ -129,22 +129,26 @@ fn read_large(
     file: &File,
     size_bytes: u64,
     threads: usize,
-) -> Result<Spooled, Option<StoreError>> {
+) -> Result<SpooledBlob, Option<StoreError>> {
     let allocated = file.metadata().at("the source")?.blocks() * 512;
     // Zeros between the blocks of a sparse file may cost a piece more.
     let needed_bytes = size_bytes.min(allocated + PIECE_BYTES);
     let copy = |reservation: Reservation| {
-        let (scratch, target) = Scratch::create(spooler, &reservation.volume)?;
+        let (temp_file, target) = TempFile::create(spooler, &reservation.volume)?;
         match copy_flushing(spooler, file, &target, size_bytes, threads, &reservation) {
-            Ok(hashed) => {
-                Ok(Some(Spooled { scratch, file: Some(Arc::new(target)), hashed, size_bytes, reservation }))
-            }
-            Err(CopyError::Short) => Ok(None),
+            Ok(hashed) => Ok(Some(SpooledBlob {
+                temp_file,
+                file: Some(Arc::new(target)),
+                hashed,
+                size_bytes,
+                reservation,
+            })),
+            Err(CopyError::Truncated) => Ok(None),
             Err(CopyError::Read(error)) => Err(error).at("the source"),
-            Err(CopyError::Write(error)) => Err(scratch.failed(spooler, error, needed_bytes)),
+            Err(CopyError::Write(error)) => Err(temp_file.failed(spooler, error, needed_bytes)),
         }
     };
-    spooler.allocator.place(needed_bytes, needed_bytes, copy)?.ok_or(None)
+    spooler.allocator.allocate(needed_bytes, needed_bytes, copy)?.ok_or(None)
 }
 
 /// Copies and hashes; a large file is flushed while the rest of it is still being copied, so that the disk is
@@ -156,7 +160,7 @@ fn copy_flushing(
     size_bytes: u64,
     threads: usize,
     reservation: &Reservation,
-) -> Result<Hashed, CopyError> {
+) -> Result<BlobHash, CopyError> {
     let copied = AtomicU64::new(0);
     let written = |bytes: u64| {
         copied.fetch_add(bytes, Relaxed);
@@ -166,11 +170,11 @@ fn copy_flushing(
     if spooler.shared.volumes.durability == Durability::Process || size_bytes < 2 * FLUSH_BYTES {
         return copy();
     }
-    flushing_meanwhile(&copied, &|| target.sync_data(), copy)
+    with_background_flush(&copied, &|| target.sync_data(), copy)
 }
 
 /// Runs `copy` and flushes in the background as `copied` grows.
-fn flushing_meanwhile<T>(
+fn with_background_flush<T>(
     copied: &AtomicU64,
     flush: &(dyn Fn() -> std::io::Result<()> + Sync),
     copy: impl FnOnce() -> Result<T, CopyError>,
@@ -219,11 +223,11 @@ mod tests {
             }
             Ok(())
         };
-        let result = flushing_meanwhile(&copied, &lost, copy);
+        let result = with_background_flush(&copied, &lost, copy);
         assert!(matches!(result, Err(CopyError::Write(error)) if error.to_string() == "lost"));
-        let whole = flushing_meanwhile(&copied, &|| Ok(()), || Ok(1));
-        assert!(matches!(whole, Ok(1)));
-        let short = flushing_meanwhile::<()>(&copied, &|| Ok(()), || Err(CopyError::Short));
-        assert!(matches!(short, Err(CopyError::Short)));
+        let complete = with_background_flush(&copied, &|| Ok(()), || Ok(1));
+        assert!(matches!(complete, Ok(1)));
+        let short = with_background_flush::<()>(&copied, &|| Ok(()), || Err(CopyError::Truncated));
+        assert!(matches!(short, Err(CopyError::Truncated)));
     }
 }

@@ -14,7 +14,7 @@ use velo_object::{BlobId, OutboardBuilder, PIECE_BYTES, PageBuffer, chaining_val
 use crate::StoreError;
 use crate::allocator::Allocator;
 use crate::hashing::Hasher;
-use crate::hashing::pass::Hashed;
+use crate::hashing::pass::BlobHash;
 use crate::shared::Shared;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::Volume;
@@ -45,9 +45,9 @@ impl Spooler {
 
 /// A temporary file in `staging/`. Dropping it deletes the file.
 #[derive(Debug)]
-pub(crate) struct Scratch(Option<PathBuf>, Arc<Volume>);
+pub(crate) struct TempFile(Option<PathBuf>, Arc<Volume>);
 
-impl Scratch {
+impl TempFile {
     /// Creates an empty file.
     pub fn create(spooler: &Spooler, volume: &Arc<Volume>) -> Result<(Self, File), StoreError> {
         let path = volume.dir.put(spooler.next_put());
@@ -57,7 +57,7 @@ impl Scratch {
             .create_new(true)
             .mode(0o600)
             .open(&path)
-            .map_err(|error| spooler.shared.volumes.io(Some(volume), error, &path, 0))?;
+            .map_err(|error| spooler.shared.volumes.write_error(Some(volume), error, &path, 0))?;
         Ok((Self(Some(path), volume.clone()), file))
     }
 
@@ -70,7 +70,7 @@ impl Scratch {
         if !fixed || !ours {
             return None;
         }
-        spooler.shared.volumes.taking().find_map(|volume| {
+        spooler.shared.volumes.accepting().find_map(|volume| {
             let path = volume.dir.put(spooler.next_put());
             let linked =
                 !volume.opened().ok()?.disk.has_lost_link(&found) && link_open_file(file, CWD, &path).is_ok();
@@ -84,7 +84,7 @@ impl Scratch {
 
     /// Converts an error of a write to this file.
     pub fn failed(&self, spooler: &Spooler, error: std::io::Error, needed_bytes: u64) -> StoreError {
-        spooler.shared.volumes.io(Some(&self.1), error, self.path(), needed_bytes)
+        spooler.shared.volumes.write_error(Some(&self.1), error, self.path(), needed_bytes)
     }
 
     pub fn path(&self) -> &Path {
@@ -97,7 +97,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if let Some(path) = &self.0 {
             self.1.discard(path);
@@ -108,7 +108,7 @@ impl Drop for Scratch {
 /// An append-only temporary file that is hashed as it grows, for packs and streams.
 #[derive(Debug)]
 pub(crate) struct Spool {
-    scratch: Scratch,
+    temp_file: TempFile,
     file: File,
     reservation: Reservation,
     buffer: PageBuffer,
@@ -120,11 +120,11 @@ pub(crate) struct Spool {
 
 /// A complete, hashed blob in a temporary file.
 #[derive(Debug)]
-pub(crate) struct Spooled {
-    pub scratch: Scratch,
+pub(crate) struct SpooledBlob {
+    pub temp_file: TempFile,
     /// The descriptor that wrote the file. `None` for a hard link.
     pub file: Option<Arc<File>>,
-    pub hashed: Hashed,
+    pub hashed: BlobHash,
     pub size_bytes: u64,
     pub reservation: Reservation,
 }
@@ -133,10 +133,10 @@ impl Spool {
     /// `expected_bytes` only affects the choice of the volume.
     pub fn new(spooler: &Spooler, expected_bytes: u64) -> Result<Self, StoreError> {
         let create =
-            |reservation: Reservation| Ok((Scratch::create(spooler, &reservation.volume)?, reservation));
-        let ((scratch, file), reservation) = spooler.allocator.place(expected_bytes, 0, create)?;
+            |reservation: Reservation| Ok((TempFile::create(spooler, &reservation.volume)?, reservation));
+        let ((temp_file, file), reservation) = spooler.allocator.allocate(expected_bytes, 0, create)?;
         Ok(Self {
-            scratch,
+            temp_file,
             file,
             reservation,
             buffer: spooler.hasher.buffers.take(),
@@ -159,25 +159,25 @@ impl Spool {
         Ok(())
     }
 
-    pub fn finish(mut self, spooler: &Spooler) -> Result<Spooled, StoreError> {
+    pub fn finish(mut self, spooler: &Spooler) -> Result<SpooledBlob, StoreError> {
         let size_bytes = self.values.len() as u64 * PIECE_BYTES + self.filled as u64;
         let hashed = if size_bytes <= PIECE_BYTES {
             let id = BlobId::of(&self.buffer[..self.filled]);
             self.write_piece(spooler)?;
-            Hashed { id, outboard: None }
+            BlobHash { id, outboard: None }
         } else {
             self.write_piece(spooler)?;
             let mut builder = OutboardBuilder::new(size_bytes);
             self.values.iter().enumerate().for_each(|(index, value)| builder.set(index as u64, *value));
             let outboard = builder.finish();
-            Hashed { id: outboard.id(), outboard: Some(outboard) }
+            BlobHash { id: outboard.id(), outboard: Some(outboard) }
         };
         if self.ends_in_hole {
-            self.file.set_len(size_bytes).map_err(|error| self.scratch.failed(spooler, error, 0))?;
+            self.file.set_len(size_bytes).map_err(|error| self.temp_file.failed(spooler, error, 0))?;
         }
         spooler.hasher.buffers.put(self.buffer);
         let file = Some(Arc::new(self.file));
-        Ok(Spooled { scratch: self.scratch, file, hashed, size_bytes, reservation: self.reservation })
+        Ok(SpooledBlob { temp_file: self.temp_file, file, hashed, size_bytes, reservation: self.reservation })
     }
 
     fn write_piece(&mut self, spooler: &Spooler) -> Result<(), StoreError> {
@@ -188,10 +188,10 @@ impl Spool {
         }
         self.ends_in_hole = velo_simd::is_zero(bytes);
         if !self.ends_in_hole {
-            self.reservation.join(spooler.allocator.reserve(self.scratch.volume(), bytes.len() as u64)?);
+            self.reservation.join(spooler.allocator.reserve(self.temp_file.volume(), bytes.len() as u64)?);
             self.file
                 .write_all_at(bytes, index * PIECE_BYTES)
-                .map_err(|error| self.scratch.failed(spooler, error, bytes.len() as u64))?;
+                .map_err(|error| self.temp_file.failed(spooler, error, bytes.len() as u64))?;
             self.reservation.written(bytes.len() as u64);
         }
         // Advance only after success, so that a retry writes the same piece.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use velo_object::BlobId;
 
 use crate::catalog::Catalog;
-use crate::hashing::Watch;
+use crate::hashing::ScanControl;
 use crate::hashing::pacer::Pacer;
 use crate::in_place::InPlace;
 use crate::metadata::MetadataDb;
@@ -22,7 +22,7 @@ use crate::{ScrubOptions, StoreError};
 
 const TABLE: &str = "store.scrub";
 const KEY: &[u8] = b"position";
-const SAVE_EVERY: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause between two passes, and between two readings of the clock.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -46,7 +46,7 @@ fn now_s() -> u64 {
 pub(crate) struct Scrubber {
     shared: Arc<Shared>,
     references: Arc<References>,
-    book: Arc<MetadataDb>,
+    metadata_db: Arc<MetadataDb>,
     catalog: Arc<Catalog>,
     verifier: Arc<Verifier>,
     in_place: Arc<InPlace>,
@@ -56,7 +56,7 @@ impl Scrubber {
     pub fn new(
         shared: &Arc<Shared>,
         references: &Arc<References>,
-        book: &Arc<MetadataDb>,
+        metadata_db: &Arc<MetadataDb>,
         catalog: &Arc<Catalog>,
         verifier: &Arc<Verifier>,
         in_place: &Arc<InPlace>,
@@ -64,7 +64,7 @@ impl Scrubber {
         Arc::new(Self {
             shared: shared.clone(),
             references: references.clone(),
-            book: book.clone(),
+            metadata_db: metadata_db.clone(),
             catalog: catalog.clone(),
             verifier: verifier.clone(),
             in_place: in_place.clone(),
@@ -73,30 +73,35 @@ impl Scrubber {
 
     /// Runs until the maintenance ends.
     pub(crate) fn run(&self, options: ScrubOptions) {
-        let saved =
-            self.book.get(TABLE, KEY).ok().flatten().and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        let saved = self
+            .metadata_db
+            .get(TABLE, KEY)
+            .ok()
+            .flatten()
+            .and_then(|bytes| postcard::from_bytes(&bytes).ok());
         let mut position = saved.unwrap_or_else(|| {
             let first = Position { started_s: now_s(), ..Position::default() };
             self.save(&first);
             first
         });
         self.shared.counts.scrub_completed_s.store(position.completed_s, Relaxed);
-        let watch = Watch::paced(Pacer::new(options.rate_bytes_per_s.get(), self.shared.checks.clone()));
+        let control =
+            ScanControl::paced(Pacer::new(options.rate_bytes_per_s.get(), self.shared.checks.clone()));
         while self.shared.checks.sleep(IDLE) {
             // The distance counts in both directions, because the clock may have been wrong.
             if position.after.is_none() && now_s().abs_diff(position.started_s) < options.interval.as_secs() {
                 continue;
             }
-            let result = self.pass(&mut position, &watch);
+            let result = self.pass(&mut position, &control);
             self.save(&position);
             if let Err(error) = result {
                 tracing::warn!(%error, "the scrub cannot list the store; retrying");
-                self.shared.checks.sleep(SAVE_EVERY);
+                self.shared.checks.sleep(SAVE_INTERVAL);
             }
         }
     }
 
-    fn pass(&self, position: &mut Position, watch: &Watch) -> Result<(), StoreError> {
+    fn pass(&self, position: &mut Position, control: &ScanControl) -> Result<(), StoreError> {
         let (counts, mut saved) = (&self.shared.counts, Instant::now());
         let started_s = if position.after.is_some() { position.started_s } else { now_s() };
         loop {
@@ -104,10 +109,11 @@ impl Scrubber {
             let Some(id) = stored.into_iter().chain(self.references.ids(position.after).next()).min() else {
                 break;
             };
-            let own = self.catalog.index.file(&id)?.map(|record| self.verifier.scrub(id, record, watch));
+            let own = self.catalog.index.file(&id)?.map(|record| self.verifier.scrub(id, record, control));
             let locations = self.references.locations(&id);
-            for result in
-                own.into_iter().chain(locations.iter().map(|one| self.in_place.scrub_reference(one, watch)))
+            for result in own
+                .into_iter()
+                .chain(locations.iter().map(|location| self.in_place.scrub_reference(location, control)))
             {
                 match result {
                     Ok(damage) => _ = counts.scrub_damaged.fetch_add(damage.is_some().into(), Relaxed),
@@ -119,7 +125,7 @@ impl Scrubber {
                 return Ok(());
             }
             (position.started_s, position.after) = (started_s, Some(id));
-            if saved.elapsed() >= SAVE_EVERY {
+            if saved.elapsed() >= SAVE_INTERVAL {
                 self.save(position);
                 saved = Instant::now();
             }
@@ -132,7 +138,7 @@ impl Scrubber {
 
     fn save(&self, position: &Position) {
         let bytes = postcard::to_stdvec(position).expect("plain data");
-        if let Err(error) = self.book.put_if(TABLE, KEY, Some(&bytes), None) {
+        if let Err(error) = self.metadata_db.put_if(TABLE, KEY, Some(&bytes), None) {
             tracing::debug!(%error, "cannot save the position of the scrub");
         }
     }

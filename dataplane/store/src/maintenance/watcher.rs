@@ -22,7 +22,7 @@ use crate::references::References;
 const MAX_WATCHES: usize = 2048;
 const TICK: Duration = Duration::from_millis(500);
 /// Blobs that the sweep probes in one tick.
-const SWEPT: usize = 64;
+const SWEEP_BATCH_SIZE: usize = 64;
 /// Limits watch updates to 1/50 of the thread's time.
 const UPDATE_SHARE: u32 = 50;
 /// An unavailable location of an unpinned blob is removed after this time.
@@ -59,8 +59,8 @@ impl Watches {
             let Some((parent, name)) = reference.path().parent().zip(reference.path().file_name()) else {
                 continue;
             };
-            let has_room = self.directories.len() < MAX_WATCHES;
-            let add = || if has_room { inotify::add_watch(fd, parent, flags).ok() } else { None };
+            let has_capacity = self.directories.len() < MAX_WATCHES;
+            let add = || if has_capacity { inotify::add_watch(fd, parent, flags).ok() } else { None };
             let Some(watch) = *by_path.entry(parent).or_insert_with(add) else { continue };
             self.directories.entry(watch).or_default().entry(name.to_owned()).or_default().push(reference.id);
             let known = before.get(&watch).and_then(|directory| directory.get(name));
@@ -101,8 +101,8 @@ pub(crate) fn run(references: &References, pins: &Pins, checks: &CheckQueue) {
             watches.update(references, &mut changed);
             next_update = now + now.elapsed() * UPDATE_SHARE;
         }
-        let swept: Vec<BlobId> = references.ids(cursor).take(SWEPT).collect();
-        cursor = swept.get(SWEPT - 1).copied();
+        let swept: Vec<BlobId> = references.ids(cursor).take(SWEEP_BATCH_SIZE).collect();
+        cursor = swept.get(SWEEP_BATCH_SIZE - 1).copied();
         changed.extend(swept);
         for reference in changed.iter().flat_map(|id| references.locations(id)) {
             references.probe(&reference);
@@ -128,14 +128,14 @@ mod tests {
         fs::create_dir(&model).expect("a directory");
         let ids = [1, 2].map(|byte: u8| {
             let (path, content) = (model.join(byte.to_string()), vec![byte; 2 << 20]);
-            fs::write(&path, &content).expect("room");
+            fs::write(&path, &content).expect("free space");
             let file = File::open(path).expect("a file");
             store.refer(vec![Offered { file, blob: BlobId::of(&content), mtime_ns: 0 }]).expect("kept")[0]
         });
         let (mut watches, mut added) = (Watches::default(), HashSet::new());
         watches.update(&store.0.references, &mut added);
         assert_eq!((added, watches.directories.len()), (ids.into(), 1));
-        fs::write(model.join("unrelated"), b"").expect("room");
+        fs::write(model.join("unrelated"), b"").expect("free space");
         fs::remove_file(model.join("1")).expect("removed");
         assert_eq!(watches.changed(), [ids[0]].into());
         fs::rename(&model, dir.path().join("moved")).expect("renamed");

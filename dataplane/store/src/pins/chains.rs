@@ -7,9 +7,9 @@
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
-use super::{LISTS, key};
+use super::{FILE_LISTS, key};
 use crate::StoreError;
-use crate::pins::set::Named;
+use crate::pins::set::RootFiles;
 use crate::pins::{BY_CALLER, BY_WATCH, Pins};
 
 /// Clients read this table, too.
@@ -44,10 +44,10 @@ impl Pins {
                 return Err(StoreError::NotFound(id));
             }
         }
-        let by = match pin {
+        let owners = match pin {
             ChainPin::Caller => BY_CALLER,
             ChainPin::Watch => BY_WATCH,
-            ChainPin::Existing if self.set.lock().by.contains_key(&version) => 0,
+            ChainPin::Existing if self.set.lock().owners.contains_key(&version) => 0,
             ChainPin::Existing => return Ok(()),
         };
         if steps.is_empty() {
@@ -55,37 +55,37 @@ impl Pins {
         } else {
             let ids = std::iter::once(base).chain(steps.iter().flat_map(|(delta, target)| [*delta, *target]));
             let record: Vec<u8> = ids.flat_map(|id| *id.as_bytes()).collect();
-            self.book.put_if(CHAINS, version.blob.as_bytes(), Some(&record), None)?;
+            self.metadata_db.put_if(CHAINS, version.blob.as_bytes(), Some(&record), None)?;
         }
-        self.pin(version, by)
+        self.pin(version, owners)
     }
 
     /// The files of a version with a recorded chain: its complete image if that is here, its deltas from the
     /// last to the first, and its base.
-    pub(super) fn chain_files(&self, root: ObjectId) -> Result<Option<Named>, StoreError> {
+    pub(super) fn chain_files(&self, root: ObjectId) -> Result<Option<RootFiles>, StoreError> {
         if root.kind != ObjectKind::Blob {
             return Ok(None);
         }
-        let record = self.book.get(CHAINS, root.blob.as_bytes())?.unwrap_or_default();
+        let record = self.metadata_db.get(CHAINS, root.blob.as_bytes())?.unwrap_or_default();
         let Some((base, steps)) = record.as_chunks::<32>().0.split_first() else { return Ok(None) };
         let mut files: Vec<BlobId> =
             self.catalog.locate(&root.blob)?.map(|located| located.file).into_iter().collect();
-        let (own, mut known) = (files.len() + 1, true);
+        let (own, mut is_complete) = (files.len() + 1, true);
         for id in steps.iter().step_by(2).rev().chain([base]).map(|id| BlobId::from_bytes(*id)) {
             let located = self.catalog.locate(&id)?;
-            known &= located.is_some();
+            is_complete &= located.is_some();
             files.push(located.map_or(id, |located| located.file));
         }
         let inherited = files.len() - own;
-        Ok(Some(Named { files, known, unread: false, elsewhere: false, inherited }))
+        Ok(Some(RootFiles { files, is_complete, unreadable: false, on_other_volume: false, inherited }))
     }
 
     /// Deletes the chain and the file list of a root.
     pub(super) fn drop_dependencies(&self, root: ObjectId) -> Result<(), StoreError> {
         let chain = (root.kind == ObjectKind::Blob).then(|| (CHAINS, root.blob.as_bytes().to_vec()));
-        for (table, key) in [(LISTS, key(&root))].into_iter().chain(chain) {
-            if self.book.get(table, &key)?.is_some() {
-                self.book.put_if(table, &key, None, None)?;
+        for (table, key) in [(FILE_LISTS, key(&root))].into_iter().chain(chain) {
+            if self.metadata_db.get(table, &key)?.is_some() {
+                self.metadata_db.put_if(table, &key, None, None)?;
             }
         }
         Ok(())
@@ -93,9 +93,9 @@ impl Pins {
 
     /// Deletes chains without a pin, which a crash or an earlier release can leave.
     pub(super) fn drop_unpinned_chains(&self) -> Result<(), StoreError> {
-        for (key, _) in self.book.scan(CHAINS, None, usize::MAX)? {
+        for (key, _) in self.metadata_db.scan(CHAINS, None, usize::MAX)? {
             let Ok(version) = key.try_into().map(BlobId::from_bytes).map(blob_root) else { continue };
-            if !self.set.lock().by.contains_key(&version) {
+            if !self.set.lock().owners.contains_key(&version) {
                 self.drop_dependencies(version)?;
             }
         }

@@ -20,7 +20,7 @@ const TABLE: &str = "store.incomplete";
 pub(crate) struct IncompletePins {
     roots: Mutex<BTreeSet<ObjectId>>,
     references: Arc<References>,
-    book: Arc<MetadataDb>,
+    metadata_db: Arc<MetadataDb>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
 }
@@ -28,14 +28,14 @@ pub(crate) struct IncompletePins {
 impl IncompletePins {
     pub fn new(
         references: &Arc<References>,
-        book: &Arc<MetadataDb>,
+        metadata_db: &Arc<MetadataDb>,
         catalog: &Arc<Catalog>,
         pins: &Arc<Pins>,
     ) -> Arc<Self> {
         Arc::new(Self {
             roots: Mutex::default(),
             references: references.clone(),
-            book: book.clone(),
+            metadata_db: metadata_db.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
         })
@@ -43,10 +43,10 @@ impl IncompletePins {
 
     /// Implements [`crate::Store::incomplete_pins`].
     pub fn list(&self) -> Vec<ObjectId> {
-        self.note_lost(self.references.take_lost());
+        self.record_lost(self.references.take_lost());
         let mut roots = self.roots.lock();
         roots.retain(|root| {
-            let is_incomplete = self.lacks_something(root);
+            let is_incomplete = self.is_incomplete(root);
             if !is_incomplete {
                 self.record_incomplete(root, false);
             }
@@ -55,23 +55,23 @@ impl IncompletePins {
         roots.iter().copied().collect()
     }
 
-    pub fn load_incomplete_pins(&self) -> Result<(), StoreError> {
-        let keys = self.book.scan(TABLE, None, usize::MAX)?.into_iter();
+    pub fn load(&self) -> Result<(), StoreError> {
+        let keys = self.metadata_db.scan(TABLE, None, usize::MAX)?.into_iter();
         let roots = keys.filter_map(|(key, _)| String::from_utf8(key).ok()?.parse::<ObjectId>().ok());
         self.roots.lock().extend(roots);
         Ok(())
     }
 
     /// Marks all pinned roots as possibly incomplete. [`Self::list`] drops those that are complete.
-    pub fn note_incomplete_pins(&self) {
+    pub fn suspect_all(&self) {
         let roots = self.pins.set.lock().roots();
         self.roots.lock().extend(roots);
     }
 
     /// Records the pinned roots that need one of these blobs, unless the node has another copy.
-    pub fn note_lost(&self, mut blobs: HashSet<BlobId>) {
+    pub fn record_lost(&self, mut blobs: HashSet<BlobId>) {
         blobs.retain(|id| self.pins.protects(id));
-        blobs.retain(|id| self.lacks(id));
+        blobs.retain(|id| self.is_missing(id));
         if blobs.is_empty() {
             return;
         }
@@ -88,25 +88,25 @@ impl IncompletePins {
 
     fn record_incomplete(&self, root: &ObjectId, incomplete: bool) {
         let key = root.to_string().into_bytes();
-        if self.book.get(TABLE, &key).is_ok_and(|entry| entry.is_some() != incomplete)
-            && let Err(error) = self.book.put_if(TABLE, &key, incomplete.then_some(&[]), None)
+        if self.metadata_db.get(TABLE, &key).is_ok_and(|entry| entry.is_some() != incomplete)
+            && let Err(error) = self.metadata_db.put_if(TABLE, &key, incomplete.then_some(&[]), None)
         {
             tracing::debug!(%root, %error, "cannot record whether a pin is complete");
         }
     }
 
-    fn lacks(&self, id: &BlobId) -> bool {
+    fn is_missing(&self, id: &BlobId) -> bool {
         !matches!(self.catalog.locate(id), Ok(Some(_))) && !self.references.is_available(id)
     }
 
-    fn lacks_something(&self, root: &ObjectId) -> bool {
+    fn is_incomplete(&self, root: &ObjectId) -> bool {
         // A stored image does not depend on its chain of deltas.
         if root.kind == velo_object::ObjectKind::Blob
             && matches!(self.catalog.locate(&root.blob), Ok(Some(_)))
         {
             return false;
         }
-        let (files, is_unread) = self.pins.set.lock().files(root);
-        is_unread || files.iter().any(|id| self.lacks(id))
+        let (files, is_unresolved) = self.pins.set.lock().files(root);
+        is_unresolved || files.iter().any(|id| self.is_missing(id))
     }
 }

@@ -4,19 +4,19 @@ use std::collections::{HashMap, HashSet};
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
-use crate::catalog::index::Indexed;
+use crate::catalog::index::IndexEntry;
 
 /// The pinned roots and the files that they protect.
 #[derive(Debug, Default)]
 pub(crate) struct PinSet {
     /// The owner bits of each root.
-    pub by: HashMap<ObjectId, u8>,
-    named: HashMap<ObjectId, Vec<BlobId>>,
+    pub owners: HashMap<ObjectId, u8>,
+    root_files: HashMap<ObjectId, Vec<BlobId>>,
     counts: HashMap<BlobId, u32>,
     /// Roots whose file list is incomplete, because the root or a part of its chain is absent or unreadable.
     unresolved: HashSet<ObjectId>,
     /// Roots that had a read error. They are read again before each eviction.
-    pub unread: HashSet<ObjectId>,
+    pub unreadable: HashSet<ObjectId>,
 }
 
 impl PinSet {
@@ -27,13 +27,13 @@ impl PinSet {
 
     /// All pinned roots.
     pub fn roots(&self) -> Vec<ObjectId> {
-        self.by.keys().copied().collect()
+        self.owners.keys().copied().collect()
     }
 
     /// Returns the known files of a pinned root, and whether it is a tree whose table has not been read.
     pub fn files(&self, root: &ObjectId) -> (Vec<BlobId>, bool) {
         (
-            self.named.get(root).cloned().unwrap_or_default(),
+            self.root_files.get(root).cloned().unwrap_or_default(),
             self.unresolved.contains(root) && root.kind == ObjectKind::Tree,
         )
     }
@@ -41,7 +41,7 @@ impl PinSet {
     /// Whether one of `ids` holds a root itself, or a part of its chain.
     fn is_stored_in(&self, root: &ObjectId, ids: &HashSet<BlobId>) -> bool {
         let count = if root.kind == ObjectKind::Tree { 1 } else { usize::MAX };
-        self.named.get(root).into_iter().flatten().take(count).any(|file| ids.contains(file))
+        self.root_files.get(root).into_iter().flatten().take(count).any(|file| ids.contains(file))
     }
 
     pub fn protected_files(&self) -> Vec<BlobId> {
@@ -50,11 +50,11 @@ impl PinSet {
 
     /// Returns the roots whose table, image or chain is in one of these files.
     pub fn roots_stored_in(&self, files: &HashSet<BlobId>) -> Vec<ObjectId> {
-        self.named.keys().filter(|root| self.is_stored_in(root, files)).copied().collect()
+        self.root_files.keys().filter(|root| self.is_stored_in(root, files)).copied().collect()
     }
 
     /// Returns the unresolved roots that these new files may resolve.
-    pub fn unresolved_in(&self, added: &[Indexed]) -> Vec<ObjectId> {
+    pub fn unresolved_in(&self, added: &[IndexEntry]) -> Vec<ObjectId> {
         if self.unresolved.is_empty() {
             return Vec::new();
         }
@@ -68,72 +68,74 @@ impl PinSet {
     }
 
     /// Sets the file list of a root.
-    pub fn insert(&mut self, root: ObjectId, mut named: Named) -> Changed {
-        if !named.known {
+    pub fn insert(&mut self, root: ObjectId, mut root_files: RootFiles) -> ProtectionChange {
+        if !root_files.is_complete {
             // The previous files stay protected until the root can be read again.
-            let mut files: HashSet<BlobId> = named.files.iter().copied().collect();
-            let before = self.named.get(&root).into_iter().flatten();
-            named.files.extend(before.filter(|id| files.insert(**id)));
+            let mut files: HashSet<BlobId> = root_files.files.iter().copied().collect();
+            let before = self.root_files.get(&root).into_iter().flatten();
+            root_files.files.extend(before.filter(|id| files.insert(**id)));
         }
-        let mut more = Vec::new();
-        for id in &named.files {
+        let mut protected = Vec::new();
+        for id in &root_files.files {
             let count = self.counts.entry(*id).or_default();
             *count += 1;
             if *count == 1 {
-                more.push(*id);
+                protected.push(*id);
             }
         }
         // Decrement last, so that a file in both lists is not reported as changed.
-        let less = self.drop_named(&root);
-        self.named.insert(root, named.files);
-        if !named.known {
+        let unprotected = self.release_files(&root);
+        self.root_files.insert(root, root_files.files);
+        if !root_files.is_complete {
             self.unresolved.insert(root);
         }
-        if named.unread {
-            self.unread.insert(root);
+        if root_files.unreadable {
+            self.unreadable.insert(root);
         }
-        Changed { more, less }
+        ProtectionChange { protected, unprotected }
     }
 
     /// Returns `None` if the root was not pinned.
-    pub fn remove(&mut self, root: &ObjectId) -> Option<Changed> {
-        self.named.contains_key(root).then(|| Changed { more: Vec::new(), less: self.drop_named(root) })
+    pub fn remove(&mut self, root: &ObjectId) -> Option<ProtectionChange> {
+        self.root_files
+            .contains_key(root)
+            .then(|| ProtectionChange { protected: Vec::new(), unprotected: self.release_files(root) })
     }
 
-    fn drop_named(&mut self, root: &ObjectId) -> Vec<BlobId> {
+    fn release_files(&mut self, root: &ObjectId) -> Vec<BlobId> {
         self.unresolved.remove(root);
-        self.unread.remove(root);
-        let mut less = Vec::new();
-        for id in self.named.remove(root).unwrap_or_default() {
+        self.unreadable.remove(root);
+        let mut unprotected = Vec::new();
+        for id in self.root_files.remove(root).unwrap_or_default() {
             if let Some(count) = self.counts.get_mut(&id) {
                 *count -= 1;
                 if *count == 0 {
                     self.counts.remove(&id);
-                    less.push(id);
+                    unprotected.push(id);
                 }
             }
         }
-        less
+        unprotected
     }
 }
 
 /// Files whose protection changed.
 #[derive(Debug, Default)]
-pub(crate) struct Changed {
-    pub more: Vec<BlobId>,
-    pub less: Vec<BlobId>,
+pub(crate) struct ProtectionChange {
+    pub protected: Vec<BlobId>,
+    pub unprotected: Vec<BlobId>,
 }
 
 /// The files that a root needs.
-pub(crate) struct Named {
+pub(crate) struct RootFiles {
     /// The first one holds the root itself, or the last delta of a version.
     pub files: Vec<BlobId>,
     /// Whether the list is complete.
-    pub known: bool,
+    pub is_complete: bool,
     /// The root is stored, but reading it failed with an I/O error.
-    pub unread: bool,
+    pub unreadable: bool,
     /// The root is a tree whose table is not on the home volume.
-    pub elsewhere: bool,
+    pub on_other_volume: bool,
     /// The number of files at the end of `files` that belong to earlier versions in a chain.
     pub inherited: usize,
 }

@@ -24,7 +24,7 @@ const TABLE: &str = "store.spare";
 pub(crate) struct Spares {
     ids: Mutex<HashSet<BlobId>>,
     references: Arc<References>,
-    book: Arc<MetadataDb>,
+    metadata_db: Arc<MetadataDb>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
 }
@@ -32,22 +32,22 @@ pub(crate) struct Spares {
 impl Spares {
     pub fn new(
         references: &Arc<References>,
-        book: &Arc<MetadataDb>,
+        metadata_db: &Arc<MetadataDb>,
         catalog: &Arc<Catalog>,
         pins: &Arc<Pins>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ids: Mutex::default(),
             references: references.clone(),
-            book: book.clone(),
+            metadata_db: metadata_db.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
         })
     }
 
     /// Reads the list, without the blobs that have no file outside the store any more.
-    pub fn load_spares(&self) -> Result<(), StoreError> {
-        for (key, _) in self.book.scan(TABLE, None, usize::MAX)? {
+    pub fn load(&self) -> Result<(), StoreError> {
+        for (key, _) in self.metadata_db.scan(TABLE, None, usize::MAX)? {
             let Ok(id) = key.try_into().map(BlobId::from_bytes) else { continue };
             self.ids.lock().insert(id);
             if self.references.locations(&id).is_empty() {
@@ -60,7 +60,7 @@ impl Spares {
 
     pub fn set_spare(&self, id: &BlobId, spare: bool) -> Result<(), StoreError> {
         if self.ids.lock().contains(id) != spare {
-            self.book.put_if(TABLE, id.as_bytes(), spare.then_some(&[]), None)?;
+            self.metadata_db.put_if(TABLE, id.as_bytes(), spare.then_some(&[]), None)?;
             let mut spares = self.ids.lock();
             _ = if spare { spares.insert(*id) } else { spares.remove(id) };
         }
@@ -77,7 +77,8 @@ impl Spares {
         let is_pinned = self.pins.protects(id);
         let is_listed = self.ids.lock().contains(id);
         is_pinned
-            && !(is_listed && self.references.locations(id).iter().any(|one| one.state() == State::Same))
+            && !(is_listed
+                && self.references.locations(id).iter().any(|location| location.state() == State::Same))
     }
 
     /// The spare copies as of the last probe of their files. The volumes count them as pinned.

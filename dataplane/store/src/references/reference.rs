@@ -2,7 +2,7 @@
 //!
 //! Its record, version 1, little-endian:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 0..4 | `VRF1` |
 //! | 4..8 | length of the path |
@@ -29,7 +29,7 @@ use velo_files::stamp::Stamp;
 use velo_object::BlobId;
 
 use crate::StoreError;
-use crate::dir::boot;
+use crate::dir::boot_hash;
 use crate::error::At as _;
 
 const MAGIC: [u8; 4] = *b"VRF1";
@@ -44,12 +44,12 @@ pub(crate) struct Reference {
     pub file: ReferencedFile,
     /// Locked while the file is hashed again.
     pub checking: Mutex<()>,
-    observed: Mutex<Observed>,
+    observed: Mutex<ProbeHistory>,
 }
 
 /// The results of earlier probes and checks.
 #[derive(Debug, Default)]
-struct Observed {
+struct ProbeHistory {
     unavailable_since: Option<Instant>,
     next_check: Option<Instant>,
     /// Another file at the path, which was hashed and has other content.
@@ -100,7 +100,7 @@ pub(crate) fn open_same(path: &Path, stamp: &Stamp) -> std::io::Result<Option<Fi
 
 impl Reference {
     /// A file at a path that this process can open.
-    pub fn named(id: BlobId, stamp: Stamp, path: PathBuf) -> Self {
+    pub fn at_path(id: BlobId, stamp: Stamp, path: PathBuf) -> Self {
         Self::new(id, stamp, ReferencedFile::Path(path))
     }
 
@@ -211,7 +211,7 @@ impl Reference {
         for time in [modified.0, modified.1, changed.0, changed.1] {
             bytes.extend(time.to_le_bytes());
         }
-        bytes.extend(if flushed { [0; 32] } else { boot() });
+        bytes.extend(if flushed { [0; 32] } else { boot_hash() });
         bytes.extend(path);
         let hash = blake3::hash(&bytes);
         bytes.extend(hash.as_bytes());
@@ -230,8 +230,8 @@ impl Reference {
         let time = |at: usize| Some((number(at)?.cast_signed(), number(at + 8)?.cast_signed()));
         let stamp =
             Stamp { inode: number(8)?, size_bytes: number(16)?, modified: time(24)?, changed: time(40)? };
-        let lasts = header[56..] == [0; 32] || header[56..] == boot();
-        lasts.then(|| Self::named(id, stamp, PathBuf::from(OsStr::from_bytes(path))))
+        let is_durable = header[56..] == [0; 32] || header[56..] == boot_hash();
+        is_durable.then(|| Self::at_path(id, stamp, PathBuf::from(OsStr::from_bytes(path))))
     }
 }
 
@@ -240,11 +240,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reference_reads_back_and_garbage_is_none() {
+    fn a_record_round_trips_and_garbage_is_rejected() {
         let id = BlobId::of(b"content");
         let stamp = Stamp { inode: 7, size_bytes: 1 << 40, modified: (-3, 999), changed: (1 << 33, 0) };
         let path = Path::new(OsStr::from_bytes(b"/data/\xff model"));
-        let reference = Reference::named(id, stamp, path.to_owned());
+        let reference = Reference::at_path(id, stamp, path.to_owned());
         for flushed in [true, false] {
             let bytes = reference.encode(path, flushed);
             let again = Reference::decode(id, &bytes).expect("it reads back");
@@ -259,11 +259,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_not_flushed_is_not_believed_after_a_crash_of_the_machine() {
+    fn an_unflushed_file_is_distrusted_after_a_reboot() {
         let id = BlobId::of(b"content");
         let stamp = Stamp { inode: 7, size_bytes: 1, modified: (0, 0), changed: (0, 0) };
         let path = Path::new("/file");
-        let mut bytes = Reference::named(id, stamp, path.to_owned()).encode(path, false);
+        let mut bytes = Reference::at_path(id, stamp, path.to_owned()).encode(path, false);
         let end = bytes.len() - HASH_BYTES;
         bytes[56] ^= 1;
         let hash = *blake3::hash(&bytes[..end]).as_bytes();

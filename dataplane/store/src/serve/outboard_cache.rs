@@ -10,13 +10,13 @@ use velo_object::BlobId;
 use crate::StoreError;
 
 /// Maximum total size. A single larger outboard is still cached.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 
 /// The bytes, and the time of their last use.
 type Entry = (Arc<[u8]>, u64);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct CacheState {
     /// Keyed by id and size, because a peer that claims a wrong size sends a different outboard.
     entries: HashMap<(BlobId, u64), Entry>,
     bytes: usize,
@@ -24,11 +24,11 @@ struct Kept {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Outboards(Mutex<Kept>);
+pub(crate) struct OutboardCache(Mutex<CacheState>);
 
-impl Outboards {
+impl OutboardCache {
     /// Returns the cached outboard, or calls `make`.
-    pub fn get_or_make(
+    pub fn get_or_insert_with(
         &self,
         id: &BlobId,
         size_bytes: u64,
@@ -43,7 +43,7 @@ impl Outboards {
     }
 }
 
-impl Kept {
+impl CacheState {
     fn get(&mut self, key: &(BlobId, u64)) -> Option<Arc<[u8]>> {
         self.clock += 1;
         let (bytes, used) = self.entries.get_mut(key)?;
@@ -57,7 +57,7 @@ impl Kept {
         if let Some((old, _)) = self.entries.insert(key, (bytes, self.clock)) {
             self.bytes -= old.len();
         }
-        while self.bytes > MOST_BYTES && self.entries.len() > 1 {
+        while self.bytes > MAX_BYTES && self.entries.len() > 1 {
             let oldest = self.entries.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| *key);
             if let Some((old, _)) = oldest.and_then(|key| self.entries.remove(&key)) {
                 self.bytes -= old.len();
@@ -71,20 +71,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_used_longest_ago_is_made_again() {
-        let outboards = Outboards::default();
-        let ask = |n: u8| {
+    fn the_least_recently_used_outboard_is_evicted() {
+        let outboards = OutboardCache::default();
+        let is_miss = |n: u8| {
             let mut made = false;
             let make = || {
                 made = true;
                 Ok(vec![n; 7 << 20])
             };
-            let bytes = outboards.get_or_make(&BlobId::of(&[n]), 1, make).expect("infallible");
+            let bytes = outboards.get_or_insert_with(&BlobId::of(&[n]), 1, make).expect("infallible");
             assert_eq!(bytes[0], n);
             made
         };
-        assert!(ask(1) && ask(2) && !ask(1));
-        assert!(ask(3), "the third does not fit beside two others");
-        assert!(!ask(1) && ask(2));
+        assert!(is_miss(1) && is_miss(2) && !is_miss(1));
+        assert!(is_miss(3), "the third does not fit beside two others");
+        assert!(!is_miss(1) && is_miss(2));
     }
 }

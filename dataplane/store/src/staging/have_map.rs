@@ -2,7 +2,7 @@
 //!
 //! Format, version 1, little-endian:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 0..3 | `VHM` |
 //! | 3 | the version: `1` (0x31) |
@@ -25,11 +25,11 @@ use std::path::Path;
 use velo_object::{MAX_BLOB_BYTES, PieceSet, Pieces};
 
 use crate::StageKind;
-use crate::dir::boot;
+use crate::dir::boot_hash;
 
 const MAGIC: [u8; 4] = *b"VHM1";
 const HEADER_BYTES: usize = 48;
-const HERE: u8 = 1;
+const PRESENT: u8 = 1;
 const HOLE: u8 = 2;
 
 /// The open map.
@@ -40,7 +40,7 @@ pub(crate) struct HaveMap {
 
 /// The contents of a have-map file.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedHaveMap {
     pub map: HaveMap,
     pub kind: StageKind,
     pub size_bytes: u64,
@@ -58,7 +58,7 @@ fn header(kind: StageKind, size_bytes: u64, proven: bool) -> [u8; HEADER_BYTES] 
     bytes[4] = u8::from(kind == StageKind::Pack);
     bytes[5] = u8::from(proven);
     bytes[8..16].copy_from_slice(&size_bytes.to_le_bytes());
-    bytes[16..].copy_from_slice(&boot());
+    bytes[16..].copy_from_slice(&boot_hash());
     bytes
 }
 
@@ -73,7 +73,7 @@ impl HaveMap {
     }
 
     /// Loads the map of an earlier process. Returns `None` if the file is invalid.
-    pub fn load(path: &Path) -> io::Result<Option<Loaded>> {
+    pub fn load(path: &Path) -> io::Result<Option<LoadedHaveMap>> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let len = file.metadata()?.len();
         let mut bytes = [0; HEADER_BYTES];
@@ -84,29 +84,30 @@ impl HaveMap {
         let size_bytes = u64::from_le_bytes(bytes[8..16].try_into().expect("8 bytes"));
         let kind = if bytes[4] == 1 { StageKind::Pack } else { StageKind::Blob };
         let count = Pieces::new(size_bytes.min(MAX_BLOB_BYTES)).count();
-        let sound = bytes[..4] == MAGIC && size_bytes <= MAX_BLOB_BYTES && len == HEADER_BYTES as u64 + count;
-        if !sound {
+        let is_valid =
+            bytes[..4] == MAGIC && size_bytes <= MAX_BLOB_BYTES && len == HEADER_BYTES as u64 + count;
+        if !is_valid {
             return Ok(None);
         }
         let mut states = vec![0; count as usize];
         file.read_exact_at(&mut states, HEADER_BYTES as u64)?;
         let (mut have, mut holes) = (PieceSet::new(count), PieceSet::new(count));
         for (index, state) in states.into_iter().enumerate() {
-            if state == HERE || state == HOLE {
+            if state == PRESENT || state == HOLE {
                 have.insert(index as u64);
             }
             if state == HOLE {
                 holes.insert(index as u64);
             }
         }
-        let same_boot = bytes[16..] == boot();
+        let same_boot = bytes[16..] == boot_hash();
         let proven = bytes[5] == 1;
-        Ok(Some(Loaded { map: Self { file }, kind, size_bytes, proven, have, holes, same_boot }))
+        Ok(Some(LoadedHaveMap { map: Self { file }, kind, size_bytes, proven, have, holes, same_boot }))
     }
 
     /// Marks a piece as received. Its data must have been written.
     pub fn set(&self, index: u64, hole: bool) -> io::Result<()> {
-        self.file.write_all_at(&[if hole { HOLE } else { HERE }], HEADER_BYTES as u64 + index)
+        self.file.write_all_at(&[if hole { HOLE } else { PRESENT }], HEADER_BYTES as u64 + index)
     }
 
     /// Marks pieces as missing.
@@ -115,7 +116,7 @@ impl HaveMap {
     }
 
     /// Makes the map invalid, which works even if the file cannot be deleted.
-    pub fn void(&self) -> io::Result<()> {
+    pub fn invalidate(&self) -> io::Result<()> {
         self.file.set_len(0)
     }
 
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_map_survives_and_garbage_is_none() {
+    fn a_map_round_trips_and_garbage_is_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("map");
         let map = HaveMap::create(&path, StageKind::Pack, (5 << 20) + 1, true).expect("made");

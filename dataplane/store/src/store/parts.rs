@@ -27,7 +27,7 @@ use crate::reader::Reader;
 use crate::references::References;
 use crate::remove::Remover;
 use crate::serve::Server;
-use crate::shared::{Counts, Shared};
+use crate::shared::{AtomicCounters, Shared};
 use crate::slots::TransferSlots;
 use crate::transfers::Transfers;
 use crate::transfers::commit::Committer;
@@ -38,7 +38,7 @@ use crate::{StoreError, StoreOptions};
 /// The parts that the facade calls. No part has access to this struct.
 pub(crate) struct Parts {
     pub shared: Arc<Shared>,
-    pub book: Arc<MetadataDb>,
+    pub metadata_db: Arc<MetadataDb>,
     pub references: Arc<References>,
     pub hasher: Arc<Hasher>,
     pub catalog: Arc<Catalog>,
@@ -66,7 +66,11 @@ pub(crate) struct Parts {
 
 impl Parts {
     /// Loads the references and opens the index. The caller runs the recovery.
-    pub fn open(volumes: Volumes, book: MetadataDb, options: &StoreOptions) -> Result<Self, StoreError> {
+    pub fn open(
+        volumes: Volumes,
+        metadata_db: MetadataDb,
+        options: &StoreOptions,
+    ) -> Result<Self, StoreError> {
         let threads = match options.threads {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
             threads => threads,
@@ -74,17 +78,22 @@ impl Parts {
         let checks = Arc::new(CheckQueue::default());
         let references = Arc::new(References::load(&volumes.home().dir, checks.clone())?);
         let index = Index::open(&volumes.home().dir.folder("index"))?;
-        let book = Arc::new(book);
-        let shared =
-            Arc::new(Shared { volumes, counts: Counts::default(), arrivals: Notifier::default(), checks });
+        let metadata_db = Arc::new(metadata_db);
+        let shared = Arc::new(Shared {
+            volumes,
+            counts: AtomicCounters::default(),
+            notifier: Notifier::default(),
+            checks,
+        });
 
         let hasher = Hasher::new(threads, &shared);
         let catalog = Catalog::new(index, &shared, &hasher);
-        let pins = Pins::new(&shared, &book, &catalog);
-        let spares = Spares::new(&references, &book, &catalog, &pins);
-        let incomplete = IncompletePins::new(&references, &book, &catalog, &pins);
+        let pins = Pins::new(&shared, &metadata_db, &catalog);
+        let spares = Spares::new(&references, &metadata_db, &catalog, &pins);
+        let incomplete = IncompletePins::new(&references, &metadata_db, &catalog, &pins);
         let slots = TransferSlots::new(&shared, &catalog);
-        let change_lock = ChangeLock::new(&shared, &references, &book, &catalog, &pins, &incomplete, &slots);
+        let change_lock =
+            ChangeLock::new(&shared, &references, &metadata_db, &catalog, &pins, &incomplete, &slots);
         let remover = Remover::new(&shared, &references, &catalog, &pins, &spares, &change_lock);
         let allocator = Allocator::new(&shared, &catalog, &pins, &spares, &change_lock, &remover);
         let publisher = Publisher::new(&shared, &hasher, &catalog, &pins, &slots, &change_lock, &remover);
@@ -131,10 +140,10 @@ impl Parts {
         let reader = Reader::new(&shared, &catalog, &spares, &slots, &verifier, &transfers, &copier, &lookup);
         let exporter = Exporter::new(&references, &hasher, &catalog, &verifier, &reader);
         let checker = Checker::new(&shared, &references, &catalog, &change_lock, &verifier, &in_place);
-        let scrubber = Scrubber::new(&shared, &references, &book, &catalog, &verifier, &in_place);
+        let scrubber = Scrubber::new(&shared, &references, &metadata_db, &catalog, &verifier, &in_place);
         Ok(Self {
             shared,
-            book,
+            metadata_db,
             references,
             hasher,
             catalog,

@@ -7,11 +7,11 @@ use std::time::Instant;
 
 use velo_object::{BlobId, IdPrefix, Outboard, PieceSet, Pieces, Tree};
 
-use crate::catalog::Located;
+use crate::catalog::BlobLocation;
 use crate::dir::FileKind;
-use crate::export::Step;
+use crate::export::ProgressFn;
 use crate::hashing::holes;
-use crate::lookup::Found;
+use crate::lookup::BlobSource;
 use crate::references::reference::Reference;
 use crate::staging::Staging;
 use crate::store::Store;
@@ -63,9 +63,9 @@ impl Store {
         // This includes files that were just received. Otherwise peers would fetch them from the origin
         // again.
         Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|found| match found {
-            Found::Complete(located) => self.stat_complete(id, located),
-            Found::Referred(reference) => self.stat_referred(&reference),
-            Found::Partial(staging) => self.stat_partial(&staging),
+            BlobSource::Complete(located) => self.stat_complete(id, located),
+            BlobSource::Referenced(reference) => self.stat_reference(&reference),
+            BlobSource::Partial(staging) => self.stat_partial(&staging),
         }))
     }
 
@@ -79,12 +79,13 @@ impl Store {
         let mut found: Vec<(BlobId, BlobStat)> = files
             .into_iter()
             .map(|(id, record)| {
-                let located = Located { file: id, record, offset_bytes: 0, size_bytes: record.size_bytes };
+                let located =
+                    BlobLocation { file: id, record, offset_bytes: 0, size_bytes: record.size_bytes };
                 (id, self.stat_complete(&id, located))
             })
             .collect();
         let referred = self.0.references.ids(after.copied()).filter_map(|id| self.0.references.find(&id));
-        found.extend(referred.take(limit).map(|reference| (reference.id, self.stat_referred(&reference))));
+        found.extend(referred.take(limit).map(|reference| (reference.id, self.stat_reference(&reference))));
         let mut partial: Vec<BlobId> = self.0.slots.ids(|id| after.is_none_or(|after| id > after));
         partial.sort();
         for id in partial.into_iter().take(limit) {
@@ -122,12 +123,12 @@ impl Store {
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn have(&self, id: &BlobId) -> Result<Option<Have>, StoreError> {
         Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|found| match found {
-            Found::Complete(located) => {
+            BlobSource::Complete(located) => {
                 let (size_bytes, count) = (located.size_bytes, Pieces::new(located.size_bytes).count());
                 let holes = self.0.catalog.known_holes(located).unwrap_or_else(|_| PieceSet::new(count));
                 Have { size_bytes, have: PieceSet::full(count), holes }
             }
-            Found::Referred(reference) => {
+            BlobSource::Referenced(reference) => {
                 let (size_bytes, count) =
                     (reference.size_bytes(), Pieces::new(reference.size_bytes()).count());
                 let holes = reference.open_sparse().and_then(|file| holes(&file, size_bytes).ok());
@@ -137,7 +138,7 @@ impl Store {
                     holes: holes.unwrap_or_else(|| PieceSet::new(count)),
                 }
             }
-            Found::Partial(staging) => {
+            BlobSource::Partial(staging) => {
                 Have { size_bytes: staging.size_bytes(), have: staging.have(), holes: staging.holes() }
             }
         }))
@@ -150,9 +151,9 @@ impl Store {
     /// [`StoreError::NotFound`], [`StoreError::Damaged`], [`StoreError::Io`].
     pub fn outboard(&self, id: &BlobId) -> Result<Option<Outboard>, StoreError> {
         match self.0.lookup.find(id, || self.staging(id))? {
-            Some(Found::Complete(_)) => self.0.catalog.outboard(id),
-            Some(Found::Referred(reference)) => self.0.references.referred_outboard(&reference),
-            Some(Found::Partial(staging)) => Ok(staging.outboard()),
+            Some(BlobSource::Complete(_)) => self.0.catalog.outboard(id),
+            Some(BlobSource::Referenced(reference)) => self.0.references.required_outboard(&reference),
+            Some(BlobSource::Partial(staging)) => Ok(staging.outboard()),
             None => Err(StoreError::NotFound(*id)),
         }
     }
@@ -211,7 +212,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`], also if all copies are damaged; [`StoreError::Ended`] if `step` cancels;
     /// [`StoreError::Io`].
-    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &Step<'_>) -> Result<u64, StoreError> {
+    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &ProgressFn<'_>) -> Result<u64, StoreError> {
         self.0.exporter.copy_to(id, sink, step)
     }
 
@@ -220,7 +221,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn usage(&self) -> Result<Usage, StoreError> {
-        self.0.hasher.tidy();
+        self.0.hasher.trim_memory();
         let (files, packs) = self.0.catalog.index.count()?;
         let ((in_place, unavailable), volumes) = (self.0.references.count(), &self.0.shared.volumes);
         // Fail if the disk with the databases is unavailable.
@@ -254,7 +255,7 @@ impl Store {
         self.0.shared.counters()
     }
 
-    fn stat_complete(&self, id: &BlobId, located: Located) -> BlobStat {
+    fn stat_complete(&self, id: &BlobId, located: BlobLocation) -> BlobStat {
         let own = located.file == *id;
         BlobStat {
             size_bytes: located.size_bytes,
@@ -265,7 +266,7 @@ impl Store {
         }
     }
 
-    fn stat_referred(&self, reference: &Reference) -> BlobStat {
+    fn stat_reference(&self, reference: &Reference) -> BlobStat {
         BlobStat {
             size_bytes: reference.size_bytes(),
             complete: true,

@@ -33,15 +33,15 @@ impl Store {
         self.pin_by(root, BY_POLICY)
     }
 
-    fn pin_by(&self, root: ObjectId, by: u8) -> Result<(), StoreError> {
+    fn pin_by(&self, root: ObjectId, owner: u8) -> Result<(), StoreError> {
         // A file outside the store may disappear at any time.
         let mut hold = self.hold();
-        self.0.copier.bring_in_all(root, &mut hold)?;
-        let _changing = self.0.change_lock.acquire()?;
+        self.0.copier.copy_root_to_store(root, &mut hold)?;
+        let _guard = self.0.change_lock.acquire()?;
         if root.kind == ObjectKind::Tree && self.0.catalog.locate(&root.blob)?.is_some() {
             self.0.catalog.tree(&root.blob)?;
         }
-        self.0.pins.pin(root, by)
+        self.0.pins.pin(root, owner)
     }
 
     /// Pins the version that `steps` (each a delta and its result) produce from `base`, and replaces its
@@ -58,9 +58,9 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut hold = self.hold();
         for id in steps.iter().map(|(delta, _)| *delta).chain([base]) {
-            self.0.copier.bring_in_all(blob_root(id), &mut hold)?;
+            self.0.copier.copy_root_to_store(blob_root(id), &mut hold)?;
         }
-        let _changing = self.0.change_lock.acquire()?;
+        let _guard = self.0.change_lock.acquire()?;
         self.0.pins.pin_chain(base, steps, pin)
     }
 
@@ -69,7 +69,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
     pub fn unpin(&self, root: ObjectId) -> Result<bool, StoreError> {
-        let _changing = self.0.change_lock.acquire()?;
+        let _guard = self.0.change_lock.acquire()?;
         self.0.pins.unpin(root, BY_USER)
     }
 
@@ -78,7 +78,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
     pub fn release(&self, root: ObjectId) -> Result<bool, StoreError> {
-        let _changing = self.0.change_lock.acquire()?;
+        let _guard = self.0.change_lock.acquire()?;
         self.0.pins.unpin(root, BY_POLICY)
     }
 
@@ -87,7 +87,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
     pub fn unpin_watched(&self, version: BlobId) -> Result<(), StoreError> {
-        let _changing = self.0.change_lock.acquire()?;
+        let _guard = self.0.change_lock.acquire()?;
         self.0.pins.unpin(blob_root(version), BY_WATCH).map(drop)
     }
 

@@ -18,7 +18,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Closed`].
     pub fn begin_put(&self) -> Result<Put, StoreError> {
-        self.0.change_lock.writable()?;
+        self.0.change_lock.ensure_open()?;
         Ok(Put::new(&self.0.put_context))
     }
 
@@ -125,6 +125,6 @@ impl Store {
 
     /// Closes received files that their callers will not register.
     pub fn let_go(&self, blobs: &[BlobId]) {
-        self.0.references.let_go(blobs);
+        self.0.references.release_held(blobs);
     }
 }

@@ -10,7 +10,7 @@ use crate::StoreError;
 use crate::allocator::Allocator;
 use crate::dir::{Part, remove_file};
 use crate::error::At as _;
-use crate::flush::same;
+use crate::flush::clone_io_error;
 use crate::hashing::Hasher;
 use crate::publish::Publisher;
 use crate::references::References;
@@ -54,34 +54,37 @@ impl Committer {
         order.dedup_by_key(|staging| Arc::as_ptr(staging));
         let mut phases: Vec<MutexGuard<'_, Phase>> =
             order.iter().map(|staging| staging.lock_phase()).collect();
-        let (mut arrivals, mut ready) = (Vec::new(), Vec::new());
+        let (mut staged_files, mut ready) = (Vec::new(), Vec::new());
         for (staging, phase) in order.iter().zip(&mut phases) {
             // A transfer that fails here is committed alone below, which reports its error.
-            if let Ok(Some(arrival)) = staging.staged_file(&self.hasher, **phase)
-                && self.publisher.prepare(&arrival).is_ok()
+            if let Ok(Some(staged)) = staging.staged_file(&self.hasher, **phase)
+                && self.publisher.prepare(&staged).is_ok()
             {
-                arrivals.push(arrival);
+                staged_files.push(staged);
                 ready.push((staging, phase));
             }
         }
         let mut lost = HashMap::new();
-        let mut failed = self.publisher.flush(&arrivals);
+        let mut failed = self.publisher.flush(&staged_files);
         // Remove from the back, so that the remaining indexes stay valid.
         failed.sort_by_key(|(at, _)| Reverse(*at));
         for (at, error) in failed {
-            arrivals.swap_remove(at);
+            staged_files.swap_remove(at);
             let (staging, phase) = ready.swap_remove(at);
             if error.is_lost() {
-                self.lose(staging, phase);
+                self.abandon_invalid(staging, phase);
                 lost.insert(staging.id(), error);
             }
         }
-        match self.publisher.show(&arrivals, None) {
+        match self.publisher.make_visible(&staged_files, None) {
             Ok(()) => ready.into_iter().for_each(|(staging, phase)| self.finish(staging, phase)),
             Err(StoreError::Lost { path, error }) => {
                 for (staging, phase) in ready {
-                    self.lose(staging, phase);
-                    lost.insert(staging.id(), StoreError::Lost { path: path.clone(), error: same(&error) });
+                    self.abandon_invalid(staging, phase);
+                    lost.insert(
+                        staging.id(),
+                        StoreError::Lost { path: path.clone(), error: clone_io_error(&error) },
+                    );
                 }
             }
             Err(_) => {}
@@ -119,7 +122,7 @@ impl Committer {
 
     /// Abandons a transfer whose data cannot be trusted: its file is missing or was changed, or a flush
     /// failed.
-    fn lose(&self, staging: &Staging, phase: &mut Phase) {
+    fn abandon_invalid(&self, staging: &Staging, phase: &mut Phase) {
         *phase = Phase::Abandoned;
         for error in [staging.invalidate().err(), self.discard(staging).err()].into_iter().flatten() {
             tracing::error!(blob = %staging.id(), %error, "cannot delete the data of a failed transfer");
@@ -137,11 +140,11 @@ impl StagingOwner for Committer {
         if let Some(file) = staging.staged_file(&self.hasher, *phase)? {
             self.publisher.publish(&[file], None).inspect_err(|error| {
                 if error.is_lost() {
-                    self.lose(staging, &mut phase);
+                    self.abandon_invalid(staging, &mut phase);
                 }
             })?;
         } else if *phase == Phase::Open && !staging.sink_is_intact(&self.hasher)? {
-            self.lose(staging, &mut phase);
+            self.abandon_invalid(staging, &mut phase);
             let reason = "another program changed the file while it arrived: repeat the command";
             return Err(std::io::Error::other(reason)).at(staging.path());
         }

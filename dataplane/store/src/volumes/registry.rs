@@ -21,7 +21,7 @@ use velo_object::BlobId;
 
 use crate::dir::{LastRun, boot_id};
 use crate::error::At as _;
-use crate::flush::flush_folder;
+use crate::flush::flush_dir;
 use crate::metadata::MetadataDb;
 use crate::volumes::volume::Volume;
 use crate::{Durability, StoreError};
@@ -39,41 +39,45 @@ pub(crate) fn token() -> String {
 }
 
 /// Whether this store has ever had more than its home volume.
-pub(crate) fn has_had_others(book: &MetadataDb) -> Result<bool, StoreError> {
-    Ok(!book.scan(DISKS, None, 1)?.is_empty())
+pub(crate) fn has_had_extra_volumes(metadata_db: &MetadataDb) -> Result<bool, StoreError> {
+    Ok(!metadata_db.scan(DISKS, None, 1)?.is_empty())
 }
 
 /// Records whether a volume has failed since its files were last hashed.
-pub(crate) fn note_failed(book: &MetadataDb, volume: &Volume, failed: bool) -> Result<(), StoreError> {
+pub(crate) fn record_failure(
+    metadata_db: &MetadataDb,
+    volume: &Volume,
+    failed: bool,
+) -> Result<(), StoreError> {
     if volume.id.is_empty() {
         return Ok(());
     }
-    book.put_if(FAILED, volume.id.as_bytes(), failed.then_some(&[]), None)
+    metadata_db.put_if(FAILED, volume.id.as_bytes(), failed.then_some(&[]), None)
 }
 
 /// Opens a volume other than the home volume. The parent directory is not created: if it is missing, the disk
 /// probably is too.
-pub(crate) fn open_other(
-    book: &MetadataDb,
+pub(crate) fn open_extra_volume(
+    metadata_db: &MetadataDb,
     number: u8,
     root: &Path,
     durability: Durability,
 ) -> Result<(Volume, LastRun), StoreError> {
     let mount_point = mount_point(root.parent().unwrap_or(root))?;
-    let (store, existed) = (store_id(book)?, root.try_exists().at(root)?);
+    let (store, existed) = (store_id(metadata_db)?, root.try_exists().at(root)?);
     let id = match read_owner(root)? {
         Some((owner, _)) if owner != store => return Err(StoreError::ForeignDisk(root.join(OWNER))),
         found => found.map(|(_, id)| id),
     };
     let key = BlobId::of(root.as_os_str().as_bytes());
-    let before = book.get(DISKS, key.as_bytes())?.unwrap_or_default();
+    let before = metadata_db.get(DISKS, key.as_bytes())?.unwrap_or_default();
     let mut fields = before.splitn(2, |byte| *byte == b'\n');
     if let Some((known, mounted)) = fields.next().zip(fields.next()) {
         let mounted = Path::new(OsStr::from_bytes(mounted));
         let is_below = mounted != mount_point && mounted.starts_with(&mount_point);
         // The operator may have moved the volume here, or have made an empty directory for it.
-        let is_meant = id.as_ref().map_or(existed, |id| id.as_bytes() == known);
-        if is_below && !is_meant {
+        let is_intended = id.as_ref().map_or(existed, |id| id.as_bytes() == known);
+        if is_below && !is_intended {
             return Err(StoreError::NotMounted { mount_point: mounted.to_owned(), dir: root.to_owned() });
         }
     }
@@ -82,24 +86,24 @@ pub(crate) fn open_other(
     if id.is_none() {
         if existed {
             // Its files must be hashed. The mark survives an interrupted start.
-            note_failed(book, &volume, true)?;
+            record_failure(metadata_db, &volume, true)?;
         }
         write_owner(root, &store, &volume.id)?;
     }
     let now = [volume.id.as_bytes(), b"\n", mount_point.as_os_str().as_bytes()].concat();
     if now != before {
-        book.put_if(DISKS, key.as_bytes(), Some(&now), None)?;
+        metadata_db.put_if(DISKS, key.as_bytes(), Some(&now), None)?;
     }
-    last.suspect |= book.get(FAILED, volume.id.as_bytes())?.is_some();
+    last.suspect |= metadata_db.get(FAILED, volume.id.as_bytes())?.is_some();
     Ok((volume, last))
 }
 
-fn store_id(book: &MetadataDb) -> Result<String, StoreError> {
-    if let Some(id) = book.get(ID, b"id")? {
+fn store_id(metadata_db: &MetadataDb) -> Result<String, StoreError> {
+    if let Some(id) = metadata_db.get(ID, b"id")? {
         return Ok(String::from_utf8_lossy(&id).into_owned());
     }
     let id = token();
-    book.put_if(ID, b"id", Some(id.as_bytes()), None)?;
+    metadata_db.put_if(ID, b"id", Some(id.as_bytes()), None)?;
     Ok(id)
 }
 
@@ -120,7 +124,7 @@ fn write_owner(root: &Path, store: &str, volume: &str) -> Result<(), StoreError>
     let path = root.join(OWNER);
     let mut file = File::create(&path).at(&path)?;
     file.write_all(format!("{store}\n{volume}\n").as_bytes()).and_then(|()| file.sync_all()).at(&path)?;
-    flush_folder(root)
+    flush_dir(root)
 }
 
 /// The directory at which the file system of `path` is mounted.

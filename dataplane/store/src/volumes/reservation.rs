@@ -30,7 +30,7 @@ impl Reservation {
     }
 
     /// Releases `bytes` that turned out to be a hole.
-    pub fn not_needed(&self, bytes: u64) {
+    pub fn release(&self, bytes: u64) {
         self.written(bytes);
         let before = self.bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
         self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);

@@ -18,16 +18,16 @@ const MARGIN_BYTES: u64 = 4 << 20;
 /// Maximum wait for the file system to release the space of deleted files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between polls of the free space.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Polls without progress after which the file system's transaction is committed, and after which the wait
 /// ends.
-const LOOKS_UNTIL_COMMIT: u32 = 25;
-const MOST_LOOKS: u32 = 150;
+const POLLS_UNTIL_COMMIT: u32 = 25;
+const MAX_POLLS: u32 = 150;
 
 /// Deleted space that the file system has not released yet: XFS does so in the background, btrfs with its
 /// next transaction.
 #[derive(Debug, Clone, Copy)]
-struct Releasing {
+struct PendingRelease {
     /// Expected free space after the release.
     free_bytes: u64,
     until: Instant,
@@ -45,7 +45,7 @@ pub(crate) struct Space {
     pub reserved_bytes: AtomicU64,
     /// The part of `reserved_bytes` that the file system still counts as free.
     pub(super) unwritten_bytes: AtomicU64,
-    releasing: Mutex<Option<Releasing>>,
+    releasing: Mutex<Option<PendingRelease>>,
 }
 
 impl Space {
@@ -74,7 +74,7 @@ impl Space {
 
     /// Returns the bytes that must be freed before `more` can be reserved. With `commit`, which commits the
     /// file system's transaction, it first waits briefly for the space of deleted files.
-    pub fn short_of(&self, more: u64, commit: Option<&impl Fn()>) -> Result<u64, StoreError> {
+    pub fn shortfall(&self, more: u64, commit: Option<&impl Fn()>) -> Result<u64, StoreError> {
         let wanted = self.unwritten_bytes.load(Relaxed) + more + MARGIN_BYTES;
         let free = || self.disk_bytes().map(|(free, _)| free);
         // Wait only once: later writes make the expected value obsolete.
@@ -95,7 +95,7 @@ impl Space {
             releasing.filter(|expected| now < expected.until).map_or(0, |expected| expected.free_bytes);
         let free_bytes = free_before_bytes.max(expected).saturating_add(bytes);
         if bytes > 0 && free < free_bytes {
-            *releasing = Some(Releasing { free_bytes, until: now + RELEASE_TIMEOUT });
+            *releasing = Some(PendingRelease { free_bytes, until: now + RELEASE_TIMEOUT });
         }
     }
 
@@ -121,24 +121,24 @@ impl Space {
 /// Waits until `wanted` bytes are free, all deleted space is released, or progress stops. Returns the free
 /// bytes.
 fn wait_for_release(
-    expected: Releasing,
+    expected: PendingRelease,
     wanted: u64,
     free: &dyn Fn() -> Result<u64, StoreError>,
     commit: &dyn Fn(),
 ) -> Result<u64, StoreError> {
-    let (mut most, mut looks) = (0, 0);
+    let (mut max_free, mut polls) = (0, 0);
     loop {
         let now_free = free()?;
         let enough = now_free >= wanted.min(expected.free_bytes);
-        if enough || looks == MOST_LOOKS || Instant::now() >= expected.until {
+        if enough || polls == MAX_POLLS || Instant::now() >= expected.until {
             return Ok(now_free);
         }
-        looks = if now_free > most && looks < LOOKS_UNTIL_COMMIT { 0 } else { looks + 1 };
-        most = most.max(now_free);
-        if looks == LOOKS_UNTIL_COMMIT {
+        polls = if now_free > max_free && polls < POLLS_UNTIL_COMMIT { 0 } else { polls + 1 };
+        max_free = max_free.max(now_free);
+        if polls == POLLS_UNTIL_COMMIT {
             commit();
         } else {
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -150,13 +150,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_space_of_what_was_given_up_is_expected() {
+    fn a_deletion_records_the_pending_release() {
         let dir = tempfile::tempdir().expect("a directory");
         let space = Space::new(dir.path());
         let path = dir.path().join("file");
-        fs::write(&path, vec![7; 4 * MARGIN_BYTES as usize]).expect("room");
+        fs::write(&path, vec![7; 4 * MARGIN_BYTES as usize]).expect("free space");
         // An open file keeps its space.
-        let open = fs::File::open(&path).expect("there");
+        let open = fs::File::open(&path).expect("exists");
         open.sync_all().expect("on the disk");
         space.remove(&path).expect("deleted");
         assert!(!path.exists() && space.releasing.lock().is_some());
@@ -164,23 +164,23 @@ mod tests {
 
     #[test]
     fn deleted_space_that_comes_late_is_waited_for() {
-        let (looks, committed) = (Cell::new(0), Cell::new(false));
+        let (polls, committed) = (Cell::new(0), Cell::new(false));
         let later = || {
-            looks.set(looks.get() + 1);
+            polls.set(polls.get() + 1);
             Ok(if committed.get() { 90 } else { 10 })
         };
         let commit = || committed.set(true);
         let wait = |free_bytes, timeout_s, wanted| {
-            looks.set(0);
+            polls.set(0);
             let until = Instant::now() + Duration::from_secs(timeout_s);
-            wait_for_release(Releasing { free_bytes, until }, wanted, &later, &commit).expect("a disk")
+            wait_for_release(PendingRelease { free_bytes, until }, wanted, &later, &commit).expect("a disk")
         };
-        assert_eq!((wait(100, 60, 5), looks.get()), (10, 1), "enough is free");
+        assert_eq!((wait(100, 60, 5), polls.get()), (10, 1), "enough is free");
         assert_eq!(wait(100, 60, 80), 90, "enough once the transaction has ended");
         assert!(committed.get());
-        assert_eq!((wait(90, 60, 200), looks.get()), (90, 1), "all is released: no more will come");
-        assert_eq!((wait(100, 0, 200), looks.get()), (90, 1), "the time is over");
+        assert_eq!((wait(90, 60, 200), polls.get()), (90, 1), "all is released: no more will come");
+        assert_eq!((wait(100, 0, 200), polls.get()), (90, 1), "the time is over");
         assert_eq!(wait(100, 60, 200), 90, "nothing changes any more");
-        assert!(looks.get() > LOOKS_UNTIL_COMMIT);
+        assert!(polls.get() > POLLS_UNTIL_COMMIT);
     }
 }

@@ -23,11 +23,11 @@ use crate::{Durability, StoreError};
 /// The number of the home volume.
 pub(crate) const HOME: u8 = 0;
 /// Time for which new content avoids a volume after a write error.
-const AVOIDED: Duration = Duration::from_secs(600);
+const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(600);
 /// Delay before a failed health check is repeated.
-const PROBE_AGAIN: Duration = Duration::from_millis(250);
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of leftovers per volume. The next start deletes any others.
-const MOST: usize = 10_000;
+const MAX_LEFTOVERS: usize = 10_000;
 
 /// A temporary file whose deletion failed. Each later change of the store retries it.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(crate) enum Leftover {
 
 /// The descriptors of a volume. Those of a failed one are closed, so that its file system can be unmounted.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct VolumeHandles {
     pub disk: Disk,
     pub lock: Lock,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Volume {
     leftovers: Mutex<Vec<Leftover>>,
     /// Device and inode of its lock file.
     pub identity: (u64, u64),
-    opened: Mutex<Option<Arc<Opened>>>,
+    opened: Mutex<Option<Arc<VolumeHandles>>>,
     /// Notified when the volume fails or is closed.
     changed: Condvar,
     failure: OnceLock<String>,
@@ -72,7 +72,7 @@ impl Volume {
     pub fn open(number: u8, root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
         let (lock, last) = Lock::take(root, durability)?;
         let disk = Disk::open(root)?;
-        let volume = Self::new(number, root, lock.identity()?, Some(Opened { disk, lock }));
+        let volume = Self::new(number, root, lock.identity()?, Some(VolumeHandles { disk, lock }));
         volume.dir.make()?;
         Ok((volume, last))
     }
@@ -84,7 +84,7 @@ impl Volume {
         volume
     }
 
-    fn new(number: u8, root: &Path, identity: (u64, u64), opened: Option<Opened>) -> Self {
+    fn new(number: u8, root: &Path, identity: (u64, u64), opened: Option<VolumeHandles>) -> Self {
         Self {
             number,
             id: String::new(),
@@ -100,8 +100,8 @@ impl Volume {
     }
 
     /// Its descriptors, unless it has failed or was closed.
-    pub fn opened(&self) -> Result<Arc<Opened>, StoreError> {
-        self.usable()?;
+    pub fn opened(&self) -> Result<Arc<VolumeHandles>, StoreError> {
+        self.ensure_usable()?;
         self.opened.lock().clone().ok_or(StoreError::Closed)
     }
 
@@ -117,7 +117,7 @@ impl Volume {
     }
 
     /// Refuses a volume that is known to have failed.
-    pub fn usable(&self) -> Result<(), StoreError> {
+    pub fn ensure_usable(&self) -> Result<(), StoreError> {
         match self.failure() {
             Some(reason) => {
                 Err(StoreError::DiskFailed { dir: self.dir.root().to_owned(), why: reason.to_owned() })
@@ -138,7 +138,7 @@ impl Volume {
 
     /// Records a write error. A disk can pass its health check and still lack inodes, quota or thinly
     /// provisioned blocks.
-    pub fn refused(&self, reason: &dyn std::fmt::Display) {
+    pub fn record_write_error(&self, reason: &dyn std::fmt::Display) {
         *self.refusal.lock() = Some((reason.to_string(), Instant::now()));
     }
 
@@ -147,23 +147,23 @@ impl Volume {
         self.refusal
             .lock()
             .as_ref()
-            .filter(|(_, at)| at.elapsed() < AVOIDED)
+            .filter(|(_, at)| at.elapsed() < WRITE_ERROR_BACKOFF)
             .map(|(reason, _)| reason.clone())
     }
 
     /// Probes the disk, and takes it out of use after two failures. The error of a single operation is not
     /// enough, because it may concern only one file.
     pub fn check(&self) -> Result<(), StoreError> {
-        self.usable()?;
+        self.ensure_usable()?;
         if self.number != HOME
             && let Err(error) = self.probe().or_else(|_| {
-                std::thread::sleep(PROBE_AGAIN);
+                std::thread::sleep(PROBE_RETRY_DELAY);
                 self.probe()
             })
         {
             self.fail(error.to_string());
         }
-        self.usable()
+        self.ensure_usable()
     }
 
     /// Waits up to `period` for the volume to close. Returns whether it is still open.
@@ -213,7 +213,7 @@ impl Volume {
 
     pub fn delete_later(&self, leftover: Leftover) {
         let mut leftovers = self.leftovers.lock();
-        if leftovers.len() < MOST {
+        if leftovers.len() < MAX_LEFTOVERS {
             leftovers.push(leftover);
         }
     }

@@ -17,10 +17,10 @@ use std::io::Write as _;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use fixtures::read;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_store::Store;
@@ -99,7 +99,7 @@ fn skip(reason: &str) {
 }
 
 /// A template store and a directory for its copies, on tmpfs if possible because of the many flushes.
-struct Bench {
+struct Fixture {
     scratch: TempDir,
     /// Pinned in the store.
     tree: ObjectId,
@@ -108,12 +108,12 @@ struct Bench {
 /// The result of a victim process.
 struct Run {
     status: ExitStatus,
-    said: Vec<String>,
+    reports: Vec<String>,
     errors: String,
     dir: PathBuf,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let new = |dir: &Path| tempfile::Builder::new().prefix("velo-faults-").tempdir_in(dir);
         let scratch =
@@ -145,59 +145,65 @@ impl Bench {
             .output()
             .expect("`timeout` is there");
         let text = String::from_utf8_lossy(&output.stdout);
-        let said = text.lines().filter_map(|line| Some(line.split_once('@')?.1.to_owned())).collect();
+        let reports = text.lines().filter_map(|line| Some(line.split_once('@')?.1.to_owned())).collect();
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-        Run { status: output.status, said, errors, dir }
+        Run { status: output.status, reports, errors, dir }
     }
 
     /// Checks the store after a run.
-    fn check(&self, run: &Run, what: &str) {
-        let Run { status, said, errors, dir } = run;
-        assert!(status.success(), "{what}: the victim ended with {status}: {said:#?}\n{errors}");
+    fn check(&self, run: &Run, case: &str) {
+        let Run { status, reports, errors, dir } = run;
+        assert!(status.success(), "{case}: the victim ended with {status}: {reports:#?}\n{errors}");
         let opened = Store::open(workload::options(dir));
         let (store, recovery) =
-            opened.unwrap_or_else(|error| panic!("{what}: the store does not open: {error}"));
+            opened.unwrap_or_else(|error| panic!("{case}: the store does not open: {error}"));
         let damaged = BlobId::of(&workload::damaged());
-        assert_eq!(recovery.damaged, [], "{what}");
+        assert_eq!(recovery.damaged, [], "{case}");
         let report = store.verify(|_| ControlFlow::Continue(())).expect("readable");
         for damage in &report.damaged {
-            assert_eq!(damage.blob, damaged, "{what}: damaged bytes were visible: {said:#?}");
+            assert_eq!(damage.blob, damaged, "{case}: damaged bytes were visible: {reports:#?}");
         }
         for entry in fs::read_dir(dir.join("quarantine")).expect("a folder") {
             let name = entry.expect("an entry").file_name();
-            assert_eq!(name.to_str(), Some(&*damaged.to_hex()), "{what}: it was whole");
+            assert_eq!(name.to_str(), Some(&*damaged.to_hex()), "{case}: it was whole");
         }
         let mut trees = vec![self.tree.blob];
         let mut pinned = vec![BlobId::of(workload::TINY)];
-        for line in said {
+        for line in reports {
             let id = |hex| BlobId::from_hex(hex).expect("an id");
             match line.split_once(' ') {
                 Some(("put", hex)) => trees.push(id(hex)),
                 Some(("pinned", hex)) => pinned.push(id(hex)),
                 None if line == "noted" => {
-                    let noted = store.metadata().get("faults", b"key").expect("a book");
-                    assert_eq!(noted.as_deref(), Some(&b"value"[..]), "{what}: the book lost an entry");
+                    let noted = store.metadata().get("faults", b"key").expect("metadata");
+                    assert_eq!(
+                        noted.as_deref(),
+                        Some(&b"value"[..]),
+                        "{case}: the metadata database lost an entry"
+                    );
                 }
                 _ => {}
             }
         }
-        let pins: HashSet<ObjectId> = store.pins().expect("book").into_iter().collect();
+        let pins: HashSet<ObjectId> = store.pins().expect("metadata").into_iter().collect();
         for blob in trees {
-            assert!(pins.contains(&ObjectId { kind: ObjectKind::Tree, blob }), "{what}: a pin is lost");
-            let tree = store.tree(&blob).unwrap_or_else(|error| panic!("{what}: a tree is lost: {error}"));
+            assert!(pins.contains(&ObjectId { kind: ObjectKind::Tree, blob }), "{case}: a pin is lost");
+            let tree = store.tree(&blob).unwrap_or_else(|error| panic!("{case}: a tree is lost: {error}"));
             pinned.extend(tree.iter().map(|entry| entry.blob));
         }
         for id in pinned {
-            let stat =
-                store.stat(&id).expect("index").unwrap_or_else(|| panic!("{what}: {id} is lost: {said:#?}"));
-            assert!(stat.complete && stat.pinned, "{what}: {id} may be evicted: {said:#?}");
-            assert_eq!(BlobId::of(&read(&store, &id)), id, "{what}");
+            let stat = store
+                .stat(&id)
+                .expect("index")
+                .unwrap_or_else(|| panic!("{case}: {id} is lost: {reports:#?}"));
+            assert!(stat.complete && stat.pinned, "{case}: {id} may be evicted: {reports:#?}");
+            assert_eq!(BlobId::of(&read(&store, &id)), id, "{case}");
         }
-        self.check_files(&store, dir, what);
+        self.check_files(&store, dir, case);
     }
 
     /// Checks that each file on disk is in the index.
-    fn check_files(&self, store: &Store, dir: &Path, what: &str) {
+    fn check_files(&self, store: &Store, dir: &Path, case: &str) {
         let folders =
             (0..=255).map(|first| dir.join(format!("blobs/{first:02x}"))).chain([dir.join("packs")]);
         for entry in folders.flat_map(|folder| fs::read_dir(folder).expect("a folder")) {
@@ -205,7 +211,7 @@ impl Bench {
             if let Ok(id) = BlobId::from_hex(&name) {
                 assert!(
                     store.has_file(&id).expect("index"),
-                    "{what}: nothing knows of {id}, which takes room"
+                    "{case}: nothing knows of {id}, which takes space"
                 );
             }
         }
@@ -220,7 +226,7 @@ fn count(log: &str) -> BTreeMap<String, RangeInclusive<u32>> {
     let victim = calls.clone().find(|(_, call)| call.contains(workload::BEGIN)).expect("the victim begins").0;
     let mut others = HashMap::<(&str, &str), u32>::new();
     let mut counts = BTreeMap::<&str, (u32, u32)>::new();
-    let mut begun = false;
+    let mut started = false;
     for (thread, call) in &mut calls {
         let name = call.split('(').next().unwrap_or_default();
         if thread != victim {
@@ -229,16 +235,16 @@ fn count(log: &str) -> BTreeMap<String, RangeInclusive<u32>> {
         }
         let (before, until) = counts.entry(name).or_default();
         *until += 1;
-        *before += u32::from(!begun);
-        begun |= call.contains(workload::BEGIN);
+        *before += u32::from(!started);
+        started |= call.contains(workload::BEGIN);
         if call.contains(workload::END) {
             break;
         }
     }
     let mut of_others = HashMap::<&str, u32>::new();
     for ((_, call), count) in others {
-        let most = of_others.entry(call).or_default();
-        *most = count.max(*most);
+        let max = of_others.entry(call).or_default();
+        *max = count.max(*max);
     }
     let range = |(call, (before, until)): (&str, (u32, u32))| {
         let before = of_others.get(call).copied().unwrap_or(0).max(before);
@@ -273,12 +279,12 @@ fn failures(calls: &BTreeMap<String, RangeInclusive<u32>>) -> Vec<(&'static str,
 
 #[test]
 fn a_store_outlives_the_failure_of_any_call() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let trace = |name: &str, options: &[&str]| {
-        let log = bench.path(&format!("{name}.log"));
+        let log = fixture.path(&format!("{name}.log"));
         let _ = fs::remove_file(&log);
         let tracer = ["strace", "-f", "-qq", "--seccomp-bpf", "-o", log.to_str().expect("text")];
-        let run = bench.run(name, &[&tracer, options].concat(), &[]);
+        let run = fixture.run(name, &[&tracer, options].concat(), &[]);
         (run, fs::read_to_string(&log).unwrap_or_default())
     };
     // `?` makes strace ignore calls that this architecture lacks.
@@ -288,7 +294,7 @@ fn a_store_outlives_the_failure_of_any_call() {
         skip("failing system calls of the store: strace is missing, or may not trace here");
         return;
     }
-    bench.check(&run, "without a failure");
+    fixture.check(&run, "without a failure");
     let failures = failures(&count(&traced));
     let next = AtomicUsize::new(0);
     let tried = Mutex::new(BTreeMap::<&str, (u32, u32)>::new());
@@ -297,9 +303,9 @@ fn a_store_outlives_the_failure_of_any_call() {
             let inject = format!("inject={call}:error={error}:when={at}");
             let (run, traced) = trace(name, &["-e", &format!("trace={call}"), "-e", &inject]);
             if traced.contains("(INJECTED)") {
-                bench.check(&run, &format!("{call} number {at} gives {error}"));
-                let refused = run.said.iter().any(|line| line.starts_with("refused"));
-                let mut tried = tried.lock().expect("no panic");
+                fixture.check(&run, &format!("{call} number {at} gives {error}"));
+                let refused = run.reports.iter().any(|line| line.starts_with("refused"));
+                let mut tried = tried.lock();
                 let (failures, refusals) = tried.entry(call).or_default();
                 (*failures, *refusals) = (*failures + 1, *refusals + u32::from(refused));
             }
@@ -311,7 +317,7 @@ fn a_store_outlives_the_failure_of_any_call() {
             scope.spawn(move || work(&format!("store-{worker}")));
         }
     });
-    let tried = tried.into_inner().expect("no panic");
+    let tried = tried.into_inner();
     let (failed, refused) = tried.values().fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1));
     println!(
         "{failed} failures of {} system calls, {refused} of them refused an operation: {tried:?}",
@@ -321,8 +327,8 @@ fn a_store_outlives_the_failure_of_any_call() {
 }
 
 /// Builds the preload library.
-fn build_writes(bench: &Bench) -> Option<String> {
-    let library = bench.path("writes.so");
+fn build_writes(fixture: &Fixture) -> Option<String> {
+    let library = fixture.path("writes.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/faults/writes.c");
     let built =
         Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").output();
@@ -334,20 +340,20 @@ fn build_writes(bench: &Bench) -> Option<String> {
 }
 
 /// Injects a fault into successive writes, until the workload has no more. Returns the number of runs.
-fn each_write(bench: &Bench, kind: &str, variables: &[(&str, &str)], next: impl Fn(u32) -> u32) -> u32 {
-    let Some(library) = build_writes(bench) else { return 0 };
-    let hit = bench.path("hit");
+fn each_write(fixture: &Fixture, kind: &str, variables: &[(&str, &str)], next: impl Fn(u32) -> u32) -> u32 {
+    let Some(library) = build_writes(fixture) else { return 0 };
+    let hit = fixture.path("hit");
     let (mut at, mut tried) = (1, 0);
     loop {
         let number = at.to_string();
         let of_this =
             [("LD_PRELOAD", &*library), (kind, &number), ("VELO_FAULTS_HIT", hit.to_str().expect("text"))];
-        let run = bench.run("store", &[], &[&of_this, variables].concat());
+        let run = fixture.run("store", &[], &[&of_this, variables].concat());
         if fs::remove_file(&hit).is_err() {
             assert!(tried > 0, "no write went wrong: {}", run.errors);
             return tried;
         }
-        bench.check(&run, &format!("{kind}={at}"));
+        fixture.check(&run, &format!("{kind}={at}"));
         tried += 1;
         at = next(at);
     }
@@ -356,16 +362,16 @@ fn each_write(bench: &Bench, kind: &str, variables: &[(&str, &str)], next: impl 
 #[test]
 fn a_short_write_is_completed() {
     let next = |at| if full() { at + 1 } else { at + 1 + at / 3 };
-    println!("{} short writes", each_write(&Bench::new(), "VELO_FAULTS_SHORT", &[], next));
+    println!("{} short writes", each_write(&Fixture::new(), "VELO_FAULTS_SHORT", &[], next));
 }
 
 #[test]
-fn what_a_flush_reports_as_lost_is_never_acknowledged() {
-    println!("{} lost writes", each_write(&Bench::new(), "VELO_FAULTS_LOSE", &[], |at| at + 1));
+fn a_lost_write_is_never_acknowledged() {
+    println!("{} lost writes", each_write(&Fixture::new(), "VELO_FAULTS_LOSE", &[], |at| at + 1));
 }
 
 #[test]
 fn a_write_that_is_lost_among_many_costs_only_its_own_blob() {
     let next = |at| if full() { at + 1 } else { at * 3 };
-    println!("{} lost writes", each_write(&Bench::new(), "VELO_FAULTS_LOSE", &[(MANY, "1")], next));
+    println!("{} lost writes", each_write(&Fixture::new(), "VELO_FAULTS_LOSE", &[(MANY, "1")], next));
 }

@@ -47,26 +47,27 @@ fn half() -> (Vec<u8>, BlobId, Outboard) {
 pub fn prepare(dir: &Path) -> ObjectId {
     let (store, _) = Store::open(options(dir)).expect("opens");
     let contents = [noise(300, 1), noise(200_000, 2), noise(5000, 3)];
-    let tree = put_tree(&store, &contents.each_ref().map(|content| file_of(content))).expect("room");
+    let tree = put_tree(&store, &contents.each_ref().map(|content| file_of(content))).expect("free space");
     put_blob(&store, TINY);
     for seed in 10..13 {
         cache_blob(&store, &noise(1 << 20, seed));
     }
     let damaged = cache_blob(&store, &damaged());
     let (content, id, outboard) = half();
-    let staging =
-        store.stage(id, content.len() as u64, Some(outboard.clone()), None, StageKind::Blob).expect("room");
-    staging.write(&piece(&content, Some(&outboard), 0)).expect("room");
+    let staging = store
+        .stage(id, content.len() as u64, Some(outboard.clone()), None, StageKind::Blob)
+        .expect("free space");
+    staging.write(&piece(&content, Some(&outboard), 0)).expect("free space");
     drop((staging, store));
     let path = dir.join("blobs").join(&damaged.to_hex()[..2]).join(damaged.to_hex());
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("ours");
-    let file = File::options().write(true).open(&path).expect("there");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("permitted");
+    let file = File::options().write(true).open(&path).expect("exists");
     file.write_all_at(b"damaged", 1000).expect("writable");
     tree
 }
 
 /// Prints a line for the parent. Retries, because the injected error may hit this write.
-fn say(line: &str) {
+fn print_report(line: &str) {
     let bytes = format!("@{line}\n").into_bytes();
     let mut rest = &bytes[..];
     let mut out = io::stdout().lock();
@@ -81,10 +82,10 @@ fn say(line: &str) {
 }
 
 /// Runs a step and retries it once.
-fn twice<T>(what: &str, mut job: impl FnMut() -> Result<T, StoreError>) -> T {
+fn retry_once<T>(case: &str, mut job: impl FnMut() -> Result<T, StoreError>) -> T {
     job().unwrap_or_else(|first| {
-        say(&format!("refused {what}: {first}"));
-        job().unwrap_or_else(|second| panic!("{what} fails again: {second}; first it was: {first}"))
+        print_report(&format!("refused {case}: {first}"));
+        job().unwrap_or_else(|second| panic!("{case} fails again: {second}; first it was: {first}"))
     })
 }
 
@@ -137,9 +138,9 @@ fn linkable(dir: &Path) -> File {
     let path = dir.with_extension("pack");
     // Left by the previous run.
     let _ = fs::remove_file(&path);
-    fs::write(&path, noise(5000, 70)).expect("room");
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("ours");
-    File::open(&path).expect("there")
+    fs::write(&path, noise(5000, 70)).expect("free space");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("permitted");
+    File::open(&path).expect("exists")
 }
 
 /// Adopts a linkable file. After a failed flush the store must copy it, because a second flush would falsely
@@ -147,7 +148,7 @@ fn linkable(dir: &Path) -> File {
 fn adopt(store: &Store, dir: &Path, file: &File) {
     let staging = dir.join("staging");
     let mut lost = false;
-    let adopted = twice("adopting", || {
+    let adopted = retry_once("adopting", || {
         store.adopt(file, 5000).inspect_err(|error| {
             lost |= matches!(error, StoreError::Lost { path, .. } if path.starts_with(&staging));
         })
@@ -155,15 +156,15 @@ fn adopt(store: &Store, dir: &Path, file: &File) {
     // This call may be the one that fails.
     let names = (0..2).find_map(|_| file.metadata().ok()).expect("open").nlink();
     assert!(!lost || names == 1, "the store flushed a file again whose first flush had failed");
-    twice("reading what was adopted", || read_back(store, &adopted.blob));
+    retry_once("reading what was adopted", || read_back(store, &adopted.blob));
 }
 
 /// Makes a file beside the store, to which the store can refer.
-fn beside(dir: &Path) -> File {
+fn external_file(dir: &Path) -> File {
     let path = dir.with_extension("model");
     let _ = fs::remove_file(&path);
-    fs::write(&path, noise((1 << 20) + 7, 80)).expect("room");
-    File::open(&path).expect("there")
+    fs::write(&path, noise((1 << 20) + 7, 80)).expect("free space");
+    File::open(&path).expect("exists")
 }
 
 fn put_in_place(store: &Store, file: &File) -> Result<BlobId, StoreError> {
@@ -175,7 +176,7 @@ fn put_in_place(store: &Store, file: &File) -> Result<BlobId, StoreError> {
 
 /// Advances this thread's call counts beyond those of the process startup, so that injections hit only the
 /// store.
-fn get_ahead() {
+fn advance_call_counts() {
     let mut nothing = [0];
     for _ in 0..80 {
         let file = File::options().read(true).write(true).open("/dev/null").expect("a device");
@@ -194,63 +195,64 @@ pub fn run(dir: &Path) {
     let passing: Vec<Vec<u8>> = (60..66).map(|seed| noise(1 << 20, seed)).collect();
     let (received_id, received_outboard) = (BlobId::of(&received), outboard_of(&received));
     let damaged = BlobId::of(&damaged());
-    let (linkable, beside) = (linkable(dir), beside(dir));
-    get_ahead();
+    let (linkable, external_file) = (linkable(dir), external_file(dir));
+    advance_call_counts();
     let _ = File::open(BEGIN);
 
-    let (store, _) = twice("opening", || Store::open(options(dir)));
+    let (store, _) = retry_once("opening", || Store::open(options(dir)));
     let mut hold = store.hold();
     hold.add(damaged);
-    say(&format!("put {}", twice("putting", || put_tree(&store, &fresh)).blob.to_hex()));
+    print_report(&format!("put {}", retry_once("putting", || put_tree(&store, &fresh)).blob.to_hex()));
 
     for (id, content, outboard) in
         [(received_id, &received, received_outboard.as_ref()), (half_id, &half, Some(&half_outboard))]
     {
-        twice("pinning what arrives", || store.pin(blob_root(id)));
-        twice("receiving", || receive(&store, content, outboard));
-        say(&format!("pinned {}", id.to_hex()));
+        retry_once("pinning what arrives", || store.pin(blob_root(id)));
+        retry_once("receiving", || receive(&store, content, outboard));
+        print_report(&format!("pinned {}", id.to_hex()));
     }
 
-    twice("reading", || read_back(&store, &received_id));
-    twice("reading from a pack", || read_back(&store, &BlobId::of(TINY)));
-    twice("the book", || store.metadata().put_if("faults", b"key", Some(b"value"), None));
-    say("noted");
+    retry_once("reading", || read_back(&store, &received_id));
+    retry_once("reading from a pack", || read_back(&store, &BlobId::of(TINY)));
+    retry_once("writing metadata", || store.metadata().put_if("faults", b"key", Some(b"value"), None));
+    print_report("noted");
     adopt(&store, dir, &linkable);
-    let in_place = twice("putting in place", || put_in_place(&store, &beside));
-    say(&format!("pinned {}", in_place.to_hex()));
+    let in_place = retry_once("putting in place", || put_in_place(&store, &external_file));
+    print_report(&format!("pinned {}", in_place.to_hex()));
 
     for content in &passing {
         let id = BlobId::of(content);
-        twice("taking cache", || store.ingest_expected(&mut &content[..], id));
+        retry_once("taking cache", || store.ingest_expected(&mut &content[..], id));
     }
     assert!(store.counters().evicted > 0, "nothing was evicted");
 
-    let report = twice("scrubbing", || store.verify(|_| ControlFlow::Continue(())));
+    let report = retry_once("scrubbing", || store.verify(|_| ControlFlow::Continue(())));
     assert!(report.damaged.iter().all(|damage| damage.blob == damaged), "{:?}", report.damaged);
 
     let pinned = blob_root(BlobId::of(&passing[5]));
-    twice("pinning", || store.pin(pinned));
-    twice("removing", || match store.remove(pinned) {
+    retry_once("pinning", || store.pin(pinned));
+    retry_once("removing", || match store.remove(pinned) {
         Err(StoreError::NotFound(_)) => Ok(()),
         removed => removed.map(drop),
     });
     if store.close().is_ok() {
-        say("closed");
+        print_report("closed");
     }
     drop((hold, store));
     let _ = File::open(END);
 }
 
-/// Receives so many small blobs at once that they share one flush. One of them may be lost; it is received again.
+/// Receives so many small blobs at once that they share one flush. One of them may be lost; it is received
+/// again.
 pub fn run_many(dir: &Path) {
     let (store, _) = Store::open(options(dir)).expect("opens");
     let contents: Vec<Vec<u8>> = (0..70).map(|n| noise(3000 + n, 100 + n as u64)).collect();
     let mut stagings = Vec::new();
     for content in &contents {
         let id = BlobId::of(content);
-        store.pin(blob_root(id)).expect("room");
-        let staging = store.stage(id, content.len() as u64, None, None, StageKind::Blob).expect("room");
-        staging.write(&piece(content, None, 0)).expect("room");
+        store.pin(blob_root(id)).expect("free space");
+        let staging = store.stage(id, content.len() as u64, None, None, StageKind::Blob).expect("free space");
+        staging.write(&piece(content, None, 0)).expect("free space");
         stagings.push(staging);
     }
     let results = store.commit_all(&stagings);
@@ -265,7 +267,7 @@ pub fn run_many(dir: &Path) {
             receive(&store, content, None).expect("received again");
             lost += 1;
         }
-        say(&format!("pinned {}", BlobId::of(content).to_hex()));
+        print_report(&format!("pinned {}", BlobId::of(content).to_hex()));
     }
     assert!(lost <= 1, "{lost} were given up");
 }

@@ -1,8 +1,8 @@
-// Preloaded into a process that has a store: one of its writes is short, or one of its flushes reports a lost write that is really lost.
+// A preload library that shortens one write of the store, or makes one flush lose data and report it.
 //
 // VELO_FAULTS_DIR   the store: other files are left alone
-// VELO_FAULTS_SHORT the so-manieth write writes half of what it should
-// VELO_FAULTS_LOSE  the so-manieth flush of a file in `staging/` fails, and the beginning of the file is gone; a second flush succeeds, as on Linux
+// VELO_FAULTS_SHORT the nth write writes half of what it should
+// VELO_FAULTS_LOSE  the nth flush of a file in `staging/` fails, and the beginning of the file is gone; a second flush succeeds, as on Linux
 // VELO_FAULTS_HIT   a file that is made when that has happened
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -20,7 +20,7 @@ static atomic_long writes, flushes;
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
-// Whether this is the call that goes wrong: of a file of the store, in this folder of it.
+// Counts calls on files below `folder` in the store, and returns whether this one must fail.
 static int hit(int fd, const char *folder, const char *which, atomic_long *calls) {
     const char *when = getenv(which), *dir = getenv("VELO_FAULTS_DIR"), *mark = getenv("VELO_FAULTS_HIT");
     char link[64], path[4096], begin[4096];
@@ -46,7 +46,7 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
     return REAL(writev)(fd, parts, count > 1 ? (int)shortened(fd, count) : count);
 }
 
-// Fails, and loses what the file begins with.
+// Zeroes the start of the file and sets EIO, if this flush must fail.
 static int loses(int fd) {
     struct stat before;
     char link[64], nothing[512] = {0};

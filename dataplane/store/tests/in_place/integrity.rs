@@ -24,9 +24,9 @@ fn edit(path: &Path, at: u64) {
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
-    let began = Instant::now();
+    let started = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < TIMEOUT);
+        assert!(started.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -56,24 +56,26 @@ fn a_damaged_or_missing_file_is_absent_for_readers_and_reported() {
     let changes: [Change<'_>; 3] = [
         ("edited", &|path| edit(path, 5)),
         ("deleted", &|path| fs::remove_file(path).expect("removed")),
-        ("replaced", &|path| fs::remove_file(path).and_then(|()| fs::write(path, b"short")).expect("room")),
+        ("replaced", &|path| {
+            fs::remove_file(path).and_then(|()| fs::write(path, b"short")).expect("free space")
+        }),
     ];
-    for (what, change) in changes {
+    for (case, change) in changes {
         let dir = tempdir();
         let store = open(&dir);
         let id = put_blob(&store, &content);
         assert!(read(&store, &id) == content);
         change(&stored_path(&dir, &id));
-        assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "{what}");
+        assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "{case}");
         drop(store);
         let store = open(&dir);
-        assert_eq!(store.incomplete_pins(), [blob_root(id)], "{what}");
+        assert_eq!(store.incomplete_pins(), [blob_root(id)], "{case}");
         stage_all(&store, &content, StageKind::Blob);
-        assert_eq!(store.incomplete_pins(), [], "{what}");
+        assert_eq!(store.incomplete_pins(), [], "{case}");
         // A put repairs damage that nobody has noticed yet.
         change(&stored_path(&dir, &id));
         put_blob(&store, &content);
-        assert!(read(&store, &id) == content, "{what}");
+        assert!(read(&store, &id) == content, "{case}");
     }
 }
 
@@ -83,7 +85,7 @@ fn a_large_changed_file_is_verified_range_by_range() {
     let store = open(&dir);
     let id = put_blob(&store, &content);
     edit(&stored_path(&dir, &id), 19 << 20);
-    let opened = store.open_blob(&id, true).expect("here");
+    let opened = store.open_blob(&id, true).expect("stored");
     assert!(!opened.complete);
     for _ in 0..2 {
         assert_eq!(read_range(&store, &id, &opened.file, 0, 9).as_deref(), Some(&content[..9]));
@@ -95,12 +97,12 @@ fn a_large_changed_file_is_verified_range_by_range() {
 
 #[test]
 fn timestamps_on_tmpfs_prove_nothing() {
-    let [dir, own] = [(); 2].map(|()| tempfile::tempdir_in("/dev/shm").expect("a directory"));
+    let [dir, user_dir] = [(); 2].map(|()| tempfile::tempdir_in("/dev/shm").expect("a directory"));
     let store = open(&dir);
     let linked = put_blob(&store, &noise(2 << 20, 1));
-    let path = write(&own, "model", &noise(2 << 20, 2));
+    let path = write(&user_dir, "model", &noise(2 << 20, 2));
     let blob = put_in_place(&store, &path);
-    fs::hard_link(stored_path(&dir, &linked), own.path().join("link")).expect("a link");
+    fs::hard_link(stored_path(&dir, &linked), user_dir.path().join("link")).expect("a link");
     let offered = [Offered { file: File::open(path).expect("a file"), blob, mtime_ns: 0 }];
     for round in 1..=2 {
         read(&store, &linked);
@@ -111,17 +113,18 @@ fn timestamps_on_tmpfs_prove_nothing() {
 
 #[test]
 fn a_destination_that_is_edited_while_it_arrives_is_refused() {
-    let (dir, own, content) = (tempdir(), tempdir(), noise(2 << 20, 1));
+    let (dir, user_dir, content) = (tempdir(), tempdir(), noise(2 << 20, 1));
     let (store, id, outboard) = (open(&dir), BlobId::of(&content), outboard_of(&content));
     for is_edited in [false, true] {
-        let path = own.path().join(is_edited.to_string());
+        let path = user_dir.path().join(is_edited.to_string());
         let sink = File::create_new(&path).expect("a file");
-        let staging = store.stage(id, 2 << 20, outboard.clone(), Some(sink), StageKind::Blob).expect("room");
-        staging.write(&piece(&content, outboard.as_ref(), 0)).expect("room");
+        let staging =
+            store.stage(id, 2 << 20, outboard.clone(), Some(sink), StageKind::Blob).expect("free space");
+        staging.write(&piece(&content, outboard.as_ref(), 0)).expect("free space");
         if is_edited {
             edit(&path, 5);
         }
-        staging.write(&piece(&content, outboard.as_ref(), 1)).expect("room");
+        staging.write(&piece(&content, outboard.as_ref(), 1)).expect("free space");
         assert_eq!(staging.commit().is_err(), is_edited);
         assert_eq!(store.counters().rechecked_bytes > 0, is_edited);
     }
@@ -129,14 +132,14 @@ fn a_destination_that_is_edited_while_it_arrives_is_refused() {
 
 #[test]
 fn each_location_serves_after_the_others_are_lost() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let content = noise(2 << 20, 1);
-    let paths = ["a", "b", "c"].map(|name| write(&own, name, &content));
+    let paths = ["a", "b", "c"].map(|name| write(&user_dir, name, &content));
     let [id, ..] = paths.each_ref().map(|path| put_in_place(&open(&dir), path));
     edit(&paths[0], 5);
     fs::remove_file(&paths[1]).expect("removed");
     for _ in 0..2 {
-        let (store, copy) = (open(&dir), own.path().join("copy"));
+        let (store, copy) = (open(&dir), user_dir.path().join("copy"));
         store.copy_to(&id, &File::create(&copy).expect("a file"), &|_| true).expect("one is left");
         assert!(fs::read(copy).expect("a file") == content);
         let found: Vec<_> = store.locations(&id).into_iter().map(|one| (one.path, one.available)).collect();
@@ -148,18 +151,18 @@ fn each_location_serves_after_the_others_are_lost() {
 
 #[test]
 fn an_absent_file_is_announced_when_it_returns() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let content = noise(2 << 20, 1);
-    let path = write(&own, "model", &content);
+    let path = write(&user_dir, "model", &content);
     let id = put_in_place(&open(&dir), &path);
-    fs::rename(&path, own.path().join("away")).expect("renamed");
+    fs::rename(&path, user_dir.path().join("away")).expect("renamed");
     assert!(!open(&dir).has(&id).expect("index"));
 
     let (store, (sender, announced)) = (open(&dir), mpsc::channel());
     let _maintenance = store.maintain(None, move |id, bytes| _ = sender.send((id, bytes))).expect("threads");
     wait_until(|| store.incomplete_pins() == [blob_root(id)]);
     // A restored backup has another inode and other times.
-    write(&own, "model", &content);
+    write(&user_dir, "model", &content);
     assert_eq!(announced.recv_timeout(TIMEOUT), Ok((id, 2 << 20)));
     assert!(served(&store, &id) == Some(content) && store.incomplete_pins().is_empty());
 }
@@ -167,17 +170,17 @@ fn an_absent_file_is_announced_when_it_returns() {
 #[test]
 fn the_copy_for_a_reader_is_cache_unless_it_is_needed() {
     for case in ["spare", "pinned", "only"] {
-        let Some((dir, own)) = beside() else { return };
+        let Some((dir, user_dir)) = store_and_user_dirs() else { return };
         let open =
             || Store::open(StoreOptions { capacity_bytes: Some(5 << 20), ..options(&dir) }).expect("opens").0;
         let (store, content) = (open(), noise(3 << 20, 1));
-        let path = write(&own, "model", &content);
+        let path = write(&user_dir, "model", &content);
         let id = put_in_place(&store, &path);
-        drop(store.open_blob(&id, true).expect("room"));
+        drop(store.open_blob(&id, true).expect("free space"));
         match case {
-            "pinned" => store.pin(blob_root(id)).expect("room"),
+            "pinned" => store.pin(blob_root(id)).expect("free space"),
             "only" => fs::remove_file(path).expect("removed"),
-            _ => assert_eq!(store.usage().expect("figures").pinned_bytes, 0),
+            _ => assert_eq!(store.usage().expect("usage").pinned_bytes, 0),
         }
         drop(store);
         let store = open();
@@ -189,10 +192,10 @@ fn the_copy_for_a_reader_is_cache_unless_it_is_needed() {
 
 #[test]
 fn the_background_scrub_finds_damage_that_nobody_reads() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
-    let [sound, damaged] = [1, 2].map(|seed| put_blob(&store, &noise(2 << 20, seed)));
-    put_in_place(&store, &write(&own, "model", &noise(2 << 20, 3)));
+    let [intact, damaged] = [1, 2].map(|seed| put_blob(&store, &noise(2 << 20, seed)));
+    put_in_place(&store, &write(&user_dir, "model", &noise(2 << 20, 3)));
     edit(&stored_path(&dir, &damaged), 5);
     let scrub =
         ScrubOptions { rate_bytes_per_s: (1 << 30).try_into().expect("not 0"), interval: Duration::ZERO };
@@ -201,5 +204,5 @@ fn the_background_scrub_finds_damage_that_nobody_reads() {
     let counters = store.counters();
     assert!(counters.scrub_damaged == 1 && counters.scrub_bytes >= 6 << 20, "{counters:?}");
     assert_eq!(store.incomplete_pins(), [blob_root(damaged)]);
-    assert!(store.has(&sound).expect("index") && store.usage().expect("figures").scrub_completed_s > 0);
+    assert!(store.has(&intact).expect("index") && store.usage().expect("usage").scrub_completed_s > 0);
 }

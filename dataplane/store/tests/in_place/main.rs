@@ -17,28 +17,28 @@ use velo_object::{BlobId, ObjectId, ObjectKind, TreeBuilder};
 use velo_store::{Offered, StageKind, Store, StoreError, What};
 
 /// Returns directories for a store and for a user's files, or `None` without reliable timestamps.
-fn beside() -> Option<(TempDir, TempDir)> {
-    let (dir, own) = (tempdir(), tempdir());
-    let can_tell = velo_files::stamp::can_tell(File::open(own.path()).expect("a folder"));
+fn store_and_user_dirs() -> Option<(TempDir, TempDir)> {
+    let (dir, user_dir) = (tempdir(), tempdir());
+    let can_tell = velo_files::stamp::can_tell(File::open(user_dir.path()).expect("a folder"));
     if !can_tell {
         eprintln!(
             "SKIP: files in place: the temporary folder lies on a file system that is not known to tell of changes"
         );
     }
-    can_tell.then_some((dir, own))
+    can_tell.then_some((dir, user_dir))
 }
 
 fn write(folder: &TempDir, name: &str, content: &[u8]) -> PathBuf {
     let path = folder.path().join(name);
-    fs::write(&path, content).expect("room");
+    fs::write(&path, content).expect("free space");
     path
 }
 
 fn put_in_place(store: &Store, path: &Path) -> BlobId {
     let mut put = store.begin_put().expect("open");
     let files = [File::open(path).expect("a file")];
-    let ingested = put.files_in_place(&files).expect("room")[0];
-    put.commit(blob_root(ingested.blob), None).expect("room");
+    let ingested = put.files_in_place(&files).expect("free space")[0];
+    put.commit(blob_root(ingested.blob), None).expect("free space");
     ingested.blob
 }
 
@@ -50,30 +50,30 @@ fn served(store: &Store, id: &BlobId) -> Option<Vec<u8>> {
 
 /// Bytes that the store's own files take.
 fn stored_bytes(store: &Store) -> u64 {
-    store.usage().expect("figures").used_bytes
+    store.usage().expect("usage").used_bytes
 }
 
 #[test]
-fn what_is_put_in_place_is_served_from_there_also_after_a_restart() {
-    let Some((dir, own)) = beside() else { return };
+fn a_file_in_place_is_served_across_restarts() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let content = noise((5 << 20) + 3, 1);
-    let path = write(&own, "model", &content);
+    let path = write(&user_dir, "model", &content);
     let id = {
         let store = open(&dir);
         let id = put_in_place(&store, &path);
         assert_eq!(id, BlobId::of(&content));
         assert_eq!(served(&store, &id).as_ref(), Some(&content));
-        assert_eq!((stored_bytes(&store), store.usage().expect("figures").in_place), (0, 1));
+        assert_eq!((stored_bytes(&store), store.usage().expect("usage").in_place), (0, 1));
         store.close().expect("flushed");
         id
     };
     for clean in [true, false] {
         let (store, recovery) = reopen(&dir);
         assert_eq!(recovery.clean, clean);
-        let stat = store.stat(&id).expect("index").expect("here");
+        let stat = store.stat(&id).expect("index").expect("stored");
         assert!(stat.complete && stat.pinned && stat.stored_bytes == 0);
-        assert_eq!(store.outboard(&id).expect("here"), outboard_of(&content));
-        assert_eq!(store.have(&id).expect("index").expect("here").have.count(), 6);
+        assert_eq!(store.outboard(&id).expect("stored"), outboard_of(&content));
+        assert_eq!(store.have(&id).expect("index").expect("stored").have.count(), 6);
         assert_eq!(store.list(None, 10).expect("index")[0].0, id);
         assert_eq!(store.resolve(&id.to_hex()[..12].parse().expect("a prefix"), 10).expect("index"), [id]);
         assert_eq!(served(&store, &id).as_ref(), Some(&content));
@@ -84,8 +84,8 @@ fn what_is_put_in_place_is_served_from_there_also_after_a_restart() {
 type Change<'a> = (&'a str, &'a dyn Fn(&Path));
 
 #[test]
-fn a_file_that_changes_or_goes_is_not_used() {
-    let Some((dir, own)) = beside() else { return };
+fn a_changed_or_deleted_file_is_not_used() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let content = noise(3 << 20, 1);
     let changes: [Change<'_>; 5] = [
@@ -105,26 +105,26 @@ fn a_file_that_changes_or_goes_is_not_used() {
             fs::create_dir(path).expect("a folder");
         }),
     ];
-    for (what, change) in changes {
-        let path = write(&own, what, &content);
+    for (case, change) in changes {
+        let path = write(&user_dir, case, &content);
         let id = put_in_place(&store, &path);
-        assert!(store.has(&id).expect("index"), "{what}");
+        assert!(store.has(&id).expect("index"), "{case}");
         change(&path);
-        assert!(!store.has(&id).expect("index"), "{what}");
-        assert!(matches!(store.serve(&id, What::Blob, 0..10), Err(StoreError::NotFound(_))), "{what}");
-        assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "{what}");
-        assert_eq!(store.list(None, 10).expect("index"), [], "{what}");
-        assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged, [], "{what}");
-        assert_eq!(store.incomplete_pins(), [blob_root(id)], "{what}");
+        assert!(!store.has(&id).expect("index"), "{case}");
+        assert!(matches!(store.serve(&id, What::Blob, 0..10), Err(StoreError::NotFound(_))), "{case}");
+        assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "{case}");
+        assert_eq!(store.list(None, 10).expect("index"), [], "{case}");
+        assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged, [], "{case}");
+        assert_eq!(store.incomplete_pins(), [blob_root(id)], "{case}");
         store.remove(blob_root(id)).expect("pinned");
-        assert_eq!(fs::read_dir(dir.path().join("references")).expect("a folder").count(), 0, "{what}");
+        assert_eq!(fs::read_dir(dir.path().join("references")).expect("a folder").count(), 0, "{case}");
     }
 }
 
 #[test]
-fn a_file_that_changed_while_nothing_ran_is_forgotten() {
-    let Some((dir, own)) = beside() else { return };
-    let path = write(&own, "model", &noise(3 << 20, 1));
+fn a_file_changed_while_the_store_was_closed_is_not_used() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
+    let path = write(&user_dir, "model", &noise(3 << 20, 1));
     let id = put_in_place(&open(&dir), &path);
     File::options().write(true).open(&path).expect("a file").write_all_at(b"x", 9).expect("written");
     let store = open(&dir);
@@ -132,14 +132,14 @@ fn a_file_that_changed_while_nothing_ran_is_forgotten() {
 }
 
 #[test]
-fn what_only_has_other_permissions_is_checked_and_used_again() {
-    let Some((dir, own)) = beside() else { return };
+fn a_file_stays_in_use_after_chmod() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let content = noise(3 << 20, 1);
-    let path = write(&own, "model", &content);
+    let path = write(&user_dir, "model", &content);
     let id = put_in_place(&store, &path);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o400)).expect("a mode");
-    fs::hard_link(&path, own.path().join("link")).expect("a link");
+    fs::hard_link(&path, user_dir.path().join("link")).expect("a link");
     assert_eq!(served(&store, &id), Some(content));
     let offered = [Offered { file: File::open(&path).expect("a file"), blob: id, mtime_ns: 0 }];
     assert_eq!(store.referred(&offered), [id]);
@@ -148,84 +148,84 @@ fn what_only_has_other_permissions_is_checked_and_used_again() {
 
 #[test]
 fn a_pin_and_a_local_reader_get_copies_of_their_own() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let (read_here, pinned) = (noise(3 << 20, 1), noise(4 << 20, 2));
-    let first = put_in_place(&store, &write(&own, "read", &read_here));
-    let second = put_in_place(&store, &write(&own, "pinned", &pinned));
+    let first = put_in_place(&store, &write(&user_dir, "read", &read_here));
+    let second = put_in_place(&store, &write(&user_dir, "pinned", &pinned));
     assert_eq!(stored_bytes(&store), 0);
     assert_eq!(read(&store, &first), read_here);
     assert!(stored_bytes(&store) >= 3 << 20);
-    store.pin(blob_root(second)).expect("room");
+    store.pin(blob_root(second)).expect("free space");
     assert!(stored_bytes(&store) >= 7 << 20);
     // The copies do not depend on the original files.
-    fs::remove_file(own.path().join("read")).expect("removed");
-    fs::write(own.path().join("pinned"), b"other").expect("written");
+    fs::remove_file(user_dir.path().join("read")).expect("removed");
+    fs::write(user_dir.path().join("pinned"), b"other").expect("written");
     assert_eq!((read(&store, &first), read(&store, &second)), (read_here, pinned));
 }
 
 #[test]
 fn a_tree_in_place_has_its_small_files_in_the_store() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let contents =
         [("a", noise(2 << 20, 1)), ("b", noise(300, 2)), ("c", noise(500_000, 3)), ("d", noise(3 << 20, 4))];
     let files: Vec<File> = contents
         .iter()
-        .map(|(name, content)| File::open(write(&own, name, content)).expect("a file"))
+        .map(|(name, content)| File::open(write(&user_dir, name, content)).expect("a file"))
         .collect();
     let mut put = store.begin_put().expect("open");
-    let ingested = put.files_in_place(&files).expect("room");
+    let ingested = put.files_in_place(&files).expect("free space");
     let mut builder = TreeBuilder::new();
     for ((name, _), done) in contents.iter().zip(&ingested) {
         builder.content(name.as_bytes(), velo_object::EntryKind::File, named(done), 0).expect("in order");
     }
-    let packs: Vec<_> = put.finish_packs().expect("room").iter().map(named).collect();
+    let packs: Vec<_> = put.finish_packs().expect("free space").iter().map(named).collect();
     let tree = builder.finish(&packs).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
-    put.commit(root, Some(tree.as_bytes())).expect("room");
-    let usage = store.usage().expect("figures");
+    put.commit(root, Some(tree.as_bytes())).expect("free space");
+    let usage = store.usage().expect("usage");
     assert_eq!(usage.in_place, 2);
     assert!(usage.used_bytes < 1 << 20, "{usage:?}");
     for (name, content) in &contents {
         assert_eq!(served(&store, &BlobId::of(content)).as_ref(), Some(content), "{name}");
     }
     // Removing it leaves the files alone.
-    store.remove(root).expect("here");
+    store.remove(root).expect("stored");
     assert_eq!(store.list(None, 10).expect("index"), []);
     for (name, content) in &contents {
-        assert_eq!(&fs::read(own.path().join(name)).expect("a file"), content);
+        assert_eq!(&fs::read(user_dir.path().join(name)).expect("a file"), content);
     }
 }
 
 #[test]
-fn who_is_writing_to_a_file_has_it_copied() {
-    let Some((dir, own)) = beside() else { return };
+fn a_file_that_is_open_for_writing_is_copied() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let content = noise(2 << 20, 1);
-    let path = write(&own, "log", &content);
+    let path = write(&user_dir, "log", &content);
     let writer = File::options().write(true).open(&path).expect("a file");
     let id = put_in_place(&store, &path);
     writer.write_all_at(b"changed", 0).expect("written");
-    assert_eq!((store.usage().expect("figures").in_place, read(&store, &id)), (0, content));
+    assert_eq!((store.usage().expect("usage").in_place, read(&store, &id)), (0, content));
 }
 
 #[test]
-fn a_received_file_is_kept_where_its_owner_names_it() {
-    let Some((dir, own)) = beside() else { return };
+fn a_received_file_is_kept_at_its_registered_path() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let content = noise((2 << 20) + 1, 1);
     let id = BlobId::of(&content);
     let receive = |name: &str| {
-        let path = own.path().join(name);
+        let path = user_dir.path().join(name);
         let sink = File::options().read(true).write(true).create_new(true).open(&path).expect("a file");
         let outboard = outboard_of(&content);
         let staged = store.stage(id, content.len() as u64, outboard.clone(), Some(sink), StageKind::Blob);
-        let staging = staged.expect("room");
+        let staging = staged.expect("free space");
         for index in 0..staging.have().len() {
-            staging.write(&piece(&content, outboard.as_ref(), index)).expect("room");
+            staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space");
         }
-        staging.commit().expect("whole");
+        staging.commit().expect("complete");
         path
     };
     let offer = |path: &Path| {
@@ -240,7 +240,7 @@ fn a_received_file_is_kept_where_its_owner_names_it() {
     assert!(store.serve(&id, What::Blob, 0..10).is_err());
     fs::remove_file(part).expect("removed");
 
-    let (part, path) = (receive("part"), own.path().join("model"));
+    let (part, path) = (receive("part"), user_dir.path().join("model"));
     fs::set_permissions(&part, fs::Permissions::from_mode(0o640)).expect("a mode");
     fs::rename(part, &path).expect("renamed");
     assert_eq!(store.referred(&[offer(&path)]), []);
@@ -250,12 +250,12 @@ fn a_received_file_is_kept_where_its_owner_names_it() {
 
     // A second destination gets verified bytes.
     let copy = tempfile::tempfile().expect("a file");
-    assert_eq!(store.copy_to(&id, &copy, &|_| true).expect("room"), content.len() as u64);
+    assert_eq!(store.copy_to(&id, &copy, &|_| true).expect("free space"), content.len() as u64);
     let mut copied = vec![0; content.len()];
-    copy.read_exact_at(&mut copied, 0).expect("there");
+    copy.read_exact_at(&mut copied, 0).expect("exists");
     assert_eq!(copied, content);
 
-    let other = write(&own, "other", &noise((2 << 20) + 1, 2));
+    let other = write(&user_dir, "other", &noise((2 << 20) + 1, 2));
     fs::remove_file(&path).expect("removed");
     let wrong = Offered { file: File::open(other).expect("a file"), blob: id, mtime_ns: 0 };
     assert!(matches!(store.refer(vec![wrong]), Err(StoreError::Mismatch { .. })));
@@ -264,10 +264,10 @@ fn a_received_file_is_kept_where_its_owner_names_it() {
 
 #[test]
 fn the_scrub_checks_files_in_place_and_leaves_them_there() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let content = noise(3 << 20, 1);
-    let path = write(&own, "model", &content);
+    let path = write(&user_dir, "model", &content);
     let id = put_in_place(&store, &path);
     let report = store.verify(|_| ControlFlow::Continue(())).expect("readable");
     assert_eq!((report.blobs, report.bytes, report.damaged.len()), (1, 3 << 20, 0));
@@ -279,18 +279,18 @@ fn the_scrub_checks_files_in_place_and_leaves_them_there() {
 fn read_range(store: &Store, id: &BlobId, file: &File, start: usize, len: usize) -> Option<Vec<u8>> {
     store.wait(id, start as u64..(start + len) as u64, Instant::now()).ok()?;
     let mut bytes = vec![0; len];
-    file.read_exact_at(&mut bytes, start as u64).expect("it is there");
+    file.read_exact_at(&mut bytes, start as u64).expect("exists");
     Some(bytes)
 }
 
 #[test]
 fn a_reader_of_a_large_file_gets_each_range_without_waiting_for_the_copy() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let mut content = noise((40 << 20) + 5, 1);
     content[8 << 20..12 << 20].fill(0);
-    let id = put_in_place(&store, &write(&own, "model", &content));
-    let opened = store.open_blob(&id, true).expect("here");
+    let id = put_in_place(&store, &write(&user_dir, "model", &content));
+    let opened = store.open_blob(&id, true).expect("stored");
     assert_eq!((opened.complete, opened.size_bytes), (false, content.len() as u64));
     for start in [(40 << 20) - 5, (8 << 20) - 5, 0] {
         assert_eq!(
@@ -298,9 +298,9 @@ fn a_reader_of_a_large_file_gets_each_range_without_waiting_for_the_copy() {
             Some(&content[start..start + 10])
         );
     }
-    let began = Instant::now();
-    while !store.open_blob(&id, true).expect("here").complete {
-        assert!(began.elapsed() < Duration::from_secs(60), "the copy is not completed");
+    let started = Instant::now();
+    while !store.open_blob(&id, true).expect("stored").complete {
+        assert!(started.elapsed() < Duration::from_secs(60), "the copy is not completed");
         std::thread::sleep(Duration::from_millis(10));
     }
     assert!(read(&store, &id) == content);
@@ -308,12 +308,12 @@ fn a_reader_of_a_large_file_gets_each_range_without_waiting_for_the_copy() {
 
 #[test]
 fn a_reader_gets_nothing_of_a_change_during_the_copy() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let content = noise(64 << 20, 1);
-    let path = write(&own, "model", &content);
+    let path = write(&user_dir, "model", &content);
     let id = put_in_place(&store, &path);
-    let opened = store.open_blob(&id, true).expect("here");
+    let opened = store.open_blob(&id, true).expect("stored");
     File::options()
         .write(true)
         .open(&path)
@@ -327,25 +327,25 @@ fn a_reader_gets_nothing_of_a_change_during_the_copy() {
 
 #[test]
 fn a_pin_completes_the_copy_that_a_reader_uses() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let content = noise(40 << 20, 1);
-    let id = put_in_place(&store, &write(&own, "model", &content));
-    let opened = store.open_blob(&id, true).expect("here");
-    store.pin(blob_root(id)).expect("room");
+    let id = put_in_place(&store, &write(&user_dir, "model", &content));
+    let opened = store.open_blob(&id, true).expect("stored");
+    store.pin(blob_root(id)).expect("free space");
     let inode = |file: &File| std::os::unix::fs::MetadataExt::ino(&file.metadata().expect("a file"));
-    assert_eq!(inode(&opened.file), inode(&store.open_blob(&id, false).expect("here").file));
+    assert_eq!(inode(&opened.file), inode(&store.open_blob(&id, false).expect("stored").file));
 }
 
 /// An append-only folder accepts new files, and refuses to rename or delete them.
 #[test]
 fn files_of_a_reference_that_could_not_be_added_go_with_the_next_change() {
-    let Some((dir, own)) = beside() else { return };
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
     let folder = dir.path().join("references");
     let chattr =
         |flag| Command::new("chattr").arg(flag).arg(&folder).output().is_ok_and(|ran| ran.status.success());
-    let paths = [1, 2].map(|seed| write(&own, &seed.to_string(), &noise(2 << 20, seed)));
+    let paths = [1, 2].map(|seed| write(&user_dir, &seed.to_string(), &noise(2 << 20, seed)));
     if !chattr("+a") {
         return println!("SKIP: files that cannot be deleted: this needs append-only folders");
     }
