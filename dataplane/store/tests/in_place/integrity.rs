@@ -9,12 +9,12 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn stored_path(dir: &TempDir, id: &BlobId) -> PathBuf {
+pub fn stored_path(dir: &TempDir, id: &BlobId) -> PathBuf {
     dir.path().join("blobs").join(&id.to_hex()[..2]).join(id.to_hex())
 }
 
 /// Changes bytes and restores the modification time.
-fn edit(path: &Path, at: u64) {
+pub fn edit(path: &Path, at: u64) {
     let before = fs::metadata(path).expect("a file");
     velo_files::stamp::settle(&velo_files::stamp::Stamp::of(&before));
     fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("a mode");

@@ -3,6 +3,7 @@
 #[path = "../fixtures/mod.rs"]
 mod fixtures;
 mod integrity;
+mod retention;
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;

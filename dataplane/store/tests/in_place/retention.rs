@@ -1,0 +1,99 @@
+//! Tests that pinned content survives eviction: delta chains, spare copies and damaged tables.
+//!
+//! The store does not parse deltas, so any blob can stand for one.
+
+use velo_store::{ChainPin, StoreOptions};
+
+use super::*;
+
+fn open_small(dir: &TempDir) -> Store {
+    Store::open(StoreOptions { capacity_bytes: Some(8 << 20), ..options(dir) }).expect("opens").0
+}
+
+/// Evicts all evictable files, by storing more new content than the capacity.
+fn evict_all(store: &Store, round: u64) {
+    let before = store.counters().evicted;
+    for seed in 0..9 {
+        cache_blob(store, &noise(1 << 20, 100 * (round + 1) + seed));
+    }
+    assert!(store.counters().evicted > before);
+}
+
+fn is_pinned(store: &Store, id: &BlobId) -> bool {
+    store.stat(id).expect("index").expect("stored").pinned
+}
+
+#[test]
+fn eviction_keeps_the_chain_of_a_pinned_version() {
+    let dir = tempdir();
+    let mut store = open_small(&dir);
+    let contents = [noise(2 << 20, 1), noise(300_000, 2), noise(500, 3)];
+    let [base, loose_delta, packed_delta] = contents.each_ref().map(|content| put_blob(&store, content));
+    let [first, second] = [b"1", b"2"].map(|version| BlobId::of(version));
+    let steps = [(loose_delta, first), (packed_delta, second)];
+    store.pin_chain(base, &steps[..1], ChainPin::Watch).expect("complete");
+    store.pin_chain(base, &steps, ChainPin::Caller).expect("complete");
+    // Only the policy pin of the last version remains.
+    store.keep(blob_root(second)).expect("metadata");
+    store.unpin_watched(first).expect("metadata");
+    for id in [base, loose_delta, packed_delta, second] {
+        assert!(store.unpin(blob_root(id)).expect("metadata"));
+    }
+    for round in 0..2 {
+        evict_all(&store, round);
+        assert_eq!(store.remove(blob_root(base)).expect("stored").kept, 1);
+        assert!(contents.iter().all(|content| read(&store, &BlobId::of(content)) == *content));
+        drop(store);
+        store = open_small(&dir);
+    }
+    assert!(store.release(blob_root(second)).expect("metadata"));
+    evict_all(&store, 2);
+    assert!([base, loose_delta, packed_delta].iter().all(|id| !store.has(id).expect("index")));
+    assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
+}
+
+/// `velo get` calls `ingest_expected` to save a pinned file before it overwrites that file.
+#[test]
+fn a_spare_copy_becomes_permanent_when_it_is_saved_or_a_chain_needs_it() {
+    for is_chain_base in [false, true] {
+        let Some((dir, user_dir)) = store_and_user_dirs() else { return };
+        let (store, content) = (open_small(&dir), noise(2 << 20, 1));
+        let path = write(&user_dir, "image", &content);
+        let id = put_in_place(&store, &path);
+        drop(store.open_blob(&id, true).expect("free space"));
+        assert!(!is_pinned(&store, &id), "callers must see that the copy is evictable");
+        if is_chain_base {
+            let steps = [(cache_blob(&store, b"delta"), BlobId::of(b"version"))];
+            store.pin_chain(id, &steps, ChainPin::Caller).expect("complete");
+            store.unpin(blob_root(id)).expect("metadata");
+        } else {
+            assert!(store.ingest_expected(&mut &content[..], id).expect("stored").known);
+        }
+        assert!(is_pinned(&store, &id));
+        drop(store);
+        let store = open_small(&dir);
+        evict_all(&store, 0);
+        fs::write(path, b"overwritten").expect("writable");
+        assert!(read(&store, &id) == content);
+    }
+}
+
+#[test]
+fn saving_the_base_or_the_image_repairs_a_broken_chain() {
+    let (base, image) = (noise(2 << 20, 1), noise(2 << 20, 2));
+    for saved in [&base, &image] {
+        let dir = tempdir();
+        let store = open_small(&dir);
+        let (base, version) = (cache_blob(&store, &base), BlobId::of(&image));
+        store
+            .pin_chain(base, &[(cache_blob(&store, b"delta"), version)], ChainPin::Caller)
+            .expect("complete");
+        integrity::edit(&integrity::stored_path(&dir, &base), 5);
+        assert!(store.open_blob(&base, false).is_err());
+        assert_eq!(store.incomplete_pins(), [blob_root(version)]);
+        let id = cache_blob(&store, saved);
+        evict_all(&store, 0);
+        assert!(read(&store, &id) == *saved);
+        assert_eq!(store.incomplete_pins(), []);
+    }
+}
