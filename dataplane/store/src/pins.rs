@@ -2,8 +2,7 @@
 //!
 //! A pin protects all files of its root: for a tree, the table, the packs and the loose blobs. Pins are
 //! stored in the metadata database. Their file lists are computed at the start and kept in memory. The list
-//! of a tree whose table is on another disk is stored too, so that its files stay protected while that disk
-//! is missing.
+//! of a tree is stored too, so that its files stay protected while its table is damaged or missing.
 //!
 //! A user, a policy and `vm watch` can pin the same root. The root stays pinned until all have released it.
 
@@ -25,7 +24,6 @@ use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::metadata::MetadataDb;
 use crate::pins::set::{PinSet, ProtectionChange, RootFiles};
 use crate::shared::Shared;
-use crate::volumes::volume::HOME;
 
 const TABLE: &str = "store.pins";
 /// Maps a pinned tree to the concatenated ids of its files. Versions with a delta chain have a list too:
@@ -118,8 +116,8 @@ impl Pins {
                 Err(error) => return Err(error),
             }
         }
-        let on_other_volume = root.kind == ObjectKind::Tree && located.record.volume != HOME;
-        Ok(RootFiles { files, is_complete: true, unreadable: false, on_other_volume, inherited: 0 })
+        let has_table = root.kind == ObjectKind::Tree;
+        Ok(RootFiles { files, is_complete: true, unreadable: false, has_table, inherited: 0 })
     }
 
     /// Returns the saved file list of a root that cannot be read from `file`.
@@ -135,7 +133,7 @@ impl Pins {
             files: std::iter::once(file).chain(listed).collect(),
             is_complete: false,
             unreadable,
-            on_other_volume: false,
+            has_table: false,
             inherited: 0,
         })
     }
@@ -143,8 +141,8 @@ impl Pins {
     /// Like [`Self::root_files`], but also saves the list if the pin needs one.
     fn save_root_files(&self, root: ObjectId) -> Result<RootFiles, StoreError> {
         let root_files = self.root_files(root)?;
-        if root_files.on_other_volume || root_files.inherited > 0 {
-            let listed = &root_files.files[usize::from(root_files.on_other_volume)..];
+        if root_files.has_table || root_files.inherited > 0 {
+            let listed = &root_files.files[usize::from(root_files.has_table)..];
             let list: Vec<u8> = listed.iter().flat_map(|id| *id.as_bytes()).collect();
             if self.metadata_db.get(FILE_LISTS, &key(&root))?.as_ref() != Some(&list) {
                 self.metadata_db.put_if(FILE_LISTS, &key(&root), Some(&list), None)?;

@@ -77,7 +77,7 @@ impl Pins {
             files.push(located.map_or(id, |located| located.file));
         }
         let inherited = files.len() - own;
-        Ok(Some(RootFiles { files, is_complete, unreadable: false, on_other_volume: false, inherited }))
+        Ok(Some(RootFiles { files, is_complete, unreadable: false, has_table: false, inherited }))
     }
 
     /// Deletes the chain and the file list of a root.

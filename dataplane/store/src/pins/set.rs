@@ -134,8 +134,8 @@ pub(crate) struct RootFiles {
     pub is_complete: bool,
     /// The root is stored, but reading it failed with an I/O error.
     pub unreadable: bool,
-    /// The root is a tree whose table is not on the home volume.
-    pub on_other_volume: bool,
+    /// The root is a tree whose table was read.
+    pub has_table: bool,
     /// The number of files at the end of `files` that belong to earlier versions in a chain.
     pub inherited: usize,
 }

@@ -97,3 +97,24 @@ fn saving_the_base_or_the_image_repairs_a_broken_chain() {
         assert_eq!(store.incomplete_pins(), []);
     }
 }
+
+/// Puts a tree with one loose file.
+pub fn put_tree(store: &Store, content: &[u8]) -> ObjectId {
+    let (mut put, mut builder) = (store.begin_put().expect("open"), TreeBuilder::new());
+    let file = put.file(&file_of(content)).expect("free space");
+    builder.content(b"file", velo_object::EntryKind::File, named(&file), 0).expect("a valid path");
+    let tree = builder.finish(&[]).expect("a tree");
+    let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
+    put.commit(root, Some(tree.as_bytes())).expect("free space");
+    root
+}
+
+#[test]
+fn a_pinned_tree_keeps_its_files_without_its_table() {
+    let (dir, content) = (tempdir(), noise(300_000, 1));
+    let root = put_tree(&open_small(&dir), &content);
+    fs::remove_file(integrity::stored_path(&dir, &root.blob)).expect("exists");
+    let store = open_small(&dir);
+    evict_all(&store, 0);
+    assert!(read(&store, &BlobId::of(&content)) == content);
+}
