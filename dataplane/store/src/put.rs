@@ -314,7 +314,7 @@ impl Put {
                     if !self.has(&root.blob)? {
                         return Err(StoreError::NotFound(root.blob));
                     }
-                    kept = self.context.catalog.tree(&root.blob)?.into_bytes();
+                    kept = self.context.verifier.tree(&root.blob)?.into_bytes();
                     &kept[..]
                 }
             };
@@ -332,6 +332,11 @@ impl Put {
         }
         let Some(bytes) = table else { return Ok(()) };
         self.hold(root.blob);
+        // The pin is computed from the stored table, so its stamp is not proof enough.
+        match self.context.verifier.tree(&root.blob) {
+            Ok(_) | Err(StoreError::NotFound(_) | StoreError::Damaged(_)) => {}
+            Err(error) => return Err(error),
+        }
         if self.context.verifier.verified_record(&root.blob)?.is_some() {
             self.known.insert(root.blob);
         } else if !self.large.contains(&root.blob) {

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
 use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
-use velo_object::{BlobId, PieceSet, Pieces};
+use velo_object::{BlobId, PieceSet, Pieces, Tree};
 
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::catalog::{BlobLocation, Catalog};
@@ -81,6 +81,22 @@ impl Verifier {
         let Some(record) = self.catalog.index.file(id)? else { return Ok(None) };
         let located = BlobLocation { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes };
         Ok(self.verify_range(&located, ALL)?.map(|_| record))
+    }
+
+    /// Reads the table of a tree. If that fails because the file is damaged, quarantines it whatever its
+    /// stamp, so that the next attempt can fetch or store it again.
+    pub fn tree(&self, id: &BlobId) -> Result<Tree<Vec<u8>>, StoreError> {
+        let error = match self.catalog.tree(id) {
+            Ok(tree) => return Ok(tree),
+            Err(error) => error,
+        };
+        let Some(located) = self.catalog.locate(id)? else { return Err(error) };
+        // Any blob can be requested as a tree, which must not cause a large one to be hashed.
+        if matches!(error, StoreError::Tree { .. }) && located.size_bytes > MAX_EAGER_BYTES {
+            return Err(error);
+        }
+        let damage = self.scrub(located.file, located.record, &ScanControl::default())?;
+        Err(damage.map_or(error, |_| StoreError::Damaged(*id)))
     }
 
     /// Opens a stored file and verifies a range of it. Also returns whether the whole file is verified. None
@@ -285,5 +301,37 @@ impl Verifier {
             tracing::warn!(blob = %id, %error, "cannot start a thread to rebuild an outboard");
             self.rebuilding_outboard.store(false, Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use velo_object::{ObjectId, ObjectKind, TreeBuilder};
+
+    use super::*;
+    use crate::{Store, StoreOptions};
+
+    /// Returns a store in which `content` is damaged, although its file has the verified stamp.
+    fn silently_damaged(content: &[u8]) -> (tempfile::TempDir, Store) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("opens");
+        let id = BlobId::of(content);
+        store.ingest_expected(&mut &*content, id).expect("free space");
+        let path = store.0.shared.volumes.home().dir.file(&id, FileKind::Loose);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("permitted");
+        fs::write(&path, vec![1; content.len()]).expect("writable");
+        assert!(store.0.verifier.record_verified(&id, Stamp::of(&fs::metadata(path).expect("exists"))));
+        (dir, store)
+    }
+
+    #[test]
+    fn a_put_replaces_a_silently_damaged_table() {
+        let tree = TreeBuilder::new().finish(&[]).expect("a tree");
+        let (_dir, store) = silently_damaged(tree.as_bytes());
+        let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
+        store.begin_put().expect("open").commit(root, Some(tree.as_bytes())).expect("free space");
+        assert!(store.tree(&root.blob).is_ok());
     }
 }

@@ -158,12 +158,12 @@ impl Store {
         }
     }
 
-    /// Reads and validates the table of a stored tree.
+    /// Reads and validates the table of a stored tree. A damaged table is quarantined.
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Tree`] if the blob is not a tree, [`StoreError::Damaged`].
     pub fn tree(&self, id: &BlobId) -> Result<Tree<Vec<u8>>, StoreError> {
-        self.0.catalog.tree(id)
+        self.0.verifier.tree(id)
     }
 
     /// The files outside the store that hold a blob, or held it when they were last available.

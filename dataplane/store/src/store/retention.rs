@@ -37,10 +37,10 @@ impl Store {
         // A file outside the store may disappear at any time.
         let mut hold = self.hold();
         self.0.copier.copy_root_to_store(root, &mut hold)?;
-        let _guard = self.0.change_lock.acquire()?;
         if root.kind == ObjectKind::Tree && self.0.catalog.locate(&root.blob)?.is_some() {
-            self.0.catalog.tree(&root.blob)?;
+            self.0.verifier.tree(&root.blob)?;
         }
+        let _guard = self.0.change_lock.acquire()?;
         self.0.pins.pin(root, owner)
     }
 

@@ -206,3 +206,16 @@ fn the_background_scrub_finds_damage_that_nobody_reads() {
     assert_eq!(store.incomplete_pins(), [blob_root(damaged)]);
     assert!(store.has(&intact).expect("index") && store.usage().expect("usage").scrub_completed_s > 0);
 }
+
+#[test]
+fn reading_a_damaged_table_quarantines_it() {
+    for offset in [0, 40] {
+        let dir = tempdir();
+        let store = open(&dir);
+        let root = retention::put_tree(&store, &noise(300_000, 1));
+        edit(&stored_path(&dir, &root.blob), offset);
+        assert!(matches!(store.tree(&root.blob), Err(StoreError::Damaged(_))));
+        assert!(!store.has(&root.blob).expect("index"));
+        assert_eq!(store.incomplete_pins(), [root]);
+    }
+}
