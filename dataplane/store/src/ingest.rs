@@ -9,8 +9,10 @@ use std::sync::Arc;
 
 use velo_object::{BlobId, Outboard, PageBuffer};
 
+use crate::change_lock::ChangeLock;
 use crate::dir::FileKind;
 use crate::error::At as _;
+use crate::hashing::ScanControl;
 use crate::ingest::source::{adopt, spool_file};
 use crate::ingest::spool::{Spool, SpooledBlob, Spooler};
 use crate::pins::spare::Spares;
@@ -28,6 +30,7 @@ const ASSUMED_STREAM_BYTES: u64 = 1 << 30;
 pub(crate) struct Ingester {
     shared: Arc<Shared>,
     spares: Arc<Spares>,
+    change_lock: Arc<ChangeLock>,
     publisher: Arc<Publisher>,
     verifier: Arc<Verifier>,
     spooler: Arc<Spooler>,
@@ -37,6 +40,7 @@ impl Ingester {
     pub fn new(
         shared: &Arc<Shared>,
         spares: &Arc<Spares>,
+        change_lock: &Arc<ChangeLock>,
         publisher: &Arc<Publisher>,
         verifier: &Arc<Verifier>,
         spooler: &Arc<Spooler>,
@@ -44,6 +48,7 @@ impl Ingester {
         Arc::new(Self {
             shared: shared.clone(),
             spares: spares.clone(),
+            change_lock: change_lock.clone(),
             publisher: publisher.clone(),
             verifier: verifier.clone(),
             spooler: spooler.clone(),
@@ -53,7 +58,9 @@ impl Ingester {
     /// Implements [`crate::Store::ingest_expected`].
     pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
         // An existing pin must protect this copy, even if the content is also kept in place.
-        self.spares.set_spare(&id, false)?;
+        if self.spares.is_spare(&id) {
+            self.make_permanent(&id)?;
+        }
         if let Some(record) = self.verifier.verified_record(&id)? {
             return Ok(Ingested { blob: id, size_bytes: record.size_bytes, known: true });
         }
@@ -61,6 +68,16 @@ impl Ingester {
             found if found != id => Err(StoreError::Mismatch { expected: id, found }),
             _ => Ok(()),
         })
+    }
+
+    /// Prepares a spare copy to be the only one, because the caller may overwrite the original next.
+    fn make_permanent(&self, id: &BlobId) -> Result<(), StoreError> {
+        if let Some(record) = self.verifier.verified_record(id)? {
+            self.verifier.scrub(*id, record, &ScanControl::default())?;
+        }
+        // Wait for a running eviction, which may have selected this copy already.
+        let _guard = self.change_lock.acquire()?;
+        self.spares.set_spare(id, false)
     }
 
     /// Implements [`crate::Store::ingest_sized`].

@@ -327,6 +327,13 @@ mod tests {
     }
 
     #[test]
+    fn saving_a_file_replaces_its_silently_damaged_spare_copy() {
+        let ((_dir, store), id) = (silently_damaged(b"content"), BlobId::of(b"content"));
+        store.0.spares.set_spare(&id, true).expect("metadata");
+        assert!(!store.ingest_expected(&mut &b"content"[..], id).expect("free space").known);
+    }
+
+    #[test]
     fn a_put_replaces_a_silently_damaged_table() {
         let tree = TreeBuilder::new().finish(&[]).expect("a tree");
         let (_dir, store) = silently_damaged(tree.as_bytes());

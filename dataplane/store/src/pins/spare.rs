@@ -58,6 +58,10 @@ impl Spares {
         Ok(())
     }
 
+    pub fn is_spare(&self, id: &BlobId) -> bool {
+        self.ids.lock().contains(id)
+    }
+
     pub fn set_spare(&self, id: &BlobId, spare: bool) -> Result<(), StoreError> {
         if self.ids.lock().contains(id) != spare {
             self.metadata_db.put_if(TABLE, id.as_bytes(), spare.then_some(&[]), None)?;

@@ -111,7 +111,7 @@ impl Parts {
             &committer,
         );
         let spooler = Spooler::new(&shared, &hasher, &allocator);
-        let ingester = Ingester::new(&shared, &spares, &publisher, &verifier, &spooler);
+        let ingester = Ingester::new(&shared, &spares, &change_lock, &publisher, &verifier, &spooler);
         let in_place = InPlace::new(&shared, &references, &hasher, &pins, &change_lock, &verifier, &ingester);
         let copier = Copier::new(
             &references,
