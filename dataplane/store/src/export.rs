@@ -14,7 +14,7 @@ use crate::error::At as _;
 use crate::hashing::{Hasher, ScanControl, holes};
 use crate::reader::Reader;
 use crate::references::References;
-use crate::references::reference::State;
+use crate::references::reference::{ReferencedFile, State};
 use crate::verifier::Verifier;
 use crate::{BlobFile, StoreError};
 
@@ -79,7 +79,9 @@ impl Exporter {
                 file: &file,
                 range: 0..reference.size_bytes(),
                 outboard: self.references.outboard(&reference),
-                trusts_holes: reference.state() == State::Same,
+                // The state of a held file covers only its size.
+                trusts_holes: matches!(reference.file, ReferencedFile::Path(_))
+                    && reference.state() == State::Same,
             };
             match self.copy_pieces(id, source, sink, step) {
                 Err(StoreError::Damaged(_)) => self.references.remove(&reference),

@@ -219,3 +219,17 @@ fn reading_a_damaged_table_quarantines_it() {
         assert_eq!(store.incomplete_pins(), [root]);
     }
 }
+
+#[test]
+fn a_hole_punched_into_a_received_file_is_not_copied() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let id = cache_blob(&store, &noise(2 << 20, 1));
+    let [first, second] = [(); 2].map(|()| tempfile::tempfile().expect("a file"));
+    store.copy_to(&id, &first, &|_| true).expect("free space");
+    fs::remove_file(stored_path(&dir, &id)).expect("exists");
+    store.confirm(&id).expect("index");
+    assert!(store.is_received(&id));
+    velo_files::extents::punch(&first, 0, 1 << 20).expect("writable");
+    assert!(matches!(store.copy_to(&id, &second, &|_| true), Err(StoreError::NotFound(_))));
+}
