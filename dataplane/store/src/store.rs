@@ -68,7 +68,9 @@ impl Store {
         self.0.pins.load()?;
         self.0.spares.load()?;
         self.0.incomplete.load()?;
-        if has_had_extra_volumes(&self.0.metadata_db)? {
+        self.0.incomplete.record_lost(recovery.damaged.iter().copied().collect());
+        // The blobs of a quarantined pack or a missing disk are unknown.
+        if !recovery.damaged.is_empty() || has_had_extra_volumes(&self.0.metadata_db)? {
             self.0.incomplete.suspect_all();
         }
         self.0.change_lock.watch_volumes()?;

@@ -233,3 +233,15 @@ fn a_hole_punched_into_a_received_file_is_not_copied() {
     velo_files::extents::punch(&first, 0, 1 << 20).expect("writable");
     assert!(matches!(store.copy_to(&id, &second, &|_| true), Err(StoreError::NotFound(_))));
 }
+
+#[test]
+fn damage_found_during_recovery_marks_the_pin_as_incomplete() {
+    let dir = tempdir();
+    let id = put_blob(&open(&dir), &noise(2 << 20, 1));
+    edit(&stored_path(&dir, &id), 5);
+    // An invalid lock file makes the next start hash all files.
+    fs::write(dir.path().join("LOCK"), b"invalid").expect("writable");
+    for _ in 0..2 {
+        assert_eq!(open(&dir).incomplete_pins(), [blob_root(id)]);
+    }
+}
