@@ -18,7 +18,7 @@ use crate::in_place::InPlace;
 use crate::references::References;
 use crate::references::reference::{Reference, State};
 use crate::shared::Shared;
-use crate::verifier::Verifier;
+use crate::verifier::{MAX_EAGER_BYTES, Verifier};
 use crate::{StoreError, Verification};
 
 /// Minimum size of a file for which progress is reported during hashing.
@@ -72,6 +72,24 @@ impl Checker {
                 break;
             }
             self.in_place.recheck(&reference);
+        }
+        Ok(())
+    }
+
+    /// Checks a stored file before it is offered to a peer. A missing or truncated file would fail each read,
+    /// and a damaged one would hide an intact file outside the store. An edited file without such an
+    /// alternative is still offered: peers verify each piece, and can use the intact ones.
+    pub fn check_for_peer(&self, id: &BlobId) -> Result<(), StoreError> {
+        let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? else { return Ok(()) };
+        let stamp = fs::metadata(self.catalog.path(&file, &record)).ok().map(|metadata| Stamp::of(&metadata));
+        if stamp.is_none_or(|stamp| stamp.size_bytes != record.size_bytes) {
+            self.verifier.verified_record(&file)?;
+        } else if self.references.is_available(id) && self.catalog.index.verified(&file)? != stamp {
+            if record.size_bytes <= MAX_EAGER_BYTES {
+                self.verifier.verified_record(&file)?;
+            } else {
+                self.shared.checks.push(file);
+            }
         }
         Ok(())
     }

@@ -117,11 +117,13 @@ impl Store {
         Ok(found)
     }
 
-    /// Returns the available pieces of a blob, or `None` if the blob is unknown.
+    /// Returns the available pieces of a blob, or `None` if the blob is unknown. A stored file that is
+    /// missing or truncated is removed first.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn have(&self, id: &BlobId) -> Result<Option<Have>, StoreError> {
+        self.0.checker.check_for_peer(id)?;
         Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|found| match found {
             BlobSource::Complete(located) => {
                 let (size_bytes, count) = (located.size_bytes, Pieces::new(located.size_bytes).count());

@@ -245,3 +245,18 @@ fn damage_found_during_recovery_marks_the_pin_as_incomplete() {
         assert_eq!(open(&dir).incomplete_pins(), [blob_root(id)]);
     }
 }
+
+#[test]
+fn peers_are_not_offered_a_truncated_file_or_a_damaged_spare_copy() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
+    let (store, content) = (open(&dir), noise(2 << 20, 1));
+    let spare = put_in_place(&store, &write(&user_dir, "model", &content));
+    drop(store.open_blob(&spare, true).expect("free space"));
+    let truncated = put_blob(&store, &noise(2 << 20, 2));
+    for id in [spare, truncated] {
+        edit(&stored_path(&dir, &id), 5);
+    }
+    fs::write(stored_path(&dir, &truncated), b"short").expect("writable");
+    assert_eq!(store.have(&truncated).expect("index"), None);
+    assert!(store.have(&spare).expect("index").is_some() && served(&store, &spare) == Some(content));
+}
