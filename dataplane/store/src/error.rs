@@ -100,14 +100,14 @@ pub enum StoreError {
     #[error("{0} has more than one piece: its outboard is needed first")]
     NoOutboard(BlobId),
     /// A transfer of this blob with a different, proven size is in progress.
-    #[error("{blob} is being received with {present_bytes} bytes, not {asked_bytes}")]
+    #[error("{blob} is being received with {present_bytes} bytes, not {requested_bytes}")]
     SizeConflict {
         /// The blob.
         blob: BlobId,
         /// The size of the existing transfer.
         present_bytes: u64,
         /// The requested size.
-        asked_bytes: u64,
+        requested_bytes: u64,
     },
     /// The piece belongs to another blob, or has the wrong index or length.
     #[error("piece {index} does not belong to the transfer of {blob}")]
@@ -144,10 +144,10 @@ pub enum StoreError {
         table: String,
     },
     /// A table name or key has an invalid length.
-    #[error("a metadata table name must have 1 to 64 bytes, and at most {most} together with its key")]
+    #[error("a metadata table name must have 1 to 64 bytes, and at most {max_bytes} together with its key")]
     Key {
         /// Maximum combined length in bytes.
-        most: usize,
+        max_bytes: usize,
     },
     /// The blob is not a valid pack.
     #[error("{pack} is not a pack: {error}")]
@@ -195,12 +195,12 @@ pub enum StoreError {
         error: io::Error,
     },
     /// A disk with content has failed. The others are used.
-    #[error("the disk of {} has failed ({why}): try again, and the node uses its other disks", dir.display())]
+    #[error("the disk of {} has failed ({reason}): try again, and the node uses its other disks", dir.display())]
     DiskFailed {
         /// The directory on it.
         dir: PathBuf,
         /// The cause.
-        why: String,
+        reason: String,
     },
     /// A directory for content was on a file system that is missing now.
     #[error("nothing is mounted at {} any more; mount the disk, or make {} an empty directory to use the file system that is there", mount_point.display(), dir.display())]

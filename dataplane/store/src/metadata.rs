@@ -86,7 +86,7 @@ fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
 fn encode_key(table: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
     let encoded = [&[table.len() as u8], table.as_bytes(), key].concat();
     if table.is_empty() || table.len() > MAX_TABLE_NAME_BYTES || encoded.len() > MAX_KEY_BYTES {
-        return Err(StoreError::Key { most: MAX_KEY_BYTES - 1 });
+        return Err(StoreError::Key { max_bytes: MAX_KEY_BYTES - 1 });
     }
     Ok(encoded)
 }

@@ -47,8 +47,8 @@ impl Server {
     }
 
     /// Implements [`crate::Store::serve`].
-    pub fn serve(&self, id: &BlobId, what: What, range: Range<u64>) -> Result<Served, StoreError> {
-        match what {
+    pub fn serve(&self, id: &BlobId, blob_part: What, range: Range<u64>) -> Result<Served, StoreError> {
+        match blob_part {
             What::Blob => self.serve_blob(id, range),
             What::Outboard => {
                 let bytes = self.encoded_outboard(id)?;

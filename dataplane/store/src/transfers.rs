@@ -105,7 +105,7 @@ impl Transfers {
                 return Err(StoreError::SizeConflict {
                     blob: id,
                     present_bytes: present.size_bytes(),
-                    asked_bytes: size_bytes,
+                    requested_bytes: size_bytes,
                 });
             }
             // The existing transfer has an unproven size or another kind.

@@ -328,7 +328,7 @@ fn foreign_pieces_and_sizes_are_rejected() {
     staging.write(&piece(&content, outboard.as_ref(), 2)).expect("free space");
     assert!(matches!(
         store.stage(id, 2 << 20, outboard.clone(), None, BLOB),
-        Err(StoreError::SizeConflict { present_bytes: 0x30_0000, asked_bytes: 0x20_0000, .. })
+        Err(StoreError::SizeConflict { present_bytes: 0x30_0000, requested_bytes: 0x20_0000, .. })
     ));
     staging.abandon().expect("gone");
     assert!(matches!(staging.write(&piece(&content, outboard.as_ref(), 0)), Err(StoreError::Ended(_))));

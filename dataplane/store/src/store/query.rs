@@ -182,8 +182,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::NotHere`] (also while a damaged outboard is rebuilt),
     /// [`StoreError::Io`].
-    pub fn serve(&self, id: &BlobId, what: What, range: Range<u64>) -> Result<Served, StoreError> {
-        self.0.server.serve(id, what, range)
+    pub fn serve(&self, id: &BlobId, blob_part: What, range: Range<u64>) -> Result<Served, StoreError> {
+        self.0.server.serve(id, blob_part, range)
     }
 
     /// Opens a blob read-only for a local reader. A file outside the store is copied first, because its owner

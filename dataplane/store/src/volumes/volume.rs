@@ -120,7 +120,7 @@ impl Volume {
     pub fn ensure_usable(&self) -> Result<(), StoreError> {
         match self.failure() {
             Some(reason) => {
-                Err(StoreError::DiskFailed { dir: self.dir.root().to_owned(), why: reason.to_owned() })
+                Err(StoreError::DiskFailed { dir: self.dir.root().to_owned(), reason: reason.to_owned() })
             }
             None => Ok(()),
         }
