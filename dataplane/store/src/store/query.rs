@@ -246,8 +246,8 @@ impl Store {
         })
     }
 
-    /// The state of each of [`StoreOptions::content_dirs`], or of the store's own directory if there are
-    /// none.
+    /// The state of each of [`crate::StoreOptions::content_dirs`], or of the store's own directory if there
+    /// are none.
     pub fn disks(&self) -> Vec<DiskUsage> {
         self.0.shared.volumes.usage()
     }
