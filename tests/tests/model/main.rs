@@ -84,6 +84,7 @@ fn run_sequence(seed: u64, statistics: &Mutex<Statistics>) -> bool {
             statistics.lock().count_step(kind, outcome, start.elapsed());
         }
         reads::get_all_pinned(&mut sequence);
+        sequence.stop();
     }));
     if let Err(panic) = &result {
         let reason = panic.downcast_ref::<String>().map_or("see the panic above", String::as_str);

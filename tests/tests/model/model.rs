@@ -120,10 +120,14 @@ fn entries(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-fn parse_delta(bytes: &[u8]) -> Option<Delta> {
+/// Parses a delta that is a file of its own, or the only entry of a pack, where the pack's index follows it.
+fn parse_delta(file: &[u8]) -> Option<(BlobId, Delta)> {
+    let index_bytes = file.windows(4).rev().take(64).position(|magic| magic == b"VDL1")?;
+    let bytes = &file[..file.len() - index_bytes];
     let footer = bytes.last_chunk::<{ Delta::FOOTER_BYTES }>()?;
     let tail_bytes = Delta::tail_bytes(footer, bytes.len() as u64).ok()?;
-    Delta::parse(&bytes[bytes.len() - tail_bytes as usize..], bytes.len() as u64).ok()
+    let delta = Delta::parse(&bytes[bytes.len() - tail_bytes as usize..], bytes.len() as u64).ok()?;
+    Some((BlobId::of(bytes), delta))
 }
 
 impl Model {
@@ -183,16 +187,23 @@ impl Model {
 
     /// Searches a store for new deltas.
     pub fn discover_deltas(&mut self, node: usize) {
-        let paths: BTreeSet<_> = entries(self.nodes[node].store.join("blobs")).flat_map(entries).collect();
-        for path in paths {
-            let relative = path.strip_prefix(&self.nodes[node].store).expect("a file of the store");
-            if !self.tracked.contains(&*relative.to_string_lossy())
+        let store = self.nodes[node].store.clone();
+        let dirs = entries(store.join("blobs")).chain([store.join("packs")]);
+        for path in dirs.flat_map(entries).collect::<BTreeSet<_>>() {
+            let relative = path.strip_prefix(&store).expect("a file of the store").to_string_lossy();
+            if !self.tracked.contains(&*relative)
                 && let Ok(bytes) = fs::read(&path)
-                && let Some(parsed) = parse_delta(&bytes)
+                && let Some((delta, parsed)) = parse_delta(&bytes)
             {
-                let (delta, base, target) = (BlobId::of(&bytes), parsed.base().blob, parsed.target().blob);
+                let (base, target) = (parsed.base().blob, parsed.target().blob);
                 [delta, base, target].into_iter().for_each(|blob| self.track(blob, blob_path(blob)));
                 self.deltas.push(DeltaEdge { delta, base, target });
+                // A pack is an alternative to the delta's own file, in which other nodes store it.
+                let file = BlobId::of(&bytes);
+                if file != delta {
+                    self.track(file, relative.into_owned());
+                    self.deltas.push(DeltaEdge { delta: file, base, target });
+                }
             }
         }
     }

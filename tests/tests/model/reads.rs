@@ -7,18 +7,26 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 use velo_tests::disk::Disk;
 use velo_tests::guest::Guest;
-use velo_tests::{PATIENCE, skip, wait_until};
+use velo_tests::{PATIENCE, skip, velo_executable, wait_until};
 
 use crate::catalog::{Blob, Item};
 use crate::commands;
 use crate::sequence::{Sequence, text};
 use crate::statistics::Outcome;
+
+/// Whether the program has `--delete`, `--checksum`, `--path` and `-`. Release 0.14.0 lacks them, and serves
+/// to show that this test detects faults.
+static HAS_UPDATE_OPTIONS: LazyLock<bool> = LazyLock::new(|| {
+    let help = Command::new(velo_executable()).args(["get", "--help"]).output().expect("velo starts");
+    String::from_utf8_lossy(&help.stdout).contains("--checksum")
+});
 
 /// Runs a `get` or `vm get`, and returns its outcome and standard output unless it fails.
 fn run_get(sequence: &mut Sequence, item: &Item, command: &[&str]) -> Option<(Outcome, Vec<u8>)> {
@@ -71,6 +79,7 @@ fn get_with_random_options(sequence: &mut Sequence, clear_destination: bool) -> 
     if !item.is_image() && sequence.chance(0.5) {
         command.push("--delete");
     }
+    command.retain(|option| *HAS_UPDATE_OPTIONS || !["--delete", "--checksum"].contains(option));
     Some(get_into(sequence, &item, &command, &dest))
 }
 
@@ -89,7 +98,7 @@ pub fn vm_get(sequence: &mut Sequence) -> Option<Outcome> {
 }
 
 pub fn get_to_stdout(sequence: &mut Sequence) -> Option<Outcome> {
-    let (item, id) = sequence.choose_readable(|_| true)?;
+    let (item, id) = sequence.choose_readable(|_| *HAS_UPDATE_OPTIONS)?;
     let (path, blob) = sequence.choose(&item.files)?;
     let mut command = vec!["get", &id, "-"];
     if !item.is_image() {
@@ -196,7 +205,7 @@ pub fn descriptor(sequence: &mut Sequence) -> Option<Outcome> {
 }
 
 static CAN_MOUNT: LazyLock<bool> = LazyLock::new(|| {
-    let can_unshare = velo_tests::disk::run(std::process::Command::new("unshare").args(["--mount", "true"]));
+    let can_unshare = velo_tests::disk::run(Command::new("unshare").args(["--mount", "true"]));
     let can_mount = can_unshare.is_ok() && File::open("/dev/fuse").is_ok();
     if !can_mount {
         skip("mounts in the model test: they need CAP_SYS_ADMIN and /dev/fuse");
@@ -223,6 +232,10 @@ pub fn mount(sequence: &mut Sequence) -> Option<Outcome> {
     let (item, dir) =
         sequence.mounts[node].as_ref().map(|(item, disk)| (item.clone(), disk.dir().to_owned()))?;
     let (path, blob) = sequence.choose(&item.files)?;
+    // A read of lost content takes the whole timeout.
+    if !sequence.model.is_available(item.index) && sequence.chance(0.7) {
+        return None;
+    }
     let path = if item.is_image() { fs::read_dir(dir).ok()?.next()?.ok()?.path() } else { dir.join(path) };
     Some(judge(sequence, &format!("mounted {}", blob.id), &item, &blob.bytes, fs::read(path).ok()))
 }

@@ -71,6 +71,17 @@ impl Sequence {
         Self { mounts, cluster, model, catalog, random, node: 0, step: 0, seed, trace }
     }
 
+    /// Stops the nodes, and asserts that no daemon has panicked. Unlike a kill, this lets `time` count the
+    /// processor time of the daemons.
+    pub fn stop(&mut self) {
+        self.mounts = [None, None];
+        for node in &mut self.cluster.nodes {
+            node.stop();
+            let log = node.log();
+            assert!(!log.contains("panicked at"), "a daemon panicked:\n{log}");
+        }
+    }
+
     /// Reseeds the generator, so that one different choice in a replay does not shift all later ones.
     pub fn begin_step(&mut self, step: u64) {
         self.step = step;
