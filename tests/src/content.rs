@@ -1,4 +1,4 @@
-//! Content for tests: made from a seed, and compared byte for byte.
+//! Generates test content from a seed, and compares files and directories byte for byte.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -24,7 +24,7 @@ pub fn random_file(path: &Path, seed: u64, bytes: u64) {
     }
 }
 
-/// `count` files of `bytes` each in subdirectories of 256.
+/// Writes `count` files of `bytes` bytes each, 256 per subdirectory.
 pub fn many_files(dir: &Path, seed: u64, count: usize, bytes: usize) {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut buffer = vec![0; bytes];
@@ -38,7 +38,7 @@ pub fn many_files(dir: &Path, seed: u64, count: usize, bytes: usize) {
     }
 }
 
-/// What a directory holds: relative path to (kind and mode, content or target).
+/// Lists a directory recursively: maps each relative path to its kind, executable flag and size.
 pub fn listing(dir: &Path) -> BTreeMap<OsString, (char, u32, u64)> {
     let mut found = BTreeMap::new();
     let mut stack = vec![PathBuf::new()];

@@ -1,4 +1,4 @@
-//! A program that hands over its memory as Firecracker does when it resumes a guest with the backend `Uffd`.
+//! A mock guest that hands over its memory like Firecracker with the memory backend `Uffd`.
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
@@ -44,7 +44,7 @@ mod calls {
     nix::ioctl_readwrite!(uffdio_register, 0xAA, 0x00, Register);
 }
 
-/// Memory that somebody else fills.
+/// Memory that another process fills through a userfaultfd.
 pub struct Guest {
     start: *mut u8,
     len: usize,
@@ -52,9 +52,9 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// With so many bytes. None where the kernel lets this user do no such thing.
+    /// Maps `len` bytes. Returns `None` if this user cannot create a userfaultfd.
     pub fn new(len: usize) -> Option<Self> {
-        // SAFETY: The descriptor can change this process's memory, which only the mapping below registers for that.
+        // SAFETY: The descriptor can change only registered memory, which is the mapping below.
         let userfault = match unsafe { userfaultfd(UserfaultfdFlags::CLOEXEC | UserfaultfdFlags::NONBLOCK) } {
             Err(rustix::io::Errno::PERM | rustix::io::Errno::NOSYS) => return None,
             made => made.expect("a userfaultfd"),
@@ -63,19 +63,19 @@ impl Guest {
         // SAFETY: The kernel reads and writes `api` only.
         unsafe { calls::uffdio_api(userfault.as_raw_fd(), &raw mut api) }
             .expect("the kernel knows the protocol");
-        // SAFETY: The kernel chooses a place that nobody uses.
+        // SAFETY: The kernel chooses an unused address.
         let start = unsafe {
             mmap_anonymous(std::ptr::null_mut(), len, ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE)
         };
         let start = start.expect("memory").cast::<u8>();
         let mut register = Register { start: start as u64, len: len as u64, mode: MISSING, calls: 0 };
-        // SAFETY: The kernel reads and writes `register` only. Nobody has looked at the mapping yet.
+        // SAFETY: The kernel reads and writes `register` only. The mapping has not been accessed yet.
         unsafe { calls::uffdio_register(userfault.as_raw_fd(), &raw mut register) }
             .expect("it can be registered");
         Some(Self { start, len, userfault })
     }
 
-    /// Hands the memory over, in two regions whose contents follow each other.
+    /// Sends the userfaultfd to the server, and describes the memory as two consecutive regions.
     pub fn connect(&self, socket: &Path) -> io::Result<UnixStream> {
         let (first, start) = (self.len / 4, self.start as usize);
         let region = |address: usize, size: usize, offset: usize| {
@@ -94,17 +94,18 @@ impl Guest {
         Ok(stream)
     }
 
-    /// Reads all memory, which waits for what is not there.
+    /// Reads a range. Blocks until its pages are filled.
     pub fn read(&self, from: usize, bytes: usize) -> Vec<u8> {
         assert!(from + bytes <= self.len);
-        // SAFETY: The range lies in the mapping, to which nobody writes but the kernel, before this looks at it.
+        // SAFETY: The range is inside the mapping. Only the kernel writes to a page, and does so before the
+        // read.
         unsafe { std::slice::from_raw_parts(self.start.add(from), bytes) }.to_vec()
     }
 
-    /// Gives whole pages back, as the balloon device does.
+    /// Discards whole pages, as the balloon device does.
     pub fn give_back(&self, from: usize, bytes: usize) {
         assert!(from + bytes <= self.len);
-        // SAFETY: The range lies in the mapping, and nobody holds a reference into it.
+        // SAFETY: The range is inside the mapping, and no reference into it exists.
         unsafe { madvise(self.start.add(from).cast(), bytes, Advice::LinuxDontNeed) }
             .expect("it takes it back");
     }
@@ -112,7 +113,7 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // SAFETY: It is this value's mapping, and nobody holds a reference into it.
+        // SAFETY: This value owns the mapping, and no reference into it exists.
         let _ = unsafe { munmap(self.start.cast(), self.len) };
     }
 }

@@ -1,5 +1,5 @@
-//! The harness of the whole-system tests: clusters of real `velo` processes on loopback, each in a temporary
-//! directory of its own, killed and removed when the value goes.
+//! Harness of the system tests: clusters of real `velo` processes on loopback. Each cluster has its own
+//! temporary directory, and is killed and removed when it is dropped.
 #![deny(unsafe_code)]
 
 use std::fs;
@@ -25,15 +25,15 @@ mod watchdog;
 pub use velo_simulation::{namespaces, stranger};
 pub use watchdog::Watchdog;
 
-/// How long anything that should happen may take. Generous: it only decides how soon a failure is told.
+/// Timeout for expected events. It is generous, because it only determines how soon a failure is reported.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Whether the long tests are asked for (`tests/run --full`).
+/// Returns whether the long tests are enabled (`tests/run --full`).
 pub fn full() -> bool {
     std::env::var_os("VELO_FULL").is_some()
 }
 
-/// Says aloud that something was not tested, where `tests/run` finds it.
+/// Reports a skipped test on standard error and to `tests/run`.
 pub fn skip(reason: &str) {
     eprintln!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")
@@ -65,7 +65,7 @@ pub fn velo_executable() -> PathBuf {
     })
 }
 
-/// Tries until it is true, or panics with `what`.
+/// Polls `condition` until it is true. Panics with `description` after the timeout.
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
@@ -74,7 +74,7 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Makes of each test that takes the name of a fabric one for TCP and one for packets over UDP.
+/// Generates a TCP and a UDP test for each function that takes the name of a fabric.
 #[macro_export]
 macro_rules! over_each_fabric {
     ($($test:ident),+ $(,)?) => {
@@ -91,20 +91,20 @@ fn received_by(node: &Node) -> u64 {
     node.counter("fabric_received_bytes_total")
 }
 
-/// How the nodes of a cluster are configured.
+/// Configuration of the nodes of a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// Whether the network is declared trusted: content goes plain.
+    /// Whether the network is trusted, so that content is not encrypted.
     pub trusted: bool,
-    /// What carries content, before TCP as the last resort; none for what the default configuration says.
+    /// The preferred fabric, with TCP as the fallback. `None` keeps the default list.
     pub fabric: Option<&'static str>,
-    /// More sections of the configuration file.
+    /// Additional sections of the configuration file.
     pub extra: String,
-    /// More of the environment of its commands and daemons.
+    /// Additional environment variables for commands and daemons.
     pub environment: Vec<(&'static str, String)>,
-    /// Where the cluster's directory is made; the system's temporary directory by default.
+    /// Parent of the cluster's directory. Defaults to the system's temporary directory.
     pub within: Option<PathBuf>,
-    /// Another `velo` than the one that is built beside the tests.
+    /// Overrides the `velo` executable.
     pub executable: Option<PathBuf>,
 }
 
@@ -119,24 +119,24 @@ impl Settings {
 
 /// A node: its directory and the processes of `velo up`.
 pub struct Node {
-    /// Its data directory.
+    /// Directory with the node's configuration, log and data directory.
     pub dir: PathBuf,
     up: Option<(Watchdog, Child)>,
     wrapper: Vec<String>,
-    /// Enters the node's network namespace.
+    /// Command prefix that enters the node's network namespace.
     enter: Vec<String>,
     environment: Vec<(&'static str, String)>,
-    /// Another `velo` than the one that is built beside the tests.
+    /// Overrides the `velo` executable.
     pub executable: Option<PathBuf>,
 }
 
 impl Node {
-    /// A node in `dir` with the harness's configuration; not started.
+    /// Writes the configuration of a node to `dir`, without starting it.
     pub fn new(dir: &Path, settings: &Settings) -> Self {
         fs::create_dir_all(dir).expect("a directory for the node");
         let Settings { trusted, fabric, extra, .. } = settings;
         let fabrics = fabric.map_or(String::new(), |fabric| format!("fabrics = [\"{fabric}\"]\n"));
-        // Before the rest, because that may have the section, too.
+        // A TOML section must not appear twice.
         let udp =
             if extra.contains("[fabric.udp]") { "" } else { "[fabric.udp]\nlisten = \"127.0.0.1:0\"\n" };
         let config = format!(
@@ -154,12 +154,12 @@ impl Node {
         }
     }
 
-    /// Runs `velo up` under another program (`strace …`), given as its words.
+    /// Sets a command prefix for `velo up`, such as `strace` with its options.
     pub fn wrapped(&mut self, words: &[&str]) {
         self.wrapper = words.iter().map(|&word| word.to_owned()).collect();
     }
 
-    /// Moves the node, which has not been started, to the network namespace of `end`, with these addresses of it.
+    /// Configures the node for the network namespace and address of `end`. Call it before the first start.
     pub fn move_to(&mut self, end: &namespaces::End, settings: &Settings) {
         let Settings { trusted, fabric, extra, .. } = settings;
         let fabrics = fabric.map_or(String::new(), |fabric| format!("fabrics = [\"{fabric}\"]\n"));
@@ -173,7 +173,7 @@ impl Node {
         self.enter = ["ip", "netns", "exec", end.name()].map(str::to_owned).into();
     }
 
-    /// A `velo` command on this node.
+    /// Builds a `velo` command for this node.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut words = self.enter.clone();
         if arguments.first() == Some(&"up") {
@@ -188,12 +188,12 @@ impl Node {
         command
     }
 
-    /// Runs a `velo` command to its end.
+    /// Runs a `velo` command to completion.
     pub fn run(&self, arguments: &[&str]) -> Output {
         self.command(arguments).output().expect("velo starts")
     }
 
-    /// Runs a command that must succeed; its standard output.
+    /// Runs a command that must succeed, and returns its standard output.
     pub fn ok(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert!(
@@ -208,7 +208,7 @@ impl Node {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Runs a command with `--json` that must succeed; what it printed.
+    /// Runs a command with `--json` that must succeed, and parses its output.
     pub fn json(&self, arguments: &[&str]) -> Value {
         let mut words = vec!["--json"];
         words.extend_from_slice(arguments);
@@ -247,32 +247,32 @@ impl Node {
         serde_json::from_slice(&fs::read(self.dir.join("data/run").join(name)).ok()?).ok()
     }
 
-    /// Where velod listens for peers.
+    /// Address on which velod listens for peers.
     pub fn listen(&self) -> Option<SocketAddr> {
         self.run_file("velod.json")?["listen"][0].as_str()?.parse().ok()
     }
 
-    /// Where velo-control answers HTTP.
+    /// Address of the HTTP API.
     pub fn http(&self) -> Option<SocketAddr> {
         self.run_file("control.json")?["http"].as_str()?.parse().ok()
     }
 
-    /// Where velo-control answers like the hub of Hugging Face.
+    /// Address of the Hugging Face endpoint.
     pub fn hub(&self) -> Option<SocketAddr> {
         self.run_file("control.json")?["hub"].as_str()?.parse().ok()
     }
 
-    /// Where velo-control answers like S3.
+    /// Address of the S3 endpoint.
     pub fn s3(&self) -> Option<SocketAddr> {
         self.run_file("control.json")?["s3"].as_str()?.parse().ok()
     }
 
-    /// The token for HTTP.
+    /// Bearer token of the HTTP API.
     pub fn token(&self) -> String {
         fs::read_to_string(self.dir.join("data/run/token")).expect("a token file").trim().to_owned()
     }
 
-    /// Where velod's first worker for packets over UDP listens.
+    /// Address of velod's first UDP worker.
     pub fn udp(&self) -> Option<SocketAddr> {
         let status = self.socket().status().expect("velod tells its status");
         let line = status.workers.iter().find_map(|line| line.strip_prefix("udp 0 at "))?;
@@ -294,12 +294,12 @@ impl Node {
         self.run_file("velod.json").and_then(|v| v["node"].as_str().map(str::to_owned)).expect("velod runs")
     }
 
-    /// Whether it has been started, and not killed or stopped since.
+    /// Returns whether the node was started, and not killed or stopped since.
     pub fn is_up(&self) -> bool {
         self.up.is_some()
     }
 
-    /// Kills all processes of the node at once, as a power cut would.
+    /// Kills all processes of the node with SIGKILL.
     pub fn kill(&mut self) {
         if let Some((_watchdog, mut child)) = self.up.take() {
             if let Some(pid) = Pid::from_raw(child.id() as i32) {
@@ -309,7 +309,7 @@ impl Node {
         }
     }
 
-    /// Asks the node to stop, as an operator does, and waits for it.
+    /// Stops the node with SIGTERM and waits for it to exit.
     pub fn stop(&mut self) {
         if let Some((_watchdog, mut child)) = self.up.take() {
             if let Some(pid) = Pid::from_raw(child.id() as i32) {
@@ -328,8 +328,8 @@ impl Node {
         velo_socket::Client::connect(&self.dir.join("data/run/velod.sock")).expect("velod's socket answers")
     }
 
-    /// A counter or gauge of velod by its full name with labels, without `velo_`; 0 where there is none. A name without
-    /// labels sums over all labels.
+    /// Returns a counter or gauge of velod, or 0 if it does not exist. `name` omits the prefix `velo_`. A
+    /// name without labels gives the sum over all labels.
     pub fn counter(&self, name: &str) -> u64 {
         let status = self.socket().status().expect("velod tells its status");
         status
@@ -341,7 +341,7 @@ impl Node {
             .sum()
     }
 
-    /// A counter or gauge of velo-control by its full name with labels; 0 where there is none.
+    /// Returns a metric of velo-control by its full name with labels, or 0 if it does not exist.
     pub fn metric(&self, name: &str) -> u64 {
         let url = format!("http://{}/metrics", self.http().expect("velo-control runs"));
         let token = format!("Bearer {}", self.token());
@@ -369,26 +369,26 @@ impl Drop for Node {
     }
 }
 
-/// Some nodes of one cluster; the first has the authority.
+/// The nodes of one cluster. The first holds the authority.
 pub struct Cluster {
     /// The nodes.
     pub nodes: Vec<Node>,
-    /// Where everything of this test lies.
+    /// Temporary directory for all files of the test.
     pub scratch: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// Starts `count` nodes, joined, each knowing all others.
+    /// Starts `count` nodes and waits until they all know each other.
     pub fn start(count: usize) -> Self {
         Self::start_with(count, &Settings::default())
     }
 
-    /// The same with one fabric and the last resort.
+    /// Starts `count` nodes that prefer `fabric`.
     pub fn over(fabric: &'static str, count: usize) -> Self {
         Self::start_with(count, &Settings { fabric: Some(fabric), ..Settings::default() })
     }
 
-    /// Panics unless content came over `fabric`; where that is TCP, over nothing else.
+    /// Asserts that content was transferred over `fabric`. For TCP, no other fabric may have been used.
     pub fn assert_carried_by(&self, fabric: &str) {
         let received = |fabric: &str| -> u64 {
             let name = format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}");
@@ -401,7 +401,7 @@ impl Cluster {
         assert!(fabric != "tcp" || of_it == of_all, "{of_it} of {of_all} bytes over TCP:\n{}", log());
     }
 
-    /// The same with other settings, for every node.
+    /// Starts `count` nodes with the given settings.
     pub fn start_with(count: usize, settings: &Settings) -> Self {
         let mut cluster = Self { nodes: Vec::new(), scratch: settings.scratch() };
         let mut first = Node::new(&cluster.scratch.path().join("node0"), settings);
@@ -415,17 +415,17 @@ impl Cluster {
         cluster
     }
 
-    /// Two nodes, at the two ends of a link.
+    /// Starts one node at each end of a link.
     pub fn at_ends(link: &namespaces::Link, settings: &Settings) -> Self {
         Self::within([&link.a, &link.b], settings)
     }
 
-    /// One node in each of these namespaces, which reach each other.
+    /// Starts one node in each of these connected network namespaces.
     pub fn within<'a>(ends: impl IntoIterator<Item = &'a namespaces::End>, settings: &Settings) -> Self {
         Self::within_zones(ends, |_| settings.clone())
     }
 
-    /// The same, where the nodes differ in their settings.
+    /// Like [`Cluster::within`], with separate settings for each node.
     pub fn within_zones<'a>(
         ends: impl IntoIterator<Item = &'a namespaces::End>,
         settings: impl Fn(usize) -> Settings,
@@ -447,7 +447,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds a node by a fresh token.
+    /// Starts another node, which joins with a new token.
     pub fn join(&mut self, settings: &Settings) -> &mut Node {
         let node = Node::new(&self.scratch.path().join(format!("node{}", self.nodes.len())), settings);
         self.join_as(node)

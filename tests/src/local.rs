@@ -1,4 +1,4 @@
-//! What tests and benchmarks ask velod over its local socket.
+//! Requests that tests and benchmarks send to velod's local socket.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -10,15 +10,15 @@ use velo_socket::{Client, ClientError, JobId, JobStatus, Pull, Response};
 /// Starts a job for one root.
 ///
 /// # Errors
-/// What velod has to say.
+/// If velod rejects the request.
 pub fn pull(socket: &mut Client, root: ObjectId, sources: Vec<NodeId>) -> Result<JobId, ClientError> {
     socket.pull(Pull { roots: vec![root], sources, ..Pull::default() })
 }
 
-/// Waits until a job has ended; how it ended.
+/// Waits until a job has ended, and returns its final status.
 ///
 /// # Errors
-/// What velod has to say, or that it died.
+/// If velod reports an error or exits.
 pub fn finish(socket: &mut Client, job: JobId) -> Result<JobStatus, ClientError> {
     let mut last = None;
     for answer in socket.watch(job, Duration::from_millis(50))? {
@@ -29,7 +29,7 @@ pub fn finish(socket: &mut Client, job: JobId) -> Result<JobStatus, ClientError>
     last.ok_or_else(|| ClientError::Unexpected("no progress".to_owned()))
 }
 
-/// Where a job stands.
+/// Returns the current status of a job.
 ///
 /// # Panics
 /// If velod does not know it.
@@ -38,18 +38,18 @@ pub fn job(socket: &mut Client, job: JobId) -> JobStatus {
     jobs.into_iter().find(|status| status.job == job).expect("velod knows the job")
 }
 
-/// The pieces of a blob that are here.
+/// Returns the pieces of a blob that the node has.
 ///
 /// # Panics
-/// If velod does not answer.
+/// If velod does not respond.
 pub fn have(socket: &mut Client, blob: BlobId) -> Option<PieceSet> {
     socket.stat_one(blob).expect("velod answers").map(|stat| stat.have)
 }
 
-/// All bytes of a blob.
+/// Reads a complete blob.
 ///
 /// # Panics
-/// If it is not complete here.
+/// If the node lacks any part of it.
 pub fn read(socket: &mut Client, blob: BlobId) -> Vec<u8> {
     let (file, offset_bytes, size_bytes, complete) =
         socket.open(blob, false).unwrap_or_else(|error| panic!("{blob} does not open: {error}"));

@@ -1,4 +1,4 @@
-//! What tests over RDMA have in common.
+//! Setup for tests over RDMA.
 
 use std::path::Path;
 use std::time::Instant;
@@ -9,7 +9,8 @@ use velo_fabric::rdma::device::{Plugin, addresses};
 use crate::content::random_file;
 use crate::{Cluster, Node, PATIENCE, Settings, skip};
 
-/// Whether there is a device and the plugin for it; says so where not. A guest that was made for it must have both.
+/// Returns whether an RDMA device and the plugin are available, and reports a skip otherwise. Panics instead
+/// in the RDMA guest, which sets `VELO_RDMA_REQUIRED`.
 pub fn ready() -> bool {
     let reason = match Plugin::open(None) {
         _ if addresses().is_empty() => "this host has no RDMA device".to_owned(),
@@ -21,23 +22,24 @@ pub fn ready() -> bool {
     false
 }
 
-/// Nodes that read each other's memory, with more in `[fabric.rdma]`.
+/// Returns settings that enable RDMA. `extra_keys` is added to the section `[fabric.rdma]`.
 pub fn settings(more: &str) -> Settings {
     let extra = format!("[fabric.rdma]\ntrusted = true\n{more}[dataplane]\nmemory = \"96MiB\"\n");
     Settings { fabric: Some("rdma"), extra, ..Settings::default() }
 }
 
-/// Puts a file; its id.
+/// Puts a file and returns its id.
 pub fn put(node: &Node, path: &Path) -> String {
     node.json(&["put", path.to_str().expect("UTF-8")])["id"].as_str().expect("an id").to_owned()
 }
 
-/// Gets content to where it may be replaced, and keeps it nowhere else.
+/// Gets content with `--no-keep`, so that the next call transfers it again.
 pub fn get(node: &Node, id: &str, dest: &Path) {
     node.ok(&["get", "--no-keep", id, dest.to_str().expect("UTF-8")]);
 }
 
-/// Reads small things until RDMA carries what is read from `provider`: in an emulated machine its proof takes longer than streams wait.
+/// Transfers small files until `reader` uses RDMA for `provider`. In an emulated machine the RDMA probe is so
+/// slow that the first transfers fall back to TCP.
 pub fn warm_up(cluster: &Cluster, reader: usize, provider: usize) {
     let (small, begun) = (cluster.path("small"), Instant::now());
     let id = cluster.nodes[provider].id();

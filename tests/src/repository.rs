@@ -1,4 +1,4 @@
-//! Git repositories for tests and benchmarks: made from a seed, pushed to as people do, and compared object by object.
+//! Generates Git repositories from a seed for tests and benchmarks, and compares them object by object.
 
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
-/// A command of git that no configuration of this host changes.
+/// Builds a git command that ignores the host's configuration.
 pub fn git_command(dir: &Path) -> Command {
     let mut command = Command::new("git");
     command
@@ -23,12 +23,12 @@ pub fn git_command(dir: &Path) -> Command {
     command
 }
 
-/// Runs git to its end.
+/// Runs git to completion.
 pub fn try_git(dir: &Path, arguments: &[&str]) -> Output {
     git_command(dir).args(arguments).output().expect("git is installed")
 }
 
-/// Runs a command of git that must succeed; what it printed.
+/// Runs a git command that must succeed, and returns its standard output.
 ///
 /// # Panics
 /// If it fails.
@@ -39,12 +39,12 @@ pub fn git(dir: &Path, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
 }
 
-/// All refs and what HEAD points to.
+/// Lists the target of HEAD and all refs.
 pub fn refs(dir: &Path) -> String {
     git(dir, &["symbolic-ref", "HEAD"]) + "\n" + &git(dir, &["for-each-ref"])
 }
 
-/// Panics unless two repositories have the same refs and objects, and the second is sound.
+/// Asserts that two repositories have the same refs and objects, and that the second passes `git fsck`.
 ///
 /// # Panics
 /// If they differ.
@@ -55,7 +55,7 @@ pub fn assert_same_repository(one: &Path, other: &Path) {
     git(other, &["fsck", "--strict", "--no-dangling"]);
 }
 
-/// Writes history into a repository, from a seed: the same seed makes the same objects.
+/// Generator of commits. The same seed produces the same objects.
 pub struct Author {
     dir: PathBuf,
     random: SmallRng,
@@ -63,20 +63,20 @@ pub struct Author {
 }
 
 impl Author {
-    /// Somebody who works in a new bare repository at `dir`.
+    /// Creates a bare repository at `dir`.
     pub fn new(dir: &Path, seed: u64) -> Self {
         std::fs::create_dir_all(dir).expect("a folder for a repository");
         git(dir, &["init", "--quiet", "--bare", "--initial-branch=main", "."]);
         Self { dir: dir.to_owned(), random: SmallRng::seed_from_u64(seed), commits: 0 }
     }
 
-    /// Where it is.
+    /// Path of the repository.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Adds so many commits on top of a branch: each changes a few files in folders, every eighth is merged from a side, every fiftieth is
-    /// tagged, and every two-hundredth brings a file of a megabyte. About seven objects for each.
+    /// Appends commits to a branch, with about seven objects each. Every commit changes a few files. Every
+    /// 8th is a merge, every 50th is tagged, and every 200th adds a file of 1 MiB.
     pub fn write(&mut self, branch: &str, commits: u64) {
         let mut command = git_command(&self.dir);
         command.args(["fast-import", "--quiet", "--force"]).stdin(Stdio::piped());
@@ -90,7 +90,7 @@ impl Author {
     fn stream(&mut self, to: &mut impl Write, branch: &str, commits: u64) -> std::io::Result<()> {
         let name = format!("refs/heads/{branch}");
         let there = !git(&self.dir, &["for-each-ref", &name]).is_empty();
-        // Marks of this stream; a branch that is there is continued by its name.
+        // The fast-import mark of the previous commit. An existing branch is continued by its name.
         let mut last: Option<u64> = None;
         for number in 0..commits {
             self.commits += 1;

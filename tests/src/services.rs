@@ -1,4 +1,6 @@
-//! Programs of others that tests start: an S3 server, nginx, Redis, etcd, and the Python that some of them are written in.
+//! Installs and starts third-party programs for tests: S3 servers, Azurite, nginx, Redis, etcd and Python.
+//!
+//! If a program is unavailable, its function reports a skip and returns `None`.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -9,18 +11,18 @@ use std::time::{Duration, Instant};
 
 use crate::{PATIENCE, Settings, has_program, skip};
 
-/// A process that ends with this value.
+/// A server process, killed on drop.
 pub struct Service {
-    /// Where it answers.
+    /// Address on which the server listens.
     pub address: SocketAddr,
     child: Child,
 }
 
 impl Service {
-    /// Starts a program that listens on the free port of 127.0.0.1 that `command` is given, and waits until it does.
+    /// Passes a free port of 127.0.0.1 to `command`, starts the server, and waits until it listens.
     ///
     /// # Panics
-    /// If it does not.
+    /// If the server does not listen in time.
     pub fn start(command: impl Fn(u16) -> Command) -> Self {
         let began = Instant::now();
         loop {
@@ -29,7 +31,7 @@ impl Service {
             let mut command = command(address.port());
             let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
             let mut service = Self { address, child: child.expect("the program starts") };
-            // Another one may have taken the port meanwhile: then this one ends.
+            // The server exits if another process has taken the port meanwhile.
             while service.child.try_wait().ok().flatten().is_none() {
                 if TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok() {
                     return service;
@@ -41,17 +43,17 @@ impl Service {
         }
     }
 
-    /// Its URL.
+    /// Base URL of the server.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Its process.
+    /// Process id of the server.
     pub fn pid(&self) -> i32 {
         self.child.id() as i32
     }
 
-    /// Ends it now.
+    /// Kills the server.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -64,7 +66,7 @@ impl Drop for Service {
     }
 }
 
-/// The build directory, where programs of others are installed once for all. None (said aloud) where there is none.
+/// Returns cargo's target directory, in which third-party programs are installed.
 fn target() -> Option<PathBuf> {
     let own = std::env::current_exe().expect("a program has a path");
     // Cargo writes the first file only into a directory that it makes itself.
@@ -77,30 +79,30 @@ fn target() -> Option<PathBuf> {
     found
 }
 
-/// Whether a program ends well, whatever it says.
+/// Runs a command without output, and returns whether it succeeds.
 fn quiet(command: &mut Command) -> bool {
     let run = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     run.is_ok_and(|status| status.success())
 }
 
-/// A Python that has these packages of PyPI: one for all tests, in the build directory, where they are installed once. None (said aloud) where
-/// that cannot be.
+/// Returns the interpreter of the shared Python environment, after installing the missing `packages`.
 pub fn python(packages: &[&str]) -> Option<PathBuf> {
     python_in("python", packages)
 }
 
-/// The same in an environment of this name, for packages of other versions. They are given as names without versions, or as `NAME==VERSION`.
+/// Like [`python`], in a separate environment for other package versions. Packages are given as `NAME` or
+/// `NAME==VERSION`.
 pub fn python_in(environment: &str, packages: &[&str]) -> Option<PathBuf> {
     install(environment, packages, &[])
 }
 
-/// The same without the packages that these depend on.
+/// Like [`python_in`], without installing dependencies.
 pub fn python_without_dependencies(environment: &str, packages: &[&str]) -> Option<PathBuf> {
     install(environment, packages, &["--no-deps"])
 }
 
 fn install(environment: &str, packages: &[&str], options: &[&str]) -> Option<PathBuf> {
-    // Two who install into one place at the same time disturb each other.
+    // Concurrent installations into one environment would corrupt it.
     static INSTALLING: Mutex<()> = Mutex::new(());
     let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
     let target = target()?;
@@ -122,7 +124,8 @@ fn install(environment: &str, packages: &[&str], options: &[&str]) -> Option<Pat
     None
 }
 
-/// Lets an environment of Python use PyTorch, which all environments share: it takes gigabytes. False (said aloud) where it cannot be installed.
+/// Makes PyTorch available in a Python environment, or reports a skip and returns false. All environments
+/// share one installation, because it takes gigabytes.
 pub fn add_torch(python: &Path) -> bool {
     static INSTALLING: Mutex<()> = Mutex::new(());
     let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -143,8 +146,7 @@ pathlib.Path(sysconfig.get_path('purelib'), 'torch.pth').write_text(sys.argv[1])
     added
 }
 
-/// A program that a package of PyPI brings, in an environment of its own: its dependencies may not agree with those of others. None (said aloud) where
-/// it cannot be installed.
+/// Returns a program of a PyPI package. It gets its own environment, to avoid conflicts between dependencies.
 pub fn tool(package: &str, program: &str) -> Option<PathBuf> {
     static INSTALLING: Mutex<()> = Mutex::new(());
     let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -160,12 +162,12 @@ pub fn tool(package: &str, program: &str) -> Option<PathBuf> {
     is_there.then_some(program)
 }
 
-/// Without extras and versions: `moto` for `moto[server]==5.1`.
+/// Strips extras and versions: `moto[server]==5.1` becomes `moto`.
 fn names<'a>(packages: &'a [&str]) -> impl Iterator<Item = &'a str> {
     packages.iter().map(|package| package.split(['[', '=', '<', '>']).next().unwrap_or(package))
 }
 
-/// A server of S3 with a bucket `models`: moto, from PyPI.
+/// Starts the S3 server moto, from PyPI, with a bucket `models`.
 pub fn s3() -> Option<Service> {
     let python = python(&["moto[server]"])?;
     let service = Service::start(|port| {
@@ -178,11 +180,11 @@ pub fn s3() -> Option<Service> {
     Some(service)
 }
 
-/// The keys with which [`s3_of_files`] is asked.
+/// Access key and secret key of [`s3_of_files`].
 pub const S3_KEY: &str = "tests";
 
-/// A server of S3 whose buckets are the folders in `root`: s3s-fs, from crates.io. Unlike moto it gives a range of a large object without reading
-/// all of it, if that was put there through it.
+/// Starts the S3 server s3s-fs, from crates.io, with the directories in `root` as buckets. Unlike moto, it
+/// serves a range of an uploaded object without reading the whole object.
 pub fn s3_of_files(root: &Path) -> Option<Service> {
     let home = target()?.join("s3s-fs");
     let program = home.join("bin/s3s-fs");
@@ -205,7 +207,7 @@ pub fn s3_of_files(root: &Path) -> Option<Service> {
     }))
 }
 
-/// A server of Azure Blob Storage with a container `models`: Azurite, from npm.
+/// Starts Azurite, an emulator of Azure Blob Storage from npm.
 pub fn azure() -> Option<Service> {
     let home = target()?.join("azurite");
     let program = home.join("node_modules/azurite/dist/src/blob/main.js");
@@ -226,7 +228,7 @@ pub fn azure() -> Option<Service> {
     }))
 }
 
-/// Nodes that answer like S3, and read and write the buckets of this service. `own` are more keys of the section `s3`.
+/// Returns settings for an S3 endpoint in front of `bucket`. `extra_keys` is added to the section `[s3]`.
 pub fn s3_endpoint(bucket: &Service, own: &str) -> Settings {
     let extra = format!(
         "[origin]\nendpoint = \"{}\"\nregion = \"us-east-1\"\n[s3]\nlisten = \"127.0.0.1:0\"\n{own}",
@@ -241,7 +243,7 @@ pub fn s3_endpoint(bucket: &Service, own: &str) -> Settings {
     Settings { extra, environment, ..Settings::default() }
 }
 
-/// nginx, which serves a folder; `more` goes into its `location`.
+/// Starts nginx to serve `root`. `directives` is added to its `location` block.
 pub fn nginx(root: &Path, scratch: &Path, more: &str) -> Option<Service> {
     if !has_program("nginx") && !Path::new("/usr/sbin/nginx").is_file() {
         skip("nginx is missing (the Debian package nginx-light)");
@@ -267,13 +269,13 @@ pub fn nginx(root: &Path, scratch: &Path, more: &str) -> Option<Service> {
     }))
 }
 
-/// How many bytes of bodies nginx has sent, as its log says.
+/// Returns the number of body bytes that nginx has logged as sent.
 pub fn nginx_sent_bytes(scratch: &Path) -> u64 {
     let log = fs::read_to_string(scratch.join("nginx/bytes")).unwrap_or_default();
     log.lines().filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-/// One plain HTTP request: the status, the headers as they came, and the body.
+/// Sends a plain HTTP request, and returns the status, the raw header and the body.
 pub fn http(method: &str, url: &str, headers: &[(&str, &str)], body: &[u8]) -> (u16, String, Vec<u8>) {
     use std::io::{Read as _, Write as _};
     let rest = url.strip_prefix("http://").expect("plain HTTP");
@@ -295,7 +297,7 @@ pub fn http(method: &str, url: &str, headers: &[(&str, &str)], body: &[u8]) -> (
     (status, head, body)
 }
 
-/// A Redis that asks for this password, and keeps nothing on the disk.
+/// Starts Redis with a password and without persistence.
 pub fn redis(password: &str) -> Option<Service> {
     if !has_program("redis-server") || !has_program("redis-cli") {
         skip("Redis is missing (the Debian package redis-server)");
@@ -304,7 +306,7 @@ pub fn redis(password: &str) -> Option<Service> {
     Some(Service::start(|port| redis_at(port, password)))
 }
 
-/// An etcd of one member that keeps its data in `dir`.
+/// Starts a single etcd member with its data in `dir`.
 pub fn etcd(dir: &Path) -> Option<Service> {
     if !has_program("etcd") {
         skip("etcd is missing (the Debian package etcd-server)");
@@ -324,7 +326,7 @@ pub fn etcd(dir: &Path) -> Option<Service> {
     }))
 }
 
-/// The command that starts it on this port.
+/// Builds the command that starts Redis on `port`.
 pub fn redis_at(port: u16, password: &str) -> Command {
     let mut command = Command::new("redis-server");
     let port = port.to_string();
@@ -333,7 +335,7 @@ pub fn redis_at(port: u16, password: &str) -> Command {
     command
 }
 
-/// What Redis answers to a command.
+/// Sends a command to Redis and returns the response.
 pub fn ask_redis(service: &Service, password: &str, words: &[&str]) -> String {
     let port = service.address.port().to_string();
     let command = Command::new("redis-cli")

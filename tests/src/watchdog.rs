@@ -1,4 +1,4 @@
-//! Ends the servers of a test or benchmark that was killed and could not end them itself.
+//! Cleans up the server processes of a test or benchmark that is killed.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};

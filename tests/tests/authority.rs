@@ -1,14 +1,14 @@
-//! Several nodes hold the cluster's authority, and the cluster outlives each of them.
+//! Several nodes hold the cluster's authority, so that the cluster survives the loss of any of them.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use velo_tests::{Cluster, Node, Settings, full, skip, wait_until};
 
-/// The library that shows processes another time (the Debian package `faketime`).
+/// Library that fakes the clock of a process (the Debian package `faketime`).
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Days from one look at the cluster to the next: less than a certificate lives, and more than it takes until it is renewed.
+/// Days per clock jump: more than the renewal time of a certificate, and less than its lifetime.
 const STEP: u32 = 25;
 
 fn token(node: &Node) -> String {
@@ -21,7 +21,7 @@ fn join(path: &Path, settings: &Settings, at: &Node, token: &str) -> Node {
     node
 }
 
-/// Whether a node tells people so.
+/// Returns whether the node's status lists a problem with this text.
 fn warns(node: &Node, text: &str) -> bool {
     node.json(&["status"])["status"]["problems"].to_string().contains(text)
 }
@@ -55,7 +55,7 @@ fn the_cluster_goes_on_without_the_node_that_created_it() {
     rest[0].ok(&["cluster", "revoke", &newcomer.id()]);
     wait_until("all know it", || sees(&rest[1], "revoked", 1));
 
-    // Only another holder allows a node to give it up.
+    // A node can give up the authority only while another holder is reachable.
     assert!(!rest[0].run(&["cluster", "authority", "rm"]).status.success());
     rest[0].ok(&["cluster", "authority", "add", &rest[1].id()]);
     wait_until("the third holds it", || {
@@ -67,12 +67,12 @@ fn the_cluster_goes_on_without_the_node_that_created_it() {
     token(&rest[1]);
 }
 
-/// The clock of the nodes, which moves by whole days at once.
+/// The fake clock of the nodes, which jumps by whole days.
 struct Clock(std::path::PathBuf);
 
 impl Clock {
     fn set(&self, days: u32) {
-        // Replaced as a whole: the nodes read it at any time.
+        // The file is replaced atomically, because the nodes read it at any time.
         let new = self.0.with_extension("new");
         std::fs::write(&new, format!("+{days}d\n")).expect("written");
         std::fs::rename(new, &self.0).expect("renamed");
@@ -89,7 +89,7 @@ impl Clock {
     }
 }
 
-/// Whether the certificate of a node is good for some days from a day on.
+/// Returns whether the node's certificate is valid for more than nine days after `day`.
 fn certified(node: &Node, day: u32) -> bool {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970") + DAY * day;
     let expires_ms = node.json(&["status"])["status"]["certificate_expires_ms"].as_u64();
@@ -187,7 +187,7 @@ fn a_year_passes() {
             wait_until("its certificate is renewed", || certified(node, day));
             wait_until("all see each other", || sees(node, "alive", here.len()));
         }
-        // Content still moves, and names are still believed. A name is written by the node that made it, so each day has its own.
+        // Transfers and names still work. Only its creator can update a name, so each day uses a new one.
         let name = format!("year:{day}");
         std::fs::write(&file, format!("day {day}")).expect("written");
         here[0].ok(&["put", file.to_str().expect("UTF-8"), "--name", &name]);

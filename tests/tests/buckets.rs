@@ -1,4 +1,4 @@
-//! The origin in a bucket of a real S3 server, and behind a real HTTP server.
+//! The origin tier on real servers: S3, Azure Blob Storage and HTTP.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path in UTF-8")
 }
 
-/// Nodes that have the bucket as their origin, and these credentials.
+/// Returns settings with the bucket as the origin.
 fn with_bucket(s3: &Service, url: &str, secret: &str) -> Settings {
     let extra = format!("[origin]\nurl = \"{url}\"\nendpoint = \"{}\"\nregion = \"us-east-1\"\n", s3.url());
     let credentials = [
@@ -40,7 +40,7 @@ fn parts_that_a_crash_leaves_in_a_bucket_are_deleted_by_the_next_start() {
         while !has_parts() && put.try_wait().expect("its state").is_none() {}
         cluster.nodes[0].kill();
         let _ = put.wait();
-        // An upload that was complete just then has left nothing.
+        // An upload that completed before the kill leaves no parts.
         let is_left = has_parts();
         cluster.nodes[0].up(&[]);
         if is_left {
@@ -123,7 +123,7 @@ fn an_origin_behind_a_web_server_is_read_with_and_without_ranges() {
         let dest = getting.path("dest");
         getting.nodes[0].ok(&["get", &id, text(&dest)]);
         assert!(velo_tests::content::same_file(&file, &dest));
-        // Where there are no ranges, what comes of the attempt at one is lost.
+        // Without range support, the response to the first range request is discarded.
         let sent = nginx_sent_bytes(&scratch);
         assert!(sent < (30 << 20) + (9 << 20), "{sent} bytes with `{more}`");
         let failed = getting.nodes[0].run(&["put", text(&file), "--origin"]);
@@ -135,7 +135,7 @@ fn an_origin_behind_a_web_server_is_read_with_and_without_ranges() {
     }
 }
 
-/// Puts the files of a folder into a new container of the emulator of Azure, as its own client does.
+/// Uploads a directory to a new Azurite container with Azure's own client.
 const UPLOAD: &str = r#"
 import pathlib, sys
 from azure.storage.blob import BlobServiceClient
@@ -175,7 +175,7 @@ fn a_container_of_azure_is_read_by_url_and_as_the_origin() {
     let missing = first.nodes[0].run(&["get", "az://models/nothing", text(&first.path("nothing"))]);
     assert_eq!(missing.status.code(), Some(3), "{}", String::from_utf8_lossy(&missing.stderr));
 
-    // Another cluster knows the content by its id, from the origin alone.
+    // Another cluster gets the content by its id from the origin.
     let put = first.nodes[0].json(&["put", text(&source), "--origin"]);
     let second = Cluster::start_with(1, &settings);
     let again = second.path("again");

@@ -1,5 +1,4 @@
-//! What is kept in front of disks and members: the datacentre's cache, a real Redis, which is killed, poisoned, and asked with a wrong password; and
-//! hot pieces in memory.
+//! Cache tiers: a real Redis that is killed, poisoned or given a wrong password, and hot pieces in memory.
 
 use std::path::Path;
 
@@ -38,7 +37,7 @@ fn small_things_come_from_the_cache_and_what_is_wrong_with_it_costs_little() {
     };
     let digits = |id: &str| id.split(':').nth(1).expect("its digits").to_owned();
 
-    // The first who gets it fills the cache, the second finds it there.
+    // The first get fills the cache, and the second hits it.
     let (source, id) = put("one", 1);
     get(1, &id, "from a member", &source);
     assert!(cluster.nodes[1].metric("velo_tier_misses_total{tier=\"l2\"}") > 0);
@@ -47,13 +46,13 @@ fn small_things_come_from_the_cache_and_what_is_wrong_with_it_costs_little() {
     assert!(hits(2) >= 2, "the table and its pack");
     assert_eq!(cluster.nodes[2].json(&["where", &id])["tiers"][1]["state"], "has");
 
-    // What somebody else wrote there is refused, counted and deleted.
+    // A poisoned entry is rejected, counted and deleted.
     let (source, id) = put("two", 2);
     ask_redis(&redis, PASSWORD, &["SET", &format!("velo:1:{}", digits(&id)), "poison"]);
     get(1, &id, "not poisoned", &source);
     assert_eq!(cluster.nodes[1].metric("velo_control_cache_poisoned_total"), 1);
 
-    // Killed while it is used: the members give it.
+    // Without Redis, the content comes from members.
     let port = redis.address.port();
     redis.kill();
     let (source, id) = put("three", 3);
@@ -89,7 +88,7 @@ fn the_outboard_of_a_large_file_comes_from_the_cache() {
     let id = cluster.nodes[0].json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
     let get = |at: usize| {
         let dest = cluster.path(&format!("dest-{at}"));
-        // By way of the store, for which the cache is.
+        // `--link` fetches into the store, which is the route that uses the cache.
         cluster.nodes[at].ok(&["get", "--link", &id, text(&dest)]);
         assert_same(&source, &dest);
     };
@@ -98,7 +97,7 @@ fn the_outboard_of_a_large_file_comes_from_the_cache() {
     wait_until("the cache has the table and an outboard", || !outboards().is_empty());
     get(2);
     assert!(cluster.nodes[2].metric("velo_tier_hits_total{tier=\"l2\"}") >= 2, "the table and the outboard");
-    // One that is none is deleted, and a member asked for it.
+    // An invalid outboard is deleted and fetched from a member.
     ask_redis(&redis, PASSWORD, &["SET", &outboards(), "poison"]);
     get(3);
     assert_eq!(cluster.nodes[3].metric("velo_control_cache_poisoned_total"), 1);
@@ -112,7 +111,7 @@ fn pieces_that_peers_ask_for_again_and_again_come_from_memory() {
     random_file(&source, 1, (9 << 20) + 5);
     let id = cluster.nodes[0].json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
     for round in 0..3 {
-        // It keeps nothing, so that it asks again.
+        // With `--no-keep`, every round transfers the file again.
         let dest = cluster.path(&format!("dest-{round}"));
         cluster.nodes[1].ok(&["get", "--no-keep", &id, text(&dest)]);
         assert!(same_file(&source, &dest));

@@ -1,11 +1,10 @@
-//! Many nodes want one file at once that only an origin has, in virtual time: how near to the least possible time it comes, and how often the
-//! origin is read.
+//! Simulated cold starts: the time until all nodes have a file from the origin, and the read amplification.
 
 use velo_tests::full;
 use velo_tests::sim::cold::{Outcome, Setting, World};
 use velo_tests::sim::swarm::GBIT;
 
-/// Of 8 GiB: `velo-benches tiers` has 140 GB and 512 nodes.
+/// Uses a file of 8 GiB. `velo-benches tiers` simulates 140 GB and 512 nodes.
 fn setting(nodes: usize) -> Setting {
     let setting = Setting::new(1, 8 << 30, nodes, 10.0 * GBIT, 100.0 * GBIT);
     Setting { unit_bytes: 8 << 20, ..setting }

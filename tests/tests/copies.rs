@@ -1,4 +1,4 @@
-//! Copies that a policy asks for, between real nodes: made, kept whatever callers do, and made anew where a node is gone.
+//! Replication policies on real nodes: copies are created, protected from `rm`, and replaced after a failure.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn settings(zone: &str) -> Settings {
     }
 }
 
-/// What is reported of the only policy.
+/// Returns the status of the only policy.
 fn policy(node: &Node) -> serde_json::Value {
     node.json(&["replicate", "status"])["policies"][0].clone()
 }
@@ -22,7 +22,7 @@ fn is_met(node: &Node) -> bool {
     policy["present"] == policy["desired"] && policy["deficit"].as_array().is_some_and(Vec::is_empty)
 }
 
-/// Whether all of it is here.
+/// Returns whether the node has a complete copy.
 fn holds(node: &Node, id: &str) -> bool {
     let answer = node.json(&["stat", id]);
     answer["here"]["complete"] == true
@@ -50,13 +50,13 @@ fn a_policy_is_met_kept_and_met_again_after_a_node_is_gone() {
     assert_eq!(holders.len(), 2, "two in zone b, and no more than were asked for");
     assert!(holds(&cluster.nodes[0], &id));
 
-    // Callers can take away their own pin, and not the policy's.
+    // A user can remove the user's pin, but not the policy's.
     cluster.nodes[0].ok(&["unpin", &id]);
     let refused = cluster.nodes[0].run(&["rm", &id]);
     let told = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && told.contains("velo replicate rm"), "{told}");
 
-    // A holder dies for good: the third node of its zone takes its place, and what comes is what was put.
+    // A holder fails permanently, and the spare node of its zone gets a correct copy.
     let spare = (1..4).find(|n| !holders.contains(n)).expect("one of three");
     cluster.nodes[holders[0]].kill();
     wait_until("the third node of the zone has it", || holds(&cluster.nodes[spare], &id));
@@ -65,7 +65,7 @@ fn a_policy_is_met_kept_and_met_again_after_a_node_is_gone() {
     cluster.nodes[spare].ok(&["get", &id, dest.to_str().expect("UTF-8")]);
     assert!(same_file(&source.join("large"), &dest.join("large")));
 
-    // With no node of zone a up, that is what is said.
+    // The deficit names the zone without a live node.
     cluster.nodes[0].stop();
     wait_until("the deficit is told", || {
         let policy = policy(&cluster.nodes[spare]);

@@ -1,7 +1,8 @@
-//! velod is killed at every write-like system call of an ingest and of a pull (strace injects the signal). After each
-//! restart every acknowledged blob reads back, and whatever is visible as complete has the bytes that its id says.
+//! Crash consistency: strace kills velod at every writing system call of a put and of a pull. After each
+//! restart, every acknowledged blob must be readable, and every complete blob must match its id.
 //!
-//! `tests/run` tries each call for the first hits of every thread and then in growing steps; `tests/run --full` tries them all.
+//! `tests/run` kills at the first invocations of each call and then at doubling counts. `tests/run --full`
+//! kills at every invocation.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt as _;
@@ -15,7 +16,7 @@ use velo_tests::content::{assert_same, many_files, random_file};
 use velo_tests::local::{self, read};
 use velo_tests::{Node, Settings, full, has_program, skip, velo_executable, wait_until};
 
-/// Every system call by which a store changes what is on the disk.
+/// All system calls with which the store modifies the disk.
 const CALLS: &[&str] = &[
     "write",
     "pwrite64",
@@ -39,10 +40,10 @@ const CALLS: &[&str] = &[
     "ioctl",
 ];
 
-/// No call is hit later than this: far more often than any of them is made in one run.
+/// Upper limit of the invocation count, far above the count of any call in one run.
 const LAST_HIT: u32 = 1 << 15;
 
-/// velod alone, without velo-control; the test speaks to its socket.
+/// A velod without velo-control, which the test controls through its socket.
 struct Velod {
     node: Node,
     child: Option<Child>,
@@ -73,7 +74,7 @@ impl Velod {
         self.child = Some(command.spawn().expect("velod starts"));
     }
 
-    /// True when it is ready, false when it died before that.
+    /// Waits until velod is ready. Returns false if it died first.
     fn ready(&mut self) -> bool {
         let mut alive = true;
         wait_until("velod is ready or dead", || {
@@ -84,7 +85,7 @@ impl Velod {
         alive
     }
 
-    /// Kills it if it lives; true if it had died before, which only the injected signal may have done.
+    /// Kills velod. Returns true if the injected signal had killed it already, and panics on any other exit.
     fn end(&mut self) -> bool {
         let Some(mut child) = self.child.take() else { return false };
         let died = child.try_wait().expect("a child");
@@ -118,7 +119,7 @@ impl Drop for Velod {
     }
 }
 
-/// Every blob that is visible as complete must have the bytes that its id says.
+/// Asserts that every complete blob matches its id.
 fn check_all(socket: &mut Client) {
     let mut after = None;
     loop {
@@ -131,19 +132,19 @@ fn check_all(socket: &mut Client) {
     }
 }
 
-/// Whether a process died of SIGKILL. strace ends as what it traced did: by the same signal, or with the status that shells give for it.
+/// Returns whether a process died of SIGKILL. strace passes on the signal of its tracee, or exits with 137.
 fn killed(status: ExitStatus) -> bool {
     status.signal() == Some(9) || status.code() == Some(137)
 }
 
-/// How strace ends that runs `true` with one more option.
+/// Runs `true` under strace with one `-e` option, and returns the exit status.
 fn probe(option: &str) -> Option<ExitStatus> {
     let mut command = Command::new("strace");
     command.args(["-f", "-qq", "-o", "/dev/null", "-e", option, "true"]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().ok()
 }
 
-/// The calls that strace can kill at here. What cannot be tested is said aloud.
+/// Returns the calls at which strace can inject a signal, and reports skips for the others.
 fn calls() -> Vec<&'static str> {
     if !has_program("strace") {
         skip("the crash tests: strace is not installed");
@@ -165,7 +166,7 @@ fn calls() -> Vec<&'static str> {
     CALLS.iter().filter(known).copied().collect()
 }
 
-/// The next number of the call to be hit, up to [`LAST_HIT`]: all of them in the full run, else the first ones and then ever wider apart.
+/// Returns the next invocation to kill at, up to [`LAST_HIT`].
 fn next_hit(hit: u32) -> Option<u32> {
     let next = if full() || hit < 3 { hit + 1 } else { hit * 2 };
     (next <= LAST_HIT).then_some(next)
@@ -246,7 +247,7 @@ fn an_ingest_survives_a_kill_at_every_call() {
     assert!(hits > 20, "only {hits} kills: the injection does not work");
 }
 
-/// Writes the tree out without velo-control, by what the socket gives.
+/// Writes a tree to `dest`, using only velod's socket.
 fn materialise(velod: &Velod, id: ObjectId, dest: &Path) {
     let mut socket = velod.socket().expect("velod answers");
     let table = read(&mut socket, id.blob);
@@ -366,7 +367,7 @@ fn an_image_survives_a_kill_of_its_update_at_every_call() {
     assert!(hits > 10, "only {hits} kills: the injection does not work");
 }
 
-/// A certificate of the provider's cluster for a node without velo-control: a join, and nothing more.
+/// Gives a node without velo-control a certificate, by copying the identity of a node that has joined.
 fn borrow_identity(cluster: &velo_tests::Cluster, node: &Node) {
     let made = cluster.path("joined");
     if !made.exists() {

@@ -1,4 +1,4 @@
-//! `velo csi`: a client of gRPC mounts and unmounts volumes, as kubelet does.
+//! `velo csi`: a gRPC client mounts and unmounts volumes, as kubelet does.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use velo_tests::services::python;
 use velo_tests::{Cluster, Settings, skip, wait_until};
 
-/// The part of the interface that is called here.
+/// The subset of the CSI messages that the test uses.
 const MESSAGES: &str = r#"
 syntax = "proto3";
 package csi.v1;
@@ -76,7 +76,7 @@ for _ in range(2):
 assert not os.path.exists(target)
 "#;
 
-/// The driver, which ends with this value.
+/// The driver process, killed on drop.
 struct Driver(Child);
 
 impl Drop for Driver {

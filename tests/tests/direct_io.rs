@@ -12,7 +12,7 @@ use velo_tests::{Cluster, Settings, local, skip};
 /// The last piece is too short for direct I/O.
 const FILE_BYTES: u64 = (48 << 20) + 1000;
 
-/// How much of a file is in the page cache.
+/// Returns the number of bytes of a file that are in the page cache.
 fn cached_bytes(file: impl Into<OwnedFd>) -> Option<u64> {
     let mut fincore = Command::new("fincore");
     fincore.args(["--bytes", "--noheadings", "--output", "RES", "/dev/stdin"]).stdin(file.into());

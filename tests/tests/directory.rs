@@ -1,4 +1,4 @@
-//! The directory in virtual time: what it costs a node, and that everything is found again after many have left.
+//! The simulated directory: its cost per node, and lookups after many nodes have failed.
 
 use std::time::{Duration, Instant};
 
@@ -35,13 +35,13 @@ fn all_is_found_again_after_a_tenth_has_left_and_costs_grow_with_ids_by_nodes() 
         figures
     };
     let whole = of(nodes, ids, 3);
-    // Of the first run only: what a process has once had it does not give back.
+    // Only the first run is measured, because the allocator does not return freed memory.
     println!(
         "a node's directory takes {:.0} KB, what the simulator keeps of it among that",
         whole.memory_bytes / 1e3
     );
     let half = of(nodes / 2, ids / 2, 3);
-    // In one zone only two nodes index an id: both of some have left.
+    // With one zone an id has only two indexers, and some ids lose both.
     let single = of(nodes, ids, 1);
     for figures in [&whole, &half, &single] {
         assert!(figures.all_found < Duration::from_secs(30), "{figures:?}");

@@ -1,4 +1,4 @@
-//! Two nodes whose packets never meet the kernel: shared memory between two processes, as DPDK's memif.
+//! Two nodes connected by DPDK's memif, which passes packets through shared memory.
 
 use velo_fabric::packet::port::dpdk::Dpdk;
 use velo_tests::content::{random_file, same_file};

@@ -1,4 +1,4 @@
-//! `velo get s3://…` and `https://…`: what a URL names is read once for the whole cluster, also when the node dies that reads it.
+//! Imports from `s3://` and web URLs. The cluster reads the source once, even if the reading node fails.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -62,9 +62,9 @@ fn a_prefix_of_a_bucket_becomes_a_directory_on_every_node() {
         assert_same(&source, &dest);
     }
     let read = read_bytes(&cluster);
-    // About a hundredth is looked at by a second node, too, since the bucket tells no digest.
+    // The bucket provides no digest, so a second node spot-checks about 1 % of the data.
     assert!((all..=all + all / 20).contains(&read), "{read} bytes read of {all}");
-    // It is a lookup from now on, and one file of it keeps its name.
+    // Later gets read nothing from the bucket. A single file keeps its name.
     let dir = cluster.path("dir");
     std::fs::create_dir(&dir).expect("a directory");
     cluster.nodes[1].ok(&["get", "s3://models/org/middle", text(&dir)]);
@@ -97,7 +97,7 @@ fn a_web_server_is_read_once_also_when_a_reader_is_killed() {
             assert!(same_file(&folder.join("weights"), &dest));
         }
     }
-    // What the dead one had read and not given on is read again: its segments.
+    // Only segments that the killed node had not passed on are read again.
     let ratio = nginx_sent_bytes(scratch.path()) as f64 / bytes as f64;
     println!("read {ratio:.3} times");
     assert!(ratio < 1.6, "{ratio}");
@@ -111,7 +111,7 @@ fn a_file_that_is_replaced_while_several_nodes_read_it_is_one_version_everywhere
     let scratch = tempfile::tempdir().expect("a folder");
     let folder = scratch.path().join("files");
     std::fs::create_dir(&folder).expect("a folder");
-    // More than two nodes ask for at once.
+    // Larger than the read-ahead of two nodes.
     let bytes = 400 << 20;
     let versions = [1, 2].map(|seed| {
         let path = scratch.path().join(seed.to_string());
@@ -131,7 +131,7 @@ fn a_file_that_is_replaced_while_several_nodes_read_it_is_one_version_everywhere
     std::fs::rename(&versions[1], &file).expect("it is replaced");
     for (at, (mut get, dest)) in gets.into_iter().enumerate() {
         assert!(get.wait().expect("it ends").success(), "{}", cluster.nodes[at].log_tail());
-        // Whoever had asked for all of it before the change has the old version.
+        // A node that requested all ranges before the change has the old version.
         let is_whole = same_file(&file, &dest) || same_file(&versions[0], &dest);
         assert!(is_whole, "node {at} has one version");
     }
@@ -161,7 +161,7 @@ fn what_cannot_be_fetched_of_a_bucket_is_named_and_the_rest_arrives() {
     assert!(dest.join("sub/config.json").is_file() && !dest.join("old").exists());
 }
 
-/// The node that a web server answers now.
+/// Returns the node that currently has a connection to the web server.
 fn reader(cluster: &Cluster, port: u16) -> Option<usize> {
     let output = Command::new("ss")
         .args(["-Htnp", "state", "established", &format!("dport = :{port}")])
@@ -186,7 +186,7 @@ fn one_stream_is_begun_again_by_one_node_when_its_reader_is_killed_in_the_middle
     let mut cluster = Cluster::start_with(4, &Settings::default());
     let gets: Vec<_> = (0..4).map(|at| get(&cluster, at, &url)).collect();
     wait_until("somebody reads", || reader(&cluster, port).is_some());
-    // A third of the ten seconds that it takes.
+    // Wait for about a third of the download, which takes ten seconds.
     std::thread::sleep(Duration::from_secs(3));
     let victim = reader(&cluster, port).expect("it still reads");
     cluster.nodes[victim].kill();

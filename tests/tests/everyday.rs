@@ -1,4 +1,4 @@
-//! What people do every day with names, policies and the store: each command says what became of it, and leaves nothing behind.
+//! Routine commands for names, policies and the store report their effects and leave nothing behind.
 
 use std::fs;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn now_ms() -> u64 {
     since.as_millis() as u64
 }
 
-/// Of each file in the store of a node: whether it is complete, and whether it is pinned.
+/// Returns for each blob in the store whether it is complete and whether it is pinned.
 fn blobs(node: &Node) -> Vec<(bool, bool)> {
     let listed = node.json(&["ls", "--all"]);
     let items = listed["items"].as_array().expect("a list").iter();
@@ -45,7 +45,7 @@ fn names_policies_and_the_store_are_kept_in_order() {
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let file = cluster.path("file");
 
-    // A policy goes by its name also after the name has a new version.
+    // A policy can be removed by name even after the name has a new version.
     random_file(&file, 1, 2 * MIB);
     let first = put(a, &file, "model");
     let asked = a.run(&["replicate", "model", "--copies", "9"]);
@@ -59,7 +59,7 @@ fn names_policies_and_the_store_are_kept_in_order() {
     assert_eq!(a.run(&["replicate", "rm", "model"]).status.code(), Some(3));
     wait_until("the copy is cache", || blobs(b).iter().all(|(_, pinned)| !pinned));
 
-    // Cache goes, unless it has a name; so do old versions where that is asked for.
+    // `prune` removes unnamed cache, and old versions on request.
     let unnamed = cluster.path("unnamed");
     random_file(&unnamed, 3, 3 * MIB);
     let id = a.json(&["put", text(&unnamed)])["id"].as_str().expect("an id").to_owned();
@@ -68,7 +68,7 @@ fn names_policies_and_the_store_are_kept_in_order() {
         b.ok(&["pin", what]);
         b.ok(&["unpin", what]);
     }
-    // The live page and `top` say how long ago a transfer ended: its number is when it began.
+    // A job id is its start time. The live page and `top` rely on that.
     let jobs = b.json(&["status"])["jobs"].clone();
     let last = jobs.as_array().expect("jobs").iter().filter_map(|job| job["job"].as_u64()).max();
     assert!((before_ms..=now_ms()).contains(&last.expect("a transfer")), "{jobs}");
@@ -89,7 +89,7 @@ fn names_policies_and_the_store_are_kept_in_order() {
         left["items"].as_array().expect("a list").iter().filter_map(|i| i["id"].as_str()).collect();
     assert!(left.contains(&&*second) && left.contains(&&*id) && !left.contains(&&*first), "{left:?}");
 
-    // A version that is stored as a delta goes with its name, and deltas are not listed.
+    // `vm rm` removes a version together with its name. `ls` hides the deltas.
     let image = cluster.path("image");
     random_file(&image, 4, 4 * MIB);
     a.ok(&["vm", "put", text(&image), "--name", "base"]);
@@ -106,7 +106,7 @@ fn names_policies_and_the_store_are_kept_in_order() {
 
 #[test]
 fn a_node_in_a_container_answers_programs_outside_of_it() {
-    // Processes of another container have no numbers that the node could know.
+    // Clients outside the PID namespace have no process id inside it.
     let container = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
     let made = Command::new(container[0]).args(&container[1..]).arg("true").output();
     if !made.is_ok_and(|output| output.status.success()) {

@@ -1,4 +1,4 @@
-//! Processes die and disks lie in the middle of a transfer; the receiver ends with the right bytes all the same.
+//! Transfers complete with correct bytes although processes die or a source is corrupt.
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
@@ -103,7 +103,7 @@ fn a_stalled_provider_is_replaced_by_another(fabric: &'static str) {
         pull(&mut cluster.nodes[2].socket(), id, sources).expect("a job")
     };
     wait_for_the_middle(&cluster.nodes[2], id.blob);
-    // It lives, its connections stay open, and nothing comes any more.
+    // The stopped process keeps its connections open, but sends nothing.
     let pid = Pid::from_raw(cluster.nodes[0].velod_pid()).expect("a process id");
     kill_process(pid, Signal::STOP).expect("velod is there");
     let status = finish(&mut cluster.nodes[2].socket(), job).expect("velod answers");
@@ -162,8 +162,8 @@ fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
     flip_a_byte(&stored_file(&cluster.nodes[0], id), (17 << 20) + 12_345);
     let (liar, honest) = (node_id(&cluster.nodes[0]), node_id(&cluster.nodes[1]));
 
-    // From the liar alone (a node also asks others that it has a session with): all but the damaged piece come, and the job
-    // waits for another source.
+    // The honest node is stopped, because a job also uses other nodes with an open session. The damaged piece
+    // is rejected, and the job waits for another source.
     cluster.nodes[1].stop();
     let mut socket = cluster.nodes[2].socket();
     let job = pull(&mut socket, id, vec![liar]).expect("a job");
@@ -193,7 +193,8 @@ fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
     cluster.nodes[0].ok(&["get", &id.to_string(), text(&cluster.path("repaired"))]);
     assert!(same_file(&source, &cluster.path("repaired")), "it comes back from the others");
 
-    // Once may be a damaged disk. Who does it again and again is asked for nothing for a while, and whoever looks is told why.
+    // One bad piece may be disk damage. A peer that sends them repeatedly is quarantined, with a visible
+    // reason.
     cluster.nodes[1].stop();
     for seed in 70.. {
         let small = cluster.path(&format!("small-{seed}"));

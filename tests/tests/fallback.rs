@@ -1,4 +1,4 @@
-//! Where packets do not come through, streams carry everything, and the node says so.
+//! If UDP is blocked, transfers fall back to TCP and the node reports it.
 
 use std::net::UdpSocket;
 
@@ -7,7 +7,7 @@ use velo_tests::{Cluster, Settings, wait_until};
 
 #[test]
 fn a_closed_udp_port_costs_a_note_and_no_transfer() {
-    // Others are told to send there, and nobody ever answers: as behind a firewall that drops.
+    // The nodes advertise a port that never responds, like a firewall that drops packets.
     let nowhere = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let advertise = nowhere.local_addr().expect("bound");
     let extra = format!("[fabric.udp]\nlisten = \"127.0.0.1:0\"\nadvertise = \"{advertise}\"\n");

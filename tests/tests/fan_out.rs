@@ -1,4 +1,4 @@
-//! Several nodes get the same content at once: they feed each other, and the first sends each byte about once.
+//! Nodes that get the same content concurrently serve each other, so the source sends each byte about once.
 
 use velo_tests::Cluster;
 use velo_tests::content::{assert_same, many_files, random_file};

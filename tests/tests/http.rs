@@ -1,4 +1,4 @@
-//! Content over HTTP between real nodes: a file out of a tree comes alone, and who goes away leaves nothing behind.
+//! Reads through the HTTP API: single files of a tree, and cancellation when a client disconnects.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path in UTF-8")
 }
 
-/// Sends a request; the answer is read by the caller.
+/// Sends a request and returns the connection.
 fn ask(node: &Node, path: &str) -> TcpStream {
     let http = node.http().expect("it answers HTTP");
     let mut tcp = TcpStream::connect(http).expect("it accepts");
@@ -26,7 +26,7 @@ fn ask(node: &Node, path: &str) -> TcpStream {
     tcp
 }
 
-/// The status line and the body of an answer with a length.
+/// Returns the status line and the body of a response that is not chunked.
 fn get(node: &Node, path: &str) -> (String, Vec<u8>) {
     let mut answer = Vec::new();
     ask(node, path).read_to_end(&mut answer).expect("an answer");
@@ -52,7 +52,7 @@ fn files_of_a_tree_come_alone() {
     let other = BlobId::of(&std::fs::read(source.join("one")).expect("a file"));
     let here = cluster.nodes[1].socket().stat_one(other).expect("velod answers");
     assert_eq!(here, None, "nobody asked for the other file");
-    // What came alone fits into the whole.
+    // The whole tree can be fetched after some of its files.
     let dest = cluster.path("dest");
     cluster.nodes[1].ok(&["get", &format!("tree:{id}"), text(&dest)]);
     assert_same(&source, &dest);

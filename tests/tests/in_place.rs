@@ -1,4 +1,5 @@
-//! Content that is on the disk once: `velo get` and `velo put --in-place` leave large files to their owner, and nodes pass them on from there.
+//! Content in place: after `velo get` and `velo put --in-place`, nodes serve large files from the user's
+//! directory without a copy in the store.
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
@@ -17,7 +18,7 @@ fn used(node: &Node) -> u64 {
     node.counter("store_used_bytes")
 }
 
-/// Whether files can be a node's copies here. Where the store and a file share extents, they are not.
+/// Returns whether the file system keeps files in place. One with shared extents does not.
 fn is_possible(cluster: &Cluster) -> bool {
     let folder = fs::File::open(cluster.path("")).expect("a folder");
     let kind = rustix::fs::fstatfs(&folder).expect("a disk").f_type as u32;
@@ -54,7 +55,7 @@ fn a_file_is_on_the_disk_once_and_goes_from_node_to_node() {
     let after = fs::metadata(dest.join("large")).expect("the file");
     assert_eq!((before.ino(), before.ctime_nsec()), (after.ino(), after.ctime_nsec()));
 
-    // The first node has gone, and the second was restarted: the third gets it from the file there.
+    // The third node gets the content from the in-place file of the restarted second node.
     cluster.nodes[0].stop();
     cluster.nodes[1].stop();
     cluster.nodes[1].up(&[]);
@@ -62,14 +63,14 @@ fn a_file_is_on_the_disk_once_and_goes_from_node_to_node() {
     cluster.nodes[2].ok(&["get", &id, text(&third)]);
     assert_same(&source, &third);
 
-    // A pin asks for a copy that lasts.
+    // A pin copies the content into the store.
     cluster.nodes[2].ok(&["pin", &id]);
     assert!(used(&cluster.nodes[2]) >= 8 << 20);
     fs::remove_file(third.join("large")).expect("removed");
     cluster.nodes[2].ok(&["get", &id, text(&third)]);
     assert_same(&source, &third);
 
-    // What its owner changes is the node's no more, and a new one comes from elsewhere.
+    // The node stops using an edited file, and fetches the content from another node.
     let changed = fs::File::options().write(true).open(dest.join("large")).expect("the file");
     changed.write_all_at(b"mine", 5 << 20).expect("written");
     drop(changed);
@@ -98,7 +99,7 @@ fn put(node: &Node, source: &Path) -> String {
     node.json(&["put", text(source)])["id"].as_str().expect("an id").to_owned()
 }
 
-/// A range of a blob, as a program on the node reads it.
+/// Reads a range of a blob through the HTTP API.
 fn read(node: &Node, id: &str, first: usize, last: usize) -> Vec<u8> {
     let url = format!("http://{}/v1/blobs/{id}", node.http().expect("it runs"));
     let (token, range) = (format!("Bearer {}", node.token()), format!("bytes={first}-{last}"));
@@ -127,7 +128,7 @@ fn a_copy_in_the_store_is_made_on_request_and_moves_on_request() {
         assert_eq!(got["received_bytes"], if at == 0 { 8 << 20 } else { 0 }, "{option}");
         assert_eq!(used(node) >= 8 << 20, *stored, "{option}");
     }
-    // Also if nothing has to be written.
+    // `--keep-copy` also applies if the destination is up to date.
     node.ok(&["get", "--keep-copy", &id, text(&cluster.path("dest-2"))]);
     assert!(used(node) >= 8 << 20);
 }
@@ -184,7 +185,7 @@ fn a_reader_does_not_wait_behind_a_transfer_into_a_destination() {
     let content = fs::read(&source).expect("the file");
     assert!(read(node, &id, 70 << 20, (70 << 20) + 99) == content[70 << 20..(70 << 20) + 100]);
     assert!(node.counter("pieces_verified_total") < 96, "the reader waited for the whole file");
-    // The rest comes from this host.
+    // A local put completes the transfer.
     node.ok(&["put", text(&source)]);
     assert!(get.wait().expect("it is ours").success(), "{}", node.log_tail());
     assert!(same_file(&source, &dest));

@@ -1,4 +1,4 @@
-//! A real guest moves while it runs: its memory travels version by version, and it goes on elsewhere from what arrived.
+//! Live migration of a real QEMU guest with `velo vm watch` and `velo vm get --follow`.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -10,10 +10,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use velo_tests::{Cluster, full, has_program, skip, wait_until};
 
-/// What the guest writes, and what is read back where it goes on.
+/// Text that the guest writes before the migration and reads afterwards.
 const VALUE: &str = "written before it moved";
 
-/// The kernel and the initial file system of `tests/guest/run`, which makes them when it first runs.
+/// Returns the kernel and initrd that `tests/guest/run` builds on its first run.
 fn kernel() -> Option<[PathBuf; 2]> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
@@ -37,10 +37,10 @@ struct Guest {
 }
 
 impl Guest {
-    /// `incoming`: it does not boot, but waits for the state of its devices.
+    /// Starts QEMU. With `incoming`, the guest waits for its device state instead of booting.
     fn start(dir: &Path, [kernel, initrd]: &[PathBuf; 2], memory: &Path, incoming: bool) -> Self {
         fs::create_dir(dir).expect("new");
-        // Each socket serves one at a time: the second is velo's.
+        // A QMP socket serves one client at a time, so velo gets a second one.
         let [serial, qmp, second] = ["serial", "qmp", "second"].map(|name| dir.join(name));
         let mut command = Command::new("qemu-system-x86_64");
         command.args(["-machine", "q35,memory-backend=ram", "-accel", "tcg", "-cpu", "max", "-m", "256M"]);
@@ -68,7 +68,7 @@ impl Guest {
         guest
     }
 
-    /// Has QEMU do something.
+    /// Executes a QMP command and returns its result.
     fn ask(&mut self, command: Value) -> Value {
         writeln!(self.qmp.get_mut(), "{command}").expect("QEMU lives");
         loop {
@@ -82,7 +82,7 @@ impl Guest {
         }
     }
 
-    /// Memory is a file that both have: only devices travel.
+    /// Excludes the memory from QEMU's migration, because Velo transfers it.
     fn ignore_memory(&mut self) {
         let capabilities = json!([{ "capability": "x-ignore-shared", "state": true }]);
         let arguments = json!({ "capabilities": capabilities });
@@ -97,13 +97,13 @@ impl Guest {
         });
     }
 
-    /// Types a line into the guest's shell, and waits for an answer.
+    /// Types a line into the guest's shell, and waits for the expected output.
     fn shell(&mut self, line: &str, expected: &str) {
         writeln!(self.serial, "{line}").expect("QEMU lives");
         self.wait_for(expected);
     }
 
-    /// Reads what the guest says until this has come.
+    /// Reads the serial console until `expected` appears.
     fn wait_for(&mut self, expected: &str) {
         let (mut said, mut some) = (String::new(), [0; 4096]);
         while !said.contains(expected) {
@@ -127,7 +127,7 @@ impl Drop for Guest {
 
 #[test]
 fn a_guest_goes_on_elsewhere_from_what_arrived() {
-    // An emulated processor takes long where there is little of a real one.
+    // Emulation is too slow for the default run.
     if !full() {
         skip("a guest that moves while it runs: `tests/run --full` has it");
         return;
@@ -142,9 +142,9 @@ fn a_guest_goes_on_elsewhere_from_what_arrived() {
     let text = |name: &str| cluster.path(name).to_str().expect("UTF-8").to_owned();
     let (memory, state, arrived) = (text("memory"), text("state"), text("arrived"));
     let mut guest = Guest::start(&cluster.path("source"), &kernel, Path::new(&memory), false);
-    // What is typed before the prompt is lost.
+    // Input before the prompt is lost.
     guest.wait_for("/ # ");
-    // The shell says what it computes, which is not what was typed.
+    // The arithmetic distinguishes the shell's output from the echo of its input.
     guest.shell("mount -t devtmpfs dev /dev; echo ready $((6 * 7))", "ready 42");
     guest.shell(&format!("echo '{VALUE}' > /value; echo 0 > /count; echo kept $((6 * 7))"), "kept 42");
     guest.shell("while :; do i=$((i + 1)); echo $i > /count; done & echo counts $((6 * 7))", "counts 42");
@@ -182,7 +182,7 @@ fn a_guest_goes_on_elsewhere_from_what_arrived() {
     assert!(rounds.len() > 1 && rounds[0]["dirty_bytes"].as_u64() > Some(0), "{rounds:?}");
     assert!(last["delta_bytes"].as_u64().expect("a number") < 32 << 20, "{last}");
 
-    // It is paused: its devices' state follows, and it is never seen here again.
+    // The guest is paused. Save its device state and end the source.
     assert_eq!(guest.ask(json!({ "execute": "query-status" }))["running"], false);
     guest.ignore_memory();
     guest.ask(json!({ "execute": "migrate", "arguments": { "uri": format!("exec:cat > {state}") } }));
@@ -198,7 +198,7 @@ fn a_guest_goes_on_elsewhere_from_what_arrived() {
     guest.wait_for_migration();
     guest.ask(json!({ "execute": "cont" }));
     guest.shell("echo it has $(cat /value)", &format!("it has {VALUE}"));
-    // What ran in it still does.
+    // The background counter is still running.
     guest.shell(
         "a=$(cat /count); while [ \"$(cat /count)\" = \"$a\" ]; do :; done; echo still $((40 + 2))",
         "still 42",

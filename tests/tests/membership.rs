@@ -1,4 +1,4 @@
-//! Membership in virtual time: 16 nodes and more, whose datagrams are lost and late. And real nodes, two of which have one identity.
+//! Simulated membership of 16 nodes with lost and delayed datagrams.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn seeds() -> u64 {
     if full() { 200 } else { 10 }
 }
 
-/// The value that 99 of 100 do not exceed.
+/// Returns the 99th percentile.
 fn p99(mut of: Vec<Duration>) -> Duration {
     of.sort_unstable();
     of[(of.len() * 99).div_ceil(100) - 1]
@@ -58,7 +58,7 @@ fn the_same_seed_gives_the_same_run() {
     assert_ne!(run(1), run(2));
 }
 
-/// How gossip names a member on the wire.
+/// Wire format of a member's identity in gossip.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Peer {
     node: NodeId,
@@ -82,7 +82,7 @@ impl foca::Identity for Peer {
     }
 }
 
-/// Names of members that do not exist.
+/// A member that gossips about members that do not exist.
 struct Liar {
     me: Peer,
     to: Peer,
@@ -137,7 +137,7 @@ fn a_million_invented_members_leave_memory_in_bounds() {
         for _ in 0..100 {
             world.deliver(2, &liar.datagram());
         }
-        // It spreads what it believes, and asks whether they live.
+        // The receiver forwards the accepted members and probes them.
         world.run(Duration::from_millis(10));
         for place in 0..4 {
             let counts = world.counts(place);
@@ -148,7 +148,7 @@ fn a_million_invented_members_leave_memory_in_bounds() {
         }
     }
     assert!(refused > 900_000, "{refused} refused: were they heard at all?");
-    // Those who are real are still heard, and one that comes now is let in.
+    // A real node can still join.
     let (late, began) = (world.add(), world.now());
     let node = world.node(late);
     let known = |world: &World, place: usize| {
@@ -166,7 +166,7 @@ fn a_million_invented_members_leave_memory_in_bounds() {
 fn the_copy_of_a_nodes_directory_does_not_start_and_the_original_goes_on() {
     let cluster = Cluster::start(2);
     let (first, original) = (&cluster.nodes[0], &cluster.nodes[1]);
-    // Of two that began within two seconds, either may give way.
+    // If both started within two seconds, either of them may yield.
     wait_until("the original is clearly older", || {
         original.json(&["status"])["status"]["up_ms"].as_u64() > Some(4000)
     });
@@ -174,7 +174,7 @@ fn the_copy_of_a_nodes_directory_does_not_start_and_the_original_goes_on() {
     let mut copying = std::process::Command::new("cp");
     copying.arg("-a").args([original.dir.join("data"), copy.dir.join("data")]);
     assert!(copying.status().expect("cp starts").success());
-    // One that takes part is stopped after a while, and fails this test.
+    // A copy that starts successfully is stopped by the timeout, and fails the test.
     copy.wrapped(&["timeout", "30"]);
     let started = copy.run(&["up"]);
     let told = String::from_utf8_lossy(&started.stderr).into_owned();

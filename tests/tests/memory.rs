@@ -12,10 +12,10 @@ use velo_tests::guest::Guest;
 use velo_tests::{Cluster, Node, Settings, skip, wait_until};
 
 const MIB: usize = 1 << 20;
-/// Says to [`child`] where it hands over its memory.
+/// Environment variable with the socket for [`child`].
 const SOCKET: &str = "VELO_TEST_GUEST";
 
-/// Two nodes, and a memory file of so many bytes on the first one.
+/// Starts two nodes, and puts a memory file on the first.
 fn cluster(bytes: usize) -> (Cluster, Vec<u8>) {
     let cluster = Cluster::start_with(2, &Settings { trusted: true, ..Settings::default() });
     let mut memory: Vec<u8> =
@@ -51,7 +51,7 @@ fn a_guest_runs_before_its_memory_has_arrived() {
     };
     let (cluster, memory) = cluster(48 * MIB);
     let (server, socket) = serve(&cluster.nodes[1], &[]);
-    // Whoever only looks whether somebody listens does not take the guest's place.
+    // A connection that only probes the socket is not taken for the guest.
     drop(UnixStream::connect(&socket).expect("it listens"));
     let _stream = guest.connect(&socket).expect("it still listens");
     let began = Instant::now();
@@ -59,7 +59,7 @@ fn a_guest_runs_before_its_memory_has_arrived() {
         assert_eq!(guest.read(at, 8), memory[at..at + 8], "at {at}");
     }
     eprintln!("four places of 48 MiB on another node: {:?}", began.elapsed());
-    // What is given back is zero, whether it was there or not.
+    // Discarded pages read as zeros, whether they were filled before or not.
     guest.give_back(29 * MIB, 2 * MIB);
     assert_eq!(guest.read(30 * MIB - 4, 8), [0; 8]);
     let said = ended(server);
@@ -85,7 +85,7 @@ fn only_touched_memory_is_filled_until_the_server_is_to_end() {
     assert_eq!(ended(server)["filled_bytes"], 32 * MIB);
     assert!(guest.read(0, 32 * MIB) == memory, "the memory differs");
 
-    // A guest that ends leaves nothing to do.
+    // The server exits when its guest does.
     let (server, socket) = serve(&cluster.nodes[1], &["--lazy"]);
     let own = std::env::current_exe().expect("this program");
     let status = Command::new(own).args(["--exact", "child"]).env(SOCKET, &socket).status();
@@ -94,7 +94,7 @@ fn only_touched_memory_is_filled_until_the_server_is_to_end() {
     let filled = said["filled_bytes"].as_u64().expect("a number");
     assert!((4096..MIB as u64).contains(&filled), "{said}");
 
-    // Memory of another size is that of another guest.
+    // A guest with another memory size is rejected.
     let (server, socket) = serve(&cluster.nodes[1], &[]);
     let large = Guest::new(33 * MIB).expect("as before");
     let _stream = large.connect(&socket).expect("it listens");
@@ -103,7 +103,7 @@ fn only_touched_memory_is_filled_until_the_server_is_to_end() {
     assert!(!output.status.success() && said.contains("another guest"), "{said}");
 }
 
-/// The guest that ends, in a process of its own.
+/// A short-lived guest. The test above runs it as a child process.
 #[test]
 fn child() {
     let Some(socket) = std::env::var_os(SOCKET) else { return };

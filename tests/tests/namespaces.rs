@@ -1,5 +1,4 @@
-//! Two nodes in network namespaces of their own, with a virtual Ethernet between them: packets past the kernel, and packets that stop
-//! coming through in the middle of a transfer.
+//! Two nodes in network namespaces, connected by a veth pair: AF_XDP, and networks that block or limit UDP.
 
 use std::process::Command;
 
@@ -7,7 +6,7 @@ use velo_tests::content::{random_file, same_file};
 use velo_tests::namespaces::{DEVICE, Link, link_or_skip};
 use velo_tests::{Cluster, Settings, skip, wait_until};
 
-/// Puts a file of `bytes` on the first node; its id.
+/// Puts a file on the first node and returns its id.
 fn put(cluster: &Cluster, bytes: u64) -> String {
     let source = cluster.path("source");
     random_file(&source, 1, bytes);
@@ -30,7 +29,7 @@ fn content_goes_past_the_kernel() {
             return skip(&format!("{what}: {}", lines.join("; ")));
         }
         let id = put(&cluster, 64 << 20);
-        // Content that arrives before packets have been proven comes over TCP: once more until some has not.
+        // Transfers use TCP until the XDP probe has succeeded.
         wait_until("content comes over xdp", || {
             let dest = cluster.path("dest");
             cluster.nodes[1].ok(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
@@ -42,7 +41,7 @@ fn content_goes_past_the_kernel() {
     }
 }
 
-/// Lets UDP through no more at the receiver's end, or again.
+/// Blocks or unblocks UDP at the receiver. Returns whether nft succeeded.
 fn block(link: &Link, blocked: bool) -> bool {
     let nft = |arguments: &[&str]| {
         let mut command = Command::new("ip");
@@ -91,7 +90,7 @@ fn a_transfer_goes_on_when_packets_stop_coming_through() {
 fn tcp_replaces_udp_where_the_network_limits_udp() {
     let what = "a network that limits the rate of UDP";
     let Some(link) = link_or_skip(9_000, what) else { return };
-    // Everything but UDP passes by the only class.
+    // Only UDP is assigned to the limited class.
     let limit = format!(
         "tc qdisc add dev {DEVICE} root handle 1: htb && tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 200mbit && \
          nft 'add table inet velo; add chain inet velo out {{ type filter hook output priority 0; }}; \

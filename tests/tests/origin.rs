@@ -1,4 +1,4 @@
-//! The origin gives what no member has, and what a member has only in part.
+//! The origin tier supplies content that members lack completely or in part.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path in UTF-8")
 }
 
-/// Settings of nodes that know one folder as their origin.
+/// Returns settings with a directory as the origin.
 fn with_origin(folder: &Path) -> Settings {
     let extra = format!("[origin]\nurl = \"file://{}\"\n", folder.display());
     Settings { extra, ..Settings::default() }
@@ -40,7 +40,7 @@ fn another_cluster_gets_a_tree_from_the_origin() {
     let source = source(&putting);
     let id = put(&putting.nodes[0], &source).to_string();
 
-    // Nobody here has anything of it, and one of them does not know the origin.
+    // This cluster has none of the content, and its third node has no origin.
     let mut getting = Cluster::start_with(2, &settings);
     getting.join(&Settings::default());
     getting.wait_for_members();
@@ -74,7 +74,7 @@ fn the_origin_fills_what_a_member_lacks() {
     let id = put(&cluster.nodes[0], &source);
     let table = velo_tests::local::read(&mut cluster.nodes[0].socket(), id.blob);
     let tree = Tree::parse(table).expect("a tree");
-    // The first node keeps the table and loses what it names.
+    // The first node keeps the table and loses the packs and blobs.
     let parts: Vec<ObjectId> = tree
         .packs()
         .chain(tree.blobs())

@@ -1,4 +1,4 @@
-//! What commands show to people: lists, findings, errors, and the log in a terminal of 80 columns.
+//! Human-readable output: lists, findings, errors, and the log in a terminal of 80 columns.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -52,7 +52,7 @@ fn in_terminal(node: &Node, arguments: &[&str]) -> Command {
     script
 }
 
-/// All that a command writes to its terminal.
+/// Returns the terminal output of a command.
 fn screen(node: &Node, arguments: &[&str]) -> String {
     let mut script = in_terminal(node, arguments).stdout(Stdio::piped()).spawn().expect("script starts");
     let _keyboard = script.stdin.take();

@@ -1,6 +1,5 @@
-//! Content that peers read from each other's memory, over whatever RDMA device this host has: soft-RoCE in a guest (`tests/guest/rdma`).
-//! Skipped aloud where there is none. An emulated machine takes its time for all of this: contents are larger, and what differs little from
-//! another test is run, under `VELO_FULL=1` only.
+//! Transfers over the host's RDMA devices, usually Soft-RoCE in a guest (`tests/guest/rdma`). The tests are
+//! skipped without a device. Emulation is slow, so larger files and similar cases need `VELO_FULL=1`.
 
 use std::fs;
 use std::path::Path;
@@ -14,22 +13,22 @@ use velo_tests::{Cluster, Node, Settings, full, skip, wait_until};
 
 const MIB: u64 = 1 << 20;
 
-/// Content that a provider sent over a fabric.
+/// Bytes that a node sent over a fabric.
 fn sent(node: &Node, fabric: &str) -> u64 {
     node.counter(&format!("fabric_sent_bytes_total{{fabric=\"{fabric}\"}}"))
 }
 
-/// Content that a reader received over a fabric.
+/// Bytes that a node received over a fabric.
 fn received(node: &Node, fabric: &str) -> u64 {
     node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"))
 }
 
-/// Content that a reader received by one device.
+/// Bytes that a node received through one device.
 fn received_by(node: &Node, device: &str) -> u64 {
     node.counter(&format!("fabric_port_received_bytes_total{{fabric=\"rdma\",port=\"{device}:1\"}}"))
 }
 
-/// What the kernel has counted of the devices' packets. None where they do not say.
+/// Returns the kernel's count of sent packets, or `None` if a device has no counter.
 fn packets() -> Option<u64> {
     let devices: std::collections::BTreeSet<_> =
         addresses().into_iter().map(|address| address.port.device).collect();
@@ -52,7 +51,7 @@ fn content_is_read_from_the_providers_memory_and_nothing_goes_by_tcp() {
     random_file(&source, 1, size);
     let id = put(&cluster.nodes[0], &source);
     let provider = &cluster.nodes[0];
-    // What the store gave to streams, what went over sockets, and what devices fetched.
+    // TCP payload, TCP bytes on the wire, RDMA payload, and RDMA packets.
     let counted = || {
         let on_sockets = provider.counter("fabric_wire_sent_bytes_total{fabric=\"tcp\"}");
         [sent(provider, "tcp"), on_sockets, sent(provider, "rdma"), packets().unwrap_or(0)]
@@ -69,7 +68,7 @@ fn content_is_read_from_the_providers_memory_and_nothing_goes_by_tcp() {
     );
     assert_eq!((by_tcp, on_sockets), (0, 0), "{}", provider.log_tail());
     assert!(by_rdma >= size);
-    // The kernel's own word for it: the longest packet has 4 KiB of content.
+    // The kernel's counter confirms it: a packet carries at most 4 KiB.
     let soft = addresses().iter().all(|address| address.port.device.starts_with("rxe"));
     assert!(!soft || packets >= size / 4096, "the devices sent {packets} packets");
     let said = cluster.nodes[1].ok(&["status"]);
@@ -114,7 +113,7 @@ fn a_killed_provider_is_replaced_by_another() {
     assert!(rest >= MIB, "the other sent {rest} bytes of what was missing");
 }
 
-/// Content that a provider sent over whatever fabric.
+/// Bytes that a node sent over all fabrics.
 fn content_sent(node: &Node) -> u64 {
     node.counter("fabric_sent_bytes_total")
 }
@@ -134,7 +133,7 @@ fn leases_that_are_too_short_cost_time_and_no_byte() {
     let ran_out = cluster.nodes[1].counter("fabric_leases_ran_out_total");
     let expired = cluster.nodes[0].counter("fabric_leases_expired_total");
     println!("{ran_out} leases ran out, {expired} were taken back");
-    // An emulated device needs longer than that for what is asked of it at once.
+    // An emulated device needs longer than one lease for its outstanding reads.
     assert!(ran_out + expired > 0 || std::env::var_os("VELO_RDMA_REQUIRED").is_none());
 }
 
@@ -148,7 +147,7 @@ fn without_a_device_a_node_starts_and_says_so() {
     assert!(said.contains("the fabric rdma is off: this host has no RDMA device"), "{said}");
 }
 
-/// Devices that can be taken away and made again, with their interfaces.
+/// Soft-RoCE devices with their interfaces. Removed devices are recreated on drop.
 struct Removable(Vec<(String, String)>);
 
 impl Removable {
@@ -185,13 +184,13 @@ impl Drop for Removable {
     }
 }
 
-/// What a cluster's reader and provider had counted in the middle of a transfer.
+/// The reader's counters in the middle of a transfer.
 struct Middle {
     by_tcp: u64,
     by_device: Vec<(String, u64)>,
 }
 
-/// Takes so many devices away in the middle of a transfer, which completes all the same.
+/// Removes devices in the middle of a transfer, which must still complete.
 fn with_devices_removed(count: impl FnOnce(usize) -> usize, check: impl FnOnce(&Cluster, &Middle)) {
     if !ready() {
         return;
@@ -215,7 +214,7 @@ fn with_devices_removed(count: impl FnOnce(usize) -> usize, check: impl FnOnce(&
         by_tcp: received(reader, "tcp"),
         by_device: devices.0.iter().map(|(name, _)| (name.clone(), received_by(reader, name))).collect(),
     };
-    // It is the middle: some has come by RDMA and by nothing else, and much is missing.
+    // The transfer is less than half done, and has used only RDMA.
     assert!(here < 64 && pull.try_wait().expect("it runs").is_none(), "{here} of 128 are here already");
     assert!(
         received(reader, "rdma") >= by_rdma + 8 * MIB && middle.by_tcp == by_tcp,
@@ -252,7 +251,7 @@ fn removed_while_nothing_moves_a_device_is_let_go_of_and_used_again_when_it_is_b
         return skip("removal of RDMA devices: there is none that could be made again");
     };
     let cluster = Cluster::start_with(2, &settings(""));
-    // It waits until nobody has the device open any more.
+    // The removal blocks until all processes have closed the device.
     devices.remove(devices.0.len());
     let node = &cluster.nodes[1];
     wait_until("the node says so", || node.ok(&["status"]).contains("0 of its ports are left"));
@@ -298,7 +297,7 @@ fn set_link(interface: &str, state: &str) {
     assert!(status.expect("iproute2 has it").success(), "{interface} {state}");
 }
 
-/// Sets all links up again.
+/// Sets all links up on drop.
 struct Links(Vec<String>);
 
 impl Drop for Links {
@@ -319,7 +318,7 @@ fn a_link_that_goes_down_and_up_is_used_again() {
     let (reader, (device, link)) = (&cluster.nodes[1], devices.0.last().expect("one"));
     let _up = Links(devices.0.iter().map(|(_, link)| link.clone()).collect());
     warm_up(&cluster, 1, 0);
-    // Reads until it comes by this device, or has come so often.
+    // Transfers a new file.
     let (small, copy) = (cluster.path("more"), cluster.path("copy"));
     let more = |seed| {
         random_file(&small, seed, 4 * MIB);
@@ -367,7 +366,7 @@ fn where_the_network_is_not_trusted_rdma_is_off_and_the_node_says_so() {
         assert!(said.contains("set `fabric.rdma.trusted = true`"), "{said}");
         assert_eq!(node.counter("fabric_paths_opened_total{fabric=\"rdma\"}"), 0);
     }
-    // The same counters as where nothing goes by TCP.
+    // This also shows that the TCP counters, which another test expects to be zero, work.
     assert_eq!(sent(&cluster.nodes[0], "rdma"), 0);
     assert!(sent(&cluster.nodes[0], "tcp") >= 8 * MIB);
     assert!(cluster.nodes[0].counter("fabric_wire_sent_bytes_total{fabric=\"tcp\"}") >= 8 * MIB);
@@ -400,7 +399,7 @@ fn where_too_little_may_be_locked_the_node_says_how_much_it_needs() {
     let registered = node.counter("fabric_port_registered_bytes");
     assert!(ports > 0 && registered > 0);
     node.stop();
-    // Enough for the first pool and not for what comes after it. The capability would lift the limit.
+    // The limit is too low for the pools. CAP_IPC_LOCK is dropped, because it would lift the limit.
     let limit = registered / ports / 2;
     let limit = format!("--memlock={limit}:{limit}");
     let caps = ["--bounding-set=-ipc_lock", "--inh-caps=-ipc_lock"];
@@ -412,7 +411,7 @@ fn where_too_little_may_be_locked_the_node_says_how_much_it_needs() {
     println!("{named} KiB are named, for {} KiB of pools", registered >> 10);
     assert!(named << 10 > registered, "not even the pools of all devices: {said}");
     assert_eq!(node.counter("fabric_port_registered_bytes"), 0);
-    // What it names is enough.
+    // The suggested limit is sufficient.
     node.stop();
     let limit = format!("--memlock={0}:{0}", named << 10);
     node.wrapped(&["prlimit", &limit, "setpriv", caps[0], caps[1]]);

@@ -1,4 +1,4 @@
-//! Replication in virtual time: what is lost is made anew, no more than that, and what cannot be is told.
+//! Simulated replication: lost copies are replaced with little extra traffic, and deficits are reported.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,13 +61,13 @@ fn two_sides_of_a_cut_keep_what_they_need_and_agree_when_it_heals() {
     world.run_until(three);
     world.run(Duration::from_secs(120));
     let before = world.moved_bytes();
-    // Shorter than a dead member is waited for: nothing is moved at all.
+    // A partition within the grace period causes no transfers.
     world.cut(Some(0));
     world.run(Duration::from_secs(120));
     world.cut(None);
     world.run(Duration::from_secs(600));
     assert_eq!((world.moved_bytes(), world.copies()), (before, three));
-    // Longer: each side makes up for what it does not see, and one gives way when they meet.
+    // In a longer one, each side replaces the unreachable copies. The surplus is released afterwards.
     world.cut(Some(0));
     world.run(Duration::from_secs(1800));
     let apart = world.moved_bytes();
@@ -87,12 +87,12 @@ fn two_sides_of_a_cut_keep_what_they_need_and_agree_when_it_heals() {
 fn members_that_take_nothing_or_say_nothing_are_passed_over() {
     let mut world = World::new(setting(3), &Wanted::new(3, BTreeMap::new()).expect("good"));
     let three = Copies { fewest: 3, most: 3 };
-    // From the beginning one store is full, and nothing comes to another node.
+    // One store is full from the start, and all fetches of another node fail.
     world.fill(0);
     world.break_fetches(1);
     world.run_until(three);
     world.run(Duration::from_secs(300));
-    // One node's control lives and its copies cannot be reached: they are made elsewhere, late, but not never.
+    // The copies of a node that gossips but ignores requests are replaced eventually.
     world.set_mute(5, true);
     world.lose_disk(5);
     let took = world.run_until(three);

@@ -1,4 +1,4 @@
-//! Git repositories on real nodes: what is pushed to the primary is the same everywhere a moment later, whatever it is and whoever dies meanwhile.
+//! Replication of pushes: refs of all kinds, LFS files, hooks, and forwarding from replicas.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -11,18 +11,18 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// Where a node has the repository `team/project`.
+/// Returns the path of a node's copy of `team/project`.
 fn copy(node: &Node) -> PathBuf {
     node.dir.join("data/repositories/team/project.git")
 }
 
-/// A repository that the first node replicates, and somebody who works elsewhere and pushes to it.
+/// Adds a repository on the first node. Returns its path, and an author with a separate clone.
 fn begin(cluster: &Cluster, commits: u64) -> (PathBuf, Author) {
     let origin = cluster.path("origin.git");
     let mut author = Author::new(&cluster.path("work.git"), 1);
     author.write("main", commits);
     git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
-    // An old name that goes on with the branch.
+    // A symbolic ref, which must be replicated as such.
     git(&origin, &["symbolic-ref", "refs/heads/master", "refs/heads/main"]);
     cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", "team/project"]);
     (origin, author)
@@ -52,7 +52,7 @@ fn pushes_arrive_everywhere() {
     git(author.dir(), &["notes", "add", "-m", "a note", "main"]);
     git(author.dir(), &["tag", "light", "main~2"]);
     push(&author, &["refs/notes/*:refs/notes/*", "light"]);
-    // Forced back, and gone; housekeeping on both sides in between.
+    // A forced push and deletions, with `git gc` on both sides in between.
     git(author.dir(), &["branch", "--force", "topic/one", "main~3"]);
     push(&author, &["+topic/one", ":refs/tags/light"]);
     git(&origin, &["gc", "--quiet", "--prune=now"]);
@@ -69,7 +69,7 @@ fn pushes_arrive_everywhere() {
     wait_for_all(&cluster, &origin);
     assert_eq!(git(&copy(&cluster.nodes[1]), &["symbolic-ref", "refs/heads/master"]), "refs/heads/main");
 
-    // A replica says where to push.
+    // A replica rejects pushes and names the primary.
     author.write("main", 1);
     let refused = try_git(author.dir(), &["push", text(&copy(&cluster.nodes[1])), "main"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
@@ -94,7 +94,7 @@ fn pushes_arrive_everywhere() {
     push_freely(&author, &origin);
 }
 
-/// The primary's repository is an ordinary one again.
+/// Asserts that the former primary accepts pushes without Velo's hook.
 fn push_freely(author: &Author, origin: &Path) {
     wait_until("the hook is gone", || {
         try_git(author.dir(), &["push", "--quiet", text(origin), "main"]).status.success()
@@ -140,7 +140,7 @@ fn objects_are_found_by_their_id_alone_and_large_files_come_along() {
     git(&from_replica, &["lfs", "install", "--local"]);
     git(&from_replica, &["checkout", "--quiet", "large"]);
     assert!(std::fs::read(from_replica.join("large.bin")).expect("checked out") == content);
-    // Who comes later gets it with the first copy.
+    // A node that joins later gets the LFS file with its first copy.
     let mut cluster = cluster;
     let late = copy(cluster.join(&Settings::default()));
     wait_until("a third node has all", || late.is_dir() && refs(&late) == refs(&origin));
@@ -159,7 +159,7 @@ fn objects_are_found_by_their_id_alone_and_large_files_come_along() {
 fn without_velo_control_nothing_is_pushed_and_nothing_is_lost() {
     let mut cluster = Cluster::start(2);
     let (origin, mut author) = begin(&cluster, 10);
-    // A hook that was there keeps its say.
+    // An existing hook can still reject a push.
     let before = origin.join("hooks/reference-transaction.before-velo");
     std::fs::write(&before, "#!/bin/sh\nif [ \"$1\" = prepared ] && grep -q refs/heads/secret; then echo not this one >&2; exit 1; fi\n")
         .expect("written");
@@ -178,7 +178,7 @@ fn without_velo_control_nothing_is_pushed_and_nothing_is_lost() {
     wait_for_all(&cluster, &origin);
     assert_eq!(git(author.dir(), &["rev-parse", "main"]), git(&origin, &["rev-parse", "main"]));
 
-    // Past the hook: the next comparison finds it.
+    // `repo verify` finds a change that bypassed the hook.
     author.write("main", 1);
     git(author.dir(), &["push", "--quiet", text(&origin), "main:refs/heads/next"]);
     git(&origin, &["-c", "core.hooksPath=/dev/null", "update-ref", "refs/heads/quiet", "refs/heads/next"]);
@@ -219,7 +219,7 @@ fn pushes_to_a_replica_are_forwarded_and_velo_urls_lead_to_it() {
         assert_eq!(git(&origin, &["rev-parse", branch]), git(&clone, &["rev-parse", "HEAD"]));
     }
     wait_for_all(&cluster, &origin);
-    // Both sides moved: the primary says no, and nothing changes.
+    // A push that is not a fast-forward is rejected.
     git(&clone, &["commit", "--quiet", "--amend", "--allow-empty", "-m", "other"]);
     assert!(!run(&clone, &["push", "--quiet", "origin", "HEAD:new"]).status.success());
     // Over HTTP, from the replica.

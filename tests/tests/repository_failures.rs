@@ -1,5 +1,5 @@
-//! Git repositories while processes are killed and nodes are cut off: no ref without its objects, no push lost that was acknowledged, and both
-//! histories where two nodes took pushes.
+//! Repositories under kills and partitions. No ref lacks its objects, no acknowledged push is lost, and a
+//! split brain keeps both histories.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -25,14 +25,14 @@ fn kill(process: i32) {
     let _ = Pid::from_raw(process).map(|pid| kill_process(pid, Signal::KILL));
 }
 
-/// A process of a node, if it runs now.
+/// Returns the process id in a daemon's run file.
 fn daemon(node: &Node, file: &str) -> Option<i32> {
     let ready = std::fs::read(node.dir.join("data/run").join(file)).ok()?;
     let ready: serde_json::Value = serde_json::from_slice(&ready).ok()?;
     i32::try_from(ready["pid"].as_i64()?).ok()
 }
 
-/// Some git that works in a repository now.
+/// Returns the id of a git process whose working directory is `repository`.
 fn git_at_work(repository: &Path) -> Option<i32> {
     let processes = std::fs::read_dir("/proc").ok()?.flatten();
     processes.filter_map(|process| process.file_name().to_str()?.parse::<i32>().ok()).find(|pid| {
@@ -66,15 +66,15 @@ fn whatever_is_killed_no_push_is_lost_and_no_ref_lacks_its_objects() {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut acknowledged = Vec::new();
     for round in 0..if full() { 200 } else { 20 } {
-        // What was killed last is back, or nothing could be pushed.
+        // A push needs the process that the last round killed.
         wait_until("velo-control is back", || cluster.nodes[0].run(&["repo", "ls"]).status.success());
         author.write("main", random.random_range(1..4));
-        // A branch of its own: git itself gives a lock that was left some time.
+        // Each round has its own branch, because a killed git can leave a ref locked.
         let branch = format!("round{round}");
         let mut push = git_command(author.dir());
         let refspec = format!("main:refs/heads/{branch}");
         push.args(["push", "--quiet", text(&origin), &refspec]).process_group(0);
-        // The hook speaks to the velo-control of its node.
+        // The hook connects to velo-control, so git must run in the node's namespace.
         let mut push = hub.ends[0].run(|| push.spawn()).expect("git");
         std::thread::sleep(Duration::from_millis(random.random_range(0..150)));
         let victim = random.random_range(0..6);
@@ -100,7 +100,7 @@ fn whatever_is_killed_no_push_is_lost_and_no_ref_lacks_its_objects() {
         assert_eq!(&git(&origin, &["rev-parse", branch]), commit, "{branch} was acknowledged");
     }
     for (replica, node) in replicas.iter().zip(&cluster.nodes[1..]) {
-        // After many deaths `velo up` waits for half a minute.
+        // After many crashes, `velo up` backs off for half a minute.
         wait_until("the replica's node is up again", || node.run(&["repo", "ls"]).status.success());
         let began = Instant::now();
         while refs(replica) != refs(&origin) {
@@ -138,7 +138,7 @@ fn a_push_is_one_update_and_no_setting_of_git_goes_past_it() {
     assert_eq!(updates(&cluster), before + 1, "all refs are one update");
     assert_eq!(refs(&replica), refs(&origin), "another node has it when the push returns");
 
-    // Whoever pushes has other hooks.
+    // The pusher's global configuration sets another hooks directory.
     let settings = cluster.path("gitconfig");
     std::fs::write(&settings, format!("[core]\n\thooksPath = {}\n", cluster.path("none").display()))
         .expect("written");
@@ -155,7 +155,7 @@ fn a_push_is_one_update_and_no_setting_of_git_goes_past_it() {
     let (done, said) = push(&origin);
     assert!(!done && said.contains("velo repo ack"), "no other node has it: {said}");
 
-    // One of two names goes, and the hooks stay.
+    // Removing one of a repository's two names keeps the hooks.
     cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", "second"]);
     cluster.nodes[0].ok(&["repo", "remove", "second"]);
 
@@ -195,7 +195,7 @@ fn two_nodes_that_took_pushes_apart_keep_both_histories() {
     wait_until("the replicas are there", || {
         [&second, &third].iter().all(|copy| copy.is_dir() && refs(copy) == refs(&origin))
     });
-    // The hook speaks to the velo-control of its node.
+    // The hook connects to velo-control, so git must run in the node's namespace.
     let work = author.dir().to_owned();
     let push = |at: usize, to: &Path, refspec: &str| {
         let words = [
@@ -244,7 +244,7 @@ fn two_nodes_that_took_pushes_apart_keep_both_histories() {
     assert_same_repository(&second, &origin);
     let said = cluster.nodes[2].ok(&["repo", "status", "project"]);
     assert!(said.contains(&kept), "{said}");
-    // The former primary says where to push now, and cannot write the log.
+    // The former primary rejects pushes and names its successor.
     let refused = push(0, &origin, "main:refs/heads/late");
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && said.contains(&cluster.nodes[1].id()[..12]), "{said}");

@@ -1,4 +1,4 @@
-//! Git repositories whose pushes must reach other zones, and whose primary dies: what was acknowledged is elsewhere, and another node goes on.
+//! Acknowledgement levels of pushes, and failover of the primary.
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -32,7 +32,7 @@ fn cluster(zones: &[&str], extra: &str) -> Cluster {
     cluster
 }
 
-/// A repository that the first node replicates, and who pushes to it.
+/// Adds a repository on the first node and waits for its replicas. Returns its path and an author.
 fn begin(cluster: &Cluster, add: &[&str]) -> (PathBuf, Author) {
     let origin = cluster.path("origin.git");
     let mut author = Author::new(&cluster.path("work.git"), 5);
@@ -59,7 +59,7 @@ fn a_push_is_done_when_those_have_it_that_must() {
     let has = |node: &Node, branch: &str, commit: &str| {
         String::from_utf8_lossy(&try_git(&copy(node), &["rev-parse", branch]).stdout).trim() == commit
     };
-    // At once, without waiting for anything.
+    // Another zone must have the commit as soon as the push returns.
     for branch in ["main", "one", "two"] {
         let (pushed, commit) = push(&mut author, branch);
         assert!(pushed.status.success(), "{}", said(&pushed));
@@ -86,7 +86,7 @@ fn a_push_is_done_when_those_have_it_that_must() {
     assert_eq!(refs(&origin), before);
     wait_until("the log takes back what was refused", || refs(&copy(&cluster.nodes[1])) == before);
 
-    // Another node of the zone is enough from now on; then that is gone, too.
+    // The level `zone` needs only the second node, until that fails too.
     cluster.nodes[1].ok(&["repo", "ack", "project", "zone"]);
     let (pushed, commit) = push(&mut author, "near");
     assert!(pushed.status.success() && has(&cluster.nodes[1], "near", &commit), "{}", said(&pushed));
@@ -139,7 +139,7 @@ fn another_node_goes_on_when_the_primary_dies() {
         try_git(author.dir(), &["push", "--quiet", text(&there), "main"]).status.success()
     });
 
-    // The former one follows, and says where to push.
+    // The former primary becomes a replica and rejects pushes.
     cluster.nodes[0].up(&[]);
     for node in &cluster.nodes {
         wait_until("all converge", || refs(&copy(node)) == refs(&there));
@@ -148,7 +148,7 @@ fn another_node_goes_on_when_the_primary_dies() {
     let refused = try_git(author.dir(), &["push", "--quiet", text(&origin), "main:refs/heads/late"]);
     assert!(!refused.status.success() && said(&refused).contains("repo promote"), "{}", said(&refused));
 
-    // Without etcd nobody knows who may write.
+    // While etcd is down, no node accepts pushes.
     if let Some(mut service) = service {
         service.kill();
         let before = refs(&there);

@@ -29,7 +29,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// None without root, loop devices or mkfs.ext4.
+    /// Returns `None` without root, loop devices or mkfs.ext4.
     fn new(dir: PathBuf) -> Option<Self> {
         fs::create_dir(&dir).expect("a mount point");
         let disk = Self { image: dir.with_extension("image"), dir };
@@ -47,7 +47,7 @@ impl Disk {
         run("mount", &["-o", "loop", text(&self.image), text(&self.dir)])
     }
 
-    /// The kernel gives the file system up, as it does after a write error of the journal.
+    /// Aborts the file system, as the kernel does after a journal write error.
     fn fail(&self) {
         assert!(run("mount", &["-o", "remount,abort", text(&self.dir)]));
     }
@@ -98,7 +98,7 @@ fn problems(node: &Node) -> String {
     node.json(&["status"])["status"]["problems"].to_string()
 }
 
-/// The place in `dirs` of the one that has a transfer of this blob.
+/// Returns the index of the directory with the staging file of `blob`.
 fn receiving(dirs: &[&Path], blob: BlobId) -> usize {
     let has = |dir: &&Path| dir.join(format!("velo-store/staging/{}.part", blob.to_hex())).exists();
     dirs.iter().position(has).expect("one of them")
@@ -175,7 +175,7 @@ fn a_transfer_continues_on_another_disk() {
     assert_eq!(cluster.nodes[1].counter("store_dir_failed"), 1);
 }
 
-/// The file that the reader has open stays readable and cannot be deleted, so it would give zeros for what arrives on the other disk.
+/// The reader's open file stays readable, and would return zeros for pieces that arrive on the other disk.
 #[test]
 fn a_reader_of_the_abandoned_file_gets_an_error_and_no_zeros() {
     let mut cluster = Cluster::start(1);

@@ -1,6 +1,6 @@
-//! Who has no valid certificate gets nothing: the bytes that a stranger is sent are counted.
+//! Peers without a valid certificate receive no data.
 //!
-//! A stranger says what a member would say, and each test first counts what a member is sent for the very same words: more than nothing.
+//! As a control, a member sends the same messages and must get a response.
 
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -18,7 +18,7 @@ use velo_object::NodeId;
 use velo_tests::{Cluster, Node, PATIENCE, Settings, wait_until};
 use velod::identity::{DATA_ALPN, SESSION_ALPN, certificate_facts, cluster_of};
 
-/// A stranger does not care whom he talks to.
+/// Accepts any server certificate.
 #[derive(Debug)]
 struct Careless;
 
@@ -54,7 +54,7 @@ impl ServerCertVerifier for Careless {
     }
 }
 
-/// Who somebody claims to be: a folder with a certificate and a key, or nobody.
+/// A directory with a client certificate and key, or `None` for an anonymous client.
 #[derive(Clone, Copy)]
 struct Claim<'a>(Option<&'a Path>);
 
@@ -88,14 +88,14 @@ impl Claim<'_> {
     }
 }
 
-/// The hello of a session, byte by byte (`dataplane/daemon/src/session/wire.rs`): its length, the number of the message, the version of the protocol,
-/// the cluster, the node, a boot of 1, no addresses, and no trust in the network.
+/// Encodes a session hello independently of velod: length, message type, protocol version, cluster, node,
+/// boot number 1, no addresses, and an untrusted network.
 fn hello(cluster: [u8; 32], node: NodeId) -> Vec<u8> {
     let body = [&[0, 3][..], &cluster, node.as_bytes(), &[1, 0, 0]].concat();
     [&(body.len() as u32).to_le_bytes()[..], &body].concat()
 }
 
-/// Connects to a node, says hello to its cluster, and counts the application bytes that come: up to the first ones, or until the node hangs up.
+/// Sends a hello to a node. Returns the size of the first application data, or 0 if the node disconnects.
 fn bytes_sent_to(node: &Node, alpn: &[u8], claim: Claim<'_>) -> usize {
     let authority = CertificateDer::from_pem_file(identity(node).join("ca.crt")).expect("the authority");
     let hello = hello(cluster_of(&authority).expect("a cluster"), claim.node());
@@ -103,7 +103,7 @@ fn bytes_sent_to(node: &Node, alpn: &[u8], claim: Claim<'_>) -> usize {
     let mut tcp = TcpStream::connect(node.listen().expect("it listens")).expect("it accepts");
     tcp.set_read_timeout(Some(PATIENCE)).expect("a deadline");
     let mut stream = rustls::Stream::new(&mut tls, &mut tcp);
-    // The handshake, then the words; either may fail, as it should.
+    // The node may reject the handshake or the hello.
     let _ = stream.write_all(&hello);
     let _ = stream.flush();
     match stream.read(&mut [0; 4096]) {
@@ -153,7 +153,7 @@ fn rdma_tells_no_stranger_a_key_of_memory() {
     let settings = velo_tests::rdma::settings("");
     let cluster = Cluster::start_with(2, &settings);
     let (target, paths) = (&cluster.nodes[0], "fabric_paths_opened_total{fabric=\"rdma\"}");
-    // Keys travel in grants alone, over queue pairs, and those are offered within a session.
+    // Memory keys are sent only in grants. Grants need a queue pair, which is offered only within a session.
     let granted = || target.counter("fabric_leases_granted_total{fabric=\"rdma\"}");
     let (member, foreign) = (identity(&cluster.nodes[1]), Cluster::start_with(1, &settings));
     let foreign = identity(&foreign.nodes[0]);
@@ -173,7 +173,7 @@ fn rdma_tells_no_stranger_a_key_of_memory() {
     assert!(target.counter(paths) > 0 && granted() > 0, "the member has no grant");
     let read = cluster.nodes[1].counter("fabric_received_bytes_total{fabric=\"rdma\"}");
     assert!(read > 0, "the member has read nothing by its grants");
-    // Nor while queue pairs and grants are there. The count counts: for the same words a member gets an answer.
+    // The same holds while a member has queue pairs and grants.
     let before = granted();
     strangers();
     assert_eq!(granted(), before, "a stranger got a grant");
@@ -258,7 +258,7 @@ fn packets_of_strangers_are_not_answered() {
     let udp = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     udp.set_read_timeout(Some(Duration::from_millis(500))).expect("a deadline");
     let address = target.udp().expect("it listens");
-    // Every kind of frame, sealed and not, to paths that there are and that there are not, short, whole and large.
+    // All frame types, sealed and unsealed, for existing and unknown paths, in many sizes.
     for kind in 0..16u8 {
         for (flags, path) in [(0, 0x100u32), (2, 0x100), (3, 0x200), (2, 0), (2, u32::MAX)] {
             for length in [0, 1, 15, 16, 17, 32, 56, 64, 512, 1232, 9000] {

@@ -1,11 +1,11 @@
-//! Distribution in virtual time: how near to the least possible time it comes, and what is left of it when things go wrong.
+//! Simulated distribution: its duration compared with the lower bound, and its behaviour under faults.
 
 use velo_tests::full;
 use velo_tests::sim::swarm::{End, GBIT, Outcome, Setting, World, chaos};
 
 const BYTES: u64 = 140_000_000_000;
 const RATE: f64 = 100.0 * GBIT;
-/// What is scheduled as one here. `velo-benches swarm` has the same in pieces, where there are few nodes, and up to 2,000 of them.
+/// Unit of transfer. `velo-benches swarm` simulates up to 2,000 nodes, and single pieces for small swarms.
 const UNIT_BYTES: u64 = 32 << 20;
 
 fn one_zone(seed: u64, pullers: usize) -> Setting {
@@ -24,7 +24,7 @@ fn run(setting: &Setting) -> (Outcome, f64) {
     (outcome, ratio)
 }
 
-/// So many nodes with so many seeds each.
+/// Expands pairs of a node count and a number of seeds into one entry per seed.
 fn swarms(quick: &[(usize, u64)], thorough: &[(usize, u64)]) -> Vec<(usize, u64)> {
     let chosen = if full() { thorough } else { quick };
     chosen.iter().flat_map(|&(nodes, seeds)| (1..=seeds).map(move |seed| (nodes, seed))).collect()

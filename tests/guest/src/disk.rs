@@ -1,5 +1,5 @@
-//! A disk with a volatile write cache: a write is in memory until a flush puts it into the image, and a power cut drops
-//! what has not been flushed, all of it or any part, since a real disk may have written any part of its cache back.
+//! A disk with a volatile write cache. Writes reach the image at a flush. A power cut drops any subset of the
+//! unflushed blocks, because a real disk may have written back any part of its cache.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,21 +8,21 @@ use std::os::unix::fs::FileExt;
 
 use rand::RngExt;
 
-/// The unit in which writes survive a power cut or do not: the block of the guest's file system and page cache.
+/// Unit in which writes are lost: the block size of the guest's file system and page cache.
 pub const BLOCK_BYTES: usize = 4096;
 
 type Block = Box<[u8; BLOCK_BYTES]>;
 
-/// What one power cut did.
+/// Effect of a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PowerCut {
-    /// Blocks written since the last flush that are gone.
+    /// Unflushed blocks that were lost.
     pub lost_blocks: usize,
-    /// Blocks written since the last flush that had reached the image all the same.
+    /// Unflushed blocks that reached the image.
     pub kept_blocks: usize,
 }
 
-/// An image and the writes that it does not hold yet.
+/// An image file and its write cache.
 #[derive(Debug)]
 pub struct VolatileDisk {
     image: File,
@@ -32,7 +32,7 @@ pub struct VolatileDisk {
 }
 
 impl VolatileDisk {
-    /// A disk over `image`, as large as that file is now, which must be whole blocks.
+    /// Creates a disk over `image`, whose size must be a multiple of the block size.
     pub fn new(image: File) -> io::Result<Self> {
         let size_bytes = image.metadata()?.len();
         if size_bytes % BLOCK_BYTES as u64 != 0 {
@@ -44,22 +44,22 @@ impl VolatileDisk {
         Ok(Self { image, size_bytes, cache: BTreeMap::new(), flushes: 0 })
     }
 
-    /// Its size.
+    /// Size of the disk.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// How often the guest has flushed it.
+    /// Number of flushes so far.
     pub fn flushes(&self) -> u64 {
         self.flushes
     }
 
-    /// How many blocks the image does not hold yet.
+    /// Number of blocks in the cache.
     pub fn unflushed_blocks(&self) -> usize {
         self.cache.len()
     }
 
-    /// Reads what was written last, flushed or not.
+    /// Reads the latest data, flushed or not.
     pub fn read(&self, offset_bytes: u64, into: &mut [u8]) -> io::Result<()> {
         self.check(offset_bytes, into.len())?;
         self.image.read_exact_at(into, offset_bytes)?;
@@ -89,7 +89,7 @@ impl VolatileDisk {
         Ok(())
     }
 
-    /// Writes into the image at once (force unit access); blocks of the cache that it touches go with it.
+    /// Writes with force unit access, which also persists the rest of each affected block.
     pub fn write_through(&mut self, offset_bytes: u64, bytes: &[u8]) -> io::Result<()> {
         self.write(offset_bytes, bytes)?;
         for part in parts(offset_bytes, bytes.len()) {
@@ -100,7 +100,7 @@ impl VolatileDisk {
         Ok(())
     }
 
-    /// Puts all that was written into the image.
+    /// Writes the cache to the image.
     pub fn flush(&mut self) -> io::Result<()> {
         self.flushes += 1;
         while let Some((block, bytes)) = self.cache.pop_first() {
@@ -109,7 +109,7 @@ impl VolatileDisk {
         Ok(())
     }
 
-    /// Forgets the cache. Each of its blocks reaches the image all the same with the probability `keep`, in no order.
+    /// Drops the cache. Each block still reaches the image with the probability `keep`.
     pub fn cut_power(&mut self, keep: f64, random: &mut impl RngExt) -> io::Result<PowerCut> {
         let mut cut = PowerCut { lost_blocks: 0, kept_blocks: 0 };
         while let Some((block, bytes)) = self.cache.pop_first() {

@@ -1,96 +1,96 @@
-//! What the guest has been told is done: the host writes it down from the [`Event`]s that the guest reports, and the
-//! guest's next life is held to it.
+//! The ledger of acknowledged operations. The host builds it from the guest's [`Event`]s, and the guest
+//! checks its nodes against it after the next boot.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// One line of the guest's output. A `Try…` is said before the command, the other after its success.
+/// One line of the guest's output. A `Try…` event precedes a command, and its counterpart follows on success.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
     /// The nodes are being started.
     Starting,
-    /// Everything that the ledger holds was found; this many roots, of which so many were read back in full.
+    /// The nodes have passed the check against the ledger.
     Checked {
-        /// Roots held to the ledger.
+        /// Number of checked roots.
         roots: usize,
         /// Of these, trees written out and compared with their source.
         read_back: usize,
     },
     /// Puts, pulls, refs and removals begin.
     Working,
-    /// The content made from `key` is being put on the first node.
+    /// The first node starts to put content.
     TryPut {
-        /// Which content.
+        /// Seed of the content.
         key: u64,
     },
-    /// It is there, pinned.
+    /// The put has succeeded.
     Put {
-        /// Which content.
+        /// Seed of the content.
         key: u64,
-        /// Its id.
+        /// Id of the content.
         id: String,
     },
-    /// The second node is getting it.
+    /// The second node starts to get content.
     TryPull {
-        /// Which content.
+        /// Seed of the content.
         key: u64,
     },
-    /// It is also on the second node.
+    /// The get has succeeded.
     Pulled {
-        /// Which content.
+        /// Seed of the content.
         key: u64,
     },
-    /// It is pinned on the second node.
+    /// The second node has pinned content.
     Pinned {
-        /// Which content.
+        /// Seed of the content.
         key: u64,
     },
-    /// It is being removed from both nodes.
+    /// Both nodes start to remove content.
     TryRemove {
-        /// Which content.
+        /// Seed of the content.
         key: u64,
     },
-    /// It is removed.
+    /// The removal has succeeded.
     Removed {
-        /// Which content.
+        /// Seed of the content.
         key: u64,
     },
     /// A name is being set.
     TryRef {
-        /// Which name.
+        /// The name.
         name: String,
-        /// To which id.
+        /// Its new target.
         id: String,
     },
-    /// A name has this id: it was set, or it was found so after a stop in the middle of setting it.
+    /// A name was set, or was found with this target after a boot.
     Ref {
-        /// Which name.
+        /// The name.
         name: String,
-        /// Its id.
+        /// Its target.
         id: String,
     },
 }
 
-/// A content that was put.
+/// State of content that was put.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     /// Its id.
     pub id: String,
-    /// Whether the second node has said that it has it.
+    /// Whether the second node has acknowledged its get.
     pub pulled: bool,
-    /// Whether the second node has said that it has pinned it.
+    /// Whether the second node has acknowledged its pin.
     pub pinned: bool,
     /// Whether anything was acknowledged since the last check.
     pub fresh: bool,
 }
 
-/// What one name may be.
+/// The possible targets of a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Name {
-    /// What it was set to, if that was acknowledged.
+    /// The last acknowledged target.
     pub acknowledged: Option<String>,
-    /// What it was being set to since.
+    /// Targets of later, unacknowledged updates.
     pub tried: Vec<String>,
 }
 
@@ -101,14 +101,14 @@ impl Name {
     }
 }
 
-/// All that was acknowledged.
+/// The acknowledged and pending operations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
-    /// What must be there, by key.
+    /// Content that must exist, by key.
     pub contents: BTreeMap<u64, Content>,
-    /// What was put or not: no answer came.
+    /// Key of an unacknowledged put.
     pub unanswered: Option<u64>,
-    /// Being removed: may be there or not.
+    /// Content with an unacknowledged removal, which may or may not exist.
     pub leaving: BTreeMap<u64, String>,
     /// Removed: must not be pinned.
     pub removed: BTreeMap<u64, String>,
@@ -119,7 +119,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Writes an event down.
+    /// Applies an event.
     pub fn record(&mut self, event: &Event) {
         match event {
             Event::Starting | Event::Working | Event::TryPull { .. } => {}

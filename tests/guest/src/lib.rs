@@ -1,7 +1,8 @@
-//! Hard stops of a guest: a disk whose write cache forgets when the power is cut, served over NBD; the guest as a process;
-//! and the ledger of what the guest was told is done.
+//! Power-loss tests: a QEMU guest, an NBD disk with a volatile write cache, and a ledger of acknowledged
+//! operations.
 //!
-//! The program `hard-stops` runs on the host and cuts the power, `guest-workload` runs Velo's nodes in the guest.
+//! The program `hard-stops` runs on the host and cuts the power. `guest-workload` runs Velo's nodes in the
+//! guest.
 //!
 //! The program `power-loss` needs no guest. It records the writes of a workload and checks many crash images of them: see [`power`].
 #![forbid(unsafe_code)]

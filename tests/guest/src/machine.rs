@@ -1,4 +1,5 @@
-//! A machine whose power can be cut: a guest started by `tests/guest/run` with its root on the host and its disk here.
+//! A guest whose power can be cut. `tests/guest/run` boots it from the host's root, and this process serves
+//! its disk.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader};
@@ -15,10 +16,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::disk::{PowerCut, VolatileDisk};
 use crate::nbd::Server;
 
-/// How long a guest lives at most, in seconds, whatever it does: then it is a hang.
+/// Maximum run time of a guest, in seconds.
 const LIFE_S: u64 = 600;
 
-/// The machine between two lives: its disk, and where its things lie on the host.
+/// The state that outlasts a boot: the disk and the scratch directory.
 #[derive(Debug)]
 pub struct Machine {
     run: PathBuf,
@@ -27,7 +28,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A machine with a blank disk of `disk_bytes`, started by the script `run`, with its things in `scratch`.
+    /// Creates a machine with a blank disk in `scratch`. The script `run` boots it.
     pub fn new(run: &Path, scratch: &Path, disk_bytes: u64) -> io::Result<Self> {
         let image = File::options().read(true).write(true).create_new(true).open(scratch.join("image"))?;
         image.set_len(disk_bytes)?;
@@ -41,7 +42,7 @@ impl Machine {
         self.scratch.join("out")
     }
 
-    /// Boots it with ext4's `mount` options to run `command`.
+    /// Boots the guest, mounts its ext4 with the options `mount`, and runs `command`.
     pub fn boot(&mut self, mount: &str, command: &[&str]) -> io::Result<Life<'_>> {
         let (socket, pid) = (self.scratch.join("nbd"), self.scratch.join("pid"));
         for stale in [&socket, &pid] {
@@ -79,18 +80,18 @@ impl Machine {
     }
 }
 
-/// What a guest says next.
+/// Result of waiting for a guest's output.
 #[derive(Debug)]
 pub enum Said {
     /// A line of its output.
     Line(String),
-    /// Nothing until the moment that was waited for.
+    /// No line arrived before the deadline.
     Nothing,
-    /// It has ended.
+    /// The guest has exited.
     End,
 }
 
-/// One life of the machine, from boot to power cut or to its own end.
+/// A running guest, from its boot to a power cut or its exit.
 #[derive(Debug)]
 pub struct Life<'machine> {
     machine: &'machine mut Machine,
@@ -101,7 +102,7 @@ pub struct Life<'machine> {
 }
 
 impl Life<'_> {
-    /// The next line, waiting for it until `moment` (for ever without one: a life has an end).
+    /// Waits for the next line until `moment`, or by default until the guest exits.
     pub fn listen(&self, moment: Option<Instant>) -> Said {
         let wait =
             moment.map_or(Duration::from_secs(2 * LIFE_S), |at| at.saturating_duration_since(Instant::now()));
@@ -112,7 +113,7 @@ impl Life<'_> {
         }
     }
 
-    /// Waits until the disk's cache holds anything, at most for `timeout`; whether it does.
+    /// Waits until the disk has unflushed blocks. Returns false after `timeout`.
     pub fn wait_for_unflushed(&self, timeout: Duration) -> bool {
         let until = Instant::now() + timeout;
         loop {
@@ -126,8 +127,8 @@ impl Life<'_> {
         }
     }
 
-    /// Cuts the power: the guest's memory is gone at once, and of the disk's cache each block survives with the probability
-    /// `keep`. Returns what the disk lost and the lines that had reached the host before.
+    /// Kills the guest. Each unflushed block survives with the probability `keep`. Returns the effect on the
+    /// disk and the remaining output.
     pub fn cut_power(mut self, keep: f64, random: &mut impl RngExt) -> io::Result<(PowerCut, Vec<String>)> {
         self.kill()?;
         self.settle()?;
@@ -136,12 +137,12 @@ impl Life<'_> {
         Ok((disk.cut_power(keep, random)?, lines))
     }
 
-    /// Waits for its own end, after which the disk's cache is dropped too.
+    /// Waits for the guest to exit, and drops the disk's cache.
     pub fn end(self) -> io::Result<(ExitStatus, Vec<String>)> {
         self.end_keeping(0.0, &mut rand::rng())
     }
 
-    /// Waits for its own end; of the disk's cache each block then survives with the probability `keep`.
+    /// Waits for the guest to exit. Each unflushed block survives with the probability `keep`.
     pub fn end_keeping(
         mut self,
         keep: f64,
@@ -154,7 +155,7 @@ impl Life<'_> {
         Ok((status, lines))
     }
 
-    /// Kills QEMU, and leaves the script that started it to tidy up.
+    /// Kills QEMU. The script that started it cleans up.
     fn kill(&mut self) -> io::Result<()> {
         let pid = std::fs::read_to_string(&self.pid)?;
         let pid = pid.trim().parse().ok().and_then(Pid::from_raw);
@@ -162,14 +163,14 @@ impl Life<'_> {
         Ok(kill_process(pid, Signal::KILL)?)
     }
 
-    /// Waits until nothing can touch the disk any more.
+    /// Waits until QEMU and the NBD server have exited.
     fn settle(&mut self) -> io::Result<ExitStatus> {
         let status = match self.child.take() {
             Some(mut child) => child.wait()?,
             None => return Err(io::Error::other("this life has ended before")),
         };
         if let Some(server) = self.server.take() {
-            // A guest that never was does not leave the server waiting for it.
+            // Unblocks the server's `accept` if QEMU never connected.
             drop(UnixStream::connect(self.machine.scratch.join("nbd")));
             server.join()?;
         }

@@ -1,5 +1,7 @@
-//! Cuts the power of a guest that runs Velo, again and again, at random moments, and holds each next life to what was
-//! acknowledged in the ones before: `hard-stops --run SCRIPT --velo EXECUTABLE [--seed S] [--durability fsync|process] [STOPS]`.
+//! Repeatedly cuts the power of a guest that runs Velo, and checks after each boot that nothing acknowledged
+//! is lost.
+//!
+//! Usage: `hard-stops --run SCRIPT --velo EXECUTABLE [--seed S] [--durability fsync|process] [STOPS]`
 #![forbid(unsafe_code)]
 
 use std::path::{Path, PathBuf};
@@ -12,11 +14,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use velo_guest::ledger::{Event, Ledger};
 use velo_guest::machine::{Life, Machine, Said};
 
-/// The disk: what the nodes keep is some 50 MiB.
+/// Size of the disk. The nodes store about 50 MiB.
 const DISK_BYTES: u64 = 1 << 30;
-/// The status of `tests/guest/run` where no guest can be run.
+/// Exit status of `tests/guest/run` if this host cannot run a guest.
 const SKIPPED: i32 = 77;
-/// How often QEMU may die by itself.
+/// Maximum number of tolerated QEMU crashes.
 const EMULATOR_DEATHS: u32 = 5;
 
 struct Options {
@@ -75,7 +77,7 @@ enum Outcome {
     Skipped,
 }
 
-/// Where in a life the power goes.
+/// The phase in which the power is cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Recovery,
@@ -97,21 +99,22 @@ struct Plan {
 impl Plan {
     fn draw(random: &mut StdRng) -> Self {
         let phase = if random.random_bool(0.15) { Phase::Recovery } else { Phase::Work };
-        // Counted in what the guest reports, and only then in time, so that a loaded host hits the same moments.
+        // The cut follows a number of events and then a delay, so that it depends little on the host's load.
         let (events, after_ms) = match phase {
             Phase::Recovery => (0, random.random_range(0..3000)),
             Phase::Work => (random.random_range(0..10), random.random_range(0..2500)),
         };
-        // Most writes are followed by a flush at once, and few moments lie between the two.
+        // Most writes are flushed at once, so a cut at a random time would rarely hit unflushed blocks.
         let amid_writes = random.random_bool(0.6);
         let keep = match random.random_range(0..4) {
             0 | 1 => 0.0,
             2 => 0.5,
             _ => random.random_range(0.05..0.95),
         };
-        // How soon the guest writes back what nobody asks it to flush.
+        // Delay of the guest kernel's background writeback.
         let writeback_s = if random.random_bool(0.5) { 0 } else { 30 };
-        // How soon the journal commits by itself; and renames do not flush what they rename, as other file systems do not.
+        // Commit interval of the journal. With `noauto_da_alloc` a rename does not flush data, as on other
+        // file systems.
         let commit = [1, 5, 300][random.random_range(0..3)];
         let after = Duration::from_millis(after_ms);
         let mount = format!("noauto_da_alloc,commit={commit}");
@@ -218,8 +221,8 @@ impl HardStops {
         Ok(Outcome::Passed)
     }
 
-    /// Proves that this test could fail: after a power cut the flushed file is there, and neither the one that only the disk's
-    /// cache had nor the one that only the page cache had. False where no guest can be run.
+    /// Control experiment: a power cut must keep a flushed file, and lose writes in the disk's cache and in
+    /// the page cache. Returns false if this host cannot run a guest.
     fn the_disk_forgets(&mut self) -> anyhow::Result<bool> {
         let mut random = StdRng::seed_from_u64(self.options.seed);
         let life = self.machine.boot("noauto_da_alloc,commit=300", &[&self.workload, "lossy", "write"])?;
@@ -244,7 +247,7 @@ impl HardStops {
         Ok(true)
     }
 
-    /// Runs the workload to its own end and takes what it says into the ledger; other lines are returned.
+    /// Runs the workload to completion and records its events. Returns its other output.
     fn run_through(&mut self, mount: &str, arguments: &[&str]) -> anyhow::Result<Vec<String>> {
         self.write_ledger()?;
         let [velo, durability] = self.environment()?;
@@ -265,8 +268,8 @@ impl HardStops {
         Ok(std::fs::write(self.machine.out().join("ledger"), serde_json::to_vec_pretty(&self.ledger)?)?)
     }
 
-    /// One life and its end by a power cut. False where QEMU died before by a defect of its own: that stops the guest as hard,
-    /// but not at the moment that was planned, and is not counted.
+    /// Boots the guest and cuts its power as planned. Returns false if QEMU crashed first, which does not
+    /// count as a stop.
     fn stop(&mut self, number: u32, plan: &Plan, random: &mut StdRng) -> anyhow::Result<bool> {
         let began = Instant::now();
         self.write_ledger()?;
@@ -327,12 +330,12 @@ impl HardStops {
         Ok(true)
     }
 
-    /// Writes events down; what is none is returned.
+    /// Records the events among `lines`, and returns the other lines.
     fn take(&mut self, lines: Vec<String>) -> anyhow::Result<Vec<String>> {
         let mut others = Vec::new();
         for line in lines {
             let Ok(event) = serde_json::from_str::<Event>(&line) else {
-                // The last line may have been cut with the power; anything else is the workload's complaint.
+                // The power cut can truncate the last event. Other lines are errors of the workload.
                 if !line.starts_with('{') {
                     others.push(line);
                 }
@@ -345,7 +348,7 @@ impl HardStops {
     }
 }
 
-/// Whether the lines that a life said end within a put, and within a pull.
+/// Returns whether a put and whether a pull was running at the end of the output.
 fn unanswered(heard: &[String]) -> (bool, bool) {
     let (mut put, mut pull) = (false, false);
     for event in heard.iter().filter_map(|line| serde_json::from_str(line).ok()) {
@@ -360,15 +363,15 @@ fn unanswered(heard: &[String]) -> (bool, bool) {
     (put, pull)
 }
 
-/// What a life came to.
+/// Result of waiting for the planned cut.
 enum Moment {
-    /// The planned moment; when the guest had checked everything and begun to work, if it had.
+    /// The cut is due. Contains the start time of the workload, if it has started.
     Planned(Option<Instant>),
-    /// The guest ended, or said nothing for too long.
+    /// The guest has exited or hangs.
     End,
 }
 
-/// Listens until the planned moment has come.
+/// Collects output until the planned cut is due.
 fn listen(life: &Life<'_>, plan: &Plan, heard: &mut Vec<String>) -> Moment {
     let begins = match plan.phase {
         Phase::Recovery => Event::Starting,

@@ -39,7 +39,7 @@ const CMD_FLAG_FUA: u16 = 1;
 const EIO: u32 = 5;
 const EINVAL: u32 = 22;
 
-/// The most that one option or one request may carry.
+/// Maximum payload of an option.
 const MAX_OPTION_BYTES: u32 = 64 << 10;
 const MAX_REQUEST_BYTES: u32 = 32 << 20;
 
@@ -50,7 +50,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens at `socket` and serves `disk` to the first who connects, until that connection ends.
+    /// Listens at `socket` and serves `disk` to the first client.
     pub fn start(socket: &Path, disk: Arc<Mutex<VolatileDisk>>) -> io::Result<Self> {
         let listener = UnixListener::bind(socket)?;
         let thread = std::thread::Builder::new().name("nbd".to_owned()).spawn(move || {
@@ -60,13 +60,13 @@ impl Server {
         Ok(Self { thread })
     }
 
-    /// Waits until the connection has ended and every request that came through it is done.
+    /// Waits until the client has disconnected and all its requests are complete.
     pub fn join(self) -> io::Result<()> {
         self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the disk's thread panicked")))
     }
 }
 
-/// Serves one connection to its end; a peer that goes in the middle of anything (a killed QEMU) is the ordinary end.
+/// Serves one connection. An abrupt disconnect is no error, because QEMU gets killed.
 fn serve(mut stream: UnixStream, disk: &Mutex<VolatileDisk>) -> io::Result<()> {
     let result = negotiate(&mut stream, disk)
         .and_then(|agreed| if agreed { transmit(&mut stream, disk) } else { Ok(()) });
@@ -93,7 +93,7 @@ fn array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Settles the options; false when the client gave up.
+/// Negotiates the options. Returns false if the client aborts.
 fn negotiate(stream: &mut (impl Read + Write), disk: &Mutex<VolatileDisk>) -> io::Result<bool> {
     let size_bytes = disk.lock().unwrap_or_else(PoisonError::into_inner).size_bytes();
     stream.write_all(
@@ -147,7 +147,7 @@ fn reply(stream: &mut impl Write, option: u32, kind: u32, data: &[u8]) -> io::Re
     stream.write_all(&bytes)
 }
 
-/// Answers requests, one after the other, until the client disconnects.
+/// Handles requests in order until the client disconnects.
 fn transmit(stream: &mut (impl Read + Write), disk: &Mutex<VolatileDisk>) -> io::Result<()> {
     let mut buffer = Vec::new();
     loop {

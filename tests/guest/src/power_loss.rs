@@ -15,11 +15,11 @@ use velo_guest::power::host;
 use velo_guest::power::run::{PARAMETERS, Report, Run};
 use velo_guest::power::workload::Phase;
 
-/// The most images of one record. Further images of the same record would mostly repeat its states.
+/// Maximum number of images per record. More would mostly repeat its states.
 const IMAGES_PER_RUN: usize = 140;
 /// The images of the run that must fail.
 const CONTROL_IMAGES: usize = 20;
-/// How many failed images of a run are printed.
+/// Maximum number of failed images that are printed for a run.
 const SHOWN: usize = 3;
 
 struct Options {

@@ -1,5 +1,5 @@
-//! What runs in the guest: two Velo nodes on the disk, held to the ledger of what was acknowledged in former lives, then
-//! put, pulled, named and removed on until the power goes. Every line of its output is an [`Event`], or begins with `FAILED`.
+//! The guest's workload. It starts two nodes, checks them against the ledger, and then puts, pulls, names and
+//! removes content until the power is cut. Each output line is an [`Event`] or begins with `FAILED`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -16,14 +16,14 @@ use velo_object::ObjectId;
 use velo_tests::content::{assert_same, many_files, random_file};
 use velo_tests::{Node, Settings, wait_until};
 
-/// How many contents are kept: what is older is removed again, so that a check takes seconds.
+/// Number of trees to keep. Older ones are removed, so that a check takes only seconds.
 const KEPT: usize = 8;
 const NAMES: u64 = 4;
 
 fn main() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        // In one write, so that no event of another thread cuts it; the details follow.
+        // A single write cannot be interleaved with the events of other threads.
         print(&format!("FAILED {}", info.to_string().replace('\n', " | ")));
         report(info);
         std::process::exit(1);
@@ -42,7 +42,7 @@ fn main() {
     }
 }
 
-/// How long the kernel may keep what was written before it writes it back by itself, though it does not flush it then.
+/// Sets the delay of the kernel's background writeback, which does not flush the disk's cache.
 fn set_writeback(seconds: u32) {
     let vm = Path::new("/proc/sys/vm");
     let centiseconds = (seconds * 100).max(1).to_string();
@@ -64,12 +64,12 @@ fn place(variable: &str) -> PathBuf {
     std::env::var_os(variable).unwrap_or_else(|| panic!("run this by tests/guest/run: no ${variable}")).into()
 }
 
-/// Bytes for which direct I/O has room and alignment.
+/// A block that is aligned for direct I/O.
 #[repr(align(4096))]
 struct Aligned([u8; 4096]);
 
-/// One file that is flushed, one overwritten by direct I/O, so that only the disk's cache has it, and one that only the page
-/// cache has. The power cut must spare the first and neither other.
+/// Writes three files: one flushed, one only to the disk's cache (by direct I/O), and one only to the page
+/// cache. Only the first write may survive the power cut.
 fn lossy_write() {
     let disk = place("DISK");
     let write = |name: &str, byte: u8| {
@@ -135,7 +135,7 @@ fn wait_for_members(nodes: &Nodes) {
     }
 }
 
-/// Makes the cluster and stops it in order: the disk that the lives begin with.
+/// Creates the cluster and stops it gracefully. This is the initial state of the disk.
 fn make() {
     let mut nodes = nodes();
     nodes.first.ok(&["cluster", "init"]);
@@ -148,7 +148,8 @@ fn make() {
     nodes.first.stop();
 }
 
-/// The content made from `key`, made in this life at the latest now, by one thread for each `user`.
+/// Returns the directory that is generated from `key`. Each thread passes its own `user`, and gets its own
+/// copy.
 fn content(user: &str, key: u64) -> PathBuf {
     let dir = place("TMPDIR").join(format!("{user}-{key}"));
     if !dir.exists() {
@@ -159,7 +160,7 @@ fn content(user: &str, key: u64) -> PathBuf {
     dir
 }
 
-/// Starts the nodes on what the last life left and holds them to the ledger.
+/// Starts the nodes and checks them against the ledger.
 fn start_and_check() -> (Nodes, Ledger) {
     let mut ledger: Ledger =
         serde_json::from_slice(&fs::read(place("OUT").join("ledger")).expect("a ledger")).expect("a ledger");
@@ -181,7 +182,7 @@ fn start_and_check() -> (Nodes, Ledger) {
     wait_for_members(&nodes);
     let mut agreed = refs_of(&nodes.first);
     check_refs(&agreed, &ledger);
-    // The second node may know of one more that was being set, but of none less.
+    // An update that was in flight may have reached only one node so far.
     wait_until("both nodes agree on the refs", || {
         let second = refs_of(&nodes.second);
         second == agreed || {
@@ -199,7 +200,7 @@ fn start_and_check() -> (Nodes, Ledger) {
     (nodes, ledger)
 }
 
-/// Holds one node's contents and pins to the ledger; how many trees were read back.
+/// Checks a node's content and pins against the ledger. Returns the number of trees that were read back.
 fn check_node(node: &Node, second: bool, ledger: &Ledger) -> usize {
     let mut socket = node.socket();
     let pins = socket.pins().expect("velod answers");
@@ -256,7 +257,7 @@ fn refs_of(node: &Node) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Puts, pulls, names and removes until the power goes.
+/// Puts, pulls, names and removes content until the power is cut.
 fn work(seed: u64) {
     let (nodes, ledger) = start_and_check();
     let ledger = Mutex::new(ledger);
@@ -269,14 +270,14 @@ fn work(seed: u64) {
     });
 }
 
-/// One look at or change of the ledger. Events are said under its lock, so that the host hears them in order.
+/// Locks the ledger. Events are printed under this lock, so that the host receives them in order.
 fn with<T>(ledger: &Mutex<Ledger>, act: impl FnOnce(&mut Ledger) -> T) -> T {
     act(&mut ledger.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 fn put(nodes: &Nodes, ledger: &Mutex<Ledger>) {
     loop {
-        // What the last life did not finish is put once more: it may find half of itself here.
+        // An interrupted put is repeated, so that it meets its own leftovers.
         let key = with(ledger, |ledger| {
             let key = ledger.unanswered.unwrap_or(ledger.next_key);
             tell(ledger, Event::TryPut { key });
@@ -285,7 +286,7 @@ fn put(nodes: &Nodes, ledger: &Mutex<Ledger>) {
         let source = content("put", key);
         let id = nodes.first.json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
         with(ledger, |ledger| tell(ledger, Event::Put { key, id }));
-        // Puts leave the pulls behind otherwise, and the removals.
+        // Waits for the pulls and removals to catch up.
         let behind = |ledger: &mut Ledger| {
             ledger.contents.values().filter(|content| !content.pulled).count() > 1
                 || ledger.contents.len() > KEPT
@@ -300,7 +301,7 @@ fn pull(nodes: &Nodes, ledger: &Mutex<Ledger>) {
     loop {
         let next = with(ledger, |ledger| {
             let mut newest = ledger.contents.iter().rev();
-            // What came over is pinned before the next comes.
+            // Pulled content is pinned before the next pull.
             let unpinned = newest.clone().find(|(_, content)| content.pulled && !content.pinned);
             let next = unpinned.or_else(|| newest.find(|(_, content)| !content.pulled));
             next.map(|(key, content)| (*key, content.clone()))
@@ -352,7 +353,7 @@ fn name(nodes: &Nodes, ledger: &Mutex<Ledger>, mut random: StdRng) {
             Some(id)
         });
         let Some(id) = id else { continue };
-        // Names are written by the node that made them, here one and there the other, and through either.
+        // Either node may create a name, and updates go through either node.
         let node = if random.random_bool(0.5) { &nodes.first } else { &nodes.second };
         node.ok(&["ref", "set", &name, &id]);
         with(ledger, |ledger| tell(ledger, Event::Ref { name, id }));

@@ -1,7 +1,8 @@
-//! The directory in virtual time: a cluster's nodes announce what they hold, a tenth of them leave at once, and everybody goes on looking for everything.
+//! Simulates the directory: nodes announce their content, a tenth of them fail together, and lookups
+//! continue.
 //!
-//! That a member is dead, each other one learns by itself, 4 to 10 s later: what [`members`](super::members) finds for gossip. Nothing is asked of everybody here: an id
-//! counts as found only where its index holders name somebody who lives and has it.
+//! Each node detects a failure independently after 4 to 10 s, as measured by [`members`](super::members).
+//! There is no broadcast fallback: an id counts as found only if its indexers return a live holder.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -19,34 +20,34 @@ use super::queue::Queue;
 const CLUSTER: [u8; 32] = [7; 32];
 /// The wall clock when a run begins.
 const BEGIN_MS: u64 = 1_800_000_000_000;
-/// How often a node looks at its members, as velo-control does.
+/// Interval at which a node refreshes its member list, as in velo-control.
 const TICK: Duration = Duration::from_secs(1);
-/// How long an answer is waited for, as by velo-control.
+/// Request timeout, as in velo-control.
 const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The longest way between two nodes; the shortest is a tenth.
+/// Maximum one-way latency. The minimum is a tenth of it.
 const DELAY_MAX: Duration = Duration::from_millis(30);
-/// How soon a death is known, at the earliest and at the latest.
+/// Time until a node detects a failure.
 const KNOWN: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(10);
-/// How many members an index holder names.
+/// Maximum number of holders in an indexer's response.
 const NAMED: usize = 32;
 
-/// A cluster to be.
+/// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many ids; every other one is held by two nodes.
+    /// Number of ids. Half of them have one holder, and the rest two.
     pub ids: usize,
-    /// How many zones.
+    /// Number of zones.
     pub zones: usize,
-    /// What is drawn.
+    /// Seed of all random choices.
     pub seed: u64,
 }
 
-/// What a run has shown.
+/// Results of a simulation.
 #[derive(Debug, Clone, Copy)]
 pub struct Figures {
-    /// The cluster.
+    /// The simulated scenario.
     pub setting: Setting,
     /// Bytes that a node sent, on average, until everything was announced.
     pub sent_bytes: f64,
@@ -54,17 +55,17 @@ pub struct Figures {
     pub entries: f64,
     /// Entries in the fullest index.
     pub most_entries: usize,
-    /// By how much the process has grown for each node: its directory, and what the simulator keeps of it.
+    /// Growth of resident memory per node, including the simulator's own state.
     pub memory_bytes: f64,
-    /// Ids with a living holder after a tenth of the nodes had left.
+    /// Ids that still have a live holder after the failures.
     pub living: usize,
-    /// Of these, how many were found at once by whoever looked for them in the moment of the leaving.
+    /// Number of these ids that the first lookup after the failures found.
     pub found_at_once: usize,
-    /// When the last one was found after the leaving.
+    /// Time from the failures until all of these ids were found.
     pub all_found: Duration,
-    /// When the last one was found after as many new nodes had come.
+    /// Time from the joining of the replacement nodes until all ids were found.
     pub all_found_after_coming: Duration,
-    /// Bytes that a living node sent, on average, because of both.
+    /// Mean bytes that a live node sent because of the failures and joins.
     pub moved_bytes: f64,
 }
 
@@ -83,12 +84,12 @@ struct Node {
     began: Duration,
     directory: Directory,
     alive: bool,
-    /// Members that it takes for living.
+    /// For each member, whether this node considers it alive.
     knows: Vec<bool>,
     changed: bool,
     wakes: Option<Duration>,
     sent_bytes: u64,
-    /// Whose announcement bears which ticket.
+    /// Sender of each pending announcement, by ticket.
     tickets: HashMap<u64, usize>,
 }
 
@@ -102,7 +103,7 @@ struct World {
     ids: Vec<(Key, Vec<usize>)>,
 }
 
-/// What the process has in memory.
+/// Returns the resident memory of this process.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
@@ -131,7 +132,7 @@ impl World {
         world
     }
 
-    /// One more node, whose members all know it at once.
+    /// Adds a node. All members learn of it immediately.
     fn add(&mut self, setting: Setting, key: u64) {
         let place = self.nodes.len();
         let signer = signer(setting.seed, key);
@@ -172,7 +173,7 @@ impl World {
         self.rng.random_range(DELAY_MAX / 10..DELAY_MAX)
     }
 
-    /// Every living node says what it holds.
+    /// Passes each node's content to its directory.
     fn hold(&mut self) {
         let mut held: Vec<Vec<Key>> = self.nodes.iter().map(|_| Vec::new()).collect();
         for (key, holders) in &self.ids {
@@ -192,7 +193,7 @@ impl World {
         }
     }
 
-    /// Goes on until nobody has anything to announce.
+    /// Runs until no announcement is pending.
     fn run_until_said(&mut self) {
         let began = self.queue.now();
         self.run(TICK * 3);
@@ -254,7 +255,7 @@ impl World {
         self.nodes[place].directory.handle_members(now, members);
     }
 
-    /// Takes what a node has to say, and sees to it that it is called in time.
+    /// Sends a node's pending messages and schedules its next timeout.
     fn settle(&mut self, place: usize) {
         if !self.nodes[place].alive {
             return;
@@ -301,7 +302,7 @@ impl World {
         }
     }
 
-    /// Somebody looks for an id. How long that takes him; none: its index holders name nobody who has it.
+    /// Looks up an id from a random live node. Returns the duration, or `None` if no live holder was found.
     fn look(&mut self, id: usize) -> Option<Duration> {
         let asker = loop {
             let asker = self.rng.random_range(0..self.nodes.len());
@@ -325,15 +326,15 @@ impl World {
                 let place = self.places[node];
                 self.nodes[place].alive && self.ids[id].1.contains(&place)
             };
-            // It may be the asker himself that has it.
+            // The requester itself may be the holder.
             if named.iter().any(has) || has(&asked_by) {
                 return Some(took + DELAY_MAX * 2);
             }
         }
     }
 
-    /// Everybody looks for everything that a living node holds, again and again, until all of it is found. How many there are, how many were found at
-    /// the first attempt, and when the last one was.
+    /// Repeats lookups until every id with a live holder is found. Returns the number of these ids, the
+    /// number found at the first attempt, and the total time.
     fn look_for_all(&mut self) -> (usize, usize, Duration) {
         let lives = |(_, holders): &(Key, Vec<usize>)| holders.iter().any(|holder| self.nodes[*holder].alive);
         let mut left: Vec<usize> = (0..self.ids.len()).filter(|id| lives(&self.ids[*id])).collect();
@@ -359,10 +360,10 @@ impl World {
     }
 }
 
-/// A cluster announces all that it holds, a tenth of its nodes leave at once, and as many new ones come.
+/// Announces all content, fails a tenth of the nodes together, and adds as many new ones.
 ///
 /// # Panics
-/// Where something that a living node holds is not found again.
+/// If the content of a live node is not found again.
 pub fn run(setting: Setting) -> Figures {
     let before = resident_bytes();
     let mut world = World::new(setting);

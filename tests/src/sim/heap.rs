@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-/// What memory is used for.
+/// The purpose of an allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
     /// The simulator itself.

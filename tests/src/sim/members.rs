@@ -1,4 +1,4 @@
-//! Membership in virtual time: the gossip of whole clusters over a network with delay and loss, whose nodes crash, freeze and are cut off.
+//! Simulates membership gossip over a network with latency and loss, with crashes, pauses and partitions.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,21 +18,21 @@ use super::queue::Queue;
 
 const CLUSTER: [u8; 32] = [7; 32];
 const EPOCH: u32 = 1;
-/// How often a node looks for members that it has lost, as velo-control does.
+/// Interval at which a node contacts lost members, as in velo-control.
 const TICK: Duration = Duration::from_secs(1);
-/// How often it compares whom it knows with another, as velo-control does.
+/// Anti-entropy interval, as in velo-control.
 const SYNC: Duration = Duration::from_secs(4);
 
-/// A cluster to be.
+/// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// What is drawn.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// Of a thousand datagrams, how many are lost.
+    /// Lost datagrams per thousand.
     pub lost_per_mille: u32,
-    /// The longest time that a datagram takes; it takes a tenth at least.
+    /// Maximum latency of a datagram. The minimum is a tenth of it.
     pub delay_max: Duration,
 }
 
@@ -43,16 +43,16 @@ impl Setting {
     }
 }
 
-/// What a node has said of another, and when.
+/// A change in one node's view of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Said {
     /// Virtual time.
     pub at: Duration,
-    /// Who says it: its place.
+    /// Index of the observing node.
     pub by: usize,
-    /// Of whom.
+    /// The observed node.
     pub of: NodeId,
-    /// What.
+    /// Its new state.
     pub liveness: Liveness,
 }
 
@@ -63,7 +63,7 @@ struct Member {
     roster: Roster,
     seeker: Seeker,
     alive: bool,
-    /// As a stopped process: until then it neither hears nor acts, and what is sent to it waits.
+    /// End of the node's pause. Its timers and incoming datagrams wait until then.
     frozen_until: Duration,
     wakes: Option<Duration>,
 }
@@ -84,14 +84,14 @@ pub struct World {
     rng: StdRng,
     members: Vec<Member>,
     places: BTreeMap<SocketAddr, usize>,
-    /// Which side of a cut each is on; none: there is no cut.
+    /// Each node's side of the partition, if there is one.
     sides: Option<Vec<bool>>,
     said: Vec<Said>,
     trace: blake3::Hasher,
     datagrams: u64,
 }
 
-/// A key that depends on the seed only, so that a run can be repeated.
+/// Derives a key from the seed and a node index, so that runs are reproducible.
 pub(super) fn signer(seed: u64, place: u64) -> Signer {
     // PKCS#8 of an ed25519 key (RFC 8410, section 7): this, then the key's 32 bytes.
     let mut der =
@@ -102,7 +102,7 @@ pub(super) fn signer(seed: u64, place: u64) -> Signer {
     Signer::from_pem(pem.as_bytes()).expect("a key")
 }
 
-/// The authority's key of gossip.
+/// Returns a keyring with a gossip key that the authority has signed.
 pub fn keyring(seed: u64) -> Keyring {
     let authority = signer(seed, u64::MAX);
     let key = GossipKey { cluster: CLUSTER, epoch: EPOCH, revoked_serial: 0, key: [9; 32] };
@@ -116,7 +116,7 @@ fn address(place: usize) -> SocketAddr {
 }
 
 impl World {
-    /// Nodes that each know the address of the first, as after joining; they begin within one second.
+    /// Creates nodes that know only the first one, as after joining. They start within one second.
     pub fn new(setting: Setting) -> Self {
         let mut world = Self {
             setting,
@@ -136,7 +136,7 @@ impl World {
         world
     }
 
-    /// One more node. Returns its place.
+    /// Adds a node and returns its index.
     pub fn add(&mut self) -> usize {
         let place = self.members.len();
         let signer = signer(self.setting.seed, place as u64);
@@ -182,17 +182,17 @@ impl World {
         self.datagrams
     }
 
-    /// What all nodes have said so far, in order.
+    /// All liveness changes so far, in order.
     pub fn said(&self) -> &[Said] {
         &self.said
     }
 
-    /// The node at a place.
+    /// Returns the id of a node.
     pub fn node(&self, place: usize) -> NodeId {
         self.members[place].signer.public()
     }
 
-    /// How much a node remembers.
+    /// Returns the table sizes of a node's gossip state.
     pub fn counts(&self, place: usize) -> GossipCounts {
         self.members[place].machine.counts()
     }
@@ -202,27 +202,27 @@ impl World {
         self.trace.finalize()
     }
 
-    /// A node is dead from now on: nothing leaves it or reaches it.
+    /// Crashes a node permanently.
     pub fn crash(&mut self, place: usize) {
         self.members[place].alive = false;
     }
 
-    /// A node stands still for so long, as a process that is not scheduled.
+    /// Pauses a node, like a process that is not scheduled.
     pub fn freeze(&mut self, place: usize, how_long: Duration) {
         self.members[place].frozen_until = self.queue.now() + how_long;
     }
 
-    /// Nothing passes between the two sides any more.
+    /// Partitions the network into two sides.
     pub fn cut(&mut self, side: impl Fn(usize) -> bool) {
         self.sides = Some((0..self.members.len()).map(side).collect());
     }
 
-    /// All reach each other again.
+    /// Ends the partition.
     pub fn heal(&mut self) {
         self.sides = None;
     }
 
-    /// Whether every living node holds exactly the living ones for alive, itself left out.
+    /// Returns whether each live node considers exactly the other live nodes alive.
     pub fn agrees(&self) -> bool {
         let living: Vec<NodeId> =
             self.members.iter().filter(|member| member.alive).map(|member| member.signer.public()).collect();
@@ -236,14 +236,14 @@ impl World {
         })
     }
 
-    /// Lets a stranger's datagram reach a node.
+    /// Injects a datagram from outside the cluster.
     pub fn deliver(&mut self, place: usize, datagram: &[u8]) {
         let now = self.base + self.queue.now();
         self.members[place].machine.handle_datagram(now, 0, datagram);
         self.settle(place);
     }
 
-    /// Goes on for so long.
+    /// Advances virtual time.
     pub fn run(&mut self, how_long: Duration) {
         let end = self.queue.now() + how_long;
         while let Some(event) = self.queue.pop_until(end) {
@@ -251,7 +251,7 @@ impl World {
         }
     }
 
-    /// Goes on until all agree, `timeout` at most. How long that took; none: they do not.
+    /// Runs until all nodes agree. Returns the elapsed time, or `None` after `timeout`.
     pub fn run_until_agreed(&mut self, timeout: Duration) -> Option<Duration> {
         let (began, step) = (self.queue.now(), Duration::from_millis(50));
         while !self.agrees() {
@@ -300,7 +300,8 @@ impl World {
         self.settle(place);
     }
 
-    /// Anti-entropy: a node and one that it holds for alive compare whom they know, as velo-control does over a connection.
+    /// Anti-entropy: exchanges member records with a random live member, as velo-control does over a
+    /// connection.
     fn sync(&mut self, place: usize) {
         let alive = |entry: &RosterEntry| entry.liveness == Liveness::Alive;
         let known = self.members[place].roster.iter().filter(|entry| alive(entry));
@@ -325,7 +326,7 @@ impl World {
         }
     }
 
-    /// Takes what a node sends and hears, and sees to it that it is called in time.
+    /// Processes a node's pending datagrams and events, and schedules its next timeout.
     fn settle(&mut self, place: usize) {
         loop {
             let member = &mut self.members[place];
@@ -386,13 +387,13 @@ impl Member {
     }
 }
 
-/// How long a cluster may take to find itself.
+/// Maximum time for a cluster to converge.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// One node of a cluster dies: how long each of the others took to know it.
+/// Crashes one node, and returns the detection time of each other node.
 ///
 /// # Panics
-/// Where the cluster does not find itself, or somebody never knows.
+/// If the cluster does not converge, or a node never detects the crash.
 pub fn death(setting: Setting) -> Vec<Duration> {
     let mut world = World::new(setting);
     assert!(world.run_until_agreed(PATIENCE).is_some(), "seed {}: no cluster", setting.seed);
@@ -411,10 +412,10 @@ pub fn death(setting: Setting) -> Vec<Duration> {
     knew.into_values().collect()
 }
 
-/// One node of a cluster stands still for 2 s of every 10, for so long: how many nodes were said to be dead, how often; and the datagrams.
+/// Pauses one node for 2 s of every 10. Returns the number of false failure reports and of datagrams.
 ///
 /// # Panics
-/// Where the cluster does not find itself.
+/// If the cluster does not converge.
 pub fn frozen(setting: Setting, how_long: Duration) -> (usize, u64) {
     let mut world = World::new(setting);
     assert!(world.run_until_agreed(PATIENCE).is_some(), "seed {}: no cluster", setting.seed);
@@ -428,10 +429,10 @@ pub fn frozen(setting: Setting, how_long: Duration) -> (usize, u64) {
     (deaths, world.datagrams())
 }
 
-/// A cluster is cut in two for 60 s: how long after that all nodes hold all others for alive again.
+/// Partitions a cluster for 60 s, and returns the time that it then needs to converge.
 ///
 /// # Panics
-/// Where the cluster does not find itself, or never again.
+/// If the cluster does not converge, before or after the partition.
 pub fn partition(setting: Setting) -> Duration {
     let mut world = World::new(setting);
     assert!(world.run_until_agreed(PATIENCE).is_some(), "seed {}: no cluster", setting.seed);

@@ -1,4 +1,4 @@
-//! Simulators in virtual time over the code that real nodes run: the same seed gives the same run.
+//! Deterministic simulators that run the product's state machines in virtual time. A seed reproduces a run.
 
 pub mod cold;
 pub mod directory;

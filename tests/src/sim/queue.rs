@@ -1,4 +1,4 @@
-//! What is still to happen in a simulation, in order of virtual time; what happens at one time, in the order in which it was said.
+//! Event queue of a simulation, ordered by virtual time and then by insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -27,7 +27,7 @@ impl<E> Ord for Due<E> {
     }
 }
 
-/// Virtual time and the events that lie before it.
+/// The virtual clock and the pending events.
 pub struct Queue<E> {
     now: Duration,
     number: u64,
@@ -46,18 +46,19 @@ impl<E> Queue<E> {
         self.now
     }
 
-    /// Something happens after so long.
+    /// Schedules an event after a delay.
     pub fn push(&mut self, after: Duration, event: E) {
         self.push_at(self.now + after, event);
     }
 
-    /// Something happens then, or now if that is over.
+    /// Schedules an event at a time, or now if that time has passed.
     pub fn push_at(&mut self, at: Duration, event: E) {
         self.number += 1;
         self.due.push(Reverse(Due { at: at.max(self.now), number: self.number, event }));
     }
 
-    /// The next event until `end`; it is that time then. Where there is none, it is `end`.
+    /// Returns the next event up to `end` and advances the clock to it. Without one, advances the clock to
+    /// `end`.
     pub fn pop_until(&mut self, end: Duration) -> Option<E> {
         if self.due.peek().is_none_or(|Reverse(due)| due.at > end) {
             self.now = end;

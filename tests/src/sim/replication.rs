@@ -1,4 +1,4 @@
-//! Replication in virtual time: nodes whose disks are lost, zones that go and come back, a cut, and stores that evict whatever they may.
+//! Simulates replication under lost disks, zone outages, partitions and constant eviction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,38 +13,36 @@ use super::queue::Queue;
 
 const CLUSTER: [u8; 32] = [7; 32];
 const BEGIN_MS: u64 = 1_800_000_000_000;
-/// How often a node looks at its members and its store.
+/// Interval at which a node checks its members and its store.
 const TICK: Duration = Duration::from_secs(1);
-/// How long a question waits for an answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
-/// One way between two nodes.
+/// One-way latency between two nodes.
 const DELAY: Duration = Duration::from_millis(5);
-/// How soon a death is known, at the earliest and at the latest.
+/// Time until a node detects a failure.
 const KNOWN: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(10);
-/// How long a dead member is waited for.
+/// Grace period before the copies of a failed member are replaced.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// What a fetch brings in a second: 10 Gbit/s.
+/// Bytes per second of a fetch: 10 Gbit/s.
 const RATE: u64 = 1_250_000_000;
-/// How often a store makes room.
 const EVICTS: Duration = Duration::from_secs(20);
-/// What a store can take.
+/// Capacity of a store, in bytes.
 const CAPACITY: u64 = 100_000_000_000_000;
 
-/// A cluster to be.
+/// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
     /// Nodes in each of three zones.
     pub per_zone: usize,
-    /// How many ids have a policy.
+    /// Number of ids, each with a policy.
     pub ids: usize,
-    /// What is drawn.
+    /// Seed of all random choices.
     pub seed: u64,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Held {
     done_bytes: u64,
-    /// By whoever put it here.
+    /// Whether the content was put on this node, which pins it.
     put: bool,
 }
 
@@ -53,23 +51,23 @@ struct Node {
     zone: usize,
     alive: bool,
     side: u8,
-    /// Members that it takes for living.
+    /// Members that this node considers alive.
     knows: BTreeSet<usize>,
     reconciler: Reconciler,
     keeper: Keeper,
     store: BTreeMap<ObjectId, Held>,
     evicts: Instant,
-    /// What its store can still take, as others know.
+    /// Advertised free space.
     room_bytes: u64,
-    /// Nothing that it fetches comes.
+    /// Whether all fetches of this node fail.
     broken: bool,
-    /// It is alive to gossip and answers no question.
+    /// Whether the node ignores requests, although gossip reports it alive.
     mute: bool,
 }
 
 enum Event {
     Tick(usize),
-    /// Somebody learns whether another one lives.
+    /// The first node learns whether the second is alive.
     Learn(usize, usize, bool),
     Found(usize, BTreeMap<ObjectId, Vec<NodeId>>),
     Look(usize, usize, Vec<ObjectId>),
@@ -78,12 +76,12 @@ enum Event {
     Fetched(usize, ObjectId),
 }
 
-/// How the copies of all ids are spread.
+/// Range of the number of complete, pinned copies on live nodes, over all ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copies {
-    /// The fewest that an id has: complete, pinned, on living nodes.
+    /// Smallest number of copies.
     pub fewest: usize,
-    /// The most.
+    /// Largest number of copies.
     pub most: usize,
 }
 
@@ -97,7 +95,7 @@ pub struct World {
     policies: Policies,
     sizes: BTreeMap<ObjectId, u64>,
     moved_bytes: u64,
-    /// Evictions that left fewer copies than a policy asks for, where there were enough before.
+    /// Number of evictions that took an id below the copies that its policy requires.
     below: usize,
     evicted: usize,
 }
@@ -173,7 +171,7 @@ impl World {
         self.moved_bytes
     }
 
-    /// Evictions so far, and how many of them left fewer copies than asked for.
+    /// Returns the number of evictions, and of those that violated a policy.
     pub fn evictions(&self) -> (usize, usize) {
         (self.evicted, self.below)
     }
@@ -187,13 +185,13 @@ impl World {
         self.nodes[place].store.get(id).is_some_and(|held| held.done_bytes == self.sizes[id])
     }
 
-    /// Whether it is all there, and its store may not evict it.
+    /// Returns whether a node's copy is complete and protected from eviction.
     fn is_pinned(&self, place: usize, id: &ObjectId) -> bool {
         let node = &self.nodes[place];
         self.is_complete(place, id) && (node.keeper.is_kept(id) == Some(true) || node.store[id].put)
     }
 
-    /// How many copies the ids have on living nodes, of those that the nodes keep for their policies.
+    /// Counts the copies that live nodes keep for policies.
     pub fn copies(&self) -> Copies {
         let of = |id: &ObjectId| {
             let keeps = |place: &usize| {
@@ -207,7 +205,7 @@ impl World {
         Copies { fewest: *counts.iter().min().expect("ids"), most: *counts.iter().max().expect("ids") }
     }
 
-    /// How many ids are reported to lack something, and one of the reports.
+    /// Returns the number of ids with a reported deficit, and one of the reports.
     pub fn deficits(&self) -> (usize, Option<String>) {
         let lacking = |id: &ObjectId| {
             let reports =
@@ -229,7 +227,7 @@ impl World {
         (0..self.nodes.len()).filter(|place| self.nodes[*place].zone == zone).collect()
     }
 
-    /// A node loses all that it has, and goes on.
+    /// Erases the store of a running node.
     pub fn lose_disk(&mut self, place: usize) {
         let (now, wall_ms) = (self.at(), self.wall_ms());
         let node = &mut self.nodes[place];
@@ -238,27 +236,27 @@ impl World {
         node.reconciler = Reconciler::new(now, wall_ms, node.id, PATIENCE);
     }
 
-    /// A node's store is full of what may not go.
+    /// Sets a node's free space to zero.
     pub fn fill(&mut self, place: usize) {
         self.nodes[place].room_bytes = 0;
     }
 
-    /// The store of a node has room again.
+    /// Restores a node's free space.
     pub fn make_room(&mut self, place: usize) {
         self.nodes[place].room_bytes = CAPACITY;
     }
 
-    /// Nothing that a node fetches comes any more.
+    /// Makes all further fetches of a node fail.
     pub fn break_fetches(&mut self, place: usize) {
         self.nodes[place].broken = true;
     }
 
-    /// A node stops answering while gossip still hears it, or it answers again.
+    /// Sets whether a node ignores requests while it still takes part in gossip.
     pub fn set_mute(&mut self, place: usize, mute: bool) {
         self.nodes[place].mute = mute;
     }
 
-    /// A node dies, or comes back with what it had.
+    /// Crashes a node, or restarts it with its previous content.
     pub fn set_alive(&mut self, place: usize, alive: bool) {
         self.nodes[place].alive = alive;
         if alive {
@@ -274,7 +272,7 @@ impl World {
         self.tell();
     }
 
-    /// Nothing passes between this zone and the others, or all do again.
+    /// Isolates a zone from the others. `None` ends the partition.
     pub fn cut(&mut self, zone: Option<usize>) {
         for node in &mut self.nodes {
             node.side = u8::from(Some(node.zone) == zone);
@@ -282,7 +280,7 @@ impl World {
         self.tell();
     }
 
-    /// Everybody learns who lives on its side.
+    /// Schedules each node's detection of changes in reachability.
     fn tell(&mut self) {
         for place in 0..self.nodes.len() {
             for other in 0..self.nodes.len() {
@@ -295,7 +293,7 @@ impl World {
         }
     }
 
-    /// Goes on for so long.
+    /// Advances virtual time.
     pub fn run(&mut self, how_long: Duration) {
         let end = self.queue.now() + how_long;
         while let Some(event) = self.queue.pop_until(end) {
@@ -303,10 +301,10 @@ impl World {
         }
     }
 
-    /// Goes on until every id has from `fewest` to `most` copies. How long that took.
+    /// Runs until the copies of every id are within `wanted`, and returns the elapsed time.
     ///
     /// # Panics
-    /// Where that takes more than a day.
+    /// If that takes more than a day.
     pub fn run_until(&mut self, wanted: Copies) -> Duration {
         let began = self.queue.now();
         while !(self.copies().fewest >= wanted.fewest && self.copies().most <= wanted.most) {
@@ -382,7 +380,7 @@ impl World {
         }
     }
 
-    /// A full store: of what it may evict, something goes.
+    /// Evicts each unpinned copy of a node with a probability of one half.
     fn evict(&mut self, place: usize) {
         let may = |id: &ObjectId| {
             self.is_complete(place, id)
@@ -430,12 +428,13 @@ impl World {
         })
     }
 
-    /// Carries out what a reconciler says.
+    /// Executes the steps of a node's reconciler.
     fn settle(&mut self, place: usize) {
         while let Some(step) = self.nodes[place].reconciler.poll_step() {
             match step {
                 Step::Find(ids) => {
-                    // What the directory knows: whoever has something of it and lives, or has only just died.
+                    // The directory lists all nodes with any part of the id, including undetected failed
+                    // ones.
                     let has = |id: &ObjectId| {
                         let names = |other: &usize| self.nodes[*other].store.contains_key(id);
                         let known = self.nodes[place].knows.iter().copied().filter(names);
@@ -463,31 +462,31 @@ impl World {
     }
 }
 
-/// What a run has shown.
+/// Results of a simulation.
 #[derive(Debug, Clone)]
 pub struct Figures {
-    /// The cluster.
+    /// The simulated scenario.
     pub setting: Setting,
-    /// Bytes that a node's disk and then a zone took with them.
+    /// Bytes lost with the disk and the zone.
     pub lost_bytes: u64,
-    /// Bytes that were moved to make up for that, and when the zone came back.
+    /// Bytes transferred for the repairs and after the zone's return.
     pub repaired_bytes: u64,
-    /// How long the disk's copies were missing.
+    /// Time to replace the disk's copies.
     pub disk_repaired: Duration,
-    /// How long the zone's copies were missing; a dead node is waited for first.
+    /// Time to replace the zone's copies, including the grace period.
     pub zone_repaired: Duration,
-    /// How long there were too many after the zone had come back.
+    /// Time to release the surplus copies after the zone's return.
     pub settled: Duration,
-    /// Evictions meanwhile.
+    /// Number of evictions.
     pub evictions: usize,
-    /// Of these, how many left fewer copies than asked for.
+    /// Number of evictions that violated a policy.
     pub below_minimum: usize,
 }
 
-/// Three copies of everything: a disk is lost, then a zone, which comes back.
+/// Keeps three copies of each id while a disk is lost, and a zone fails and returns.
 ///
 /// # Panics
-/// Where the copies are not made.
+/// If the number of copies does not return to three.
 pub fn disk_and_zone(setting: Setting) -> Figures {
     let three = Copies { fewest: 3, most: 3 };
     let wanted = Wanted::new(3, BTreeMap::new()).expect("three copies");

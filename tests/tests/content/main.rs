@@ -1,4 +1,4 @@
-//! What can be put comes back the same: every kind of name, size and entry; and what is dangerous is refused.
+//! Files and trees on real nodes: round trips of all kinds of entries, destinations, and unsafe input.
 
 mod damage;
 mod update;
@@ -91,7 +91,7 @@ fn no_keep_keeps_what_is_pinned_and_nothing_else(fabric: &'static str) {
     many_files(&source, 1, 50, 10_000);
     random_file(&source.join("large"), 2, 3 << 20);
     let id = put(&cluster.nodes[0], &source);
-    // As somebody might while it is under way: the pin alone, and nothing of the content.
+    // Sets the pin without fetching, like a concurrent `velo pin`.
     let root = id.parse().expect("an id");
     cluster.nodes[1].socket().pin(root, true).expect("velod answers");
     cluster.nodes[1].ok(&["get", &id, text(&cluster.path("dest")), "--no-keep"]);
@@ -136,7 +136,7 @@ fn get_writes_only_what_differs(fabric: &'static str) {
 fn sparse_stays_sparse(fabric: &'static str) {
     let cluster = Cluster::over(fabric, 2);
     let path = cluster.path("sparse");
-    // The store keeps room for all of it: that it has holes is seen only when they arrive.
+    // The store reserves the full size, because holes are known only when they arrive.
     let disk = rustix::fs::statvfs(path.parent().expect("a directory")).expect("the disk");
     if disk.f_bavail * disk.f_frsize < 12 << 30 {
         return velo_tests::skip("a sparse file of 10 GiB: the disk has less than 12 GiB free");
@@ -198,7 +198,7 @@ fn nothing_becomes_more_readable_than_its_source() {
     let id = put(&cluster.nodes[0], &source);
     assert_ne!(id, id_when_open);
     for flags in [&["--no-keep"][..], &[], &["--link"]] {
-        // What stands there is too open, and the content is the same.
+        // An existing destination has the same content and wider permissions.
         for there in [false, true] {
             let dest = cluster.path(&format!("dest{}{there}", flags.concat()));
             if there {
@@ -214,7 +214,7 @@ fn nothing_becomes_more_readable_than_its_source() {
             assert!(there || mode(&dest.join("shut")) == 0o700);
         }
     }
-    // A single file, on the node that knows who may read it; and over a file that is private.
+    // A single file keeps its mode on the node that put it. Replacing a private file keeps it private.
     let (file, dest) = (source.join("token"), cluster.path("single"));
     let blob = put(&cluster.nodes[0], &file);
     cluster.nodes[0].ok(&["get", &blob, text(&dest)]);
@@ -268,7 +268,7 @@ fn what_another_run_gives_up_is_brought_again() {
     let pack = velo_object::Tree::parse(table).expect("a tree").packs().next().expect("a pack").blob;
     let ended = std::sync::atomic::AtomicBool::new(false);
     let (output, given_up) = std::thread::scope(|scope| {
-        // As another run does at its end: here while the large file is still coming.
+        // Removes the pack while the large file is still arriving, like the cleanup of a concurrent run.
         let other = scope.spawn(|| {
             let mut socket = cluster.nodes[1].socket();
             let mut given_up = 0;
@@ -295,7 +295,7 @@ fn a_killed_run_leaves_nothing_for_good() {
     random_file(&source.join("large"), 1, 3 << 20);
     let (id, dest) = (put(&cluster.nodes[0], &source), cluster.path("dest"));
     fs::create_dir(&dest).expect("a directory");
-    // As two runs leave them that were killed while they copied, and something that is none of theirs.
+    // Temporary files of two killed runs, and a user's file with a similar name.
     let name = velo_object::BlobId::of(b"large").to_hex();
     let leftover = |run: &str| format!(".velo-{}-{}{run}.part", "0".repeat(24), &name[..8]);
     for name in [leftover(""), leftover("-0123456789abcdef"), ".velo-notes.part".to_owned()] {
@@ -333,7 +333,7 @@ fn links_out_of_a_directory_are_reported_or_followed() {
     }
 }
 
-/// As `cp` and `curl -o` have it.
+/// This matches `cp` and `curl -o`.
 #[test]
 fn a_destination_that_is_a_link_or_a_pipe_stays_one() {
     let cluster = Cluster::start(1);
@@ -403,7 +403,7 @@ fn crafted_trees_are_refused(fabric: &'static str) {
         crafted[at..at + 5].copy_from_slice(&name[..5]);
         let path = cluster.path("crafted");
         fs::write(&path, &crafted).expect("a file");
-        // As a plain blob anything may be stored; as a tree nobody materialises it.
+        // Any bytes can be stored as a blob, but an invalid table must not be used as a tree.
         let stored = put(&cluster.nodes[0], &path);
         let as_tree = stored.replace("blob:", "tree:");
         let dest = cluster.path("dest");

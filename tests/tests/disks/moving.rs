@@ -9,7 +9,7 @@ use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 use crate::stock::{Repository, Tree, meaning};
 use crate::{ext4, shell, text};
 
-/// Stops the second node, lets a script bring its data directory from `$1` to `$2`, and starts it there.
+/// Stops the second node, lets a script move its data directory from `$1` to `$2`, and starts it there.
 fn relocate(cluster: &mut Cluster, dir: &str, script: &str) {
     cluster.nodes[1].stop();
     let mut moved = Node::new(&cluster.path(dir), &Settings::default());

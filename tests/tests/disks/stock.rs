@@ -40,7 +40,7 @@ impl Tree {
         self.source.with_extension("copy")
     }
 
-    /// The arguments of a `velo get` that keeps the tree in the store.
+    /// Builds a `velo get` that keeps the tree in the store.
     pub fn get(&self, node: &Node) -> std::process::Command {
         node.command(&["get", "--keep-copy", &self.id, text(&self.copy())])
     }

@@ -1,4 +1,4 @@
-//! What readers of a mount see when processes are killed, when content is missing, and when the mount ends.
+//! Reads through a mount while processes are killed, content is missing, or the mount ends.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -66,7 +66,7 @@ fn waiting_readers_end_when_the_holder_or_all_processes_of_the_mount_are_killed(
     stop(pid, &short);
 }
 
-/// A process that compares a mounted file with its source, and that waits for content now.
+/// Starts `cmp` on a mounted file and its source, and returns once it blocks on missing content.
 fn waiting_reader(node: &Node, mounted: &Path, source: &Path) -> Child {
     let blob = velo_object::BlobId::of(&fs::read(source).expect("a file"));
     let reader =
@@ -77,7 +77,7 @@ fn waiting_reader(node: &Node, mounted: &Path, source: &Path) -> Child {
     reader.expect("cmp runs")
 }
 
-/// How a reader ends. Panics if it does not, as in state D.
+/// Waits for a reader's result. Panics if it hangs, for example in uninterruptible sleep.
 fn end_of(mut reader: Child) -> Result<(), String> {
     wait_until("the reader has ended", || reader.try_wait().expect("a child").is_some());
     let output = reader.wait_with_output().expect("it has ended");
@@ -88,7 +88,7 @@ pub(super) fn signal(pid: i32, signal: Signal) {
     kill_process(Pid::from_raw(pid).expect("a process"), signal).expect("it runs");
 }
 
-/// The process that takes over if the one that serves a mount is killed. None where the kernel cannot repeat requests.
+/// Returns the standby process of a mount, or `None` if the kernel cannot resend FUSE requests.
 fn successor_of(serving: Pid) -> Option<Pid> {
     let release = rustix::system::uname();
     let mut numbers = release.release().to_str().expect("a version").split(['.', '-']).map(str::parse::<u32>);
@@ -102,14 +102,14 @@ fn successor_of(serving: Pid) -> Option<Pid> {
     first()
 }
 
-/// Whether a file is read directly from the store. Nobody serves the mount afterwards.
+/// Returns whether a file uses passthrough. Kills the mount's processes to find out.
 fn reads_directly(serving: Pid, file: &Path) -> bool {
     let open = File::open(file).expect("a mounted file");
     let successor = successor_of(serving).expect("it waits");
     for process in [successor, serving] {
         kill_process(process, Signal::KILL).expect("it runs");
     }
-    // This is always asked, unlike what the kernel remembers.
+    // The kernel never caches `statfs`.
     wait_until("the mount is dead", || rustix::fs::statfs(file).is_err());
     open.read_at(&mut [0; 8], 1 << 20).is_ok()
 }
@@ -158,7 +158,7 @@ fn readers_survive_kills_of_the_process_that_serves() {
                     log_of(node, &mount_point)
                 );
             });
-            // What was open before is open in the same way as what is opened now.
+            // Files that were opened before and after the takeover are both readable.
             let (mut left, mut right) = ([0; 9000], [0; 9000]);
             mounted.read_exact_at(&mut left, round << 20).expect("it can be read");
             plain.read_exact_at(&mut right, round << 20).expect("it can be read");
@@ -166,7 +166,7 @@ fn readers_survive_kills_of_the_process_that_serves() {
         }
         drop(mounted);
         assert!(log_of(node, &mount_point).contains("takes over"));
-        // The kernel has not asked for this one before.
+        // The kernel has not cached this directory's attributes.
         assert_eq!(time_of(&mount_point.0, "small"), time, "directories have the time of the mount");
         if arguments.len() == 1 {
             assert_eq!(reads_directly(serving, &mount_point.0.join("complete")), direct);
@@ -284,7 +284,7 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
     assert!(log.contains(&missing.to_string()) && log.contains("path=\"small\""), "{log}");
     assert!(same_file(&mount_point.0.join("here"), &source.join("here")), "what is here can be read");
 
-    // Killed with the process that would take over, it leaves a mount that nobody serves. Who had a stored file open reads on.
+    // Killing both processes leaves a dead mount. Files that are open with passthrough stay readable.
     let open = File::open(mount_point.0.join("here")).expect("a mounted file");
     if let Some(successor) = successor_of(first) {
         kill_process(successor, Signal::KILL).expect("it waits");

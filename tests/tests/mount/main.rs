@@ -1,4 +1,5 @@
-//! `velo mount`: programs read a mounted tree as they read a copy of it, also while its content is still arriving and after processes were killed.
+//! `velo mount`: a mounted tree behaves like a copy, also while its content arrives and after processes are
+//! killed.
 
 mod damage;
 mod endings;
@@ -15,10 +16,10 @@ use velo_tests::content::{assert_same, many_files, random_file, same_file};
 use velo_tests::services::python;
 use velo_tests::{Cluster, Node, Settings, full, has_program, skip, wait_until};
 
-/// No command that touches a mount runs longer.
+/// Timeout in seconds of commands that access a mount.
 const LIMIT: &str = "120";
 
-/// Whether something can be mounted here.
+/// Returns whether FUSE mounts are possible, and reports a skip otherwise.
 fn can_mount() -> bool {
     if !rustix::process::geteuid().is_root() {
         skip("velo mount: mounting without fusermount3 needs root");
@@ -31,7 +32,7 @@ fn can_mount() -> bool {
     true
 }
 
-/// A directory with a mount, which is removed whatever happens.
+/// A mount point, unmounted on drop.
 struct MountPoint(PathBuf);
 
 impl MountPoint {
@@ -45,7 +46,7 @@ impl MountPoint {
         self.0.to_str().expect("a path in UTF-8")
     }
 
-    /// Whether a process serves it, or waits to do so.
+    /// Returns whether a serving or standby process of this mount exists.
     fn has_processes(&self) -> bool {
         let processes = fs::read_dir("/proc").expect("/proc").flatten();
         let mut commands = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
@@ -78,7 +79,7 @@ fn limited(program: &str, arguments: &[&str]) -> Output {
     command.output().expect("timeout(1) runs")
 }
 
-/// What a shell command prints in a directory.
+/// Runs a shell script in a directory and returns its output.
 fn shell(dir: &Path, script: &str) -> String {
     let output = limited("sh", &["-c", &format!("cd '{}' && {script}", dir.display())]);
     let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -86,7 +87,7 @@ fn shell(dir: &Path, script: &str) -> String {
     out.into_owned()
 }
 
-/// Mounts in the background; the process that serves it. None, aloud, where the kernel refuses.
+/// Mounts in the background and returns the serving process. Reports a skip if the kernel refuses.
 fn mount(node: &Node, mount_point: &MountPoint, arguments: &[&str]) -> Option<Pid> {
     let mut words = vec!["--json", "mount", "--background"];
     words.extend_from_slice(arguments);
@@ -94,7 +95,7 @@ fn mount(node: &Node, mount_point: &MountPoint, arguments: &[&str]) -> Option<Pi
     served_by(&node.run(&words))
 }
 
-/// The process that serves what was mounted in the background.
+/// Extracts the serving process from the output of `velo mount --background`.
 fn served_by(output: &Output) -> Option<Pid> {
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     if said.contains("CAP_SYS_ADMIN") {
@@ -119,7 +120,7 @@ fn stop(pid: Pid, mount_point: &MountPoint) {
     wait_until("its processes have ended", || !mount_point.has_processes());
 }
 
-/// Two nodes, and a directory that was put on the first one. Nothing is kept compressed or preferred: content goes over TCP.
+/// Starts two nodes and puts a directory on the first. Returns the cluster, the directory and its id.
 fn cluster(make: impl FnOnce(&Path)) -> (Cluster, PathBuf, String) {
     cluster_of(2, make)
 }
@@ -160,7 +161,7 @@ fn programs_see_what_velo_get_writes() {
     let copy = cluster.path("copy");
     cluster.nodes[0].ok(&["get", "tree", copy.to_str().expect("a path")]);
 
-    // First, so that nothing of these files is on the node.
+    // This runs first, while the node has none of these files.
     if has_program("python3") {
         let script = "python3 -B -c '
 import hashlib, mmap, package
@@ -203,7 +204,7 @@ for number in range(20):
     subprocess.run([*git, 'add', '.'], check=True)
     subprocess.run([*git, 'commit', '--quiet', '-m', str(number)], check=True)
 ";
-/// Reads them.
+/// Reads the repository and the tensors.
 const READ: &str = "
 import subprocess, sys
 from safetensors import safe_open
@@ -260,7 +261,7 @@ fn a_lazy_mount_fetches_what_is_read_and_keeps_it() {
     assert!(same_file(&mount_point.0.join("wanted"), &source.join("wanted")));
     let received = node.counter("fabric_received_bytes_total") - before;
     assert!((5 << 20..8 << 20).contains(&received), "{received} bytes were received");
-    // It is cache, but somebody uses it.
+    // Cached content cannot be evicted while it is mounted.
     let wanted = velo_object::BlobId::of(&fs::read(source.join("wanted")).expect("a file"));
     wait_until("it is complete", || {
         node.socket().stat_one(wanted).expect("velod answers").is_some_and(|stat| stat.complete)
@@ -326,13 +327,13 @@ fn changes_are_kept_apart_from_the_content_and_can_be_stored() {
     let busy = node.run(&["mount", "--writable", arguments[1], "tree", second.text()]);
     assert!(String::from_utf8_lossy(&busy.stderr).contains("another mount uses it"));
 
-    // As new content, on the other node, too.
+    // The changed tree can be put, and fetched on the other node.
     node.ok(&["put", place.text(), "--name", "edited"]);
     let copy = cluster.path("copy");
     cluster.nodes[0].ok(&["get", "edited", copy.to_str().expect("a path")]);
     assert_same(&source, &copy);
 
-    // Whoever unmounts ends the process, too.
+    // Unmounting ends the process.
     assert!(limited("umount", &[place.text()]).status.success());
     wait_until("nothing is mounted", || !place.is_mounted());
     wait_until("its process has ended", || {
@@ -381,7 +382,7 @@ fn a_later_mount_fetches_first_what_the_first_reader_wanted() {
     });
     assert_eq!(refs(&cluster.nodes[2], &[]), ["tree"], "people do not see it");
 
-    // Nobody reads anything there.
+    // The third node prefetches without any reader.
     let pid = mount(&cluster.nodes[2], &mount_point, &["--lazy", "tree"]).expect("as before");
     let blob = |name: &str| velo_object::BlobId::of(&fs::read(source.join(name)).expect("a file"));
     let mut velod = cluster.nodes[2].socket();
@@ -417,7 +418,7 @@ fn mount_finds_the_program_by_its_name() {
     assert_same(&source, &mount_point.0);
     let table = fs::read_to_string("/proc/self/mounts").expect("the table of mounts");
     assert!(table.contains(&format!("tree {} fuse.velo ro,", mount_point.text())), "{table}");
-    // Whoever removes the mount ends its process.
+    // Unmounting ends the process.
     assert!(limited("umount", &[mount_point.text()]).status.success());
     let served = format!("ps -eo args= | grep -F -- '{}' | grep -v grep || true", mount_point.text());
     wait_until("its process has ended", || shell(Path::new("/"), &served).is_empty());

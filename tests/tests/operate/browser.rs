@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-/// One request; the body of the answer.
+/// Sends an HTTP request and returns the response body.
 pub fn http(method: &str, host: &str, path: &str, token: &str, body: &str) -> std::io::Result<String> {
     let mut tcp = TcpStream::connect(host)?;
     write!(
@@ -65,7 +65,7 @@ impl Browser {
         answer["value"].clone()
     }
 
-    /// A command of the protocol that Chromium's own tools speak.
+    /// Sends a command of the Chrome DevTools Protocol.
     fn tell(&self, command: &str, parameters: &Value) -> Value {
         let body = json!({ "cmd": command, "params": parameters });
         self.ask("POST", &format!("{}/goog/cdp/execute", self.session), &body)
@@ -83,10 +83,10 @@ impl Browser {
         }
     }
 
-    /// Writes what is to be seen to `NAME.png` in the folder that `VELO_PICTURES` names, if it does.
+    /// Saves a screenshot as `NAME.png` in the directory `VELO_PICTURES`, if that variable is set.
     pub fn picture(&self, name: &str) {
         let Some(folder) = std::env::var_os("VELO_PICTURES") else { return };
-        // What has faded in or out meanwhile is drawn to its end.
+        // Lets animations finish.
         std::thread::sleep(std::time::Duration::from_secs(1));
         let taken = self.tell("Page.captureScreenshot", &json!({ "format": "png" }));
         let bytes = BASE64_STANDARD.decode(taken["data"].as_str().expect("a picture")).expect("base64");
@@ -94,7 +94,7 @@ impl Browser {
             .expect("it is written");
     }
 
-    /// What a script in the page returns.
+    /// Runs a script in the page and returns its result.
     pub fn run(&self, script: &str) -> Value {
         self.ask("POST", &format!("{}/execute/sync", self.session), &json!({ "script": script, "args": [] }))
     }

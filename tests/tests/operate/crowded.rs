@@ -1,4 +1,4 @@
-//! The page of a node in a cluster of 200: served as velo-control does, with invented figures.
+//! The live page for a cluster of 200 nodes, fed by a mock server.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -36,7 +36,7 @@ fn members() -> Vec<MemberNow> {
     (1..=MEMBERS).map(member).collect()
 }
 
-/// The last hour: two large transfers with a pause between them, and one that goes on.
+/// Returns an hour of rates, with two finished transfers and a running one.
 fn history(now_ms: u64) -> Vec<Sample> {
     let sample = |at: u64| {
         let busy = (300..700).contains(&at) || (1000..1250).contains(&at) || at >= 1600;
@@ -113,7 +113,7 @@ fn moment(rates: Sample) -> Moment {
     }
 }
 
-/// Answers one request: a file of the page, or the stream of events until nobody reads it any more.
+/// Serves one request: a file of the page, or the event stream until the client disconnects.
 fn answer(mut tcp: TcpStream) -> std::io::Result<()> {
     let mut lines = BufReader::new(tcp.try_clone()?).lines();
     let first = lines.next().transpose()?.unwrap_or_default();
@@ -153,7 +153,6 @@ fn the_page_has_room_for_200_members() {
     let address = format!("http://{}/#token=any", server.local_addr().expect("its address"));
     std::thread::spawn(move || {
         for tcp in server.incoming().map_while(Result::ok) {
-            // It ends when the browser goes away.
             std::thread::spawn(|| answer(tcp));
         }
     });
@@ -178,7 +177,7 @@ fn the_page_has_room_for_200_members() {
     assert_eq!(shown_job([30_000_000, 12_000_000]), json!([1]));
     assert_eq!(shown_job([30_000_000, 300]), json!([0]));
     assert_eq!(shown_job([300, 30_000_000]), json!([1]));
-    // As long as a moment takes to come, and some more.
+    // Measures the time to render one update.
     let began = "return performance.now()";
     let before = browser.run(began).as_f64().expect("a time");
     browser.run("for (let turn = 0; turn < 20; turn++) { find.value = ''; showMembers(); showCharts(); }");

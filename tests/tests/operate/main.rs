@@ -1,5 +1,5 @@
-//! What operators look at, with the programs that they use: a real Prometheus finds data for every query of every dashboard, and the
-//! live page in a real browser says what the metrics say.
+//! Monitoring and routine operation. A real Prometheus must have data for every dashboard query, and the live
+//! page in a real browser must agree with the metrics.
 
 mod browser;
 mod crowded;
@@ -25,7 +25,7 @@ fn deploy() -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
 }
 
-/// Runs one of Prometheus' own checks; what it says.
+/// Runs promtool and returns its output.
 fn promtool(arguments: &[&str], input: &str) -> Result<String, String> {
     use std::io::Write as _;
     use std::process::Stdio;
@@ -47,7 +47,7 @@ fn the_alerts_fire_when_they_should() {
     promtool(&["test", "rules", tests.to_str().expect("UTF-8")], "").expect("the tests of the rules pass");
 }
 
-/// Moves content until it is told to stop, so that there is something to see.
+/// Generates traffic until `stop` is set.
 fn keep_moving(node: &Node, id: &str, dest: &Path, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         node.ok(&["get", "--no-keep", id, dest.to_str().expect("UTF-8")]);
@@ -55,7 +55,7 @@ fn keep_moving(node: &Node, id: &str, dest: &Path, stop: &AtomicBool) {
     }
 }
 
-/// Removes a file, or a directory with all that is in it.
+/// Removes a file or a directory tree.
 fn clear(path: &Path) {
     let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
     removed.expect("it was there");
@@ -80,7 +80,7 @@ fn dashboards_and_the_page_show_what_happens() {
     browser.picture("empty");
     let source = cluster.path("source");
     many_files(&source.join("small"), 1, 100, 4096);
-    // On a picture it should be on its way.
+    // A screenshot needs a transfer that lasts.
     let picture = std::env::var_os("VELO_PICTURES").is_some();
     random_file(&source.join("large"), 2, if picture { 1 << 30 } else { 48 << 20 });
     let name = "models/watched:1";
@@ -145,7 +145,7 @@ fn dashboards_and_the_page_show_what_happens() {
     browser.picture("connection-lost");
 }
 
-/// What the dashboard of repositories and images shows: a repository, and an image with a second version.
+/// Creates data for the dashboard of repositories and images.
 fn put_versions(cluster: &Cluster) {
     let repository = cluster.path("project.git");
     Author::new(&repository, 1).write("main", 3);
@@ -163,7 +163,7 @@ fn put_versions(cluster: &Cluster) {
     cluster.nodes[0].ok(&["vm", "put", image, "--base", "vm/watched", "--name", "vm/watched"]);
 }
 
-/// Also when an assertion fails, so that the threads end.
+/// Sets a stop flag on drop, so that threads also end when an assertion fails.
 struct StopWhenDropped<'a>(&'a AtomicBool);
 
 impl Drop for StopWhenDropped<'_> {

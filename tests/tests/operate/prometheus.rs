@@ -1,4 +1,4 @@
-//! A real Prometheus that watches a cluster, with the rules that are deployed.
+//! A real Prometheus that scrapes a cluster and evaluates the shipped rules.
 
 use std::fmt::Write as _;
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use velo_tests::{Cluster, wait_until};
 
 use crate::browser::http;
 
-/// It ends when this is dropped.
+/// A Prometheus process, killed on drop.
 pub struct Prometheus {
     child: Child,
     host: String,
@@ -19,12 +19,12 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts one that looks at every node each second.
+    /// Starts Prometheus with a scrape interval of one second.
     pub fn start(cluster: &Cluster, deploy: &Path) -> Self {
         let dir = cluster.path("prometheus");
         std::fs::create_dir(&dir).expect("a directory");
         let rules = std::fs::read_to_string(deploy.join("prometheus/velo.rules.yml")).expect("the rules");
-        // People want to hear only of what lasts; a test has no minutes.
+        // Alerts fire after a second instead of minutes.
         let rules =
             rules.lines().map(|line| if line.trim().starts_with("for: ") { "        for: 1s" } else { line });
         std::fs::write(dir.join("rules.yml"), rules.collect::<Vec<_>>().join("\n")).expect("the rules");
@@ -33,7 +33,7 @@ impl Prometheus {
             dir.join("rules.yml").display()
         );
         for (at, node) in cluster.nodes.iter().enumerate() {
-            // Each has a token of its own, so each is a job here; the rules know one.
+            // Each node has its own token and needs its own job. Relabelling gives the job name of the rules.
             let _ = writeln!(
                 config,
                 "  - job_name: node{at}\n    authorization: {{credentials_file: {}}}\n    static_configs: [{{targets: [\"{}\"]}}]\n\
@@ -62,7 +62,7 @@ impl Prometheus {
         prometheus
     }
 
-    /// How long it has run.
+    /// Time since the start.
     pub fn age(&self) -> Duration {
         self.began.elapsed()
     }
@@ -73,7 +73,7 @@ impl Prometheus {
         firing.is_some_and(|result| result.as_array().is_some_and(|alerts| !alerts.is_empty()))
     }
 
-    /// The result of a query; none where it is wrong or nobody answers.
+    /// Returns the result of a query, or `None` if Prometheus does not respond. Panics on an invalid query.
     fn query(&self, query: &str) -> Option<Value> {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let answer = http("GET", &self.host, &format!("/api/v1/query?query={escaped}"), "", "").ok()?;
@@ -82,7 +82,7 @@ impl Prometheus {
         Some(answer["data"]["result"].clone())
     }
 
-    /// The queries of all panels that bring nothing.
+    /// Returns the panel queries without data.
     pub fn silent_panels(&self, dashboards: &Path) -> Vec<String> {
         let mut silent = Vec::new();
         for file in std::fs::read_dir(dashboards).expect("dashboards") {

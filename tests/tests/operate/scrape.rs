@@ -1,4 +1,4 @@
-//! What Prometheus costs a node of a large cluster that has much.
+//! Size of a metrics scrape on a node with many members and much content.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use velo_tests::{Node, Settings, services};
 const MEMBERS: usize = 1000;
 const IDS: usize = 100_000;
 
-/// Puts the records of members that are not there into the book of a node, which reads them when it begins.
+/// Writes fake member records to a node's metadata database. The node loads them at its next start.
 fn invent_members(node: &Node) {
     let status = node.json(&["status"]);
     let hex = status["status"]["cluster"].as_str().expect("its cluster");
@@ -65,7 +65,7 @@ fn a_scrape_with_1000_members_and_100000_ids_is_small() {
         assert_eq!(status, 200);
         (began.elapsed(), String::from_utf8(body).expect("text"))
     };
-    // Others use the machine, too: what it can do is the best of some.
+    // The fastest of several scrapes is least affected by other load.
     let (took, text) = (0..20).map(|_| scrape()).min_by_key(|(took, _)| *took).expect("some");
     println!("{} bytes in {took:?}", text.len());
     let value = |name: &str| -> usize {

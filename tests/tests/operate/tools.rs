@@ -1,4 +1,4 @@
-//! The commands that say why something is not faster.
+//! Performance diagnostics: `get --explain`, `bench` and `doctor --peer`.
 
 use std::path::Path;
 

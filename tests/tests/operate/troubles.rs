@@ -1,5 +1,5 @@
-//! What usually goes wrong is made to go wrong: each time the alert fires in a real Prometheus, and the node says in words what to do, in
-//! `velo status` and on its page.
+//! Common failures must fire their alert in a real Prometheus, and appear in `velo status` and on the live
+//! page.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,11 +16,11 @@ use crate::{StopWhenDropped, deploy, keep_moving};
 
 const PASSWORD: &str = "of-the-tests";
 
-/// A small disk of its own for a node.
+/// A small tmpfs for a node.
 struct Disk(PathBuf);
 
 impl Disk {
-    /// None where this test may not mount one.
+    /// Returns `None` without the right to mount.
     fn mount(at: PathBuf) -> Option<Self> {
         fs::create_dir_all(&at).expect("a directory");
         let options = ["-t", "tmpfs", "-o", "size=160m,mode=700", "none"];
@@ -29,7 +29,7 @@ impl Disk {
     }
 
     fn fill(&self) {
-        // It ends where nothing fits any more.
+        // The write fails when the file system is full.
         let _ = fs::write(self.0.join("of somebody else"), vec![1; 160 << 20]);
     }
 }
@@ -41,12 +41,12 @@ impl Drop for Disk {
     }
 }
 
-/// The alert fires, and the node says this of it.
+/// Waits until the alert fires, and the node's status and page show `sentence`.
 fn seen(prometheus: &Prometheus, alert: &str, node: &Node, sentence: &str) {
     wait_until(&format!("{alert} fires"), || prometheus.fires(alert));
     wait_until(&format!("`velo status` says: {sentence}"), || node.ok(&["status"]).contains(sentence));
     let browser = Browser::open(node.json(&["dashboard"])["url"].as_str().expect("an address"));
-    // Commands and keys are set apart there.
+    // The page renders backticks as markup.
     let shown = sentence.replace('`', "");
     wait_until(&format!("the page says: {shown}"), || browser.text("#problems").contains(&shown));
 }
@@ -67,7 +67,7 @@ fn each_trouble_fires_its_alert_and_is_said_in_words() {
     let Some(mut redis) = redis(PASSWORD) else { return };
     let cache = format!("[cache]\nurl = \"redis://:{PASSWORD}@{}\"\n", redis.address);
     let settings = |more: &str| Settings { extra: format!("{cache}{more}"), ..Settings::default() };
-    // The last gives a tenth of what the two others do.
+    // The fourth node is a much slower source than the first two.
     let mut cluster = Cluster::start_with(2, &settings(""));
     cluster.join(&settings("[net.limits]\ndownload = \"800Mbit/s\"\n"));
     cluster.join(&settings("[net.limits]\nupload = \"40Mbit/s\"\n"));
@@ -108,7 +108,7 @@ fn each_trouble_fires_its_alert_and_is_said_in_words() {
         seen(&prometheus, "VeloStoreFull", &cluster.nodes[4], "the store has no room");
     }
 
-    // Its certificate is another cluster's from now on.
+    // One node gets a certificate of another cluster.
     let stranger = Node::new(&cluster.path("stranger"), &Settings::default());
     stranger.ok(&["cluster", "init"]);
     cluster.nodes[3].stop();

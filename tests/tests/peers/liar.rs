@@ -1,4 +1,5 @@
-//! A provider that says a blob has half its size, with an outboard of half the entries that still merges to the id.
+//! A malicious provider that claims half the size of a blob, with a shorter outboard that still hashes to its
+//! id.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ impl Serve for Lie {
     fn sent(&self, _: NodeId, _: u64) {}
 }
 
-/// The outboard of half the size whose values are those of every two pieces.
+/// Builds an outboard from the parent nodes of each pair of pieces.
 fn half(content: &[u8]) -> Outboard {
     use blake3::hazmat::{Mode, merge_subtrees_non_root};
     let pieces = Pieces::new(content.len() as u64);
@@ -56,16 +57,15 @@ fn half(content: &[u8]) -> Outboard {
     Outboard::from_values(whole.id(), whole.size_bytes() / 2, merged).expect("it merges to the root")
 }
 
-/// The liar, until it is dropped.
+/// The provider, which serves until it is dropped.
 pub struct Liar {
-    /// Who it is.
     pub id: NodeId,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Liar {
-    /// Joins the cluster, makes a session with `victim`, and lies about a blob of an even number of pieces.
+    /// Connects to `victim` and offers `content`, which must have an even number of pieces.
     pub fn start(cluster: &Cluster, victim: &Node, content: Vec<u8>) -> Self {
         let mut peer = Peer::new(cluster, false);
         peer.connect(victim);

@@ -1,5 +1,4 @@
-//! Peers that are written here: they have certificates of the cluster and speak its protocols, and read more at once
-//! than a node would, or lie.
+//! Mock peers with valid certificates, which read more concurrently than a node would, or lie.
 
 mod liar;
 mod peer;
@@ -29,7 +28,7 @@ fn node_id(node: &Node) -> NodeId {
     node.id().parse().expect("a node id")
 }
 
-/// What of a process is its own memory: RssAnon and HugetlbPages, in bytes.
+/// Returns the sum of a process's RssAnon and HugetlbPages, in bytes.
 fn own_memory(pid: i32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("velod runs");
     let kib = |name: &str| -> u64 {
@@ -41,7 +40,7 @@ fn own_memory(pid: i32) -> u64 {
 
 const CLIENTS: usize = 8;
 
-/// The most memory that velod has while clients read `bytes` each.
+/// Returns velod's peak memory while clients read `bytes` each.
 fn most_memory_while_serving(over: Over, trusted: bool, bytes: u64, bound_mib: u64) -> u64 {
     let settings = Settings {
         trusted,
@@ -87,7 +86,7 @@ fn most_memory_while_serving(over: Over, trusted: bool, bytes: u64, bound_mib: u
 
 #[test]
 fn memory_of_a_serving_velod_stays_under_its_bound() {
-    // Small enough that one buffer for each read that the clients have outstanding would break the lower bound.
+    // The smaller limit would be exceeded by one buffer for each outstanding read.
     let (bytes, bound_mib) = if full() { (4 << 30, 512) } else { (512 << 20, 64) };
     for (over, trusted) in [(Over::Tcp, false), (Over::Tcp, true), (Over::Udp, false), (Over::Udp, true)] {
         let name = format!("{over:?}, {}", if trusted { "plain" } else { "sealed" });
@@ -105,7 +104,8 @@ fn memory_of_a_serving_velod_stays_under_its_bound() {
 fn a_provider_of_half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
     let cluster = Cluster::start(2);
     let (honest, victim) = (&cluster.nodes[0], &cluster.nodes[1]);
-    // First nobody else has it, so that the false outboard is the one that is taken; then both have it.
+    // In the first round only the liar has the blob, so its outboard is used. In the second, both peers have
+    // it.
     for (seed, together) in [(41, false), (42, true)] {
         let source = cluster.path(&format!("source-{seed}"));
         random_file(&source, seed, 16 << 20);

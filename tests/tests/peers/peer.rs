@@ -25,13 +25,9 @@ use velod::session::paths::{
 };
 use velod::session::{DataStream, PathKeying, PeerMessage, SessionEvent, SessionOptions, Sessions};
 
-/// A peer.
 pub struct Peer {
-    /// Who it is.
     pub id: NodeId,
-    /// Its sessions.
     pub sessions: Sessions,
-    /// What happens on them.
     pub events: Receiver<SessionEvent>,
     keying: Option<PathKeying>,
     _identity: TempDir,
@@ -74,7 +70,7 @@ impl Peer {
         Self { id, sessions, events, keying: None, _identity: identity }
     }
 
-    /// Makes a session with a node. Gives the node's id.
+    /// Opens a session with a node and returns the node's id.
     pub fn connect(&mut self, node: &Node) -> NodeId {
         let id: NodeId = node.id().parse().expect("a node id");
         let addresses = vec![node.listen().expect("it listens")];
@@ -109,7 +105,8 @@ impl Peer {
 }
 
 impl Peer {
-    /// Offers a node with a session, which this peer dialled, one path for packets over UDP, and waits until it is proven. Its number is 1.
+    /// Offers one UDP path over a session that this peer dialled, and waits for its probe. The path has the
+    /// id 1.
     pub fn open_packets(&self, node: NodeId, serve: Arc<dyn Serve>) -> Packet<Udp> {
         let port =
             Udp::bind("127.0.0.1:0".parse().expect("an address"), &UdpOptions::default()).expect("a port");

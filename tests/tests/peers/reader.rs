@@ -25,12 +25,10 @@ impl Serve for Nothing {
     fn sent(&self, _: NodeId, _: u64) {}
 }
 
-/// How a client reads.
+/// The fabric of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Over {
-    /// By streams.
     Tcp,
-    /// By packets.
     Udp,
 }
 
@@ -42,7 +40,7 @@ struct Reader {
     blob: BlobId,
 }
 
-/// Reads `blob` from `source`, with which there is a session. Gives how many bytes were verified.
+/// Reads `blob` over an existing session with `source`. Returns the number of verified bytes.
 pub fn read_and_discard(peer: &Peer, source: NodeId, blob: BlobId, over: Over) -> u64 {
     let (fabric, paths): (Box<dyn Fabric>, _) = match over {
         Over::Tcp => {
@@ -70,7 +68,7 @@ impl Reader {
         assert!(self.fabric.post_read(path, read).is_ok(), "path {path} takes no read");
     }
 
-    /// The reads that have ended: path, tag, and what came.
+    /// Waits for completed reads, and returns the path, tag and data of each.
     fn ended(&mut self) -> Vec<(PathId, u64, velo_fabric::pool::Buffer)> {
         while self.completions.is_empty() {
             if self.fabric.poll(Instant::now(), &mut self.completions) == 0 {

@@ -1,7 +1,9 @@
-//! Random sequences of `velo put`, `velo get`, downloads from a faulty web server and pushes, while processes are killed and nodes are
-//! restarted. Whatever happens, each id reads back whole, no file has bytes of two versions, and nothing is lost that was acknowledged.
+//! Random sequences of `velo put`, `velo get`, imports from a faulty web server and pushes, while processes
+//! are killed and nodes are restarted. Every id must stay readable, no file may mix two versions, and nothing
+//! acknowledged may be lost.
 //!
-//! `tests/run` does three sequences, `tests/run --full` 300. `VELO_SEED=7` does one of them again, `VELO_SEED=7..60` several.
+//! `tests/run` runs three sequences, and `tests/run --full` 300. `VELO_SEED=7` repeats one, and
+//! `VELO_SEED=7..60` several.
 
 mod model;
 mod sequence;
@@ -20,12 +22,11 @@ use sequence::{Outcome, Sequence};
 use server::Happened;
 use world::{Interruption, World};
 
-/// Sequences on one cluster.
 const ON_ONE_CLUSTER: u64 = 25;
-/// Operations, by what they are called.
+/// Names of the operations.
 const KINDS: [&str; 4] = ["put", "get", "import", "push"];
 
-/// How often what has happened.
+/// Counts of outcomes and faults.
 #[derive(Default)]
 pub struct Tally {
     outcomes: BTreeMap<(&'static str, Outcome), u32>,
@@ -43,7 +44,7 @@ fn seeds() -> Range<u64> {
     }
 }
 
-/// Does sequences on clusters of its own until there are no more.
+/// Runs batches of sequences, each on a new cluster, until no seeds are left.
 fn work(number: usize, next: &AtomicU64, end: u64, tally: &Mutex<Tally>) {
     loop {
         let first = next.fetch_add(ON_ONE_CLUSTER, Ordering::Relaxed);
@@ -105,7 +106,7 @@ impl Tally {
         self.server.add(other.server);
     }
 
-    /// A run in which nothing is done, or nothing fails, shows nothing.
+    /// Asserts that the run has covered every operation and every fault.
     fn assert_all_happened(&self) {
         for kind in KINDS {
             assert!(self.count(kind, Outcome::Done) > 0, "no {kind} succeeded");

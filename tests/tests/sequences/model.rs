@@ -1,4 +1,4 @@
-//! What was acknowledged, and what may be there after operations that failed or were cut.
+//! The model: acknowledged state, and the possible results of failed or interrupted operations.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,23 +14,22 @@ pub type Bytes = Arc<Vec<u8>>;
 /// Files by their paths. A single file has the empty path.
 pub type Content = BTreeMap<PathBuf, Bytes>;
 
-/// Sizes around which something changes: nothing, packs, pieces of 1 MiB, ranges of 4 MiB.
+/// Boundary sizes: empty files, packed files, pieces of 1 MiB, and ranges of 4 MiB.
 const SIZES: [usize; 9] = [0, 1, 3000, 70_000, 200_000, (1 << 20) - 1, (1 << 20) + 1, 3 << 20, (5 << 20) + 7];
 
-/// A size; the large ones are rare.
+/// Returns a random size. Large ones are rare.
 pub fn size(random: &mut SmallRng) -> usize {
     let most = if random.random_bool(0.2) { SIZES.len() } else { 6 };
     SIZES[random.random_range(0..most)]
 }
 
-/// Bytes that are in no other content.
 pub fn random_bytes(random: &mut SmallRng, size: usize) -> Bytes {
     let mut bytes = vec![0; size];
     random.fill_bytes(&mut bytes);
     Arc::new(bytes)
 }
 
-/// Another file or directory, or a later version of one that there is.
+/// Generates a new file or directory, or a later version of `before`.
 pub fn content(random: &mut SmallRng, before: Option<&Content>) -> Content {
     let mut content = before.cloned().unwrap_or_else(|| match random.random_range(0..2) {
         0 => Content::from([(PathBuf::new(), Bytes::default())]),
@@ -52,12 +51,12 @@ pub fn content(random: &mut SmallRng, before: Option<&Content>) -> Content {
     content
 }
 
-/// Where a file of a content lies.
+/// Returns the path of a file within content at `root`.
 pub fn place(root: &Path, path: &Path) -> PathBuf {
     if path.as_os_str().is_empty() { root.to_owned() } else { root.join(path) }
 }
 
-/// Writes a content to where nothing is yet.
+/// Writes content to a new path.
 pub fn write(content: &Content, root: &Path) {
     for (path, bytes) in content {
         let path = place(root, path);
@@ -66,7 +65,7 @@ pub fn write(content: &Content, root: &Path) {
     }
 }
 
-/// All files below a path. Temporary ones of runs that were killed are left out.
+/// Reads all files below a path, except for the temporary files of killed runs.
 pub fn read(root: &Path) -> Content {
     let mut found = Content::new();
     let mut stack = vec![PathBuf::new()];
@@ -84,7 +83,7 @@ pub fn read(root: &Path) -> Content {
     found
 }
 
-/// The values that something may have now. What was never written has none.
+/// The values that a file, name or branch may have. `None` means that it does not exist.
 #[derive(Debug, Clone)]
 pub struct Possible<T>(Vec<Option<T>>);
 
@@ -99,16 +98,16 @@ impl<T: PartialEq> Possible<T> {
         self.0.iter().any(|value| value.as_ref() == found)
     }
 
-    /// The value, where there is no doubt.
+    /// Returns the value if only one is possible.
     pub fn certain(&self) -> Option<&T> {
         if let [Some(value)] = self.0.as_slice() { Some(value) } else { None }
     }
 }
 
-/// One attempt to give something a value, and whether it was acknowledged.
+/// An attempted write: its key, its value, and whether it was acknowledged.
 pub type Attempt<K, T> = (K, T, bool);
 
-/// Takes in what was attempted at the same time: the last value is one of them, and no earlier one if any was acknowledged.
+/// Applies concurrent writes. Any of them may win. An acknowledged one rules out all earlier values.
 pub fn settle<K: Ord + Clone, T>(known: &mut BTreeMap<K, Possible<T>>, attempts: Vec<Attempt<K, T>>) {
     for (key, _, done) in &attempts {
         let possible = known.entry(key.clone()).or_default();
@@ -121,10 +120,10 @@ pub fn settle<K: Ord + Clone, T>(known: &mut BTreeMap<K, Possible<T>>, attempts:
     }
 }
 
-/// All that one sequence knows.
+/// The expected state of one sequence.
 #[derive(Default)]
 pub struct Model {
-    /// By the ids that were acknowledged.
+    /// Content of the acknowledged ids.
     pub ids: BTreeMap<String, Content>,
     /// Names, each written by one node alone.
     pub names: BTreeMap<String, Possible<Content>>,
@@ -135,7 +134,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// Panics unless every file in the destinations is one whole version that may be there.
+    /// Asserts that every file in the destinations equals one of its possible versions.
     pub fn check_files(&self, root: &Path) {
         let found = read(root);
         for (path, possible) in &self.files {
@@ -149,7 +148,7 @@ impl Model {
     }
 }
 
-/// What a file has of the versions that it may be.
+/// Describes which ranges of a file match which version.
 pub fn compare(found: Option<&Bytes>, versions: &[Bytes]) -> String {
     let Some(found) = found else { return "it is not there".to_owned() };
     let mut text = format!("{} bytes that are none of {} versions;", found.len(), versions.len());

@@ -1,4 +1,4 @@
-//! One sequence: what is done is drawn from its seed, and the model says what may come of it.
+//! One sequence: draws operations from its seed and checks their results against the model.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -22,10 +22,10 @@ const REFUSED_STEP: u32 = 1;
 const LARGE: usize = (5 << 20) + 7;
 /// The exit status of `velo` for damaged content.
 const DAMAGED: i32 = 5;
-/// The same for a node that does not answer, or has not heard yet of who has the content.
+/// The exit status if the node does not respond, or does not know a holder yet.
 const UNREACHABLE: i32 = 4;
 
-/// How an operation ended.
+/// Result of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     Done,
@@ -35,7 +35,7 @@ pub enum Outcome {
     Cut,
 }
 
-/// What an operation is to do.
+/// The intended effect of an operation.
 enum Aim {
     Put {
         content: Content,
@@ -46,7 +46,7 @@ enum Aim {
         to: PathBuf,
         keeps: bool,
     },
-    /// `first`: the version that was served when it began. `may_succeed`: unless the server refuses all requests.
+    /// `first` is the version at the start. `may_succeed` is false if the server refuses all requests.
     Import {
         path: String,
         first: usize,
@@ -75,9 +75,10 @@ pub struct Sequence<'a> {
     urls: Vec<String>,
     /// The URL that this step imports, and whether that may succeed.
     importing: Option<(String, bool)>,
-    /// Names that this step uses, and whether it changes them. None is read and changed: nobody knows which comes first.
+    /// Names that this step uses, and whether it changes them. No name is both read and changed, because the
+    /// order would be unknown.
     used_names: Vec<(String, bool)>,
-    /// For people, if it fails.
+    /// Trace that is printed after a failure.
     steps: Vec<String>,
     begun: Instant,
 }
@@ -105,13 +106,13 @@ impl<'a> Sequence<'a> {
         self.steps.push(format!("{:6.2} {what}", self.begun.elapsed().as_secs_f64()));
     }
 
-    /// The ids that each node has whole afterwards.
+    /// Runs the sequence, and returns the ids that are complete on every node afterwards.
     pub fn run(mut self) -> Vec<String> {
         let mut random = SmallRng::seed_from_u64(self.seed);
-        // One of those without another interruption.
+        // These steps have no other interruption.
         let held = [2, 4, 5, 7][random.random_range(0..4)];
         for step in 0..STEPS {
-            // So what happened before does not change what is drawn.
+            // A generator for each step keeps its choices independent of earlier results.
             let mut random = SmallRng::seed_from_u64(random.random());
             self.note(format!("step {step}:"));
             if step == held {
@@ -147,7 +148,7 @@ impl<'a> Sequence<'a> {
                 _ => self.push(&format!("sequence-{}/{number}", self.seed), &mut random),
             });
         }
-        // Each kind in its turn, so that a few sequences have them all.
+        // The kinds rotate, so that a few sequences cover them all.
         let interruption = step.is_multiple_of(3).then(|| {
             use Interruption::{Client, Control, Node, Restart, Velod};
             [Client, Velod, Control, Node, Restart][(self.seed as usize + step as usize / 3) % 5]
@@ -166,7 +167,7 @@ impl<'a> Sequence<'a> {
         self.world.interrupt(what, at, client);
     }
 
-    /// A node is killed while it certainly imports.
+    /// Kills a node while its import is stalled halfway.
     fn interrupt_an_import(&mut self, random: &mut SmallRng) {
         let path = self.add_url(200_000, Manner { length: true, ..Manner::draw(random) });
         self.world.server.set_faults(&path, Faults { held: true, ..Faults::default() });
@@ -214,7 +215,7 @@ impl<'a> Sequence<'a> {
         self.model.ids.iter().nth(which).map(|(id, content)| (id.clone(), content.clone()))
     }
 
-    /// Where something is written: files and directories have places of their own.
+    /// Chooses a destination. Files and directories have separate ones.
     fn destination(&self, is_file: bool, random: &mut SmallRng) -> PathBuf {
         let kind = if is_file { "file" } else { "directory" };
         PathBuf::from(format!("{kind}-{}", random.random_range(0..2)))
@@ -223,7 +224,7 @@ impl<'a> Sequence<'a> {
     fn get(&mut self, random: &mut SmallRng) -> Operation {
         let (id, content) = self.known(random).expect("something was put");
         let at = random.random_range(0..NODES);
-        // By its name where there is no doubt what that means.
+        // Only a name with a certain value is used.
         let name = format!("sequence-{}/of-{at}", self.seed);
         let named = self.model.names.get(&name).and_then(|possible| possible.certain()).cloned();
         let named = named.filter(|_| random.random_bool(0.5)).filter(|_| self.may_use(&name, false));
@@ -236,7 +237,7 @@ impl<'a> Sequence<'a> {
         let full = self.dir.join("to").join(&to);
         let words = ["--json", "get", &what, text(&full), option];
         let words = &words[..if option.is_empty() { 4 } else { 5 }];
-        // What is only at a destination goes when a later operation writes there.
+        // Content that is only in a destination is lost when a later operation overwrites it.
         self.start(at, words, Aim::Get { content, to, keeps: ["--keep-copy", "--link"].contains(&option) })
     }
 
@@ -249,7 +250,7 @@ impl<'a> Sequence<'a> {
     }
 
     fn import(&mut self, is_refused: bool, random: &mut SmallRng) -> Operation {
-        // Two at the same time often want the same.
+        // Concurrent imports often use the same URL.
         let busy = self.importing.clone();
         if let Some((path, may_succeed)) = busy.as_ref().filter(|_| random.random_bool(0.7)) {
             return self.import_of(path, *may_succeed, random);
@@ -294,7 +295,7 @@ impl<'a> Sequence<'a> {
         Operation { at: 0, what, aim: Aim::Push { branch, commit }, child }
     }
 
-    /// Waits for operations that ran at the same time, and takes in what came of them.
+    /// Waits for concurrent operations and applies their results to the model.
     fn finish(&mut self, running: Vec<Operation>, interruption: Option<Interruption>) {
         let (mut files, mut names, mut branches) = (Vec::new(), Vec::new(), Vec::new());
         for (number, Operation { what, aim, child, .. }) in running.into_iter().enumerate() {
@@ -354,7 +355,7 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    /// What an import may have written, which gave this id if it succeeded.
+    /// Returns the possible writes of an import. `id` is its result if it succeeded.
     fn imported(
         &mut self,
         to: &Path,
@@ -375,7 +376,7 @@ impl<'a> Sequence<'a> {
         vec![(to.to_owned(), version, true)]
     }
 
-    /// Everything that was acknowledged is there, and everything goes on.
+    /// Asserts that all acknowledged state exists, and that pushes and imports still work.
     fn check(&mut self) {
         self.note("at the end:");
         self.world.wait_for_nodes();
@@ -384,7 +385,7 @@ impl<'a> Sequence<'a> {
             assert!(possible.allows(found.as_ref()), "{branch} is {found:?} and not {possible:?}");
         }
         if !self.model.branches.is_empty() {
-            // To the same branches, of which killed pushes may have left locks.
+            // Pushes to the same branches, whose locks killed pushes may have left behind.
             let branches: Vec<&String> = self.model.branches.keys().collect();
             branches.iter().for_each(|branch| self.world.author.write(branch, 1));
             let push = || self.world.push(&branches).output().expect("git is installed");
@@ -419,7 +420,7 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    /// What a node gets anew, as soon as it can.
+    /// Gets content into a new destination, with retries.
     fn again(&self, at: usize, what: &str) -> Content {
         let to = self.dir.join("again");
         wait_until(&format!("node {at} gets {what}"), || {

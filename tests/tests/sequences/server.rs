@@ -1,4 +1,4 @@
-//! A web server whose files are replaced while they are read. It truncates, delays and rejects answers, as it is told.
+//! A web server that replaces files while they are read, and truncates, delays and rejects responses.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write as _};
@@ -11,7 +11,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::model::{Bytes, random_bytes};
 
-/// What servers say of the version of a file.
+/// The kind of validator that the server sends.
 #[derive(Debug, Clone, Copy)]
 pub enum Version {
     Tag,
@@ -20,15 +20,15 @@ pub enum Version {
     Nothing,
 }
 
-/// How one file is served.
+/// The HTTP features with which a file is served.
 #[derive(Debug, Clone, Copy)]
 pub struct Manner {
     pub version: Version,
-    /// Whether parts of it are given.
+    /// Whether range requests are supported.
     pub ranges: bool,
-    /// Whether conditions such as `If-Match` are looked at.
+    /// Whether preconditions such as `If-Match` are evaluated.
     pub conditions: bool,
-    /// Whether its length is said. Otherwise it ends with the connection.
+    /// Whether `Content-Length` is sent. Otherwise the body ends with the connection.
     pub length: bool,
 }
 
@@ -45,25 +45,25 @@ impl Manner {
     }
 }
 
-/// What goes wrong with the next answers about a file.
+/// Faults for the next requests of a file.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
-    /// It is replaced after so many more bytes each.
+    /// Numbers of sent bytes after each of which the file is replaced.
     pub changes: Vec<u64>,
-    /// So many requests are put off.
+    /// Number of requests that get a temporary error.
     pub rejected: u32,
-    /// So many answers are cut off.
+    /// Number of truncated responses.
     pub truncated: u32,
-    /// So many answers come late.
+    /// Number of delayed responses.
     pub delayed: u32,
     /// Every request is refused with this status.
     pub refused: Option<&'static str>,
-    /// Answers stop in their middle until there are other faults.
+    /// Whether responses stall halfway until the faults are changed.
     pub held: bool,
 }
 
 impl Faults {
-    /// Faults of a file of so many bytes that pass by themselves.
+    /// Draws transient faults for a file of `size` bytes.
     pub fn draw(random: &mut SmallRng, size: usize) -> Self {
         let mut some = |most: u32| if random.random_bool(0.5) { random.random_range(1..=most) } else { 0 };
         let (changes, rejected, truncated, delayed) = (some(2), some(2), some(2), some(4));
@@ -72,7 +72,7 @@ impl Faults {
     }
 }
 
-/// How often each fault has happened.
+/// Number of injected faults of each kind.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Happened {
     pub changed: u32,
@@ -123,16 +123,15 @@ struct Request {
     is_head: bool,
     path: String,
     range: Option<(usize, Option<usize>)>,
-    /// The version that the client wants, as it was told of it.
+    /// The validator in the request's precondition.
     condition: Option<String>,
 }
 
-/// An answer that is ready to be sent.
 struct Answer {
     head: String,
     body: Bytes,
     part: std::ops::Range<usize>,
-    /// Where it is cut off.
+    /// Offset at which the body is truncated.
     cut_at: Option<usize>,
     delay: Duration,
 }
@@ -164,7 +163,7 @@ impl Server {
         self.shared.lock().files.insert(path.to_owned(), file);
     }
 
-    /// From now on these faults happen, and no others.
+    /// Replaces the pending faults of a file.
     pub fn set_faults(&self, path: &str, faults: Faults) {
         let mut state = self.shared.lock();
         let file = state.files.get_mut(path).expect("a file of this server");
@@ -172,13 +171,13 @@ impl Server {
         self.shared.changed.notify_all();
     }
 
-    /// How many versions of a file there have been.
+    /// Returns the number of versions of a file so far.
     pub fn versions(&self, path: &str) -> usize {
         self.shared.lock().files[path].versions.len()
     }
 
-    /// All versions that somebody may get who asked when there were so many: from the last of those on. Where nothing is said of the version,
-    /// Velo may also give what one of its nodes read a moment before.
+    /// Returns the versions that a request may yield if it began when there were `count`. Without a
+    /// validator, Velo may also return an earlier version that a node has just read.
     pub fn versions_since(&self, path: &str, count: usize) -> Vec<Bytes> {
         let state = self.shared.lock();
         let file = &state.files[path];
@@ -186,12 +185,12 @@ impl Server {
         file.versions[first..].to_vec()
     }
 
-    /// Whether an answer has stopped in its middle.
+    /// Returns whether a response is stalled.
     pub fn is_held(&self, path: &str) -> bool {
         self.shared.lock().files[path].is_held
     }
 
-    /// Forgets all files; says what has happened to them.
+    /// Removes all files and returns the fault counts.
     pub fn clear(&self) -> Happened {
         std::mem::take(&mut *self.shared.lock()).happened
     }
@@ -214,7 +213,7 @@ impl Shared {
         }
     }
 
-    /// False where the connection ends with the answer.
+    /// Sends a response. Returns false if the connection must be closed.
     fn send(&self, mut stream: &TcpStream, request: &Request, answer: &Answer) -> std::io::Result<bool> {
         stream.write_all(answer.head.as_bytes())?;
         if request.is_head {
@@ -269,7 +268,7 @@ impl State {
         let version = match file.manner.version {
             Version::Tag => format!("\"version-{number}\""),
             Version::WeakTag => format!("W/\"version-{number}\""),
-            // Long ago, so that no second has two versions.
+            // The dates are old and differ for each version, so they are strong validators.
             Version::Date => format!("Mon, 01 Jan 2024 {:02}:{:02}:00 GMT", number / 60 % 24, number % 60),
             Version::Nothing => String::new(),
         };
@@ -296,7 +295,8 @@ impl State {
         } else {
             "Connection: close\r\n".to_owned()
         };
-        // Each cut is elsewhere: where only the connection ends an answer, two that end at the same place are taken for whole.
+        // Each truncation has another offset. Without a length, Velo accepts two bodies that end at the same
+        // offset.
         let cut_at = part.start + part.len() / (2 + faults.truncated as usize);
         let is_cut = part.len() >= 1000 && happens(&mut faults.truncated, &mut self.happened.truncated);
         let delay = Duration::from_millis(if is_delayed { random.random_range(1..200) } else { 0 });
@@ -304,7 +304,7 @@ impl State {
         Answer { head, body, part, cut_at: is_cut.then_some(cut_at), delay }
     }
 
-    /// Replaces a file whose time has come. Answers that have begun go on with the version before.
+    /// Counts sent bytes, and replaces the file when a change is due. Running responses keep their version.
     fn count_sent(&mut self, path: &str, bytes: usize) {
         let Some(file) = self.files.get_mut(path) else { return };
         if let Some(left) = file.faults.changes.last_mut() {

@@ -1,4 +1,4 @@
-//! Two nodes, a web server and a repository, and what is done with them.
+//! The system under test: two nodes, a web server and a repository.
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
@@ -13,23 +13,22 @@ use velo_tests::{Cluster, Node, PATIENCE, Settings, local, wait_until};
 
 use crate::server::Server;
 
-/// The nodes of a cluster.
 pub const NODES: usize = 2;
-/// What runs longer has stopped for good.
+/// A command that runs longer counts as hung.
 const HANGS: Duration = Duration::from_secs(5 * PATIENCE.as_secs());
 
-/// What interrupts operations.
+/// A fault that interrupts running operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Interruption {
     /// The program that the user started is killed.
     Client,
     /// velod is killed, and `velo up` starts it again.
     Velod,
-    /// The same for velo-control.
+    /// velo-control is killed, and `velo up` starts it again.
     Control,
     /// All processes of a node are killed, and the node is started again.
     Node,
-    /// The node is stopped as an operator does it, and started again.
+    /// The node is stopped gracefully and started again.
     Restart,
 }
 
@@ -46,9 +45,9 @@ pub fn text(path: &Path) -> &str {
 }
 
 impl World {
-    /// `number` differs among those that are there at the same time.
+    /// Starts the system. `number` must be unique among concurrent instances.
     pub fn start(number: usize) -> Self {
-        // Each node has an address of its own, and keeps it: two nodes that are down and come back elsewhere would not find each other.
+        // Nodes have fixed addresses. Otherwise they could not find each other after both have restarted.
         let process = std::process::id();
         let settings = |node: usize| {
             let first = 10 + (number * NODES + node) % 200;
@@ -74,7 +73,7 @@ impl World {
         self.cluster.nodes[1].dir.join("data/repositories/project.git")
     }
 
-    /// Starts a command whose output is kept.
+    /// Starts a command with captured output.
     pub fn spawn(command: &mut Command) -> Child {
         let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.process_group(0).spawn().expect("the program starts")
@@ -88,7 +87,7 @@ impl World {
         command
     }
 
-    /// Interrupts what is running, on this node if it concerns one. The node is back or on its way when this returns.
+    /// Injects a fault into the client or a node. On return, the node is running or restarting.
     pub fn interrupt(&mut self, what: Interruption, at: usize, client: u32) {
         let node = &mut self.cluster.nodes[at];
         match what {
@@ -131,7 +130,7 @@ impl World {
         git(&self.replica(), &["fsck", "--connectivity-only", "--no-dangling"]);
     }
 
-    /// Cuts the power of all nodes at once. After that each still has every one of these ids whole, and the repositories are the same.
+    /// Kills and restarts all nodes. Each must still have all `ids`, and the repositories must be equal.
     pub fn end(mut self, ids: &[String]) {
         self.cluster.nodes.iter_mut().for_each(cut_power);
         self.cluster.nodes.iter_mut().for_each(start);
@@ -181,13 +180,13 @@ fn cut_power(node: &mut Node) {
     node.kill();
     let runs = |process: &i32| {
         let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-        // One that has ended and that nobody has waited for holds nothing.
+        // A zombie holds no locks.
         stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
     };
     wait_until("the daemons have ended", || !daemons.iter().any(runs));
 }
 
-/// Starts a node. It says that it is up when it starts again what dies from now on.
+/// Starts a node and waits for "velo is up". Only from then on does `velo up` restart killed daemons.
 fn start(node: &mut Node) {
     let said = |node: &Node| {
         fs::read_to_string(node.dir.join("log")).unwrap_or_default().matches("velo is up:").count()

@@ -41,7 +41,7 @@ impl Cgroup {
         fs::write(self.dir.join(if self.version_1 { "memory.limit_in_bytes" } else { "memory.high" }), value)
     }
 
-    /// Takes the page cache away again and again, for this long.
+    /// Repeatedly reclaims the page cache for `duration`.
     ///
     /// The limit of version 1 is hard, so it is lifted each time. A process that needs more anonymous memory than it allows cannot go on: Rust
     /// aborts if the kernel has no memory for a new thread.

@@ -1,4 +1,4 @@
-//! The resources that the nodes hold, and how far they may exceed the baseline.
+//! Resource usage of the nodes, and its allowed growth over the baseline.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Everything that a kept version needs stays.
+//! Retention of delta chains: a pinned version keeps its base and its deltas.
 
 use velo_tests::wait_until;
 

@@ -1,4 +1,4 @@
-//! Versions of an image between real nodes: as deltas, by the pieces that differ, over chains; and what is refused.
+//! Versions of VM images on real nodes: transfers by deltas, chains and differing pieces, and invalid input.
 
 mod chains;
 mod safety;
@@ -57,7 +57,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// Puts a version as a delta; its id and the delta's size.
+/// Puts a version as a delta. Returns its id and the size of the delta.
 fn put(node: &Node, image: &Image, base: &str) -> (String, u64) {
     let done = node.json(&["vm", "put", image.path(), "--base", base, "--name", "vm"]);
     (done["id"].as_str().expect("an id").to_owned(), done["delta_bytes"].as_u64().expect("a size"))
@@ -125,7 +125,7 @@ fn versions_travel_as_what_differs() {
     assert_eq!(got["way"], "whole");
     image.assert_at(&dest);
 
-    // One delta: little comes, and DEST is replaced.
+    // Only the delta is transferred, and DEST is replaced.
     image.change();
     let (second, delta_bytes) = put(a, &image, "vm");
     assert!(delta_bytes < 100_000, "{delta_bytes} bytes for ten changed parts of pages");
@@ -135,7 +135,7 @@ fn versions_travel_as_what_differs() {
     image.assert_at(&dest);
     assert_eq!(b.json(&["vm", "get", "vm", text(&dest)])["deltas"], 1, "again, without a change");
 
-    // A wrong base is refused, by both names, and nothing is written.
+    // The error for a wrong base names both ids, and nothing is written.
     let wrong = cluster.path("wrong");
     fs::write(&wrong, b"no image at all").expect("room");
     let untouched = cluster.path("untouched");
@@ -157,7 +157,7 @@ fn versions_travel_as_what_differs() {
     let got = b.json(&["vm", "get", "vm", text(&untouched), "--from", text(&base)]);
     assert_eq!((got["way"].as_str(), got["deltas"].as_u64()), (Some("deltas"), Some(4)));
     image.assert_at(&untouched);
-    // Plain `get` knows the way, too; DEST holds the version before.
+    // Plain `get` also uses deltas. DEST holds an earlier version.
     let plain = b.json(&["get", "vm", text(&dest)]);
     assert_eq!(plain["way"], "deltas");
     image.assert_at(&dest);
@@ -166,7 +166,7 @@ fn versions_travel_as_what_differs() {
     assert_eq!(b.json(&["vm", "get", "vm", text(&copy), "--from", text(&dest)])["way"], "copied");
     image.assert_at(&copy);
 
-    // What a version is made of does not go by mistake, and one delta takes the place of the chain.
+    // `rm` refuses a base, and `squash` replaces the chain by one delta.
     let refused = a.run(&["rm", &first]);
     assert_eq!(refused.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&refused.stderr).contains(&second));
@@ -175,7 +175,7 @@ fn versions_travel_as_what_differs() {
     assert_eq!(a.json(&["vm", "get", "vm", text(&dest), "--from", text(&base)])["deltas"], 1);
     image.assert_at(&dest);
     fs::remove_file(&dest).expect("it is there");
-    // Node b has the chain already, so nothing has to come.
+    // Node b has the chain already, so nothing is transferred.
     let got = b.json(&["vm", "get", "vm", text(&dest), "--from", text(&base)]);
     assert_eq!((got["deltas"].as_u64(), got["received_bytes"].as_u64()), (Some(4), Some(0)), "{got}");
     image.assert_at(&dest);
@@ -185,7 +185,7 @@ fn versions_travel_as_what_differs() {
     );
     a.ok(&["vm", "rm", "vm"]);
 
-    // Without a delta, the pieces that differ.
+    // Without a delta, only the differing pieces are transferred.
     image.change();
     let whole = a.json(&["vm", "put", image.path()])["id"].as_str().expect("an id").to_owned();
     let got = b.json(&["vm", "get", &whole, text(&dest)]);
@@ -195,7 +195,7 @@ fn versions_travel_as_what_differs() {
     image.assert_at(&dest);
 }
 
-/// Two nodes work on the same versions: what one does with them leaves the other's whole.
+/// Commands on one node must not break the versions of another.
 #[test]
 fn versions_that_others_make_stay_whole() {
     let mut cluster = Cluster::start(2);
@@ -205,7 +205,7 @@ fn versions_that_others_make_stay_whole() {
         let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
         let first = a.json(&["vm", "put", image.path(), "--name", "vm"])["id"].clone();
         let first = first.as_str().expect("an id").to_owned();
-        // An image that is as it was before makes no circle of deltas.
+        // Reverting an image creates no cycle of deltas.
         let before = fs::read(&image.path).expect("there");
         image.change();
         let (changed, _) = put(a, &image, "vm");
@@ -215,7 +215,7 @@ fn versions_that_others_make_stay_whole() {
         a.ok(&["vm", "rm", &changed]);
         image.content = before;
 
-        // The second and third version are made here, the fourth there.
+        // Node a puts the second and third version, and node b the fourth.
         for _ in 0..2 {
             image.change();
             put(a, &image, "vm");
@@ -229,20 +229,20 @@ fn versions_that_others_make_stay_whole() {
     let versions = cluster.nodes[0].json(&["ref", "log", "vm"]);
     let third = versions["ref"]["history"][1]["id"].as_str().expect("an id").to_owned();
     assert_eq!(cluster.nodes[0].json(&["vm", "squash", &third])["deltas"], 2);
-    // And the fourth, which b has as a delta against the third alone.
+    // Squash the fourth version too, which b has only as a delta against the third.
     assert_eq!(cluster.nodes[0].json(&["vm", "squash", "vm"])["deltas"], 2);
-    // Node a is gone, and with it the new delta: b has all that it needs.
+    // Node b still has its own chain after node a and the new delta are gone.
     cluster.nodes[0].stop();
     let b = &cluster.nodes[1];
     b.ok(&["vm", "get", "vm", text(&dest)]);
     image.assert_at(&dest);
-    // A folder takes the image under its own name.
+    // In a directory, the file is named after the version.
     b.ok(&["vm", "get", "vm", &format!("{}/", text(&dest_dir))]);
     image.assert_at(&dest_dir.join("vm"));
     assert!(!first.is_empty());
 }
 
-/// What would make a version that never was is refused before it has an id.
+/// Such input would produce an image that never existed.
 #[test]
 fn diffs_and_bitmaps_of_another_state_are_refused() {
     let cluster = Cluster::start(1);
@@ -255,7 +255,7 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
     };
     let image = Image::new(cluster.path("image"), 4);
     node.ok(&["vm", "put", image.path(), "--name", "memory"]);
-    // A diff snapshot has holes where nothing changed; a copy without them says that all the rest is zero.
+    // A diff snapshot has holes where nothing changed. A copy without holes would zero those ranges.
     let (diff, copy) = (path("diff"), path("copy"));
     let file = fs::File::create(&diff).expect("new");
     file.set_len(4 * MIB as u64).expect("sparse");
@@ -272,7 +272,7 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
         skip("bitmaps of QEMU: qemu-img, qemu-io or mkfs.ext4 is not installed (qemu-utils, e2fsprogs)");
         return;
     }
-    // A disk on which a file system was mounted between the base and the bitmap: only its superblock says so.
+    // The file system was mounted between the base and the bitmap, which changed only its superblock.
     let (raw, disk) = (path("raw"), path("disk.qcow2"));
     fs::File::create(&raw).and_then(|file| file.set_len(64 << 20)).expect("sparse");
     qemu("mkfs.ext4", &["-q", "-F", &raw]);
@@ -290,7 +290,7 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
 struct HugePages(PathBuf);
 
 impl HugePages {
-    /// None where nothing can be mounted, or there are no huge pages.
+    /// Returns `None` without the right to mount, or without huge pages.
     fn mount(at: PathBuf) -> Option<Self> {
         fs::create_dir(&at).expect("a new folder");
         let options = ["-t", "tmpfs", "-o", "huge=always,size=64m", "none"];
@@ -305,7 +305,7 @@ impl Drop for HugePages {
     }
 }
 
-/// There the zeros beside a page that was written look as if they had been written, too.
+/// With huge pages, the zeros around a written page are reported as data.
 #[test]
 fn a_diff_is_refused_where_holes_are_coarse() {
     let cluster = Cluster::start(1);
@@ -359,14 +359,14 @@ fn qcow2_images_come_back_as_what_they_hold() {
         node.ok(&["vm", "get", "disk", &dest]);
         qemu("qemu-img", &["compare", "-f", format, "-F", "raw", image, &dest]);
     };
-    // Whoever may not read the image may not read what is made of it.
+    // The restored image is as private as its source.
     let mode =
         |path: &str, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("its owner");
     mode(&base, 0o600);
     put(&base, &[]);
     check(&base, "qcow2");
     assert_eq!(fs::metadata(&dest).expect("there").permissions().mode() & 0o777, 0o600);
-    // With its backing file, as a delta against that; then a snapshot inside it.
+    // An overlay with a backing file, and then an internal snapshot.
     assert!(put(&over, &["--base", "disk"])["delta_bytes"].as_u64().expect("a size") < 10_000);
     check(&over, "qcow2");
     put(&over, &["--base", "disk", "--snapshot", "before"]);
@@ -374,7 +374,7 @@ fn qcow2_images_come_back_as_what_they_hold() {
     let refused = node.run(&["vm", "put", &then, "--format", "qcow2"]);
     assert_eq!(refused.status.code(), Some(2), "a raw image is no qcow2");
 
-    // A bitmap that began with the version before: only what it marks is read, and it must be of that version.
+    // A dirty bitmap must exist, and must have been started at the base.
     put(&over, &["--base", "disk"]);
     qemu("qemu-img", &["bitmap", "--add", &over, "since"]);
     qemu("qemu-io", &["-f", "qcow2", "-c", "write -P 9 5M 70k", "-c", "write -z 20M 4k", &over]);
@@ -411,11 +411,11 @@ fn directories_travel_as_what_differs_in_their_files() {
     let got = b.json(&["get", "model", text(&dest)]);
     assert!(got["received_bytes"].as_u64().expect("a number") < 100_000, "{got}");
     velo_tests::content::assert_same(&model, &dest);
-    // A node without the version before gets all of it, and so does one that keeps nothing.
+    // `--no-keep` gives the same result.
     b.ok(&["get", "model", text(&cluster.path("whole")), "--no-keep"]);
     velo_tests::content::assert_same(&model, &cluster.path("whole"));
 
-    // A single file, in the same way; a file has no directory for a base.
+    // Single files use deltas too. The base must be of the same kind as the content.
     let file = text(&weights[0].path).to_owned();
     let single = a.json(&["put", &file, "--name", "file"])["id"].as_str().expect("an id").to_owned();
     assert_eq!(
@@ -431,13 +431,13 @@ fn directories_travel_as_what_differs_in_their_files() {
     assert_eq!(a.run(&["put", &file, "--base", &first]).status.code(), Some(2));
     assert_eq!(a.run(&["put", text(&model), "--base", &single]).status.code(), Some(2));
 
-    // Its deltas go with the last version.
+    // Removing a version also removes its delta.
     let deltas = || a.json(&["ref", "ls", "deltas/"])["refs"].as_array().map_or(0, Vec::len);
     assert_eq!(deltas(), 2);
     a.ok(&["rm", "file"]);
     assert_eq!(deltas(), 1);
 
-    // A version that is kept only as a delta stays when a directory goes that held the same.
+    // A version that is stored as a delta survives the removal of a tree with the same file.
     let disk = text(&weights[1].path).to_owned();
     a.ok(&["vm", "put", &disk, "--name", "disk"]);
     weights[1].change();
@@ -448,7 +448,7 @@ fn directories_travel_as_what_differs_in_their_files() {
     weights[1].assert_at(&cluster.path("disk"));
 }
 
-/// Memory that changes all the time, without a machine: more versions than are kept, so that names have to be used again.
+/// Takes more versions than the ring holds, so that delta names are reused.
 #[test]
 fn what_is_watched_for_long_has_few_names() {
     let cluster = Cluster::start(2);
@@ -494,7 +494,7 @@ fn what_is_watched_for_long_has_few_names() {
     b.ok(&["vm", "get", "live", text(&dest)]);
     image.assert_at(&dest);
 
-    // Another run goes on from there, in the same ring.
+    // A second watch continues in the same ring.
     memory.write_all_at(b"again", 5000).expect("room");
     image.content[5000..5005].copy_from_slice(b"again");
     a.ok(&["vm", "watch", image.path(), "--to", "live", "--stop-and-copy"]);

@@ -3,7 +3,7 @@
 use velo_tests::full;
 use velo_tests::sim::year::{Month, Setting, Table, Usage, run};
 
-/// How much a table may differ between the third and the fourth quarter. Steady growth from the first day would give 1.4.
+/// Allowed growth of a table from the third to the fourth quarter. Linear growth would give 1.4.
 const TOLERANCE: f64 = 1.1;
 
 fn setting() -> Setting {
@@ -34,7 +34,7 @@ fn setting() -> Setting {
     }
 }
 
-/// Why some entries of a table stay for ever.
+/// Returns the reason why some entries of a table are permanent.
 fn reason(table: Table) -> Option<&'static str> {
     match table {
         Table::Revocations | Table::Gossip => Some("a revoked node stays revoked"),
@@ -44,7 +44,8 @@ fn reason(table: Table) -> Option<&'static str> {
     }
 }
 
-/// The most heap bytes for each entry of a table that contains hash maps. A hash map doubles at a random time, so two quarters cannot be compared.
+/// Maximum heap bytes per entry for tables with hash maps. These double at random times, so two quarters
+/// cannot be compared.
 fn heap_limit(table: Table) -> Option<f64> {
     match table {
         Table::Gossip => Some(500.0),

@@ -20,7 +20,7 @@ fn nodes() -> usize {
     if full() { 10_000 } else { 60 }
 }
 
-/// The mean memory of the planners of so many nodes.
+/// Returns the mean memory of a planner.
 fn planner_bytes(nodes: usize) -> usize {
     size_of::<Planner>() + heap::bytes(Account::Planner) / nodes
 }

@@ -15,7 +15,7 @@ use super::record::{Epoch, Position, Write};
 
 /// The unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
-/// The search for different images ends after so many passes over the record.
+/// Maximum number of passes over the record in the search for distinct images.
 const PASSES: usize = 200;
 
 /// The probabilities of one power cut.
@@ -62,7 +62,7 @@ pub struct Cut<'a> {
     pub epoch: usize,
     /// The parts of this epoch's writes that reach the medium, in that order.
     pub landed: Vec<Write<'a>>,
-    /// What happened to this epoch's writes.
+    /// Counts of this epoch's dropped, torn and reordered writes.
     pub faults: Faults,
 }
 

@@ -1,4 +1,4 @@
-//! What a run needs of the kernel: namespaces, mounts and the boot id.
+//! Kernel setup of a run: namespaces, mounts and the boot id.
 //!
 //! All mounts are in private mount namespaces, and each loop device detaches with its mount. So the kernel removes them however a run ends.
 

@@ -116,7 +116,7 @@ fn read(file: &File, offset_bytes: u64, len: u64) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A hash of the size of a file, and of the places and the bytes of its data.
+/// Hashes the size of a file, and the offsets and bytes of its data extents.
 fn hash_extents(file: &File) -> anyhow::Result<blake3::Hash> {
     let size_bytes = file.metadata()?.len();
     let mut hasher = blake3::Hasher::new();
@@ -172,7 +172,7 @@ fn names(store: &Store, data_dir: &Path) -> anyhow::Result<Vec<(String, ObjectId
     Ok(names)
 }
 
-/// The refs of a repository, if it exists. All its objects must be sound, and all that its refs need must be there.
+/// Returns the refs of a repository, if it exists. Fails if an object is corrupt or missing.
 fn git_refs(repository: &Path) -> anyhow::Result<State> {
     if !repository.exists() {
         return Ok(State::new());

@@ -1,4 +1,5 @@
-//! What a node has acknowledged, and at which positions of the record. This decides what a crash image may contain.
+//! A node's acknowledgements and their positions in the record, which determine the valid states of a crash
+//! image.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,7 @@ pub type State = BTreeMap<Subject, String>;
 /// A change of one subject.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// What changes.
+    /// The changed subject.
     pub subject: Subject,
     /// Its new value.
     pub value: Option<String>,
@@ -69,7 +70,7 @@ impl Promises {
         self.changes.iter().filter_map(|change| change.acknowledged).collect()
     }
 
-    /// What an image may contain if the power fails at `cut`.
+    /// Returns the allowed values after a power loss at `cut`.
     pub fn at(&self, cut: Position) -> Allowed<'_> {
         let mut allowed = BTreeMap::new();
         for change in &self.changes {
@@ -99,7 +100,7 @@ impl Allowed<'_> {
         self.0.get(subject).is_some_and(|values| !values.contains(&None))
     }
 
-    /// How many subjects must be present.
+    /// Number of subjects that must be present.
     pub fn required(&self) -> usize {
         self.0.keys().filter(|subject| self.requires(subject)).count()
     }

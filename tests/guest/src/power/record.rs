@@ -15,7 +15,7 @@ pub type Position = u64;
 /// One write of the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Write<'a> {
-    /// Its place on the disk.
+    /// Offset on the disk.
     pub offset_bytes: usize,
     /// Its data.
     pub bytes: &'a [u8],

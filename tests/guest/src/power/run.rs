@@ -36,7 +36,7 @@ const MOUNTS: [&str; 5] = [
 /// The parameters of a run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Run {
-    /// What the node does.
+    /// The workload.
     pub phase: Phase,
     /// Selects the variant of the phase and the mount options.
     pub round: usize,
@@ -46,7 +46,7 @@ pub struct Run {
     pub durability: String,
     /// The number of its first image among those of all runs.
     pub first: usize,
-    /// How many images it checks.
+    /// Number of images to check.
     pub images: usize,
     /// A real node starts on each image whose number is a multiple of this. 0 means on none.
     pub restart_every: usize,
@@ -59,7 +59,7 @@ pub struct Run {
 pub struct Failure {
     /// The number of the image.
     pub image: usize,
-    /// What is wrong with it.
+    /// Descriptions of its faults.
     pub violations: Vec<String>,
 }
 
@@ -68,13 +68,13 @@ pub struct Failure {
 pub struct Report {
     /// Checked images. No two of a run have the same bytes.
     pub images: usize,
-    /// How many different sets of files they had after the replay of the journal.
+    /// Number of distinct file system states after the replay of the journal.
     pub states: usize,
     /// Images on which a real node has started.
     pub restarts: usize,
     /// Acknowledged subjects that had to be present, summed over the images.
     pub required: usize,
-    /// What the cuts did to unflushed writes.
+    /// Counts of dropped, torn and reordered writes.
     pub faults: Faults,
     /// The images that have failed.
     pub failures: Vec<Failure>,
@@ -102,7 +102,7 @@ impl Run {
         self.round % 3 != 1
     }
 
-    /// Which nodes must have a push before it returns. A replica promises something only at the level `zone`.
+    /// Returns the acknowledgement level of pushes. A replica gives a guarantee only at the level `zone`.
     pub fn acknowledgement(&self) -> &'static str {
         if self.round.is_multiple_of(3) { "local" } else { "zone" }
     }

@@ -1,8 +1,10 @@
-//! A cold start in virtual time: all nodes want one large file at once that only an origin has. Which node reads which segment, when the next one
-//! takes over and what a second one looks at is decided by the code that velo-control runs (`velo_proto::readers`), and how segments spread
-//! by the planner that velod runs.
+//! Simulates a cold start: all nodes request one large file that only the origin has.
 //!
-//! The origin sends one range after another, in the order of asking. Nodes have an uplink and a downlink of their own, as in [`super::swarm`].
+//! The product's `velo_proto::readers` assigns segments to readers, replaces failed readers and chooses the
+//! spot checks. velod's planner distributes the segments between nodes.
+//!
+//! The origin serves ranges one at a time, in request order. Each node has its own uplink and downlink, as in
+//! [`super::swarm`].
 
 mod reading;
 mod spreading;
@@ -12,33 +14,33 @@ use velo_object::PIECE_BYTES;
 
 pub use world::World;
 
-/// What is simulated.
+/// Parameters of a simulation.
 #[derive(Debug, Clone)]
 pub struct Setting {
-    /// What is drawn.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// The file.
+    /// Size of the file.
     pub size_bytes: u64,
-    /// How many want it.
+    /// Number of nodes.
     pub nodes: usize,
-    /// What the origin sends at most, in bytes a second.
+    /// Bandwidth of the origin, in bytes per second.
     pub origin_rate: f64,
-    /// What a node sends, and what it receives, at most.
+    /// Bandwidth of each uplink and downlink, in bytes per second.
     pub node_rate: f64,
-    /// What is planned and sent as one between nodes: a piece, or more where there are too many to simulate.
+    /// Unit of transfer between nodes: a piece, or more if single pieces would take too long to simulate.
     pub unit_bytes: u64,
-    /// Who is lost and when, in microseconds, and whether its machine is gone with it, so that nothing tells the others.
+    /// Crashes: the time in microseconds, the node, and whether the crash is silent (no connection is reset).
     pub crashes: Vec<(u64, u32, bool)>,
 }
 
 impl Setting {
-    /// Nothing goes wrong.
+    /// Returns a scenario without faults.
     pub fn new(seed: u64, size_bytes: u64, nodes: usize, origin_rate: f64, node_rate: f64) -> Self {
         let (unit_bytes, crashes) = (PIECE_BYTES, Vec::new());
         Self { seed, size_bytes, nodes, origin_rate, node_rate, unit_bytes, crashes }
     }
 
-    /// A tenth of the nodes is lost, one after another while the file comes, half of them with their machines.
+    /// Crashes a tenth of the nodes one by one during the transfer, half of them silently.
     pub fn with_crashes(mut self) -> Self {
         let whole_us = self.bound_s() * 1e6;
         let lost = (0..self.nodes as u32).filter(|node| node % 10 == 3);
@@ -47,21 +49,21 @@ impl Setting {
         self
     }
 
-    /// The least time in seconds that it can take.
+    /// Lower bound of the transfer time, in seconds.
     pub fn bound_s(&self) -> f64 {
         self.size_bytes as f64 / self.origin_rate.min(self.node_rate)
     }
 }
 
-/// What became of it.
+/// Result of a simulation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
-    /// When the last of those that were not lost had all, in seconds; none: one never had.
+    /// Seconds until the last surviving node was complete. `None` if one never completed.
     pub makespan_s: Option<f64>,
-    /// Bytes that the origin sent, for each of the file.
+    /// Bytes that the origin sent, divided by the file size.
     pub amplification: f64,
-    /// Segments that a node read for all, counted each time.
+    /// Number of segment reads from the origin, including repeated ones.
     pub reads: u64,
-    /// Equal for equal seeds.
+    /// Hash of the run, equal for equal seeds.
     pub trace: u64,
 }

@@ -1,4 +1,4 @@
-//! Who reads a segment from the origin for all, as `control/daemon/src/imports` does it.
+//! Reads of segments from the origin on behalf of the cluster, modelled on `control/daemon/src/imports`.
 
 use rand::RngExt as _;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};
@@ -8,12 +8,12 @@ use velo_proto::readers::{
 
 use super::world::{Event, LATENCY_NS, Part, World};
 
-/// One way to the origin.
+/// One-way latency to the origin.
 const ORIGIN_LATENCY_NS: u64 = 10_000_000;
-/// Segments that a node reads at once.
+/// Maximum number of segments that a node reads concurrently.
 const TURNS: usize = (READ_BYTES / (RANGES as u64 * RANGE_BYTES)) as usize;
 
-/// A segment that a node reads for all.
+/// Progress of a segment read.
 #[derive(Debug, Default)]
 pub(super) struct Read {
     begun: bool,
@@ -51,7 +51,8 @@ impl World {
         }
     }
 
-    /// What a node answers that is to read a segment; none: it is there.
+    /// Queues a segment read if necessary, and returns its progress. `None` means that the segment is
+    /// available.
     pub(super) fn fetching(&mut self, at: u32, segment: usize) -> Option<Said> {
         let known = self.segments[segment].holders > 0;
         let node = &mut self.nodes[at as usize];
@@ -87,7 +88,7 @@ impl World {
         }
     }
 
-    /// Asks for the next range, if there is one.
+    /// Requests the next range, if there is one.
     fn ask_origin(&mut self, at: u32, segment: usize) {
         let all = self.segments[segment].bytes;
         let Some(read) = self.nodes[at as usize].reads.get_mut(&segment) else { return };
@@ -100,7 +101,7 @@ impl World {
         }
     }
 
-    /// When something has come that is asked of the origin now.
+    /// Queues a request at the origin, and returns the arrival time of its response.
     fn origin_sends(&mut self, bytes: u64) -> u64 {
         self.origin_bytes += bytes;
         let takes = (bytes as f64 / self.setting.origin_rate * 1e9) as u64;
@@ -124,7 +125,7 @@ impl World {
         }
     }
 
-    /// Another node reads some of it, too; then it is there for all.
+    /// Lets a second node read sample pieces from the origin. The segment is published afterwards.
     fn second_look(&mut self, at: u32, segment: usize) {
         let node = &self.nodes[at as usize];
         let others = (0..).zip(&self.nodes).filter(|(place, _)| *place != at && !node.gone.contains(place));

@@ -1,4 +1,4 @@
-//! How a segment that was read comes to all the others: each node runs the planner that velod's engine drives.
+//! Distribution of segments between nodes. Each node runs velod's planner.
 
 use velo_object::{PIECE_BYTES, PieceSet};
 use velo_proto::readers::LOOK_AGAIN;
@@ -6,11 +6,11 @@ use velo_swarm::{Action, Arrival, BlobSpec, Candidate, Failure, Have, Known, Sou
 
 use super::world::{Event, LATENCY_NS, Part, World};
 
-/// How often what has come is told to those who want it, too.
+/// Minimum interval between a node's announcements of new pieces.
 const NEWS_NS: u64 = 20_000_000;
-/// When a read from a node that is gone is given up.
+/// Timeout of a read from a node that has crashed silently.
 const STALLED_NS: u64 = 2_000_000_000;
-/// Stands for the outboard where the unit's index stands.
+/// Unit index that denotes the outboard.
 const OUTBOARD: u64 = u64::MAX;
 
 /// One read between two nodes.
@@ -26,7 +26,7 @@ pub(super) struct Transfer {
 }
 
 impl World {
-    /// A node has a segment whole.
+    /// Records that a node has a complete segment.
     pub(super) fn store(&mut self, at: u32, segment: usize) {
         let node = &mut self.nodes[at as usize];
         if !std::mem::replace(&mut node.stored[segment], true) {
@@ -68,7 +68,7 @@ impl World {
         self.push(self.now + LOOK_AGAIN.as_nanos() as u64, Event::Look { node: at, segment });
     }
 
-    /// One node says to another what it has of a segment. Whether the other has something to do now.
+    /// Sends a node's have-map of a segment to a peer. Returns whether the peer's planner must be polled.
     fn tell_all(&mut self, from: u32, to: u32, segment: usize) -> bool {
         let (now_us, wanted) = (self.now / 1000, &self.segments[segment]);
         let teller = &self.nodes[from as usize];
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    /// Does what a node's planner says.
+    /// Executes the actions of a node's planner.
     pub(super) fn act(&mut self, at: u32) {
         let now_us = self.now / 1000;
         while let Some(action) = self.nodes[at as usize].planner.poll(now_us) {
@@ -127,7 +127,7 @@ impl World {
                     self.store(at, segment);
                     self.brought(at, segment);
                 }
-                // What is on its way comes all the same.
+                // Transfers in flight still arrive.
                 Action::Cancel { .. } | Action::Drop { .. } => {}
                 other => panic!("not expected of a blob whose size is known: {other:?}"),
             }
@@ -168,7 +168,7 @@ impl World {
         from.up_free_ns = from.up_free_ns.max(asked) + takes;
         transfer.sent_ns = from.up_free_ns;
         let reader = &mut self.nodes[at as usize];
-        // What fills a downlink as it comes needs no longer than that.
+        // An idle downlink receives while the uplink sends, so it adds no time.
         reader.down_free_ns = (reader.down_free_ns + takes).max(transfer.sent_ns + LATENCY_NS);
         let there = reader.down_free_ns;
         self.push(there, Event::Arrived(transfer));
@@ -222,7 +222,7 @@ impl World {
         }
     }
 
-    /// Where nothing comes, and nobody has all of it any more, it is to be read again.
+    /// Requests a stalled segment from the origin again if no node has a complete copy.
     pub(super) fn look_after(&mut self, at: u32, segment: usize) {
         let timeout = LOOK_AGAIN.as_nanos() as u64;
         let node = &mut self.nodes[at as usize];

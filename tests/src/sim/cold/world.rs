@@ -1,4 +1,4 @@
-//! The events of a run, in their order.
+//! State and event loop of the cold-start simulation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -16,51 +16,51 @@ use crate::sim::queue::Queue;
 
 /// Nodes begin within this time of each other.
 const BEGIN_NS: u64 = 100_000_000;
-/// One way between two nodes.
+/// One-way latency between two nodes.
 pub(super) const LATENCY_NS: u64 = 50_000;
-/// When the others know that a node is gone, at the earliest and at the latest: what the simulation of membership shows.
+/// Time until a node detects a crash, as measured by the membership simulation.
 const KNOWN_NS: std::ops::Range<u64> = 4_000_000_000..10_000_000_000;
-/// Units that a node has asked for and not got.
+/// Maximum number of outstanding units per node.
 const IN_FLIGHT: u64 = 32;
 
 #[derive(Debug)]
 pub(super) enum Event {
     Begin(u32),
-    /// A node asks who is to read a segment.
+    /// A node sends a request to the reader of a segment.
     Ask {
         node: u32,
         segment: usize,
     },
-    /// It is asked.
+    /// The reader receives the request.
     Asked {
         node: u32,
         by: u32,
         segment: usize,
     },
-    /// It has answered; none: it has the segment.
+    /// The requester receives the reader's progress, or `None` if the segment is available.
     Said {
         node: u32,
         segment: usize,
         said: Option<Said>,
     },
-    /// A range has come from the origin.
+    /// A range arrives from the origin.
     Range {
         node: u32,
         segment: usize,
     },
-    /// A segment is read, and a second node has looked at it.
+    /// A segment has been read and spot-checked.
     Read {
         node: u32,
         segment: usize,
     },
-    /// Something has come from another node.
+    /// A transfer from another node completes.
     Arrived(Transfer),
     Failed(Transfer, Failure),
-    /// It is time to tell others what has come.
+    /// A node announces its new pieces.
     Tell(u32),
     /// A planner's deadline.
     Wake(u32),
-    /// Whether a segment still gets on.
+    /// A node checks whether a segment has stalled.
     Look {
         node: u32,
         segment: usize,
@@ -71,19 +71,19 @@ pub(super) enum Event {
         node: u32,
         peer: u32,
     },
-    /// A node knows that another one is gone.
+    /// A node detects that a peer has crashed.
     Gone {
         node: u32,
         peer: u32,
     },
 }
 
-/// A segment at a node that wants it.
+/// State of a segment on a node that needs it.
 #[derive(Debug)]
 pub(super) enum Part {
-    /// Somebody is to read it. What came of it before the one who had it was lost.
+    /// Waits for the reader. Keeps the pieces that arrived before an earlier holder crashed.
     Asking(Following, PieceSet),
-    /// It comes from other nodes.
+    /// Fetches the segment from other nodes.
     Getting { have: PieceSet, outboard: bool, moved_ns: u64 },
 }
 
@@ -93,14 +93,14 @@ pub(super) struct Segment {
     pub(super) blob: BlobId,
     pub(super) bytes: u64,
     pub(super) units: u64,
-    /// How many who live have it.
+    /// Number of live nodes with a complete copy.
     pub(super) holders: u32,
-    /// Who talks to whom about it.
+    /// For each node, its neighbours for this segment.
     pub(super) contacts: Vec<Vec<u32>>,
 }
 
 impl Segment {
-    /// In the planners' bytes: a unit is a piece to them.
+    /// Size as the planners see it, with one piece for each unit.
     pub(super) fn planned_bytes(&self) -> u64 {
         self.units * PIECE_BYTES
     }
@@ -110,11 +110,11 @@ impl Segment {
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) alive: bool,
-    /// Its machine went with it.
+    /// Whether the node crashed without resetting its connections.
     pub(super) silent: bool,
     pub(super) died_ns: u64,
     pub(super) planner: Planner,
-    /// Whom its planner knows.
+    /// Sources that were added to the planner.
     pub(super) sources: BTreeSet<u32>,
     pub(super) up_free_ns: u64,
     pub(super) down_free_ns: u64,
@@ -122,15 +122,15 @@ pub(super) struct Node {
     pub(super) news: Vec<(usize, u64)>,
     pub(super) tells_ns: u64,
     pub(super) parts: BTreeMap<usize, Part>,
-    /// The first segment that is not here, and the first that was not begun.
+    /// The first incomplete segment.
     first: usize,
     begun: usize,
     pub(super) stored: Vec<bool>,
-    /// Segments of which it knows the id.
+    /// For each segment, whether the node knows its id.
     pub(super) mapped: Vec<bool>,
     brought: Vec<bool>,
     pub(super) reads: BTreeMap<usize, Read>,
-    /// Segments that wait for their turn to be read.
+    /// Segment reads that wait for a free slot.
     pub(super) queued: VecDeque<usize>,
     pub(super) read_bytes: u64,
     pub(super) look: SecondLook,
@@ -138,7 +138,7 @@ pub(super) struct Node {
     finished_ns: Option<u64>,
 }
 
-/// A cold start.
+/// A simulated cluster and its origin.
 pub struct World {
     pub(super) setting: Setting,
     base: Instant,
@@ -157,7 +157,7 @@ pub struct World {
 }
 
 impl World {
-    /// All nodes, which begin at about the same time.
+    /// Creates the nodes, and schedules their starts and crashes.
     pub fn new(setting: Setting) -> Self {
         let mut rng = StdRng::seed_from_u64(setting.seed);
         let segment = segment_bytes(setting.size_bytes);
@@ -227,7 +227,6 @@ impl World {
         world
     }
 
-    /// Something happens at that time.
     pub(super) fn push(&mut self, at_ns: u64, event: Event) {
         self.queue.push_at(Duration::from_nanos(at_ns), event);
     }
@@ -236,7 +235,7 @@ impl World {
         self.base + Duration::from_nanos(self.now)
     }
 
-    /// Goes on until all who live have all, `limit_s` at most.
+    /// Runs until all live nodes are complete, for at most `limit_s` seconds.
     pub fn run(&mut self, limit_s: f64) -> Outcome {
         while self.unfinished > 0 && !self.failed {
             let Some(event) = self.queue.pop_until(Duration::from_secs_f64(limit_s)) else { break };
@@ -288,7 +287,7 @@ impl World {
         }
     }
 
-    /// Begins with the segments that are to be under way now.
+    /// Starts all segments within the node's read-ahead window.
     fn look_ahead(&mut self, at: u32) {
         loop {
             let node = &mut self.nodes[at as usize];
@@ -301,7 +300,7 @@ impl World {
         }
     }
 
-    /// A segment that a node wanted is here.
+    /// Marks a segment as complete on a node, and advances its window.
     pub(super) fn brought(&mut self, at: u32, segment: usize) {
         let node = &mut self.nodes[at as usize];
         node.parts.remove(&segment);
@@ -318,7 +317,7 @@ impl World {
         self.look_ahead(at);
     }
 
-    /// Nobody reads it: the node gives up.
+    /// Fails the run, because a node has found no reader for a segment.
     pub(super) fn give_up(&mut self) {
         self.failed = true;
     }

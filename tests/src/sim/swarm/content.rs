@@ -1,4 +1,4 @@
-//! Real bytes, for runs in which some are damaged: each piece that comes is checked as velod checks it.
+//! Real content for simulations with corruption. Received pieces are verified with velod's code.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,12 +9,13 @@ use velo_object::{Expected, Outboard, OutboardBuilder, PIECE_BYTES, Pieces, Veri
 pub struct Content {
     outboard: Outboard,
     pieces: Vec<Box<[u8]>>,
-    /// Of each piece, whole and damaged.
+    /// Cached results of `check` for each piece, intact and damaged.
     checked: Vec<[OnceLock<(bool, bool)>; 2]>,
 }
 
 impl Content {
-    /// Some content whose last piece is short, and of so many that have-maps take memory. The same for all who ask, since hashing it takes longer than most runs.
+    /// Returns content with a short last piece, and enough pieces that have-maps allocate. All runs share it,
+    /// because hashing it takes longer than most runs.
     pub fn shared() -> Arc<Self> {
         static SHARED: OnceLock<Arc<Content>> = OnceLock::new();
         Arc::clone(SHARED.get_or_init(|| Arc::new(Self::new(70 * PIECE_BYTES - 12_345))))
@@ -35,13 +36,13 @@ impl Content {
         Self { pieces, checked, outboard: builder.finish() }
     }
 
-    /// What it is checked against.
+    /// The outboard that verifies the pieces.
     pub fn outboard(&self) -> &Outboard {
         &self.outboard
     }
 
-    /// Checks a piece as it comes from a node: one bit is another where it is damaged there. Whether it is taken, and whether it is
-    /// what it should be. The same bytes have the same answer, so that each is looked for once.
+    /// Verifies a received piece, with one bit flipped if `damaged`. Returns whether it was accepted, and
+    /// whether its bytes were correct.
     pub(super) fn check(&self, index: u64, damaged: bool) -> (bool, bool) {
         *self.checked[index as usize][usize::from(damaged)].get_or_init(|| {
             let whole = &self.pieces[index as usize];

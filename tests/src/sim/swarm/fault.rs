@@ -1,4 +1,4 @@
-//! What goes wrong, and what the others notice of it.
+//! Fault injection, and the effects of each fault on other nodes.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -10,41 +10,41 @@ use super::node::Node;
 use super::setting::{GBIT, Setting};
 use super::world::{Event, World, node_id};
 
-/// When a session ends of which nothing comes through any more, and a read.
+/// Timeout of a session without traffic.
 const SILENCE_NS: u64 = 20_000_000_000;
 const STALLED_NS: u64 = 2_000_000_000;
-/// What a lost packet costs.
+/// Delay that each lost packet adds.
 const RESENT_NS: u64 = 200_000_000;
-/// Between two attempts at a session.
+/// Interval between connection attempts.
 const REDIAL_NS: u64 = 1_000_000_000;
 
-/// Something that goes wrong. Nodes are named by their place.
+/// An injected fault. Nodes are identified by their index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// A node is gone. Where its machine is, the others learn of it by silence.
+    /// A node crashes.
     Crash {
-        /// Which.
+        /// Index of the node.
         node: u32,
-        /// Whether its machine is gone, too.
+        /// Whether its machine fails too, so that peers notice only by timeouts.
         silent: bool,
     },
-    /// A node that is gone comes back with the pieces that it had.
+    /// A crashed node restarts with its previous pieces.
     Restart(u32),
-    /// Nothing passes between these and the others.
+    /// These nodes are partitioned from the others.
     Cut(Vec<u32>),
-    /// All reach each other again.
+    /// The partition ends.
     Heal,
-    /// Packets one way are lost: so many of a thousand.
+    /// Packet loss in one direction: sender, receiver, and lost packets per thousand.
     Loss(u32, u32, u32),
     /// A bit of a stored piece flips.
     Damage(u32, u64),
-    /// From now on a node says that it has everything, half of it holes.
+    /// A node starts to claim all pieces, and that half of them are holes.
     Lie(u32),
-    /// A node's clock jumps ahead, so many microseconds.
+    /// A node's clock jumps ahead by this many microseconds.
     Clock(u32, u64),
 }
 
-/// Sixteen nodes, one to three of them full, and up to eight faults within the time that the transfer takes.
+/// Returns a scenario with 16 nodes, one to three seeders, and up to eight random faults during the transfer.
 pub fn chaos(seed: u64) -> Setting {
     let mut rng = StdRng::seed_from_u64(seed);
     let content = Content::shared();
@@ -162,7 +162,7 @@ impl World {
         }
     }
 
-    /// A node learns that a session has ended, and tries again while it needs one.
+    /// Ends a session on one node, which reconnects if it is still incomplete.
     pub(super) fn lost(&mut self, at: u32, peer: u32) {
         let now = self.clock(at);
         let node = &mut self.nodes[at as usize];
@@ -177,11 +177,11 @@ impl World {
         self.act(at);
     }
 
-    /// Whether two nodes can have a session; if not, the first tries again later, as long as it pulls.
+    /// Returns whether two nodes can connect. Otherwise the first retries later, while it is incomplete.
     pub(super) fn can_meet(&mut self, a: u32, b: u32) -> bool {
         let (one, other) = (&self.nodes[a as usize], &self.nodes[b as usize]);
         let able = |node: &Node| node.alive && (node.pulls || node.have.is_full());
-        // Who has lost a session that the other still holds for good is let in anew.
+        // A half-open session is closed on both sides before it is established again.
         let half = one.peers.contains(&b) != other.peers.contains(&a);
         if one.alive && able(one) && able(other) && !self.is_cut(a, b) && !half {
             return true;
@@ -200,7 +200,7 @@ impl World {
         self.cut.as_ref().is_some_and(|cut| cut[a as usize] != cut[b as usize])
     }
 
-    /// What the loss of packets adds to the time that something takes.
+    /// Returns a random retransmission delay for a message.
     pub(super) fn delay(&mut self, from: u32, to: u32) -> u64 {
         let Some(&lost) = self.lossy.get(&(from, to)) else { return 0 };
         let mut delay = 0;
@@ -210,12 +210,12 @@ impl World {
         delay
     }
 
-    /// Nothing comes of a read any more: its reader finds out by waiting.
+    /// Lets a read fail after the stall timeout.
     pub(super) fn stall(&mut self, read: Read) {
         self.push(self.now + STALLED_NS, Event::Failed(read, velo_swarm::Failure::Stalled));
     }
 
-    /// What a node says it has.
+    /// Returns the pieces and holes that a node advertises.
     pub(super) fn said(&self, at: u32) -> (PieceSet, PieceSet) {
         let (node, units) = (&self.nodes[at as usize], self.setting.units());
         if !node.lies {

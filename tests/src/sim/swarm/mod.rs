@@ -1,9 +1,8 @@
-//! Distribution in virtual time: every node runs the planner that velod's engine drives, over a network with rates and latencies,
-//! while nodes crash, restart, are cut off, are slow, or serve what is damaged.
+//! Simulates the distribution of a blob. Every node runs velod's planner over links with limited bandwidth
+//! and latency, while nodes crash, restart, are partitioned, are slow, or serve corrupt pieces.
 //!
-//! A piece occupies the uplink of who serves it, then the link between two zones where it crosses one, then the downlink of who
-//! asked: each does one thing at a time, in the order of arrival. Messages take the latency only, and again that of a
-//! retransmission where one is lost. What a node does with its planner is in `node.rs`.
+//! A piece occupies the server's uplink, then the link between zones if it crosses one, then the reader's
+//! downlink. Each link is a FIFO queue. Control messages cost only latency and retransmission delays.
 
 mod content;
 mod fault;

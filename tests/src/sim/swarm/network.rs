@@ -1,4 +1,4 @@
-//! Links: who sends what to whom, one thing at a time, and how long it takes.
+//! Network links, each of which transmits one read at a time.
 
 use std::collections::VecDeque;
 
@@ -6,10 +6,10 @@ use velo_swarm::Tag;
 
 use super::setting::Setting;
 
-/// Stands for the outboard where the unit's index stands.
+/// Unit index that denotes the outboard.
 pub(super) const OUTBOARD: u32 = u32::MAX;
 
-/// One read between its request and its end.
+/// A read in flight.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Read {
     pub(super) tag: Tag,
@@ -17,11 +17,11 @@ pub(super) struct Read {
     pub(super) bytes: u32,
     pub(super) reader: u32,
     pub(super) server: u32,
-    /// Which lives of the two it belongs to.
+    /// Epochs of the reader and the server at the time of the request.
     pub(super) lives: [u16; 2],
 }
 
-/// A node's own two links.
+/// A node's uplink and downlink.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     pub(super) queue: VecDeque<Read>,
@@ -44,7 +44,7 @@ impl Between {
         Self { zones, free_ns: vec![0; zones * zones], bytes: vec![0; zones * zones] }
     }
 
-    /// When something that begins to cross now is across, without the latency.
+    /// Queues a transmission between two zones, and returns its completion time without the latency.
     pub(super) fn cross(&mut self, now: u64, from: u8, to: u8, bytes: u64, takes_ns: u64) -> u64 {
         let at = usize::from(from) * self.zones + usize::from(to);
         self.bytes[at] += bytes;

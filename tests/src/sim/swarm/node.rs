@@ -1,4 +1,4 @@
-//! What a node does with its planner: as velod's engine does it, without the threads.
+//! A simulated node, which drives its planner like velod's engine but without threads.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -19,29 +19,29 @@ pub(super) struct Node {
     pub(super) links: Links,
     pub(super) have: PieceSet,
     pub(super) outboard: bool,
-    /// With whom there is a session.
+    /// Nodes with an open session.
     pub(super) peers: BTreeSet<u32>,
-    /// Who hears what comes here.
+    /// Nodes that receive this node's announcements.
     pub(super) listeners: Vec<u32>,
     pub(super) news: Vec<(u64, bool)>,
-    /// Announcements that its planner has not got yet, with their senders.
+    /// Announcements that the planner has not processed yet, with their senders.
     unread: Vec<(u32, News)>,
-    /// When it may tell the next.
+    /// Earliest time of the next announcement.
     pub(super) tells_ns: u64,
     pub(super) pulls: bool,
     pub(super) alive: bool,
-    /// Its machine went with it.
+    /// Whether the node crashed without resetting its connections.
     pub(super) silent: bool,
-    /// One more with each start.
+    /// Incremented by each crash and restart.
     pub(super) life: u16,
     pub(super) wakes_ns: u64,
-    /// How far its clock is ahead.
+    /// Offset of the node's clock.
     pub(super) clock_us: u64,
     pub(super) finished_ns: Option<u64>,
-    /// Units that are not what they were.
+    /// Corrupt units.
     pub(super) damaged: BTreeSet<u64>,
     pub(super) lies: bool,
-    /// Whom it asks no more.
+    /// Sources that the planner has dropped.
     pub(super) barred: BTreeSet<u32>,
 }
 
@@ -79,7 +79,7 @@ impl Node {
 }
 
 impl World {
-    /// What a node's own clock says, in microseconds.
+    /// Returns the time on a node's own clock, in microseconds.
     pub(super) fn clock(&self, at: u32) -> u64 {
         self.now / 1000 + self.nodes[at as usize].clock_us
     }
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// A node knows from its control plane who has or pulls the content, and begins to pull it, too.
+    /// Starts a node's transfer. All other nodes are candidate sources.
     fn begin(&mut self, at: u32) {
         let now = self.clock(at);
         let node = &mut self.nodes[at as usize];
@@ -150,7 +150,7 @@ impl World {
         self.act(at);
     }
 
-    /// Both ask each other at once, and hear from then on what is added.
+    /// Opens a session. Both nodes exchange have-maps and subscribe to announcements.
     fn session(&mut self, a: u32, b: u32) {
         let there = self.nodes[a as usize].peers.contains(&b) && self.nodes[b as usize].peers.contains(&a);
         if there || !self.can_meet(a, b) {
@@ -186,13 +186,13 @@ impl World {
         1000 * if far { self.setting.wan.latency_us } else { self.setting.latency_us }
     }
 
-    /// Nanoseconds that a link of `rate` real bytes a second needs for `bytes` of the planner's.
+    /// Returns the transmission time in nanoseconds. `bytes` is scaled from pieces to units first.
     fn takes(&self, bytes: u32, rate: f64) -> u64 {
         let real = f64::from(bytes) * (self.setting.unit_bytes as f64 / PIECE_BYTES as f64);
         (real / rate * 1e9) as u64
     }
 
-    /// Does what the planner says.
+    /// Executes the actions of a node's planner.
     pub(super) fn act(&mut self, at: u32) {
         let now = self.clock(at);
         let node = &mut self.nodes[at as usize];
@@ -209,7 +209,7 @@ impl World {
                     self.ask(at, &node, tag, index as u32, len)
                 }
                 Action::TryHole { tag, .. } => {
-                    // There are none in this content.
+                    // The content has no holes.
                     let blame = self.nodes[at as usize].planner.handle_bad_piece(now, tag);
                     self.blame(blame);
                 }
@@ -263,7 +263,7 @@ impl World {
     fn asked(&mut self, read: Read) {
         let server = &mut self.nodes[read.server as usize];
         if server.life != read.lives[1] || !server.alive {
-            // The end of the session says so, unless there is nobody to end it.
+            // After a crash that is not silent, the end of the session fails the read.
             if server.silent {
                 self.stall(read);
             }
@@ -315,7 +315,8 @@ impl World {
         }
     }
 
-    /// What fills a downlink as it comes needs no longer than that.
+    /// Queues a read on the reader's downlink. An idle downlink receives while the uplink sends, so it adds
+    /// no time.
     fn receive(&mut self, read: Read) {
         if self.is_cut(read.reader, read.server) {
             return self.stall(read);

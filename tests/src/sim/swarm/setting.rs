@@ -1,4 +1,4 @@
-//! What is simulated, and the least time that it can take.
+//! Parameters of a swarm simulation, and the lower bound of its duration.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,66 +9,66 @@ use velo_swarm::Limits;
 use super::content::Content;
 use super::fault::Fault;
 
-/// A gigabit a second, in bytes a second.
+/// One gigabit per second, in bytes per second.
 pub const GBIT: f64 = 1e9 / 8.0;
 
-/// One node.
+/// Parameters of one node.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeSetting {
-    /// Its datacentre.
+    /// Index of the node's zone.
     pub zone: u8,
-    /// What it sends and receives at most, in bytes a second.
+    /// Uplink bandwidth, in bytes per second.
     pub up: f64,
-    /// The same for what it receives.
+    /// Downlink bandwidth, in bytes per second.
     pub down: f64,
-    /// Whether it has all from the beginning.
+    /// Whether the node is a seeder, which starts with the complete content.
     pub full: bool,
-    /// Whether it lives and is as fast as the others: only such a node counts in the bound.
+    /// Whether the node neither crashes nor is slowed. Only healthy nodes count for the lower bound.
     pub healthy: bool,
 }
 
 /// Links between zones: one for each ordered pair.
 #[derive(Debug, Clone, Copy)]
 pub struct Wan {
-    /// Bytes a second.
+    /// Bandwidth, in bytes per second.
     pub rate: f64,
-    /// One way.
+    /// One-way latency.
     pub latency_us: u64,
 }
 
-/// What is simulated.
+/// Parameters of a simulation.
 #[derive(Debug, Clone)]
 pub struct Setting {
-    /// What is drawn.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// The content, one blob.
+    /// Size of the blob.
     pub size_bytes: u64,
-    /// What is planned, sent and verified as one: a piece, or more where there are so many nodes that pieces would take too long to
-    /// simulate. Rates and bounds in bytes are the planner's in these units.
+    /// Unit of transfer: a piece, or more if single pieces would take too long to simulate. The planner sees
+    /// each unit as one piece.
     pub unit_bytes: u64,
-    /// Who takes part.
+    /// The nodes.
     pub nodes: Vec<NodeSetting>,
-    /// Between zones.
+    /// The links between zones.
     pub wan: Wan,
-    /// One way, within a zone.
+    /// One-way latency within a zone.
     pub latency_us: u64,
-    /// Units that a node may have asked for and not verified.
+    /// Maximum number of requested but unverified units per node.
     pub in_flight: u64,
     /// The factor for the planner's timeouts. They are made for pieces, and a large unit on a slow link would exceed them.
     pub timeout_factor: u64,
     /// The shortest time between two announcements of a node's new pieces.
     pub news_us: u64,
-    /// How long a planner may wait for announcements and for its deadline. It gets both whenever one of its reads ends. Zero gives them at once, as
-    /// velod does.
+    /// Maximum delay of a planner's announcements and deadline. Both are processed whenever one of its reads
+    /// ends. Zero means no delay, as in velod.
     pub late_us: u64,
-    /// Where bytes are sent and checked, not only counted: what; then a unit is a piece.
+    /// Real bytes to verify. Units must then be pieces.
     pub content: Option<Arc<Content>>,
-    /// What happens, and when, in microseconds.
+    /// The faults, with their times in microseconds.
     pub faults: Vec<(u64, Fault)>,
 }
 
 impl Setting {
-    /// One full node and `pullers` others in one zone, all of `rate` bytes a second.
+    /// Returns one seeder and `pullers` other nodes in one zone, all with `rate` bytes per second.
     pub fn one_zone(seed: u64, size_bytes: u64, pullers: usize, rate: f64) -> Self {
         let node = NodeSetting { zone: 0, up: rate, down: rate, full: false, healthy: true };
         let mut nodes = vec![node; pullers + 1];
@@ -89,7 +89,7 @@ impl Setting {
         }
     }
 
-    /// The same over three zones, the full node in the first, with 10 Gbit/s and 30 ms between each two.
+    /// Spreads the nodes over three zones, with the seeder in the first.
     pub fn three_zones(mut self) -> Self {
         for (at, node) in self.nodes.iter_mut().enumerate().skip(1) {
             node.zone = (at % 3) as u8;
@@ -97,8 +97,8 @@ impl Setting {
         self
     }
 
-    /// The same with a tenth of the pullers lost, one after another while the transfer goes on, half of them with their machines, and a
-    /// twentieth at a tenth of the speed.
+    /// Crashes a tenth of the pullers one by one during the transfer, half of them silently. Slows a
+    /// twentieth to a tenth of their bandwidth.
     pub fn with_failures(mut self) -> Self {
         let (count, whole_us) = (self.nodes.len() as u64 - 1, self.bound_s() * 1e6);
         for at in 1..=count {
@@ -114,19 +114,20 @@ impl Setting {
         self
     }
 
-    /// The same with so much scheduled as one.
+    /// Sets the size of a unit and the number of units in flight.
     pub fn in_units_of(mut self, unit_bytes: u64, in_flight: u64) -> Self {
         (self.unit_bytes, self.in_flight) = (unit_bytes, in_flight);
         self
     }
 
-    /// The same with fewer announcements and timers, which cost most of the time in a long run. Planners learn everything later than in velod.
+    /// Batches announcements and timers, which dominate the cost of a long run. Planners then react later
+    /// than in velod.
     pub fn with_late_news(mut self, news_us: u64, late_us: u64) -> Self {
         (self.news_us, self.late_us) = (news_us, late_us);
         self
     }
 
-    /// Of each node's planner: it may keep no more have-maps than this content needs.
+    /// Returns the planner limits, with only as much memory for have-maps as this content needs.
     pub fn limits(&self) -> Limits {
         let usual = Limits::default();
         Limits {
@@ -138,13 +139,13 @@ impl Setting {
         }
     }
 
-    /// Pieces, or larger units.
+    /// Number of units in the blob.
     pub fn units(&self) -> u64 {
         self.size_bytes.div_ceil(self.unit_bytes)
     }
 
-    /// The least time in seconds that the healthy nodes can need: the longest of what the source, a link between zones, a downlink and
-    /// all uplinks together take.
+    /// Lower bound of the time for all healthy nodes, in seconds. The bottleneck is the seeders, a link
+    /// between zones, a downlink, or the sum of all uplinks.
     pub fn bound_s(&self) -> f64 {
         let size = self.size_bytes as f64;
         let full = || self.nodes.iter().filter(|node| node.full);

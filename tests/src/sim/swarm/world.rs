@@ -1,4 +1,4 @@
-//! The events of a run, in their order.
+//! State, event loop and results of the swarm simulation.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,10 +19,10 @@ const BEGIN_US: u64 = 20_000;
 
 pub(super) type News = Rc<Vec<(u64, bool)>>;
 
-/// Whom news reach.
+/// Recipients of an announcement.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Hearers {
-    /// All of a zone who listen.
+    /// All subscribers in a zone.
     Zone(u8),
     One(u32),
 }
@@ -31,61 +31,62 @@ pub(super) enum Hearers {
 pub(super) enum Event {
     /// A node begins to pull.
     Begin(u32),
-    /// Two nodes have a session.
+    /// The first node connects to the second.
     Session(u32, u32),
-    /// A request has come to who is to serve it.
+    /// A request arrives at its server.
     Asked(Read),
-    /// An uplink has sent something.
+    /// An uplink finishes a transmission.
     Sent(Read),
-    /// Something from another zone comes to a downlink.
+    /// Data from another zone reaches the reader's downlink.
     Crossed(Read),
     /// A read is complete.
     Arrived(Read),
-    /// A node tells those of one zone what it has got.
+    /// An announcement of new pieces arrives.
     News { from: u32, to: Hearers, news: News },
-    /// It is time to tell.
+    /// A node announces its new pieces.
     Tell(u32),
     /// A planner's deadline.
     Wake(u32),
-    /// A read has brought nothing.
+    /// A read fails.
     Failed(Read, Failure),
     /// A node learns that a session has ended.
     Lost { at: u32, peer: u32 },
-    /// One of the setting's faults.
+    /// The fault with this index in the scenario occurs.
     Fault(usize),
 }
 
-/// How a node ended.
+/// Final state of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// It has all.
+    /// The node has all pieces.
     Complete,
-    /// It is gone.
+    /// The node has crashed.
     Gone,
-    /// It waits for so many pieces that nobody whom it reaches and trusts has undamaged: what velod calls a waiting job.
+    /// The node lacks this many pieces, which no reachable, trusted node has intact. velod calls such a job
+    /// waiting.
     Waiting(usize),
-    /// It could have all and has not: a fault of the planner.
+    /// The node lacks this many obtainable pieces, which is a bug in the planner.
     Stuck(usize),
 }
 
-/// What became of a run.
+/// Result of a simulation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
-    /// When each node had all, in seconds; none: it never had.
+    /// Completion time of each node in seconds, or `None` if it never completed.
     pub finished_s: Vec<Option<f64>>,
-    /// How each node ended.
+    /// Final state of each node.
     pub ends: Vec<End>,
-    /// Pieces that a node took although their bytes were wrong.
+    /// Corrupt pieces that were accepted.
     pub bad_pieces: u64,
-    /// Charges against nodes that had neither lied nor damaged pieces.
+    /// Accusations against nodes that neither lied nor had corrupt pieces.
     pub false_charges: u64,
     /// Bytes that each node sent.
     pub sent_bytes: Vec<u64>,
-    /// Copies of the content that crossed each link between zones, at most.
+    /// Traffic on the busiest link between zones, in copies of the content.
     pub wan_copies: f64,
-    /// Equal for equal seeds.
+    /// Hash of the run, equal for equal seeds.
     pub trace: u64,
-    /// The most that a planner ever kept. Of runs with real bytes only.
+    /// Peak resource usage of any planner. Measured only in runs with real content.
     pub held: Held,
     /// All nodes' counters, added up.
     pub counters: Counters,
@@ -103,7 +104,7 @@ pub struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) between: Between,
     pub(super) blob: BlobId,
-    /// In the planners' bytes: a unit is a piece to them.
+    /// Size as the planners see it, with one piece for each unit.
     pub(super) size: u64,
     pub(super) unfinished: usize,
     trace: u64,
@@ -127,13 +128,13 @@ pub(super) fn place_of(node: &NodeId) -> usize {
 }
 
 impl Outcome {
-    /// When the last of the healthy nodes had all; none: one never had.
+    /// Seconds until the last healthy node was complete. `None` if one never completed.
     pub fn makespan_s(&self, setting: &Setting) -> Option<f64> {
         let healthy = self.finished_s.iter().zip(&setting.nodes).filter(|(_, node)| node.healthy);
         healthy.map(|(finished, _)| *finished).try_fold(0.0, |last: f64, finished| Some(last.max(finished?)))
     }
 
-    /// Whether no planner ever kept more than it may.
+    /// Returns whether all planners stayed within their limits.
     pub fn keeps_limits(&self, setting: &Setting) -> bool {
         let (limits, held) = (setting.limits(), self.held);
         held.bytes_in_flight <= limits.bytes_in_flight
@@ -144,7 +145,7 @@ impl Outcome {
 }
 
 impl World {
-    /// All nodes, of which those without the content begin to pull it at about the same time.
+    /// Creates the nodes, and schedules their starts and the faults.
     pub fn new(setting: Setting) -> Self {
         let mut rng = StdRng::seed_from_u64(setting.seed);
         let exact = setting.unit_bytes == PIECE_BYTES;
@@ -184,12 +185,12 @@ impl World {
         world
     }
 
-    /// Something happens at that time, in nanoseconds.
+    /// Schedules an event at a time in nanoseconds.
     pub(super) fn push(&mut self, at: u64, event: Event) {
         self.queue.push_at(Duration::from_nanos(at), event);
     }
 
-    /// Goes on until all have all, `limit_s` at most.
+    /// Runs until all faults have occurred and all live nodes are complete, for at most `limit_s` seconds.
     pub fn run(&mut self, limit_s: f64) -> Outcome {
         while self.unfinished > 0 || self.faults_left > 0 {
             let Some(event) = self.queue.pop_until(Duration::from_secs_f64(limit_s)) else { break };

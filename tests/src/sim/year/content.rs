@@ -16,10 +16,10 @@ use super::node::{Node, State};
 use super::world::World;
 use crate::sim::heap::{Account, charge};
 
-/// The blobs of a version.
+/// Number of blobs per version.
 const BLOBS: usize = 4;
 const VERSION_BYTES: u64 = 1 << 30;
-/// Versions that each node asks for in a day.
+/// Versions that each node fetches per day.
 const FETCHES: usize = 3;
 const COPIES: u16 = 3;
 /// Names of the first day that never change. Their writers vanish, and newcomers must still accept them.
@@ -31,7 +31,7 @@ pub(super) struct Catalogue {
     /// Each name that may change, and the number of its version.
     names: Vec<(RefName, usize)>,
     created: usize,
-    /// When the first observer removed a name that it had written.
+    /// Times at which the first observer removed its own names.
     pub removed_by_observer_ms: Vec<u64>,
     /// Mappings whose signer stays all year.
     pub read_by_fixed_nodes: usize,
@@ -139,7 +139,7 @@ impl World {
         self.first.take_policy(&policy.expect("room for a policy"), now_ms);
     }
 
-    /// Some node reads a file for the first observer.
+    /// Records a URL mapping, signed by a random node, on the first observer.
     fn read_url(&mut self, version: usize) {
         let (reader, blob) = (self.any_running(0..self.nodes.len()), blob(version, 1));
         let file = SourceFile {

@@ -13,7 +13,7 @@ use crate::sim::heap::{Account, charge};
 
 /// The period in which the observer passes records on.
 const PERIOD: Duration = Duration::from_millis(200);
-/// So many periods suffice to pass a record on, and end before the first probe.
+/// Number of periods that suffice to forward a record, and end before the first probe.
 const PERIODS: usize = 4;
 
 pub(super) struct Gossip {
@@ -48,7 +48,7 @@ impl Gossip {
         charge(Account::Gossip, || call(&mut self.machine, self.now))
     }
 
-    /// The authority makes the next key.
+    /// Rotates the gossip key.
     pub fn change_key(&mut self, authority: &Signer, revoked_serial: u64, now_ms: u64) {
         let mut keyring = self.keyring.lock().expect("no panic");
         let epoch = keyring.epoch().unwrap_or(0) + 1;
@@ -57,7 +57,7 @@ impl Gossip {
         assert!(keyring.merge(&signed, &CLUSTER, authority.public(), revoked_serial, now_ms));
     }
 
-    /// Time passes, and the observer's datagrams are lost.
+    /// Advances the clock and drops the observer's datagrams.
     pub fn pass(&mut self, time: Duration) {
         self.now += time;
         self.call(|machine, now| {

@@ -12,12 +12,12 @@ use super::tables::Tables;
 use super::usage::Table;
 use crate::sim::heap::{self, Account};
 
-/// What one node stores.
+/// Table sizes of one node.
 #[derive(Debug, Clone, Copy)]
 pub struct LargeCluster {
     /// The heap of the member table.
     pub members_heap_bytes: usize,
-    /// The members in the book.
+    /// Size of the member table in the metadata database.
     pub members_book_bytes: usize,
     /// The entries of the directory.
     pub directory_entries: usize,

@@ -33,7 +33,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// A node that starts now. The node at place 0 holds the authority.
+    /// Creates a running node. Node 0 holds the authority.
     pub fn new(seed: u64, place: usize, now_ms: u64) -> Self {
         let signer = signer(seed, place as u64);
         let address = SocketAddr::from(([10, (place >> 16) as u8, (place >> 8) as u8, place as u8], 7440));

@@ -1,4 +1,4 @@
-//! The replicated tables of an observer and its book.
+//! The replicated tables of an observer, and a model of its metadata database.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,7 +15,7 @@ use super::CLUSTER;
 use super::usage::Table;
 use crate::sim::heap::{Account, charge};
 
-/// velo-control appends a seal to each member, name and policy in the book.
+/// velo-control appends a seal to each member, name and policy in the metadata database.
 const SEAL: [u8; 16] = [0; 16];
 
 pub(super) struct Tables {
@@ -62,7 +62,7 @@ impl Tables {
         self.book(table).insert(key.to_vec(), [value, &SEAL].concat());
     }
 
-    /// The entries and the bytes of a table in the book.
+    /// The entries and the bytes of a table in the metadata database.
     pub fn stored(&self, table: Table) -> (usize, usize) {
         let entries = self.book.get(&table).into_iter().flatten();
         entries.fold((0, 0), |(count, bytes), (key, value)| (count + 1, bytes + key.len() + value.len()))
@@ -116,7 +116,7 @@ impl Tables {
         self.book(Table::Urls).insert(blake3::hash(key).as_bytes().to_vec(), mapping.digest().to_vec());
     }
 
-    /// Forgets what is old, as velo-control does every hour. Returns the forgotten members.
+    /// Expires old records, as velo-control does every hour. Returns the expired members.
     pub fn tidy(&mut self, now_ms: u64) -> Vec<NodeId> {
         for name in self.refs.forgettable(self.node, now_ms) {
             self.book(Table::Names).remove(name.as_str().as_bytes());
@@ -142,7 +142,8 @@ impl Tables {
         gone
     }
 
-    /// Takes what anti-entropy brings from another node, without the limits of single messages. Returns the number of member records that were sent.
+    /// Runs anti-entropy from another node, without message size limits. Returns the number of member records
+    /// that were sent.
     pub fn learn_from(&mut self, other: &Self, now_ms: u64) -> usize {
         if other.revocations.serial() > self.revocations.serial() {
             self.take_revocations(other.revocations.signed().expect("a list"));

@@ -9,7 +9,7 @@ pub enum Table {
     Members,
     /// The gossip state. It has an entry for each member and each revoked node.
     Gossip,
-    /// The revoked nodes. Their "book" is the file `identity/revoked`.
+    /// The revoked nodes. They are stored in the file `identity/revoked` instead of the database.
     Revocations,
     /// The directory. It has an entry for each id and holder.
     Directory,
@@ -17,7 +17,7 @@ pub enum Table {
     Names,
     /// Policies and their tombstones. The heap includes the reconciler and the keeper.
     Policies,
-    /// Mappings of URLs, and the trees of listings. They are in the book only.
+    /// Mappings of URLs, and the trees of listings. They are in the metadata database only.
     Urls,
 }
 
@@ -30,7 +30,7 @@ pub struct Usage {
     pub permanent: f64,
     /// Bytes on the heap.
     pub heap_bytes: f64,
-    /// Bytes of keys and values in the book.
+    /// Bytes of keys and values in the metadata database.
     pub book_bytes: f64,
 }
 

@@ -31,13 +31,13 @@ pub struct Setting {
     pub seed: u64,
     /// Running nodes.
     pub nodes: usize,
-    /// How many of them stay all year. They create nine of ten names.
+    /// Number of nodes that stay all year. They create nine of ten names.
     pub fixed: usize,
     /// Other nodes that go for good each day. Half of them leave, and the rest vanish.
     pub departures: usize,
     /// Nodes that fail each day. Most return within three days, and one in twenty after two months.
     pub failures: usize,
-    /// Names that mean something.
+    /// Number of live names.
     pub names: usize,
     /// New versions of names each day.
     pub versions: usize,
@@ -47,7 +47,7 @@ pub struct Setting {
     pub store: usize,
 }
 
-/// How often each event has happened.
+/// Number of events of each kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Events {
     /// Nodes that have joined, including the first ones.
@@ -75,7 +75,7 @@ pub struct Events {
 /// The result of a run.
 #[derive(Debug, Clone)]
 pub struct Year {
-    /// What has happened.
+    /// The event counts.
     pub events: Events,
     /// The tables of the first observer in each of the twelve months.
     pub months: Vec<Month>,
@@ -126,7 +126,7 @@ impl World {
         BEGIN_MS + self.day * DAY_MS
     }
 
-    /// A random running node among these places.
+    /// Returns a random running node from a range of indexes.
     pub fn any_running(&mut self, places: std::ops::Range<usize>) -> usize {
         loop {
             let place = self.rng.random_range(places.clone());
@@ -184,7 +184,7 @@ impl World {
     }
 }
 
-/// A node learns all that `from` knows, and then forgets what is old.
+/// Synchronises `tables` with `from`, expires old records, and asserts that both agree.
 fn catch_up(tables: &mut Tables, from: &Tables, nodes: &[Node], now_ms: u64) {
     tables.learn_from(from, now_ms);
     for node in nodes {

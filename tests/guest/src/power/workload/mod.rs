@@ -27,7 +27,7 @@ pub const DAMAGED: i32 = 5;
 /// The value of `store.capacity` for the whole disk.
 pub const UNLIMITED: &str = "0";
 
-/// What the node does while the power fails.
+/// The workload during which the power fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
