@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use velo_socket::{Request, Response};
-use velo_tests::{Node, PATIENCE, wait_until};
+use velo_tests::{Node, PATIENCE, text, wait_until};
 
 use crate::catalog::{Item, PATHS};
 use crate::model::Pin;
-use crate::sequence::{Sequence, text};
+use crate::sequence::Sequence;
 use crate::statistics::Outcome;
 
 /// Writes an item to `root` as a user would. Files that are correct already stay untouched.

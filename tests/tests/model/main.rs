@@ -34,8 +34,9 @@ use crate::statistics::{Outcome, Statistics};
 
 const STEPS_PER_SEQUENCE: u64 = 200;
 /// Probability of a fault before a step.
-const FAULT_PROBABILITY: f64 = 0.3;
+const FAULT_PROBABILITY: f64 = 0.25;
 
+/// Direct reads have large weights because they start no process, and cost a fraction of a command.
 const STEPS: &[Action] = &[
     ("put", 10, commands::put_copy),
     ("put --in-place", 14, commands::put_in_place),
@@ -58,9 +59,9 @@ const STEPS: &[Action] = &[
     ("get", 10, reads::get),
     ("update", 14, reads::update),
     ("get -", 5, reads::get_to_stdout),
-    ("HTTP", 18, reads::http),
-    ("S3", 10, reads::s3),
-    ("descriptor", 14, reads::descriptor),
+    ("HTTP", 45, reads::http),
+    ("S3", 20, reads::s3),
+    ("descriptor", 45, reads::descriptor),
     ("mount", 14, reads::mount),
 ];
 
@@ -80,7 +81,7 @@ fn run_sequence(seed: u64, statistics: &Mutex<Statistics>) -> bool {
             }
             let start = Instant::now();
             let (kind, outcome) = sequence.perform_one_of(STEPS);
-            sequence.model.assert_pins_survived();
+            sequence.assert_pins_survived();
             statistics.lock().count_step(kind, outcome, start.elapsed());
         }
         reads::get_all_pinned(&mut sequence);

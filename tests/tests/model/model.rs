@@ -322,23 +322,22 @@ impl Model {
         self.nodes[node].pins = pins;
     }
 
-    fn find_loss(&mut self, node: usize) -> Option<String> {
+    /// Returns a pinned blob that a node no longer holds, and a description of the loss.
+    pub fn find_loss(&mut self, node: usize) -> Option<(BlobId, String)> {
         self.nodes[node].refresh();
         self.nodes[node].pins.iter().find_map(|((item, pin), held)| {
             let blob = held.iter().find(|blob| !self.holds(node, *item, blob))?;
             let elsewhere = if self.holds(1 - node, *item, blob) { "has" } else { "lacks" };
             let id = self.items[item].0;
-            Some(format!("node {node} lacks {blob} of {id} ({pin:?} pin); the other node {elsewhere} it"))
+            Some((
+                *blob,
+                format!("node {node} lacks {blob} of {id} ({pin:?} pin); the other node {elsewhere} it"),
+            ))
         })
     }
 
-    /// Panics if a node has lost a pinned blob without a fault.
-    pub fn assert_pins_survived(&mut self) {
-        for node in 0..self.nodes.len() {
-            // A scan is not atomic, and can miss a file that the node is moving.
-            if let Some(loss) = self.find_loss(node).and_then(|_| self.find_loss(node)) {
-                panic!("PINNED CONTENT LOST: {loss}");
-            }
-        }
+    /// Adds a file outside the store that the node reports as its copy. It counts only while it is intact.
+    pub fn add_location(&mut self, node: usize, blob: BlobId, path: PathBuf) {
+        self.nodes[node].locations.push(Location::new(blob, path, true));
     }
 }

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 use velo_tests::disk::Disk;
 use velo_tests::guest::Guest;
-use velo_tests::{PATIENCE, skip, velo_executable, wait_until};
+use velo_tests::{PATIENCE, skip, text, velo_executable, wait_until};
 
 use crate::catalog::{Blob, Item};
 use crate::commands;
-use crate::sequence::{Sequence, text};
+use crate::sequence::Sequence;
 use crate::statistics::Outcome;
 
 /// Whether the program has `--delete`, `--checksum`, `--path` and `-`. Release 0.14.0 lacks them, and serves
@@ -48,6 +48,13 @@ fn run_get(sequence: &mut Sequence, item: &Item, command: &[&str]) -> Option<(Ou
         // The documented remedy for a damaged base or delta.
         if output.status.code() == Some(5) && sequence.model.has_deltas(item.index) {
             commands::verify(sequence);
+        }
+        // A node sends silently damaged pieces until its next scrub, even if it also has an intact file.
+        let peer = 1 - sequence.node;
+        if sequence.model.is_silently_damaged(peer, item.index) {
+            let requester = std::mem::replace(&mut sequence.node, peer);
+            commands::verify(sequence);
+            sequence.node = requester;
         }
         // Names and connections need time to reach the other node.
         std::thread::sleep(backoff);

@@ -39,10 +39,6 @@ pub struct Sequence {
     trace: Vec<String>,
 }
 
-pub fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
-
 impl Sequence {
     /// Starts the cluster. Most sequences run on tmpfs, where silent damage is possible. Every fourth uses
     /// the temporary directory, because Velo trusts timestamps more on a disk.
@@ -95,6 +91,25 @@ impl Sequence {
                 actions.choose_weighted(&mut self.random, |action| action.1).expect("positive weights");
             if let Some(outcome) = action(self) {
                 return (kind, outcome);
+            }
+        }
+    }
+
+    /// Panics if a node has lost a pinned blob without a fault.
+    ///
+    /// A node may drop a copy that it made for a reader while any file outside the store has the blob. The
+    /// model does not predict all of these files, so it gets their paths from the node and hashes them.
+    pub fn assert_pins_survived(&mut self) {
+        for (index, node) in self.cluster.nodes.iter().enumerate() {
+            let mut queried = Vec::new();
+            while let Some((blob, loss)) = self.model.find_loss(index) {
+                assert!(!queried.contains(&blob), "PINNED CONTENT LOST: {loss}");
+                queried.push(blob);
+                let output = node.run(&["--json", "stat", &blob.to_string()]);
+                let stat: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+                for location in stat["in_place"].as_array().into_iter().flatten() {
+                    self.model.add_location(index, blob, location["path"].as_str().expect("a path").into());
+                }
             }
         }
     }
