@@ -14,7 +14,7 @@ export "${no_cloud[@]}"
 skip() { echo "SKIP: $*" | tee -a "$VELO_SKIPS"; }
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
-# Succeeds if all programs are installed. Skips aloud otherwise.
+# Succeeds if all programs are installed. Reports a skip otherwise.
 has() { # what needs them, program…
   local what=$1 program
   shift

@@ -19,7 +19,7 @@ pub fn random_file(path: &Path, seed: u64, bytes: u64) {
     while left > 0 {
         let part = left.min(buffer.len() as u64) as usize;
         random.fill_bytes(&mut buffer[..part]);
-        file.write_all(&buffer[..part]).expect("room on the disk");
+        file.write_all(&buffer[..part]).expect("free space");
         left -= part as u64;
     }
 }
@@ -67,9 +67,9 @@ pub fn listing(dir: &Path) -> BTreeMap<OsString, (char, u32, u64)> {
 /// Panics unless both directories hold the same names, kinds, executable bits, link targets and bytes.
 pub fn assert_same(left: &Path, right: &Path) {
     let (found_left, found_right) = (listing(left), listing(right));
-    for (path, what) in &found_left {
+    for (path, entry) in &found_left {
         assert_eq!(
-            Some(what),
+            Some(entry),
             found_right.get(path),
             "{path:?} in {} and {}",
             left.display(),
@@ -103,12 +103,12 @@ pub fn same_file(left: &Path, right: &Path) -> bool {
 }
 
 fn fill(file: &mut fs::File, buffer: &mut [u8]) -> usize {
-    let mut at = 0;
-    while at < buffer.len() {
-        match file.read(&mut buffer[at..]).expect("a readable file") {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read(&mut buffer[filled..]).expect("a readable file") {
             0 => break,
-            n => at += n,
+            n => filled += n,
         }
     }
-    at
+    filled
 }

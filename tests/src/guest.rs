@@ -33,7 +33,7 @@ struct Register {
 
 const VERSION: u64 = 0xAA;
 /// `UFFD_FEATURE_EVENT_REMOVE`.
-const TELLS_OF_REMOVALS: u64 = 1 << 3;
+const FEATURE_EVENT_REMOVE: u64 = 1 << 3;
 /// `UFFDIO_REGISTER_MODE_MISSING`.
 const MISSING: u64 = 1;
 
@@ -59,7 +59,7 @@ impl Guest {
             Err(rustix::io::Errno::PERM | rustix::io::Errno::NOSYS) => return None,
             made => made.expect("a userfaultfd"),
         };
-        let mut api = Api { version: VERSION, features: TELLS_OF_REMOVALS, calls: 0 };
+        let mut api = Api { version: VERSION, features: FEATURE_EVENT_REMOVE, calls: 0 };
         // SAFETY: The kernel reads and writes `api` only.
         unsafe { calls::uffdio_api(userfault.as_raw_fd(), &raw mut api) }
             .expect("the kernel knows the protocol");
@@ -87,10 +87,10 @@ impl Guest {
         let regions = format!("[{},{rest}]", region(start, first, 0));
         let stream = UnixStream::connect(socket)?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut beside = SendAncillaryBuffer::new(&mut space);
+        let mut ancillary = SendAncillaryBuffer::new(&mut space);
         let descriptors = [self.userfault.as_fd()];
-        assert!(beside.push(SendAncillaryMessage::ScmRights(&descriptors)));
-        sendmsg(&stream, &[IoSlice::new(regions.as_bytes())], &mut beside, SendFlags::empty())?;
+        assert!(ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)));
+        sendmsg(&stream, &[IoSlice::new(regions.as_bytes())], &mut ancillary, SendFlags::empty())?;
         Ok(stream)
     }
 
@@ -103,7 +103,7 @@ impl Guest {
     }
 
     /// Discards whole pages, as the balloon device does.
-    pub fn give_back(&self, from: usize, bytes: usize) {
+    pub fn discard(&self, from: usize, bytes: usize) {
         assert!(from + bytes <= self.len);
         // SAFETY: The range is inside the mapping, and no reference into it exists.
         unsafe { madvise(self.start.add(from).cast(), bytes, Advice::LinuxDontNeed) }

@@ -43,6 +43,11 @@ pub fn skip(reason: &str) {
     }
 }
 
+/// Converts a path to a command-line argument. Panics unless it is UTF-8.
+pub fn text(path: &Path) -> &str {
+    path.to_str().expect("a path in UTF-8")
+}
+
 /// Whether a program is on the PATH.
 pub fn has_program(name: &str) -> bool {
     std::env::var_os("PATH")
@@ -66,10 +71,10 @@ pub fn velo_executable() -> PathBuf {
 }
 
 /// Polls `condition` until it is true. Panics with `description` after the timeout.
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let started_at = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+        assert!(started_at.elapsed() < PATIENCE, "{description}: not within {PATIENCE:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -233,12 +238,12 @@ impl Node {
             .spawn()
             .expect("velo up starts");
         self.up = Some((Watchdog::of(&child), child));
-        let began = Instant::now();
+        let started_at = Instant::now();
         while self.http().is_none() || self.listen().is_none() {
             if let Some(status) = self.up.as_mut().and_then(|(_, child)| child.try_wait().ok().flatten()) {
                 panic!("velo up ended with {status}:\n{}", self.log_tail());
             }
-            assert!(began.elapsed() < PATIENCE, "velo up is not ready:\n{}", self.log_tail());
+            assert!(started_at.elapsed() < PATIENCE, "velo up is not ready:\n{}", self.log_tail());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -274,7 +279,7 @@ impl Node {
 
     /// Address of velod's first UDP worker.
     pub fn udp(&self) -> Option<SocketAddr> {
-        let status = self.socket().status().expect("velod tells its status");
+        let status = self.socket().status().expect("velod responds");
         let line = status.workers.iter().find_map(|line| line.strip_prefix("udp 0 at "))?;
         line.split(": ").next()?.parse().ok()
     }
@@ -315,9 +320,9 @@ impl Node {
             if let Some(pid) = Pid::from_raw(child.id() as i32) {
                 let _ = kill_process(pid, Signal::TERM);
             }
-            let began = Instant::now();
+            let started_at = Instant::now();
             while child.try_wait().ok().flatten().is_none() {
-                assert!(began.elapsed() < PATIENCE, "velo up does not stop:\n{}", self.log_tail());
+                assert!(started_at.elapsed() < PATIENCE, "velo up does not stop:\n{}", self.log_tail());
                 std::thread::sleep(Duration::from_millis(20));
             }
         }
@@ -331,7 +336,7 @@ impl Node {
     /// Returns a counter or gauge of velod, or 0 if it does not exist. `name` omits the prefix `velo_`. A
     /// name without labels gives the sum over all labels.
     pub fn counter(&self, name: &str) -> u64 {
-        let status = self.socket().status().expect("velod tells its status");
+        let status = self.socket().status().expect("velod responds");
         status
             .counters
             .iter()
@@ -394,11 +399,15 @@ impl Cluster {
             let name = format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}");
             self.nodes.iter().map(|node| node.counter(&name)).sum()
         };
-        let (of_it, of_all) = (received(fabric), self.nodes.iter().map(received_by).sum::<u64>());
-        println!("{of_it} of {of_all} bytes over {fabric}");
+        let (fabric_bytes, total_bytes) = (received(fabric), self.nodes.iter().map(received_by).sum::<u64>());
+        println!("{fabric_bytes} of {total_bytes} bytes over {fabric}");
         let log = || self.nodes.iter().map(Node::log_tail).collect::<String>();
-        assert!(of_it > 0, "nothing came over {fabric}:\n{}", log());
-        assert!(fabric != "tcp" || of_it == of_all, "{of_it} of {of_all} bytes over TCP:\n{}", log());
+        assert!(fabric_bytes > 0, "nothing came over {fabric}:\n{}", log());
+        assert!(
+            fabric != "tcp" || fabric_bytes == total_bytes,
+            "{fabric_bytes} of {total_bytes} bytes over TCP:\n{}",
+            log()
+        );
     }
 
     /// Starts `count` nodes with the given settings.
@@ -431,11 +440,11 @@ impl Cluster {
         settings: impl Fn(usize) -> Settings,
     ) -> Self {
         let mut cluster = Self { nodes: Vec::new(), scratch: settings(0).scratch() };
-        for (at, end) in ends.into_iter().enumerate() {
-            let settings = settings(at);
-            let mut node = Node::new(&cluster.scratch.path().join(format!("node{at}")), &settings);
+        for (index, end) in ends.into_iter().enumerate() {
+            let settings = settings(index);
+            let mut node = Node::new(&cluster.scratch.path().join(format!("node{index}")), &settings);
             node.move_to(end, &settings);
-            if at == 0 {
+            if index == 0 {
                 node.ok(&["cluster", "init"]);
                 node.up(&[]);
                 cluster.nodes.push(node);

@@ -21,8 +21,8 @@ pub fn pull(socket: &mut Client, root: ObjectId, sources: Vec<NodeId>) -> Result
 /// If velod reports an error or exits.
 pub fn finish(socket: &mut Client, job: JobId) -> Result<JobStatus, ClientError> {
     let mut last = None;
-    for answer in socket.watch(job, Duration::from_millis(50))? {
-        if let Response::Progress(status) = answer? {
+    for response in socket.watch(job, Duration::from_millis(50))? {
+        if let Response::Progress(status) = response? {
             last = Some(status);
         }
     }
@@ -34,7 +34,7 @@ pub fn finish(socket: &mut Client, job: JobId) -> Result<JobStatus, ClientError>
 /// # Panics
 /// If velod does not know it.
 pub fn job(socket: &mut Client, job: JobId) -> JobStatus {
-    let jobs = socket.jobs().expect("velod answers");
+    let jobs = socket.jobs().expect("velod responds");
     jobs.into_iter().find(|status| status.job == job).expect("velod knows the job")
 }
 
@@ -43,7 +43,7 @@ pub fn job(socket: &mut Client, job: JobId) -> JobStatus {
 /// # Panics
 /// If velod does not respond.
 pub fn have(socket: &mut Client, blob: BlobId) -> Option<PieceSet> {
-    socket.stat_one(blob).expect("velod answers").map(|stat| stat.have)
+    socket.stat_one(blob).expect("velod responds").map(|stat| stat.have)
 }
 
 /// Reads a complete blob.

@@ -23,8 +23,8 @@ pub fn ready() -> bool {
 }
 
 /// Returns settings that enable RDMA. `extra_keys` is added to the section `[fabric.rdma]`.
-pub fn settings(more: &str) -> Settings {
-    let extra = format!("[fabric.rdma]\ntrusted = true\n{more}[dataplane]\nmemory = \"96MiB\"\n");
+pub fn settings(extra_keys: &str) -> Settings {
+    let extra = format!("[fabric.rdma]\ntrusted = true\n{extra_keys}[dataplane]\nmemory = \"96MiB\"\n");
     Settings { fabric: Some("rdma"), extra, ..Settings::default() }
 }
 
@@ -41,7 +41,7 @@ pub fn get(node: &Node, id: &str, dest: &Path) {
 /// Transfers small files until `reader` uses RDMA for `provider`. In an emulated machine the RDMA probe is so
 /// slow that the first transfers fall back to TCP.
 pub fn warm_up(cluster: &Cluster, reader: usize, provider: usize) {
-    let (small, begun) = (cluster.path("small"), Instant::now());
+    let (small, started_at) = (cluster.path("small"), Instant::now());
     let id = cluster.nodes[provider].id();
     let node = &cluster.nodes[reader];
     for seed in 100.. {
@@ -55,7 +55,7 @@ pub fn warm_up(cluster: &Cluster, reader: usize, provider: usize) {
         }
         let (status, log) = (|| node.ok(&["status"]), || cluster.nodes[provider].log_tail());
         assert!(
-            begun.elapsed() < PATIENCE,
+            started_at.elapsed() < PATIENCE,
             "RDMA carries nothing:\n{}\n{}\n{}",
             status(),
             node.log_tail(),

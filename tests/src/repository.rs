@@ -14,10 +14,10 @@ pub fn git_command(dir: &Path) -> Command {
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_TERMINAL_PROMPT", "0");
-    for who in ["AUTHOR", "COMMITTER"] {
+    for role in ["AUTHOR", "COMMITTER"] {
         command
-            .env(format!("GIT_{who}_NAME"), "Somebody")
-            .env(format!("GIT_{who}_EMAIL"), "somebody@velo.invalid");
+            .env(format!("GIT_{role}_NAME"), "Somebody")
+            .env(format!("GIT_{role}_EMAIL"), "somebody@velo.invalid");
     }
     command.arg("-C").arg(dir).stdin(Stdio::null());
     command
@@ -34,8 +34,8 @@ pub fn try_git(dir: &Path, arguments: &[&str]) -> Output {
 /// If it fails.
 pub fn git(dir: &Path, arguments: &[&str]) -> String {
     let output = try_git(dir, arguments);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "git {} in {}: {said}", arguments.join(" "), dir.display());
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "git {} in {}: {message}", arguments.join(" "), dir.display());
     String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
 }
 
@@ -84,12 +84,12 @@ impl Author {
         let mut stream = BufWriter::new(child.stdin.take().expect("a pipe"));
         self.stream(&mut stream, branch, commits).and_then(|()| stream.flush()).expect("git reads it");
         drop(stream);
-        assert!(child.wait().expect("it is ours").success(), "git fast-import");
+        assert!(child.wait().expect("a child process").success(), "git fast-import");
     }
 
     fn stream(&mut self, to: &mut impl Write, branch: &str, commits: u64) -> std::io::Result<()> {
         let name = format!("refs/heads/{branch}");
-        let there = !git(&self.dir, &["for-each-ref", &name]).is_empty();
+        let exists = !git(&self.dir, &["for-each-ref", &name]).is_empty();
         // The fast-import mark of the previous commit. An existing branch is continued by its name.
         let mut last: Option<u64> = None;
         for number in 0..commits {
@@ -105,7 +105,7 @@ impl Author {
             writeln!(to, "data {}\n{message}", message.len())?;
             match last {
                 Some(last) => writeln!(to, "from :{last}")?,
-                None if there => writeln!(to, "from {name}^0")?,
+                None if exists => writeln!(to, "from {name}^0")?,
                 None => {}
             }
             if number % 8 == 7 {

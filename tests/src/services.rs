@@ -6,8 +6,9 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::{PATIENCE, Settings, has_program, skip};
 
@@ -24,7 +25,7 @@ impl Service {
     /// # Panics
     /// If the server does not listen in time.
     pub fn start(command: impl Fn(u16) -> Command) -> Self {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let free = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
             let address = free.expect("a free port");
@@ -36,10 +37,10 @@ impl Service {
                 if TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok() {
                     return service;
                 }
-                assert!(began.elapsed() < PATIENCE, "{command:?} does not listen on {address}");
+                assert!(started_at.elapsed() < PATIENCE, "{command:?} does not listen on {address}");
                 std::thread::sleep(Duration::from_millis(20));
             }
-            assert!(began.elapsed() < PATIENCE, "{command:?} ends at once");
+            assert!(started_at.elapsed() < PATIENCE, "{command:?} ends at once");
         }
     }
 
@@ -74,13 +75,13 @@ fn target() -> Option<PathBuf> {
         |dir: &&Path| ["CACHEDIR.TAG", ".rustc_info.json"].iter().any(|name| dir.join(name).is_file());
     let found = own.ancestors().find(is_target).map(Path::to_owned);
     if found.is_none() {
-        skip(&format!("programs of others: {} is in no build directory of cargo", own.display()));
+        skip(&format!("third-party programs: {} is in no build directory of cargo", own.display()));
     }
     found
 }
 
 /// Runs a command without output, and returns whether it succeeds.
-fn quiet(command: &mut Command) -> bool {
+fn succeeds(command: &mut Command) -> bool {
     let run = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     run.is_ok_and(|status| status.success())
 }
@@ -104,19 +105,21 @@ pub fn python_without_dependencies(environment: &str, packages: &[&str]) -> Opti
 fn install(environment: &str, packages: &[&str], options: &[&str]) -> Option<PathBuf> {
     // Concurrent installations into one environment would corrupt it.
     static INSTALLING: Mutex<()> = Mutex::new(());
-    let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = INSTALLING.lock();
     let target = target()?;
     let home = target.join(environment);
     let python = home.join("bin/python");
-    const ALL_THERE: &str =
+    const CHECK_INSTALLED: &str =
         "import sys, importlib.metadata as all; [all.version(name) for name in sys.argv[1:]]";
-    let there = quiet(Command::new(&python).args(["-c", ALL_THERE]).args(names(packages)));
-    if there {
+    let installed = succeeds(Command::new(&python).args(["-c", CHECK_INSTALLED]).args(names(packages)));
+    if installed {
         return Some(python);
     }
-    let made = python.is_file() || quiet(Command::new("python3").args(["-m", "venv"]).arg(&home));
+    let made = python.is_file() || succeeds(Command::new("python3").args(["-m", "venv"]).arg(&home));
     if made
-        && quiet(Command::new(&python).args(["-m", "pip", "install", "--quiet"]).args(options).args(packages))
+        && succeeds(
+            Command::new(&python).args(["-m", "pip", "install", "--quiet"]).args(options).args(packages),
+        )
     {
         return Some(python);
     }
@@ -128,18 +131,20 @@ fn install(environment: &str, packages: &[&str], options: &[&str]) -> Option<Pat
 /// share one installation, because it takes gigabytes.
 pub fn add_torch(python: &Path) -> bool {
     static INSTALLING: Mutex<()> = Mutex::new(());
-    let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = INSTALLING.lock();
     let Some(home) = target().map(|target| target.join("torch")) else { return false };
     const LINK: &str = "
 import pathlib, sys, sysconfig
 pathlib.Path(sysconfig.get_path('purelib'), 'torch.pth').write_text(sys.argv[1])
 ";
-    let linked = quiet(Command::new(python).args(["-c", LINK]).arg(&home));
-    let is_there = || quiet(Command::new(python).args(["-c", "import torch"]));
+    let linked = succeeds(Command::new(python).args(["-c", LINK]).arg(&home));
+    let is_installed = || succeeds(Command::new(python).args(["-c", "import torch"]));
     let install = || {
-        quiet(Command::new(python).args(["-m", "pip", "install", "--quiet", "torch", "--target"]).arg(&home))
+        succeeds(
+            Command::new(python).args(["-m", "pip", "install", "--quiet", "torch", "--target"]).arg(&home),
+        )
     };
-    let added = linked && (is_there() || install() && is_there());
+    let added = linked && (is_installed() || install() && is_installed());
     if !added {
         skip("PyTorch is missing and could not be installed");
     }
@@ -149,17 +154,17 @@ pathlib.Path(sysconfig.get_path('purelib'), 'torch.pth').write_text(sys.argv[1])
 /// Returns a program of a PyPI package. It gets its own environment, to avoid conflicts between dependencies.
 pub fn tool(package: &str, program: &str) -> Option<PathBuf> {
     static INSTALLING: Mutex<()> = Mutex::new(());
-    let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = INSTALLING.lock();
     let home = target()?.join("tools").join(package);
     let (python, program) = (home.join("bin/python"), home.join("bin").join(program));
-    let is_there = program.is_file()
-        || quiet(Command::new("python3").args(["-m", "venv"]).arg(&home))
-            && quiet(Command::new(&python).args(["-m", "pip", "install", "--quiet", package]))
+    let is_installed = program.is_file()
+        || succeeds(Command::new("python3").args(["-m", "venv"]).arg(&home))
+            && succeeds(Command::new(&python).args(["-m", "pip", "install", "--quiet", package]))
             && program.is_file();
-    if !is_there {
+    if !is_installed {
         skip(&format!("{package} is missing and could not be installed"));
     }
-    is_there.then_some(program)
+    is_installed.then_some(program)
 }
 
 /// Strips extras and versions: `moto[server]==5.1` becomes `moto`.
@@ -194,7 +199,7 @@ pub fn s3_of_files(root: &Path) -> Option<Service> {
             .args(["install", "--locked", "--features", "binary", "--root"])
             .arg(&home)
             .arg("s3s-fs@0.14.0");
-        if !quiet(&mut install) {
+        if !succeeds(&mut install) {
             skip("s3s-fs is missing and could not be installed");
             return None;
         }
@@ -215,7 +220,7 @@ pub fn azure() -> Option<Service> {
         let _ = std::fs::create_dir_all(&home);
         let mut install = Command::new("npm");
         install.args(["install", "--silent", "--prefix"]).arg(&home).arg("azurite@3.35.0");
-        if !quiet(&mut install) {
+        if !succeeds(&mut install) {
             skip("Azurite is missing and could not be installed with npm");
             return None;
         }
@@ -229,9 +234,9 @@ pub fn azure() -> Option<Service> {
 }
 
 /// Returns settings for an S3 endpoint in front of `bucket`. `extra_keys` is added to the section `[s3]`.
-pub fn s3_endpoint(bucket: &Service, own: &str) -> Settings {
+pub fn s3_endpoint(bucket: &Service, extra_keys: &str) -> Settings {
     let extra = format!(
-        "[origin]\nendpoint = \"{}\"\nregion = \"us-east-1\"\n[s3]\nlisten = \"127.0.0.1:0\"\n{own}",
+        "[origin]\nendpoint = \"{}\"\nregion = \"us-east-1\"\n[s3]\nlisten = \"127.0.0.1:0\"\n{extra_keys}",
         bucket.url()
     );
     let environment = [
@@ -244,7 +249,7 @@ pub fn s3_endpoint(bucket: &Service, own: &str) -> Settings {
 }
 
 /// Starts nginx to serve `root`. `directives` is added to its `location` block.
-pub fn nginx(root: &Path, scratch: &Path, more: &str) -> Option<Service> {
+pub fn nginx(root: &Path, scratch: &Path, directives: &str) -> Option<Service> {
     if !has_program("nginx") && !Path::new("/usr/sbin/nginx").is_file() {
         skip("nginx is missing (the Debian package nginx-light)");
         return None;
@@ -259,7 +264,7 @@ pub fn nginx(root: &Path, scratch: &Path, more: &str) -> Option<Service> {
             "daemon off;\nmaster_process off;\n{user}pid {dir}/pid;\nerror_log {dir}/error;\nevents {{}}\nhttp {{\n\
              access_log {dir}/access;\nlog_format bytes '$request_method $uri $body_bytes_sent';\naccess_log {dir}/bytes bytes;\n\
              client_body_temp_path {dir}/b;\nproxy_temp_path {dir}/p;\nfastcgi_temp_path {dir}/f;\nuwsgi_temp_path {dir}/u;\n\
-             scgi_temp_path {dir}/s;\nserver {{\nlisten 127.0.0.1:{port};\nlocation / {{\nroot {root};\n{more}\n}}\n}}\n}}\n"
+             scgi_temp_path {dir}/s;\nserver {{\nlisten 127.0.0.1:{port};\nlocation / {{\nroot {root};\n{directives}\n}}\n}}\n}}\n"
         );
         let path = Path::new(&dir).join("nginx.conf");
         fs::write(&path, config).expect("its configuration");
@@ -287,12 +292,12 @@ pub fn http(method: &str, url: &str, headers: &[(&str, &str)], body: &[u8]) -> (
         head += &format!("{name}: {value}\r\n");
     }
     stream.write_all(&[head.as_bytes(), b"\r\n", body].concat()).expect("written");
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
     let end =
-        answer.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or(answer.len().saturating_sub(4));
-    let body = answer.split_off((end + 4).min(answer.len()));
-    let head = String::from_utf8_lossy(&answer).into_owned();
+        response.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or(response.len().saturating_sub(4));
+    let body = response.split_off((end + 4).min(response.len()));
+    let head = String::from_utf8_lossy(&response).into_owned();
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0);
     (status, head, body)
 }

@@ -1,4 +1,4 @@
-//! The directory in virtual time, as `tests/tests/directory.rs` has it: what it costs a node, and how soon all is found again.
+//! The directory in virtual time, as `tests/tests/simulation/directory.rs` has it: what it costs a node, and how soon all is found again.
 
 use velo_tests::sim::directory::{Setting, run};
 

@@ -1,4 +1,4 @@
-//! Membership in virtual time, as `tests/tests/membership.rs` has it, over more seeds.
+//! Membership in virtual time, as `tests/tests/simulation/membership.rs` has it, over more seeds.
 
 use std::time::Duration;
 

@@ -107,9 +107,9 @@ pub struct Ledger {
     /// Content that must exist, by key.
     pub contents: BTreeMap<u64, Content>,
     /// Key of an unacknowledged put.
-    pub unanswered: Option<u64>,
+    pub pending_put: Option<u64>,
     /// Content with an unacknowledged removal, which may or may not exist.
-    pub leaving: BTreeMap<u64, String>,
+    pub pending_removals: BTreeMap<u64, String>,
     /// Removed: must not be pinned.
     pub removed: BTreeMap<u64, String>,
     /// The names.
@@ -125,11 +125,11 @@ impl Ledger {
             Event::Starting | Event::Working | Event::TryPull { .. } => {}
             Event::Checked { .. } => self.contents.values_mut().for_each(|content| content.fresh = false),
             Event::TryPut { key } => {
-                self.unanswered = Some(*key);
+                self.pending_put = Some(*key);
                 self.next_key = self.next_key.max(key + 1);
             }
             Event::Put { key, id } => {
-                self.unanswered = None;
+                self.pending_put = None;
                 let content = Content { id: id.clone(), pulled: false, pinned: false, fresh: true };
                 self.contents.insert(*key, content);
             }
@@ -137,11 +137,11 @@ impl Ledger {
             Event::Pinned { key } => self.update(*key, |content| content.pinned = true),
             Event::TryRemove { key } => {
                 if let Some(content) = self.contents.remove(key) {
-                    self.leaving.insert(*key, content.id);
+                    self.pending_removals.insert(*key, content.id);
                 }
             }
             Event::Removed { key } => {
-                if let Some(id) = self.leaving.remove(key) {
+                if let Some(id) = self.pending_removals.remove(key) {
                     self.removed.insert(*key, id);
                 }
             }
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_acknowledged_must_be_there_and_what_was_tried_may_be() {
+    fn acknowledged_state_is_required_and_attempted_state_is_allowed() {
         let mut ledger = Ledger::default();
         let text = |id: &str| id.to_owned();
         for event in [
@@ -178,7 +178,7 @@ mod tests {
             ledger.record(&event);
         }
         assert!(ledger.contents[&0].pulled && !ledger.contents[&0].pinned);
-        assert_eq!((ledger.unanswered, ledger.next_key), (Some(1), 2));
+        assert_eq!((ledger.pending_put, ledger.next_key), (Some(1), 2));
         assert!(ledger.names["n"].may_be(None) && ledger.names["n"].may_be(Some("x")));
         ledger.record(&Event::Ref { name: text("n"), id: text("x") });
         ledger.record(&Event::TryRef { name: text("n"), id: text("y") });

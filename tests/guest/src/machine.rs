@@ -6,10 +6,11 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -17,7 +18,7 @@ use crate::disk::{PowerCut, VolatileDisk};
 use crate::nbd::Server;
 
 /// Maximum run time of a guest, in seconds.
-const LIFE_S: u64 = 600;
+const TIMEOUT_S: u64 = 600;
 
 /// The state that outlasts a boot: the disk and the scratch directory.
 #[derive(Debug)]
@@ -43,7 +44,7 @@ impl Machine {
     }
 
     /// Boots the guest, mounts its ext4 with the options `mount`, and runs `command`.
-    pub fn boot(&mut self, mount: &str, command: &[&str]) -> io::Result<Life<'_>> {
+    pub fn boot(&mut self, mount: &str, command: &[&str]) -> io::Result<RunningGuest<'_>> {
         let (socket, pid) = (self.scratch.join("nbd"), self.scratch.join("pid"));
         for stale in [&socket, &pid] {
             match std::fs::remove_file(stale) {
@@ -56,7 +57,7 @@ impl Machine {
         let mut child = Command::new(&self.run)
             .arg("--disk")
             .arg(format!("nbd+unix:///?socket={}", socket.display()))
-            .args(["--mount", mount, "--timeout", &LIFE_S.to_string(), "--out"])
+            .args(["--mount", mount, "--timeout", &TIMEOUT_S.to_string(), "--out"])
             .arg(self.out())
             .arg("--pid")
             .arg(&pid)
@@ -76,13 +77,13 @@ impl Machine {
                 }
             });
         }
-        Ok(Life { machine: self, child: Some(child), server: Some(server), lines, pid })
+        Ok(RunningGuest { machine: self, child: Some(child), server: Some(server), lines, pid })
     }
 }
 
 /// Result of waiting for a guest's output.
 #[derive(Debug)]
-pub enum Said {
+pub enum GuestOutput {
     /// A line of its output.
     Line(String),
     /// No line arrived before the deadline.
@@ -93,7 +94,7 @@ pub enum Said {
 
 /// A running guest, from its boot to a power cut or its exit.
 #[derive(Debug)]
-pub struct Life<'machine> {
+pub struct RunningGuest<'machine> {
     machine: &'machine mut Machine,
     child: Option<Child>,
     server: Option<Server>,
@@ -101,15 +102,15 @@ pub struct Life<'machine> {
     pid: PathBuf,
 }
 
-impl Life<'_> {
-    /// Waits for the next line until `moment`, or by default until the guest exits.
-    pub fn listen(&self, moment: Option<Instant>) -> Said {
-        let wait =
-            moment.map_or(Duration::from_secs(2 * LIFE_S), |at| at.saturating_duration_since(Instant::now()));
+impl RunningGuest<'_> {
+    /// Waits for the next line until `deadline`, or by default until the guest exits.
+    pub fn next_line(&self, deadline: Option<Instant>) -> GuestOutput {
+        let wait = deadline
+            .map_or(Duration::from_secs(2 * TIMEOUT_S), |at| at.saturating_duration_since(Instant::now()));
         match self.lines.recv_timeout(wait) {
-            Ok(line) => Said::Line(line),
-            Err(RecvTimeoutError::Timeout) => Said::Nothing,
-            Err(RecvTimeoutError::Disconnected) => Said::End,
+            Ok(line) => GuestOutput::Line(line),
+            Err(RecvTimeoutError::Timeout) => GuestOutput::Nothing,
+            Err(RecvTimeoutError::Disconnected) => GuestOutput::End,
         }
     }
 
@@ -117,7 +118,7 @@ impl Life<'_> {
     pub fn wait_for_unflushed(&self, timeout: Duration) -> bool {
         let until = Instant::now() + timeout;
         loop {
-            if self.machine.disk.lock().unwrap_or_else(PoisonError::into_inner).unflushed_blocks() > 0 {
+            if self.machine.disk.lock().unflushed_blocks() > 0 {
                 return true;
             }
             if Instant::now() > until {
@@ -131,9 +132,9 @@ impl Life<'_> {
     /// disk and the remaining output.
     pub fn cut_power(mut self, keep: f64, random: &mut impl RngExt) -> io::Result<(PowerCut, Vec<String>)> {
         self.kill()?;
-        self.settle()?;
+        self.wait_for_exit()?;
         let lines = self.lines.iter().collect();
-        let mut disk = self.machine.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut disk = self.machine.disk.lock();
         Ok((disk.cut_power(keep, random)?, lines))
     }
 
@@ -149,8 +150,8 @@ impl Life<'_> {
         random: &mut impl RngExt,
     ) -> io::Result<(ExitStatus, Vec<String>)> {
         let lines = self.lines.iter().collect();
-        let status = self.settle()?;
-        let mut disk = self.machine.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        let status = self.wait_for_exit()?;
+        let mut disk = self.machine.disk.lock();
         disk.cut_power(keep, random)?;
         Ok((status, lines))
     }
@@ -164,10 +165,10 @@ impl Life<'_> {
     }
 
     /// Waits until QEMU and the NBD server have exited.
-    fn settle(&mut self) -> io::Result<ExitStatus> {
+    fn wait_for_exit(&mut self) -> io::Result<ExitStatus> {
         let status = match self.child.take() {
             Some(mut child) => child.wait()?,
-            None => return Err(io::Error::other("this life has ended before")),
+            None => return Err(io::Error::other("the guest has already ended")),
         };
         if let Some(server) = self.server.take() {
             // Unblocks the server's `accept` if QEMU never connected.
@@ -178,7 +179,7 @@ impl Life<'_> {
     }
 }
 
-impl Drop for Life<'_> {
+impl Drop for RunningGuest<'_> {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = self.kill();

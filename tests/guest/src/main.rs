@@ -12,14 +12,14 @@ use anyhow::{Context as _, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_guest::ledger::{Event, Ledger};
-use velo_guest::machine::{Life, Machine, Said};
+use velo_guest::machine::{GuestOutput, Machine, RunningGuest};
 
 /// Size of the disk. The nodes store about 50 MiB.
 const DISK_BYTES: u64 = 1 << 30;
 /// Exit status of `tests/guest/run` if this host cannot run a guest.
 const SKIPPED: i32 = 77;
 /// Maximum number of tolerated QEMU crashes.
-const EMULATOR_DEATHS: u32 = 5;
+const MAX_QEMU_CRASHES: u32 = 5;
 
 struct Options {
     run: PathBuf,
@@ -136,7 +136,7 @@ struct Totals {
     removals: usize,
     checked: usize,
     read_back: usize,
-    emulator_deaths: u32,
+    qemu_crashes: u32,
 }
 
 impl Totals {
@@ -184,17 +184,17 @@ impl HardStops {
 
     fn run(mut self) -> anyhow::Result<Outcome> {
         println!("hard-stops: {} stops, seed {}", self.options.stops, self.options.seed);
-        if !self.the_disk_forgets()? {
+        if !self.check_disk_loses_writes()? {
             return Ok(Outcome::Skipped);
         }
         self.run_through("noauto_da_alloc", &["nodes", "make"]).context("while the cluster was made")?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         for number in 1..=self.options.stops {
             let mut random = StdRng::seed_from_u64(self.options.seed.wrapping_add(u64::from(number)));
             let plan = Plan::draw(&mut random);
             while !self
                 .stop(number, &plan, &mut random)
-                .with_context(|| format!("in life {number}, planned as {plan:?}"))?
+                .with_context(|| format!("in boot {number}, planned as {plan:?}"))?
             {}
         }
         self.run_through("defaults", &["nodes", "check"]).context("after the last stop")?;
@@ -207,7 +207,7 @@ impl HardStops {
             totals.in_recovery,
             totals.amid_put,
             totals.amid_pull,
-            began.elapsed().as_secs(),
+            started_at.elapsed().as_secs(),
             totals.puts,
             totals.pulls,
             totals.pins,
@@ -223,27 +223,27 @@ impl HardStops {
 
     /// Control experiment: a power cut must keep a flushed file, and lose writes in the disk's cache and in
     /// the page cache. Returns false if this host cannot run a guest.
-    fn the_disk_forgets(&mut self) -> anyhow::Result<bool> {
+    fn check_disk_loses_writes(&mut self) -> anyhow::Result<bool> {
         let mut random = StdRng::seed_from_u64(self.options.seed);
-        let life = self.machine.boot("noauto_da_alloc,commit=300", &[&self.workload, "lossy", "write"])?;
+        let guest = self.machine.boot("noauto_da_alloc,commit=300", &[&self.workload, "lossy", "write"])?;
         loop {
-            match life.listen(None) {
-                Said::Line(line) if line == "written" => break,
-                Said::Line(line) => println!("guest: {line}"),
-                Said::Nothing | Said::End => {
-                    let (status, _) = life.end()?;
+            match guest.next_line(None) {
+                GuestOutput::Line(line) if line == "written" => break,
+                GuestOutput::Line(line) => println!("guest: {line}"),
+                GuestOutput::Nothing | GuestOutput::End => {
+                    let (status, _) = guest.end()?;
                     ensure!(status.code() == Some(SKIPPED), "the guest ended with {status}");
                     return Ok(false);
                 }
             }
         }
-        let (cut, _) = life.cut_power(0.0, &mut random)?;
+        let (cut, _) = guest.cut_power(0.0, &mut random)?;
         let lines = self.run_through("noauto_da_alloc", &["lossy", "read"])?;
         ensure!(
             lines == ["1 1 0"],
             "the disk does not lose what it should, or loses what it should not: flushed, direct, cached: {lines:?}"
         );
-        println!("hard-stops: the disk forgets what was not flushed ({} blocks)", cut.lost_blocks);
+        println!("hard-stops: the disk loses unflushed writes ({} blocks)", cut.lost_blocks);
         Ok(true)
     }
 
@@ -252,9 +252,9 @@ impl HardStops {
         self.write_ledger()?;
         let [velo, durability] = self.environment()?;
         let command = ["env", &velo, &durability, &self.workload];
-        let life = self.machine.boot(mount, &[&command, arguments].concat())?;
-        let (status, lines) = life.end()?;
-        let others = self.take(lines)?;
+        let guest = self.machine.boot(mount, &[&command, arguments].concat())?;
+        let (status, lines) = guest.end()?;
+        let others = self.record_events(lines)?;
         ensure!(status.success(), "the guest ended with {status}: {}", others.join("\n"));
         Ok(others)
     }
@@ -271,41 +271,38 @@ impl HardStops {
     /// Boots the guest and cuts its power as planned. Returns false if QEMU crashed first, which does not
     /// count as a stop.
     fn stop(&mut self, number: u32, plan: &Plan, random: &mut StdRng) -> anyhow::Result<bool> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         self.write_ledger()?;
         let seed = random.random::<u64>().to_string();
         let [velo, durability] = self.environment()?;
         let writeback = plan.writeback_s.to_string();
         let command = ["env", &velo, &durability, &self.workload, "nodes", "work", &seed, &writeback];
-        let life = self.machine.boot(&plan.mount, &command)?;
-        let mut heard = Vec::new();
-        let Moment::Planned(working) = listen(&life, plan, &mut heard) else {
-            let (status, late) = life.end_keeping(plan.keep, random)?;
-            heard.extend(late);
-            let others = self.take(heard)?;
-            self.totals.emulator_deaths += 1;
+        let guest = self.machine.boot(&plan.mount, &command)?;
+        let mut output = Vec::new();
+        let WaitResult::Planned(working) = listen(&guest, plan, &mut output) else {
+            let (status, late) = guest.end_keeping(plan.keep, random)?;
+            output.extend(late);
+            let others = self.record_events(output)?;
+            self.totals.qemu_crashes += 1;
             ensure!(
-                status.code().is_some_and(|code| code > 128)
-                    && self.totals.emulator_deaths <= EMULATOR_DEATHS,
+                status.code().is_some_and(|code| code > 128) && self.totals.qemu_crashes <= MAX_QEMU_CRASHES,
                 "the guest ended by itself ({status}): {}",
                 others.join("\n")
             );
-            println!(
-                "hard-stops: {number}: QEMU died ({status}); that life is not counted, and this one is lived again"
-            );
+            println!("hard-stops: {number}: QEMU died ({status}); repeating this stop");
             return Ok(false);
         };
         if plan.amid_writes {
-            life.wait_for_unflushed(Duration::from_secs(3));
+            guest.wait_for_unflushed(Duration::from_secs(3));
         }
-        let (cut, late) = life.cut_power(plan.keep, random)?;
-        heard.extend(late);
+        let (cut, late) = guest.cut_power(plan.keep, random)?;
+        output.extend(late);
         let before = self.totals.acknowledged();
-        let (amid_put, amid_pull) = unanswered(&heard);
+        let (amid_put, amid_pull) = pending_operations(&output);
         self.totals.amid_put += u32::from(amid_put);
         self.totals.amid_pull += u32::from(amid_pull);
-        let others = self.take(heard)?;
-        ensure!(others.is_empty(), "the guest said: {}", others.join("\n"));
+        let others = self.record_events(output)?;
+        ensure!(others.is_empty(), "unexpected output of the guest: {}", others.join("\n"));
         self.totals.in_recovery += u32::from(plan.phase == Phase::Recovery);
         self.totals.lost_blocks += cut.lost_blocks;
         self.totals.kept_blocks += cut.kept_blocks;
@@ -321,17 +318,17 @@ impl HardStops {
             self.totals.acknowledged() - before,
             cut.lost_blocks,
             cut.kept_blocks,
-            began.elapsed().as_secs_f64(),
+            started_at.elapsed().as_secs_f64(),
             working.map_or_else(String::new, |at| format!(
                 ", working after {:.1} s",
-                (at - began).as_secs_f64()
+                (at - started_at).as_secs_f64()
             )),
         );
         Ok(true)
     }
 
     /// Records the events among `lines`, and returns the other lines.
-    fn take(&mut self, lines: Vec<String>) -> anyhow::Result<Vec<String>> {
+    fn record_events(&mut self, lines: Vec<String>) -> anyhow::Result<Vec<String>> {
         let mut others = Vec::new();
         for line in lines {
             let Ok(event) = serde_json::from_str::<Event>(&line) else {
@@ -349,9 +346,9 @@ impl HardStops {
 }
 
 /// Returns whether a put and whether a pull was running at the end of the output.
-fn unanswered(heard: &[String]) -> (bool, bool) {
+fn pending_operations(output: &[String]) -> (bool, bool) {
     let (mut put, mut pull) = (false, false);
-    for event in heard.iter().filter_map(|line| serde_json::from_str(line).ok()) {
+    for event in output.iter().filter_map(|line| serde_json::from_str(line).ok()) {
         match event {
             Event::TryPut { .. } => put = true,
             Event::Put { .. } => put = false,
@@ -364,7 +361,7 @@ fn unanswered(heard: &[String]) -> (bool, bool) {
 }
 
 /// Result of waiting for the planned cut.
-enum Moment {
+enum WaitResult {
     /// The cut is due. Contains the start time of the workload, if it has started.
     Planned(Option<Instant>),
     /// The guest has exited or hangs.
@@ -372,29 +369,29 @@ enum Moment {
 }
 
 /// Collects output until the planned cut is due.
-fn listen(life: &Life<'_>, plan: &Plan, heard: &mut Vec<String>) -> Moment {
+fn listen(guest: &RunningGuest<'_>, plan: &Plan, output: &mut Vec<String>) -> WaitResult {
     let begins = match plan.phase {
         Phase::Recovery => Event::Starting,
         Phase::Work => Event::Working,
     };
-    let (mut begun, mut events, mut moment, mut working) = (false, 0, None, None);
+    let (mut started, mut events, mut deadline, mut working) = (false, 0, None, None);
     loop {
-        match life.listen(moment) {
-            Said::Line(line) => {
+        match guest.next_line(deadline) {
+            GuestOutput::Line(line) => {
                 if let Ok(event) = serde_json::from_str::<Event>(&line) {
-                    events += usize::from(begun);
-                    begun |= event == begins;
+                    events += usize::from(started);
+                    started |= event == begins;
                     if event == Event::Working {
                         working = Some(Instant::now());
                     }
                 }
-                heard.push(line);
-                if begun && events >= plan.events && moment.is_none() {
-                    moment = Some(Instant::now() + plan.after);
+                output.push(line);
+                if started && events >= plan.events && deadline.is_none() {
+                    deadline = Some(Instant::now() + plan.after);
                 }
             }
-            Said::Nothing if moment.is_some() => return Moment::Planned(working),
-            Said::Nothing | Said::End => return Moment::End,
+            GuestOutput::Nothing if deadline.is_some() => return WaitResult::Planned(working),
+            GuestOutput::Nothing | GuestOutput::End => return WaitResult::End,
         }
     }
 }

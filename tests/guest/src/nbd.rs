@@ -1,13 +1,15 @@
-//! The server side of the Network Block Device protocol, as much of it as QEMU needs: fixed newstyle negotiation, simple
-//! replies, reads, writes, flushes and force unit access.
+//! The server side of the Network Block Device protocol, as much of it as QEMU needs: fixed newstyle
+//! negotiation, simple replies, reads, writes, flushes and force unit access.
 //!
 //! Source: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>. Integers are big-endian.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
+
+use parking_lot::Mutex;
 
 use crate::disk::{BLOCK_BYTES, VolatileDisk};
 
@@ -83,8 +85,8 @@ fn serve(mut stream: UnixStream, disk: &Mutex<VolatileDisk>) -> io::Result<()> {
     }
 }
 
-fn bad(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the NBD client sent {what}"))
+fn bad(description: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the NBD client sent {description}"))
 }
 
 fn array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
@@ -95,7 +97,7 @@ fn array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
 
 /// Negotiates the options. Returns false if the client aborts.
 fn negotiate(stream: &mut (impl Read + Write), disk: &Mutex<VolatileDisk>) -> io::Result<bool> {
-    let size_bytes = disk.lock().unwrap_or_else(PoisonError::into_inner).size_bytes();
+    let size_bytes = disk.lock().size_bytes();
     stream.write_all(
         &[&MAGIC.to_be_bytes()[..], &OPTION_MAGIC.to_be_bytes(), &HANDSHAKE_FLAGS.to_be_bytes()].concat(),
     )?;
@@ -169,7 +171,7 @@ fn transmit(stream: &mut (impl Read + Write), disk: &Mutex<VolatileDisk>) -> io:
             stream.read_exact(&mut buffer)?;
         }
         let done = {
-            let mut disk = disk.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut disk = disk.lock();
             match command {
                 CMD_READ => disk.read(offset_bytes, &mut buffer),
                 CMD_WRITE if flags & CMD_FLAG_FUA != 0 => disk.write_through(offset_bytes, &buffer),
@@ -253,7 +255,7 @@ mod tests {
         drop(client);
         thread.join().expect("no panic").expect("an ordinary end");
 
-        let mut disk = disk.lock().expect("the disk");
+        let mut disk = disk.lock();
         disk.cut_power(0.0, &mut rand::rng()).expect("cut");
         let mut bytes = [0; 4];
         disk.read(0, &mut bytes).expect("readable");
@@ -263,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_ends_the_connection() {
+    fn invalid_input_ends_the_connection() {
         let disk = disk();
         let (mut client, thread) = connect(&disk);
         option(&mut client, OPT_GO, u32::MAX);

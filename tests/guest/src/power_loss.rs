@@ -1,14 +1,16 @@
-//! Checks crash images of recorded workloads. `tests/guest/power-loss` starts this program and describes its options.
+//! Checks crash images of recorded workloads. `tests/guest/power-loss` starts this program and describes its
+//! options.
 //!
-//! The program divides the images among runs and starts itself for each run (`--run`). A run starts it once more for the workload (`--workload`).
+//! The program divides the images among runs and starts itself for each run (`--run`). A run starts it once
+//! more for the workload (`--workload`).
 #![forbid(unsafe_code)]
 
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
-use std::sync::Mutex;
 use std::time::Instant;
 
 use anyhow::{Context as _, bail, ensure};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_guest::power::host;
@@ -20,7 +22,7 @@ const IMAGES_PER_RUN: usize = 140;
 /// The images of the run that must fail.
 const CONTROL_IMAGES: usize = 20;
 /// Maximum number of failed images that are printed for a run.
-const SHOWN: usize = 3;
+const MAX_PRINTED_FAILURES: usize = 3;
 
 struct Options {
     images: usize,
@@ -159,10 +161,10 @@ fn control(seed: u64) -> anyhow::Result<()> {
 
 fn check_all(options: &Options) -> anyhow::Result<()> {
     println!("power-loss: seed {}, {} images", options.seed, options.images);
-    let began = Instant::now();
+    let started_at = Instant::now();
     control(options.seed)?;
     let runs = Mutex::new(plan(options).into_iter());
-    let next = || runs.lock().expect("no thread panics with the lock").next();
+    let next = || runs.lock().next();
     let job = || -> anyhow::Result<Vec<(Phase, Report)>> {
         let reports = std::iter::from_fn(next).map(|run| Ok((run.phase, execute(&run)?)));
         // After an error, the other jobs start no further run.
@@ -189,7 +191,7 @@ fn check_all(options: &Options) -> anyhow::Result<()> {
     println!(
         "power-loss: nothing acknowledged is lost in {} images ({} s)",
         total.images,
-        began.elapsed().as_secs()
+        started_at.elapsed().as_secs()
     );
     Ok(())
 }
@@ -204,7 +206,7 @@ fn execute(run: &Run) -> anyhow::Result<Report> {
         run.round,
         run.first
     );
-    for failure in report.failures.iter().take(SHOWN) {
+    for failure in report.failures.iter().take(MAX_PRINTED_FAILURES) {
         lines += &format!("\n  image {}: {}", failure.image, failure.violations.join("\n    "));
     }
     if let Some((failure, keep)) = report.failures.first().zip(run.keep.as_ref()) {

@@ -6,9 +6,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_guest::ledger::{Content, Event, Ledger};
@@ -56,11 +56,11 @@ fn print(line: &str) {
     let _ = out.write_all(format!("{line}\n").as_bytes()).and_then(|()| out.flush());
 }
 
-fn say(event: &Event) {
+fn print_event(event: &Event) {
     print(&serde_json::to_string(event).expect("an event is JSON"));
 }
 
-fn place(variable: &str) -> PathBuf {
+fn env_path(variable: &str) -> PathBuf {
     std::env::var_os(variable).unwrap_or_else(|| panic!("run this by tests/guest/run: no ${variable}")).into()
 }
 
@@ -71,10 +71,10 @@ struct Aligned([u8; 4096]);
 /// Writes three files: one flushed, one only to the disk's cache (by direct I/O), and one only to the page
 /// cache. Only the first write may survive the power cut.
 fn lossy_write() {
-    let disk = place("DISK");
+    let disk = env_path("DISK");
     let write = |name: &str, byte: u8| {
         let mut file = File::create(disk.join(name)).expect("a new file");
-        file.write_all(&[byte; 4096]).expect("room on the disk");
+        file.write_all(&[byte; 4096]).expect("free space");
         file
     };
     for name in ["flushed", "direct"] {
@@ -91,7 +91,7 @@ fn lossy_write() {
 fn lossy_read() {
     let first = |name: &str| {
         let mut byte = [0];
-        File::open(place("DISK").join(name))
+        File::open(env_path("DISK").join(name))
             .and_then(|mut file| file.read_exact(&mut byte))
             .map_or(0, |()| byte[0])
     };
@@ -103,10 +103,11 @@ struct Nodes {
     second: Node,
 }
 
-/// The nodes, not started. Their ports are fixed, so that they find each other again; their logs survive the guest.
+/// The nodes, not started. Their ports are fixed, so that they find each other again; their logs survive the
+/// guest.
 fn nodes() -> Nodes {
     let node = |name: &str, port: u16| {
-        let dir = place("DISK").join(name);
+        let dir = env_path("DISK").join(name);
         let node = Node::new(&dir, &Settings::default());
         let http = port + 1;
         let config = format!(
@@ -116,7 +117,7 @@ fn nodes() -> Nodes {
         fs::write(dir.join("velo.toml"), config).expect("its configuration");
         let log = dir.join("log");
         if log.symlink_metadata().is_err() {
-            std::os::unix::fs::symlink(place("OUT").join(format!("{name}.log")), &log)
+            std::os::unix::fs::symlink(env_path("OUT").join(format!("{name}.log")), &log)
                 .expect("a link to its log");
         }
         node
@@ -151,7 +152,7 @@ fn make() {
 /// Returns the directory that is generated from `key`. Each thread passes its own `user`, and gets its own
 /// copy.
 fn content(user: &str, key: u64) -> PathBuf {
-    let dir = place("TMPDIR").join(format!("{user}-{key}"));
+    let dir = env_path("TMPDIR").join(format!("{user}-{key}"));
     if !dir.exists() {
         many_files(&dir, key, 60 + key as usize % 100, 1500);
         random_file(&dir.join("large"), key, (1 << 20) + key * 77_777 % (2 << 20));
@@ -163,8 +164,9 @@ fn content(user: &str, key: u64) -> PathBuf {
 /// Starts the nodes and checks them against the ledger.
 fn start_and_check() -> (Nodes, Ledger) {
     let mut ledger: Ledger =
-        serde_json::from_slice(&fs::read(place("OUT").join("ledger")).expect("a ledger")).expect("a ledger");
-    say(&Event::Starting);
+        serde_json::from_slice(&fs::read(env_path("OUT").join("ledger")).expect("a ledger"))
+            .expect("a ledger");
+    print_event(&Event::Starting);
     let mut nodes = nodes();
     std::thread::scope(|scope| {
         scope.spawn(|| nodes.first.up(&[]));
@@ -192,27 +194,27 @@ fn start_and_check() -> (Nodes, Ledger) {
     });
     check_refs(&agreed, &ledger);
     for (name, id) in agreed {
-        tell(&mut ledger, Event::Ref { name, id });
+        record_event(&mut ledger, Event::Ref { name, id });
     }
     let held = |content: &Content| 1 + usize::from(content.pulled);
     let roots = ledger.contents.values().map(held).sum::<usize>() + ledger.names.len();
-    tell(&mut ledger, Event::Checked { roots, read_back });
+    record_event(&mut ledger, Event::Checked { roots, read_back });
     (nodes, ledger)
 }
 
 /// Checks a node's content and pins against the ledger. Returns the number of trees that were read back.
 fn check_node(node: &Node, second: bool, ledger: &Ledger) -> usize {
     let mut socket = node.socket();
-    let pins = socket.pins().expect("velod answers");
+    let pins = socket.pins().expect("velod responds");
     let pinned = |id: &str| pins.iter().any(|pin| pin.to_string() == id);
     let name = if second { "second" } else { "first" };
     let mut read_back = 0;
     for (key, content) in ledger.contents.iter().filter(|(_, content)| !second || content.pulled) {
-        let what = || format!("content {key}, {}, on the {name} node", content.id);
+        let description = || format!("content {key}, {}, on the {name} node", content.id);
         let id: ObjectId = content.id.parse().expect("an id");
-        let stat = socket.stat_one(id.blob).expect("velod answers");
-        assert!(stat.is_some_and(|stat| stat.complete), "LOST: {} is not complete", what());
-        assert!(pinned(&content.id) || second && !content.pinned, "LOST: the pin of {}", what());
+        let stat = socket.stat_one(id.blob).expect("velod responds");
+        assert!(stat.is_some_and(|stat| stat.complete), "LOST: {} is not complete", description());
+        assert!(pinned(&content.id) || second && !content.pinned, "LOST: the pin of {}", description());
         if content.fresh {
             check_content(node, name, *key, &content.id);
             read_back += 1;
@@ -234,13 +236,13 @@ fn check_refs(found: &BTreeMap<String, String>, ledger: &Ledger) {
     assert!(unknown.is_empty(), "BACK: nobody set the refs {unknown:?}");
 }
 
-fn tell(ledger: &mut Ledger, event: Event) {
+fn record_event(ledger: &mut Ledger, event: Event) {
     ledger.record(&event);
-    say(&event);
+    print_event(&event);
 }
 
 fn check_content(node: &Node, name: &str, key: u64, id: &str) {
-    let dest = place("TMPDIR").join(format!("dest-{name}"));
+    let dest = env_path("TMPDIR").join(format!("dest-{name}"));
     node.ok(&["get", id, text(&dest)]);
     assert_same(&content(name, key), &dest);
     fs::remove_dir_all(dest).expect("a directory to remove");
@@ -261,7 +263,7 @@ fn refs_of(node: &Node) -> BTreeMap<String, String> {
 fn work(seed: u64) {
     let (nodes, ledger) = start_and_check();
     let ledger = Mutex::new(ledger);
-    say(&Event::Working);
+    print_event(&Event::Working);
     std::thread::scope(|scope| {
         scope.spawn(|| put(&nodes, &ledger));
         scope.spawn(|| pull(&nodes, &ledger));
@@ -272,20 +274,20 @@ fn work(seed: u64) {
 
 /// Locks the ledger. Events are printed under this lock, so that the host receives them in order.
 fn with<T>(ledger: &Mutex<Ledger>, act: impl FnOnce(&mut Ledger) -> T) -> T {
-    act(&mut ledger.lock().unwrap_or_else(PoisonError::into_inner))
+    act(&mut ledger.lock())
 }
 
 fn put(nodes: &Nodes, ledger: &Mutex<Ledger>) {
     loop {
         // An interrupted put is repeated, so that it meets its own leftovers.
         let key = with(ledger, |ledger| {
-            let key = ledger.unanswered.unwrap_or(ledger.next_key);
-            tell(ledger, Event::TryPut { key });
+            let key = ledger.pending_put.unwrap_or(ledger.next_key);
+            record_event(ledger, Event::TryPut { key });
             key
         });
         let source = content("put", key);
         let id = nodes.first.json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
-        with(ledger, |ledger| tell(ledger, Event::Put { key, id }));
+        with(ledger, |ledger| record_event(ledger, Event::Put { key, id }));
         // Waits for the pulls and removals to catch up.
         let behind = |ledger: &mut Ledger| {
             ledger.contents.values().filter(|content| !content.pulled).count() > 1
@@ -312,8 +314,8 @@ fn pull(nodes: &Nodes, ledger: &Mutex<Ledger>) {
         };
         let gone = |ledger: &Ledger| !ledger.contents.contains_key(&key);
         if !content.pulled {
-            with(ledger, |ledger| tell(ledger, Event::TryPull { key }));
-            let dest = place("TMPDIR").join("pulled");
+            with(ledger, |ledger| record_event(ledger, Event::TryPull { key }));
+            let dest = env_path("TMPDIR").join("pulled");
             let output = nodes.second.run(&["get", &content.id, text(&dest)]);
             let _ = fs::remove_dir_all(&dest);
             with(ledger, |ledger| {
@@ -323,7 +325,7 @@ fn pull(nodes: &Nodes, ledger: &Mutex<Ledger>) {
                         "a pull fails: {}",
                         String::from_utf8_lossy(&output.stderr)
                     );
-                    tell(ledger, Event::Pulled { key });
+                    record_event(ledger, Event::Pulled { key });
                 }
             });
         } else {
@@ -335,7 +337,7 @@ fn pull(nodes: &Nodes, ledger: &Mutex<Ledger>) {
                         "a pin fails: {}",
                         String::from_utf8_lossy(&output.stderr)
                     );
-                    tell(ledger, Event::Pinned { key });
+                    record_event(ledger, Event::Pinned { key });
                 }
             });
         }
@@ -349,14 +351,14 @@ fn name(nodes: &Nodes, ledger: &Mutex<Ledger>, mut random: StdRng) {
         let name = format!("guest/{number}");
         let id = with(ledger, |ledger| {
             let id = ledger.contents.values().nth_back(0).map(|content| content.id.clone())?;
-            tell(ledger, Event::TryRef { name: name.clone(), id: id.clone() });
+            record_event(ledger, Event::TryRef { name: name.clone(), id: id.clone() });
             Some(id)
         });
         let Some(id) = id else { continue };
         // Either node may create a name, and updates go through either node.
         let node = if random.random_bool(0.5) { &nodes.first } else { &nodes.second };
         node.ok(&["ref", "set", &name, &id]);
-        with(ledger, |ledger| tell(ledger, Event::Ref { name, id }));
+        with(ledger, |ledger| record_event(ledger, Event::Ref { name, id }));
     }
 }
 
@@ -364,13 +366,13 @@ fn remove(nodes: &Nodes, ledger: &Mutex<Ledger>) {
     loop {
         std::thread::sleep(Duration::from_millis(20));
         let oldest = with(ledger, |ledger| {
-            if let Some((key, id)) = ledger.leaving.iter().next() {
+            if let Some((key, id)) = ledger.pending_removals.iter().next() {
                 return Some((*key, id.clone()));
             }
             let (key, content) = ledger.contents.iter().next()?;
             let (key, id) = (*key, content.id.clone());
             (ledger.contents.len() > KEPT).then(|| {
-                tell(ledger, Event::TryRemove { key });
+                record_event(ledger, Event::TryRemove { key });
                 (key, id)
             })
         });
@@ -384,6 +386,6 @@ fn remove(nodes: &Nodes, ledger: &Mutex<Ledger>) {
                 String::from_utf8_lossy(&output.stderr)
             );
         }
-        with(ledger, |ledger| tell(ledger, Event::Removed { key }));
+        with(ledger, |ledger| record_event(ledger, Event::Removed { key }));
     }
 }

@@ -23,13 +23,13 @@ const BEGIN_MS: u64 = 1_800_000_000_000;
 /// Interval at which a node refreshes its member list, as in velo-control.
 const TICK: Duration = Duration::from_secs(1);
 /// Request timeout, as in velo-control.
-const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum one-way latency. The minimum is a tenth of it.
 const DELAY_MAX: Duration = Duration::from_millis(30);
 /// Time until a node detects a failure.
-const KNOWN: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(10);
+const DETECTION_TIME: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(10);
 /// Maximum number of holders in an indexer's response.
-const NAMED: usize = 32;
+const MAX_HOLDERS: usize = 32;
 
 /// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
@@ -81,11 +81,11 @@ struct Node {
     signer: Signer,
     id: NodeId,
     zone: String,
-    began: Duration,
+    started_at: Duration,
     directory: Directory,
     alive: bool,
     /// For each member, whether this node considers it alive.
-    knows: Vec<bool>,
+    live_members: Vec<bool>,
     changed: bool,
     wakes: Option<Duration>,
     sent_bytes: u64,
@@ -99,7 +99,7 @@ struct World {
     tickets: u64,
     rng: StdRng,
     nodes: Vec<Node>,
-    places: HashMap<NodeId, usize>,
+    indexes: HashMap<NodeId, usize>,
     ids: Vec<(Key, Vec<usize>)>,
 }
 
@@ -111,57 +111,57 @@ fn resident_bytes() -> u64 {
 }
 
 impl World {
-    fn new(setting: Setting) -> Self {
+    fn new(scenario: Setting) -> Self {
         let mut world = Self {
             base: Instant::now(),
             queue: Queue::default(),
             tickets: 0,
-            rng: StdRng::seed_from_u64(setting.seed),
+            rng: StdRng::seed_from_u64(scenario.seed),
             nodes: Vec::new(),
-            places: HashMap::new(),
+            indexes: HashMap::new(),
             ids: Vec::new(),
         };
-        for place in 0..setting.nodes {
-            world.add(setting, place as u64);
+        for node_index in 0..scenario.nodes {
+            world.add(scenario, node_index as u64);
         }
-        for number in 0..setting.ids {
+        for number in 0..scenario.ids {
             let key = Key::of(&BlobId::from_bytes(world.rng.random()));
-            let holders = sample(&mut world.rng, setting.nodes, 1 + number % 2).into_vec();
+            let holders = sample(&mut world.rng, scenario.nodes, 1 + number % 2).into_vec();
             world.ids.push((key, holders));
         }
         world
     }
 
     /// Adds a node. All members learn of it immediately.
-    fn add(&mut self, setting: Setting, key: u64) {
-        let place = self.nodes.len();
-        let signer = signer(setting.seed, key);
-        let (id, zone) = (signer.public(), format!("zone-{}", place % setting.zones));
-        let directory = Directory::new(self.at(), id, &zone, &CLUSTER, self.rng.random());
+    fn add(&mut self, scenario: Setting, key: u64) {
+        let node_index = self.nodes.len();
+        let signer = signer(scenario.seed, key);
+        let (id, zone) = (signer.public(), format!("zone-{}", node_index % scenario.zones));
+        let directory = Directory::new(self.instant(), id, &zone, &CLUSTER, self.rng.random());
         let knows = self.nodes.iter().map(|node| node.alive).collect();
-        self.places.insert(id, place);
+        self.indexes.insert(id, node_index);
         self.nodes.push(Node {
             signer,
             id,
             zone,
-            began: self.queue.now(),
+            started_at: self.queue.now(),
             directory,
             alive: true,
-            knows,
+            live_members: knows,
             changed: true,
             wakes: None,
             sent_bytes: 0,
             tickets: HashMap::new(),
         });
         for node in &mut self.nodes {
-            node.knows.push(true);
+            node.live_members.push(true);
             node.changed = true;
         }
         let after = self.rng.random_range(Duration::ZERO..TICK);
-        self.queue.push(after, Event::Tick(place));
+        self.queue.push(after, Event::Tick(node_index));
     }
 
-    fn at(&self) -> Instant {
+    fn instant(&self) -> Instant {
         self.base + self.queue.now()
     }
 
@@ -174,53 +174,53 @@ impl World {
     }
 
     /// Passes each node's content to its directory.
-    fn hold(&mut self) {
-        let mut held: Vec<Vec<Key>> = self.nodes.iter().map(|_| Vec::new()).collect();
+    fn set_holdings(&mut self) {
+        let mut holdings: Vec<Vec<Key>> = self.nodes.iter().map(|_| Vec::new()).collect();
         for (key, holders) in &self.ids {
-            holders.iter().for_each(|holder| held[*holder].push(*key));
+            holders.iter().for_each(|holder| holdings[*holder].push(*key));
         }
-        let now = self.at();
-        for (place, keys) in held.into_iter().enumerate().filter(|(_, keys)| !keys.is_empty()) {
-            self.nodes[place].directory.handle_holdings(now, keys);
-            self.settle(place);
+        let now = self.instant();
+        for (node_index, keys) in holdings.into_iter().enumerate().filter(|(_, keys)| !keys.is_empty()) {
+            self.nodes[node_index].directory.handle_holdings(now, keys);
+            self.drain_outputs(node_index);
         }
     }
 
-    fn run(&mut self, how_long: Duration) {
-        let end = self.queue.now() + how_long;
+    fn run(&mut self, duration: Duration) {
+        let end = self.queue.now() + duration;
         while let Some(event) = self.queue.pop_until(end) {
-            self.happen(event);
+            self.handle_event(event);
         }
     }
 
     /// Runs until no announcement is pending.
-    fn run_until_said(&mut self) {
-        let began = self.queue.now();
+    fn run_until_announced(&mut self) {
+        let started_at = self.queue.now();
         self.run(TICK * 3);
         while self.nodes.iter().any(|node| node.alive && node.directory.unsaid() > 0) {
-            assert!(self.queue.now() - began < Duration::from_secs(600), "it is never all said");
+            assert!(self.queue.now() - started_at < Duration::from_secs(600), "announcements never finish");
             self.run(TICK);
         }
     }
 
-    fn happen(&mut self, event: Event) {
-        let now = self.at();
-        let place = match event {
-            Event::Wake(place) => {
-                self.nodes[place].wakes = None;
-                self.nodes[place].directory.handle_timeout(now);
-                place
+    fn handle_event(&mut self, event: Event) {
+        let now = self.instant();
+        let node_index = match event {
+            Event::Wake(node_index) => {
+                self.nodes[node_index].wakes = None;
+                self.nodes[node_index].directory.handle_timeout(now);
+                node_index
             }
-            Event::Tick(place) => {
-                if self.nodes[place].alive {
-                    self.queue.push(TICK, Event::Tick(place));
-                    self.tell_members(place);
+            Event::Tick(node_index) => {
+                if self.nodes[node_index].alive {
+                    self.queue.push(TICK, Event::Tick(node_index));
+                    self.update_members(node_index);
                 }
-                place
+                node_index
             }
-            Event::Death(place, dead) => {
-                self.nodes[place].knows[dead] = false;
-                self.nodes[place].changed = true;
+            Event::Death(node_index, dead) => {
+                self.nodes[node_index].live_members[dead] = false;
+                self.nodes[node_index].changed = true;
                 return;
             }
             Event::Announcement { from, to, signed } => {
@@ -236,123 +236,124 @@ impl World {
                 to
             }
         };
-        self.settle(place);
+        self.drain_outputs(node_index);
     }
 
-    fn tell_members(&mut self, place: usize) {
-        if !std::mem::take(&mut self.nodes[place].changed) {
+    fn update_members(&mut self, node_index: usize) {
+        if !std::mem::take(&mut self.nodes[node_index].changed) {
             return;
         }
-        let now = self.at();
-        let known = self.nodes.iter().zip(&self.nodes[place].knows).filter(|(_, known)| **known);
+        let now = self.instant();
+        let known = self.nodes.iter().zip(&self.nodes[node_index].live_members).filter(|(_, known)| **known);
         let members: Vec<Indexer> = known
             .map(|(node, _)| Indexer {
                 node: node.id,
                 zone: node.zone.clone(),
-                started_ms: BEGIN_MS + node.began.as_millis() as u64,
+                started_ms: BEGIN_MS + node.started_at.as_millis() as u64,
             })
             .collect();
-        self.nodes[place].directory.handle_members(now, members);
+        self.nodes[node_index].directory.handle_members(now, members);
     }
 
     /// Sends a node's pending messages and schedules its next timeout.
-    fn settle(&mut self, place: usize) {
-        if !self.nodes[place].alive {
+    fn drain_outputs(&mut self, node_index: usize) {
+        if !self.nodes[node_index].alive {
             return;
         }
-        let (now, wall_ms) = (self.at(), self.wall_ms());
-        while let Some((ticket, verdict)) = self.nodes[place].directory.poll_verdict() {
-            let Some(to) = self.nodes[place].tickets.remove(&ticket) else { continue };
+        let (now, wall_ms) = (self.instant(), self.wall_ms());
+        while let Some((ticket, verdict)) = self.nodes[node_index].directory.poll_verdict() {
+            let Some(to) = self.nodes[node_index].tickets.remove(&ticket) else { continue };
             let delivery = match verdict {
                 Ok(()) => Delivery::Taken,
                 Err(Refusal::TooFast(pause)) => Delivery::Later(pause),
                 Err(refusal) => panic!("node {to} was refused: {refusal}"),
             };
             let after = self.delay();
-            self.queue.push(after, Event::Verdict { from: place, to, delivery });
+            self.queue.push(after, Event::Verdict { from: node_index, to, delivery });
         }
-        while let Some((node, announcement)) = self.nodes[place].directory.poll_transmit(now, wall_ms) {
-            let signed = self.nodes[place].signer.sign(&announcement);
-            self.nodes[place].sent_bytes += signed.encoded_bytes() as u64;
-            let to = self.places[&node];
+        while let Some((node, announcement)) = self.nodes[node_index].directory.poll_transmit(now, wall_ms) {
+            let signed = self.nodes[node_index].signer.sign(&announcement);
+            self.nodes[node_index].sent_bytes += signed.encoded_bytes() as u64;
+            let to = self.indexes[&node];
             let event = if self.nodes[to].alive {
-                (self.delay(), Event::Announcement { from: place, to, signed })
+                (self.delay(), Event::Announcement { from: node_index, to, signed })
             } else {
                 let delivery = Delivery::Later(Duration::ZERO);
-                (ASK_TIMEOUT, Event::Verdict { from: to, to: place, delivery })
+                (REQUEST_TIMEOUT, Event::Verdict { from: to, to: node_index, delivery })
             };
             self.queue.push(event.0, event.1);
         }
-        let due = self.nodes[place]
+        let due = self.nodes[node_index]
             .directory
             .poll_timeout()
             .saturating_duration_since(self.base)
             .max(self.queue.now());
-        if self.nodes[place].wakes.is_none_or(|wakes| due < wakes) {
-            self.nodes[place].wakes = Some(due);
-            self.queue.push_at(due, Event::Wake(place));
+        if self.nodes[node_index].wakes.is_none_or(|wakes| due < wakes) {
+            self.nodes[node_index].wakes = Some(due);
+            self.queue.push_at(due, Event::Wake(node_index));
         }
     }
 
-    fn leave(&mut self, place: usize) {
-        self.nodes[place].alive = false;
+    fn leave(&mut self, node_index: usize) {
+        self.nodes[node_index].alive = false;
         for other in 0..self.nodes.len() {
-            let after = self.rng.random_range(KNOWN);
-            self.queue.push(after, Event::Death(other, place));
+            let after = self.rng.random_range(DETECTION_TIME);
+            self.queue.push(after, Event::Death(other, node_index));
         }
     }
 
     /// Looks up an id from a random live node. Returns the duration, or `None` if no live holder was found.
-    fn look(&mut self, id: usize) -> Option<Duration> {
-        let asker = loop {
-            let asker = self.rng.random_range(0..self.nodes.len());
-            if self.nodes[asker].alive {
-                break asker;
+    fn lookup(&mut self, id: usize) -> Option<Duration> {
+        let requester = loop {
+            let requester = self.rng.random_range(0..self.nodes.len());
+            if self.nodes[requester].alive {
+                break requester;
             }
         };
         let key = self.ids[id].0;
-        let mut lookup = Lookup::new([(key, self.nodes[asker].directory.indexers(key))]);
-        let (mut took, now, asked_by) = (Duration::ZERO, self.at(), self.nodes[asker].id);
+        let mut lookup = Lookup::new([(key, self.nodes[requester].directory.indexers(key))]);
+        let (mut elapsed, now, requester_id) = (Duration::ZERO, self.instant(), self.nodes[requester].id);
         loop {
             let (indexer, _) = lookup.next(|_| true, false).pop_first()?;
-            let indexer = self.places[&indexer];
+            let indexer = self.indexes[&indexer];
             if !self.nodes[indexer].alive {
-                took += ASK_TIMEOUT;
+                elapsed += REQUEST_TIMEOUT;
                 continue;
             }
-            took += if indexer == asker { Duration::ZERO } else { DELAY_MAX * 2 };
-            let named = self.nodes[indexer].directory.find(now, key, asked_by, false, NAMED);
+            elapsed += if indexer == requester { Duration::ZERO } else { DELAY_MAX * 2 };
+            let holders = self.nodes[indexer].directory.find(now, key, requester_id, false, MAX_HOLDERS);
             let has = |node: &NodeId| {
-                let place = self.places[node];
-                self.nodes[place].alive && self.ids[id].1.contains(&place)
+                let node_index = self.indexes[node];
+                self.nodes[node_index].alive && self.ids[id].1.contains(&node_index)
             };
             // The requester itself may be the holder.
-            if named.iter().any(has) || has(&asked_by) {
-                return Some(took + DELAY_MAX * 2);
+            if holders.iter().any(has) || has(&requester_id) {
+                return Some(elapsed + DELAY_MAX * 2);
             }
         }
     }
 
     /// Repeats lookups until every id with a live holder is found. Returns the number of these ids, the
     /// number found at the first attempt, and the total time.
-    fn look_for_all(&mut self) -> (usize, usize, Duration) {
+    fn lookup_all(&mut self) -> (usize, usize, Duration) {
         let lives = |(_, holders): &(Key, Vec<usize>)| holders.iter().any(|holder| self.nodes[*holder].alive);
         let mut left: Vec<usize> = (0..self.ids.len()).filter(|id| lives(&self.ids[*id])).collect();
-        let (began, living, mut at_once, mut last) = (self.queue.now(), left.len(), 0, Duration::ZERO);
+        let (started_at, living, mut first_attempt, mut last) =
+            (self.queue.now(), left.len(), 0, Duration::ZERO);
         while !left.is_empty() {
-            let waited = self.queue.now() - began;
+            let waited = self.queue.now() - started_at;
             assert!(waited < Duration::from_secs(300), "{} ids are never found again", left.len());
-            left.retain(|id| match self.look(*id) {
-                Some(took) => {
-                    last = last.max(waited + took);
-                    at_once += usize::from(waited.is_zero());
+            left.retain(|id| match self.lookup(*id) {
+                Some(elapsed) => {
+                    last = last.max(waited + elapsed);
+                    first_attempt += usize::from(waited.is_zero());
                     false
                 }
                 None => true,
             });
             self.run(Duration::from_millis(500));
         }
-        (living, at_once, last)
+        (living, first_attempt, last)
     }
 
     fn counts(&self) -> impl Iterator<Item = TableCounts> {
@@ -364,33 +365,33 @@ impl World {
 ///
 /// # Panics
 /// If the content of a live node is not found again.
-pub fn run(setting: Setting) -> Figures {
+pub fn run(scenario: Setting) -> Figures {
     let before = resident_bytes();
-    let mut world = World::new(setting);
+    let mut world = World::new(scenario);
     world.run(TICK * 3);
-    world.hold();
-    world.run_until_said();
-    let nodes = setting.nodes as f64;
+    world.set_holdings();
+    world.run_until_announced();
+    let nodes = scenario.nodes as f64;
     let sent: u64 = world.nodes.iter().map(|node| node.sent_bytes).sum();
     let entries: usize = world.counts().map(|counts| counts.entries).sum();
-    let most_entries = world.counts().map(|counts| counts.entries).max().unwrap_or_default();
+    let max_entries = world.counts().map(|counts| counts.entries).max().unwrap_or_default();
     let memory_bytes = resident_bytes().saturating_sub(before) as f64 / nodes;
 
-    let leaving = sample(&mut world.rng, setting.nodes, setting.nodes / 10).into_vec();
-    leaving.iter().for_each(|place| world.leave(*place));
-    let (living, found_at_once, all_found) = world.look_for_all();
-    world.run_until_said();
+    let leaving = sample(&mut world.rng, scenario.nodes, scenario.nodes / 10).into_vec();
+    leaving.iter().for_each(|node_index| world.leave(*node_index));
+    let (living, found_at_once, all_found) = world.lookup_all();
+    world.run_until_announced();
     for new in 0..leaving.len() {
-        world.add(setting, (setting.nodes + new) as u64);
+        world.add(scenario, (scenario.nodes + new) as u64);
     }
-    let (_, _, all_found_after_coming) = world.look_for_all();
-    world.run_until_said();
+    let (_, _, all_found_after_coming) = world.lookup_all();
+    world.run_until_announced();
     let moved: u64 = world.nodes.iter().filter(|node| node.alive).map(|node| node.sent_bytes).sum();
     Figures {
-        setting,
+        setting: scenario,
         sent_bytes: sent as f64 / nodes,
         entries: entries as f64 / nodes,
-        most_entries,
+        most_entries: max_entries,
         memory_bytes,
         living,
         found_at_once,

@@ -1,7 +1,8 @@
 //! Counts the heap memory of single tables.
 //!
-//! Code that runs inside [`charge`] allocates on an [`Account`]. The allocator of the test program reports each allocation and its release here.
-//! All accounts stay at zero in a program without such an allocator. Each thread has its own accounts, so tests can run in parallel.
+//! Code that runs inside [`charge`] allocates on an [`Account`]. The allocator of the test program reports
+//! each allocation and its release here. All accounts stay at zero in a program without such an allocator.
+//! Each thread has its own accounts, so tests can run in parallel.
 
 use std::cell::Cell;
 

@@ -45,13 +45,13 @@ impl Setting {
 
 /// A change in one node's view of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Said {
+pub struct LivenessChange {
     /// Virtual time.
     pub at: Duration,
     /// Index of the observing node.
-    pub by: usize,
+    pub observer: usize,
     /// The observed node.
-    pub of: NodeId,
+    pub subject: NodeId,
     /// Its new state.
     pub liveness: Liveness,
 }
@@ -78,25 +78,25 @@ enum Event {
 
 /// A cluster in virtual time.
 pub struct World {
-    setting: Setting,
+    scenario: Setting,
     base: Instant,
     queue: Queue<Event>,
     rng: StdRng,
     members: Vec<Member>,
-    places: BTreeMap<SocketAddr, usize>,
+    indexes: BTreeMap<SocketAddr, usize>,
     /// Each node's side of the partition, if there is one.
     sides: Option<Vec<bool>>,
-    said: Vec<Said>,
+    changes: Vec<LivenessChange>,
     trace: blake3::Hasher,
     datagrams: u64,
 }
 
 /// Derives a key from the seed and a node index, so that runs are reproducible.
-pub(super) fn signer(seed: u64, place: u64) -> Signer {
+pub(super) fn signer(seed: u64, node_index: u64) -> Signer {
     // PKCS#8 of an ed25519 key (RFC 8410, section 7): this, then the key's 32 bytes.
     let mut der =
         vec![0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
-    let material = [seed.to_le_bytes(), place.to_le_bytes()].concat();
+    let material = [seed.to_le_bytes(), node_index.to_le_bytes()].concat();
     der.extend_from_slice(blake3::hash(&material).as_bytes());
     let pem = pem::encode(&pem::Pem::new("PRIVATE KEY", der));
     Signer::from_pem(pem.as_bytes()).expect("a key")
@@ -111,26 +111,26 @@ pub fn keyring(seed: u64) -> Keyring {
     keyring
 }
 
-fn address(place: usize) -> SocketAddr {
-    SocketAddr::from(([10, (place >> 16) as u8, (place >> 8) as u8, place as u8], 7441))
+fn address(node_index: usize) -> SocketAddr {
+    SocketAddr::from(([10, (node_index >> 16) as u8, (node_index >> 8) as u8, node_index as u8], 7441))
 }
 
 impl World {
     /// Creates nodes that know only the first one, as after joining. They start within one second.
-    pub fn new(setting: Setting) -> Self {
+    pub fn new(scenario: Setting) -> Self {
         let mut world = Self {
-            setting,
+            scenario,
             base: Instant::now(),
             queue: Queue::default(),
-            rng: StdRng::seed_from_u64(setting.seed),
+            rng: StdRng::seed_from_u64(scenario.seed),
             members: Vec::new(),
-            places: BTreeMap::new(),
+            indexes: BTreeMap::new(),
             sides: None,
-            said: Vec::new(),
+            changes: Vec::new(),
             trace: blake3::Hasher::new(),
             datagrams: 0,
         };
-        for _ in 0..setting.nodes {
+        for _ in 0..scenario.nodes {
             world.add();
         }
         world
@@ -138,19 +138,19 @@ impl World {
 
     /// Adds a node and returns its index.
     pub fn add(&mut self) -> usize {
-        let place = self.members.len();
-        let signer = signer(self.setting.seed, place as u64);
+        let node_index = self.members.len();
+        let signer = signer(self.scenario.seed, node_index as u64);
         let options = GossipOptions {
             node: signer.public(),
             cluster: CLUSTER,
             generation: 1,
-            advertised: address(place),
-            keyring: Arc::new(Mutex::new(keyring(self.setting.seed))),
+            advertised: address(node_index),
+            keyring: Arc::new(Mutex::new(keyring(self.scenario.seed))),
         };
         let mut member = Member {
             machine: Machine::new(options, self.rng.random()),
             signer,
-            address: address(place),
+            address: address(node_index),
             roster: Roster::default(),
             seeker: Seeker::default(),
             alive: true,
@@ -164,12 +164,12 @@ impl World {
         if let Some(first) = self.members.first() {
             member.roster.merge(&CheckedMember::check(first.record(), &CLUSTER).expect("a good record"));
         }
-        self.places.insert(member.address, place);
+        self.indexes.insert(member.address, node_index);
         self.members.push(member);
         let at = self.queue.now() + self.rng.random_range(Duration::ZERO..TICK);
-        self.queue.push_at(at, Event::Tick(place));
-        self.queue.push_at(at + SYNC, Event::Sync(place));
-        place
+        self.queue.push_at(at, Event::Tick(node_index));
+        self.queue.push_at(at + SYNC, Event::Sync(node_index));
+        node_index
     }
 
     /// Virtual time.
@@ -183,18 +183,18 @@ impl World {
     }
 
     /// All liveness changes so far, in order.
-    pub fn said(&self) -> &[Said] {
-        &self.said
+    pub fn changes(&self) -> &[LivenessChange] {
+        &self.changes
     }
 
     /// Returns the id of a node.
-    pub fn node(&self, place: usize) -> NodeId {
-        self.members[place].signer.public()
+    pub fn node(&self, node_index: usize) -> NodeId {
+        self.members[node_index].signer.public()
     }
 
     /// Returns the table sizes of a node's gossip state.
-    pub fn counts(&self, place: usize) -> GossipCounts {
-        self.members[place].machine.counts()
+    pub fn counts(&self, node_index: usize) -> GossipCounts {
+        self.members[node_index].machine.counts()
     }
 
     /// The hash of everything that happened so far.
@@ -203,13 +203,13 @@ impl World {
     }
 
     /// Crashes a node permanently.
-    pub fn crash(&mut self, place: usize) {
-        self.members[place].alive = false;
+    pub fn crash(&mut self, node_index: usize) {
+        self.members[node_index].alive = false;
     }
 
     /// Pauses a node, like a process that is not scheduled.
-    pub fn freeze(&mut self, place: usize, how_long: Duration) {
-        self.members[place].frozen_until = self.queue.now() + how_long;
+    pub fn freeze(&mut self, node_index: usize, duration: Duration) {
+        self.members[node_index].frozen_until = self.queue.now() + duration;
     }
 
     /// Partitions the network into two sides.
@@ -228,46 +228,48 @@ impl World {
             self.members.iter().filter(|member| member.alive).map(|member| member.signer.public()).collect();
         self.members.iter().filter(|member| member.alive).all(|member| {
             let me = member.signer.public();
-            let held = member.roster.iter().filter(|entry| entry.liveness == Liveness::Alive);
-            let held = held.map(|entry| entry.member.node()).filter(|node| *node != me);
+            let alive_entries = member.roster.iter().filter(|entry| entry.liveness == Liveness::Alive);
+            let alive_entries = alive_entries.map(|entry| entry.member.node()).filter(|node| *node != me);
             let mut others: Vec<NodeId> = living.iter().copied().filter(|node| *node != me).collect();
             others.sort_unstable();
-            held.eq(others)
+            alive_entries.eq(others)
         })
     }
 
     /// Injects a datagram from outside the cluster.
-    pub fn deliver(&mut self, place: usize, datagram: &[u8]) {
+    pub fn deliver(&mut self, node_index: usize, datagram: &[u8]) {
         let now = self.base + self.queue.now();
-        self.members[place].machine.handle_datagram(now, 0, datagram);
-        self.settle(place);
+        self.members[node_index].machine.handle_datagram(now, 0, datagram);
+        self.drain_outputs(node_index);
     }
 
     /// Advances virtual time.
-    pub fn run(&mut self, how_long: Duration) {
-        let end = self.queue.now() + how_long;
+    pub fn run(&mut self, duration: Duration) {
+        let end = self.queue.now() + duration;
         while let Some(event) = self.queue.pop_until(end) {
-            self.happen(event);
+            self.handle_event(event);
         }
     }
 
     /// Runs until all nodes agree. Returns the elapsed time, or `None` after `timeout`.
     pub fn run_until_agreed(&mut self, timeout: Duration) -> Option<Duration> {
-        let (began, step) = (self.queue.now(), Duration::from_millis(50));
+        let (started_at, step) = (self.queue.now(), Duration::from_millis(50));
         while !self.agrees() {
-            if self.queue.now() - began >= timeout {
+            if self.queue.now() - started_at >= timeout {
                 return None;
             }
             self.run(step);
         }
-        Some(self.queue.now() - began)
+        Some(self.queue.now() - started_at)
     }
 
-    fn happen(&mut self, event: Event) {
-        let (Event::Datagram(place, _) | Event::Wake(place) | Event::Tick(place) | Event::Sync(place)) =
-            &event;
-        let (place, now) = (*place, self.base + self.queue.now());
-        let member = &mut self.members[place];
+    fn handle_event(&mut self, event: Event) {
+        let (Event::Datagram(node_index, _)
+        | Event::Wake(node_index)
+        | Event::Tick(node_index)
+        | Event::Sync(node_index)) = &event;
+        let (node_index, now) = (*node_index, self.base + self.queue.now());
+        let member = &mut self.members[node_index];
         if !member.alive {
             return;
         }
@@ -290,35 +292,35 @@ impl World {
                 let me = member.signer.public();
                 let lost = member.seeker.tick(&member.roster, me);
                 member.machine.announce(now, lost);
-                self.queue.push_at(self.queue.now() + TICK, Event::Tick(place));
+                self.queue.push_at(self.queue.now() + TICK, Event::Tick(node_index));
             }
             Event::Sync(_) => {
-                self.sync(place);
-                self.queue.push_at(self.queue.now() + SYNC, Event::Sync(place));
+                self.sync(node_index);
+                self.queue.push_at(self.queue.now() + SYNC, Event::Sync(node_index));
             }
         }
-        self.settle(place);
+        self.drain_outputs(node_index);
     }
 
     /// Anti-entropy: exchanges member records with a random live member, as velo-control does over a
     /// connection.
-    fn sync(&mut self, place: usize) {
+    fn sync(&mut self, node_index: usize) {
         let alive = |entry: &RosterEntry| entry.liveness == Liveness::Alive;
-        let known = self.members[place].roster.iter().filter(|entry| alive(entry));
+        let known = self.members[node_index].roster.iter().filter(|entry| alive(entry));
         let known: Vec<usize> = known
-            .filter_map(|entry| self.places.get(&entry.member.record.gossip).copied())
-            .filter(|other| *other != place)
+            .filter_map(|entry| self.indexes.get(&entry.member.record.gossip).copied())
+            .filter(|other| *other != node_index)
             .collect();
         let Some(&other) = known.get(self.rng.random_range(0..known.len().max(1))) else { return };
-        let cut = self.sides.as_ref().is_some_and(|sides| sides.get(place) != sides.get(other));
-        let answers = &self.members[other];
-        if cut || !answers.alive || answers.frozen_until > self.queue.now() {
+        let cut = self.sides.as_ref().is_some_and(|sides| sides.get(node_index) != sides.get(other));
+        let responder = &self.members[other];
+        if cut || !responder.alive || responder.frozen_until > self.queue.now() {
             return;
         }
-        for (from, to) in [(place, other), (other, place)] {
+        for (from, to) in [(node_index, other), (other, node_index)] {
             let theirs = self.members[to].roster.versions();
-            let (news, _) = self.members[from].roster.compare(&theirs);
-            for record in news {
+            let (records, _) = self.members[from].roster.compare(&theirs);
+            for record in records {
                 self.members[to]
                     .roster
                     .merge(&CheckedMember::check(record, &CLUSTER).expect("a good record"));
@@ -327,42 +329,47 @@ impl World {
     }
 
     /// Processes a node's pending datagrams and events, and schedules its next timeout.
-    fn settle(&mut self, place: usize) {
+    fn drain_outputs(&mut self, node_index: usize) {
         loop {
-            let member = &mut self.members[place];
+            let member = &mut self.members[node_index];
             if let Some((to, bytes)) = member.machine.poll_transmit() {
-                self.send(place, to, bytes);
+                self.send(node_index, to, bytes);
                 continue;
             }
             match member.machine.poll_event() {
                 Some(GossipEvent::Liveness(of, liveness)) => {
                     member.roster.set_liveness(of, liveness);
-                    self.said.push(Said { at: self.queue.now(), by: place, of, liveness });
+                    self.changes.push(LivenessChange {
+                        at: self.queue.now(),
+                        observer: node_index,
+                        subject: of,
+                        liveness,
+                    });
                 }
                 Some(GossipEvent::Record(record)) => drop(member.roster.merge(&record)),
                 Some(_) => {}
                 None => break,
             }
         }
-        let member = &mut self.members[place];
+        let member = &mut self.members[node_index];
         if let Some(due) = member.machine.poll_timeout() {
             let at = due.saturating_duration_since(self.base).max(self.queue.now());
             if member.wakes.is_none_or(|wakes| at < wakes) {
                 member.wakes = Some(at);
-                self.queue.push_at(at, Event::Wake(place));
+                self.queue.push_at(at, Event::Wake(node_index));
             }
         }
     }
 
     fn send(&mut self, from: usize, to: SocketAddr, bytes: Vec<u8>) {
         self.datagrams += 1;
-        let lost = self.rng.random_range(0..1000) < self.setting.lost_per_mille;
-        let longest = self.setting.delay_max.as_nanos() as u64;
+        let lost = self.rng.random_range(0..1000) < self.scenario.lost_per_mille;
+        let longest = self.scenario.delay_max.as_nanos() as u64;
         let delay = Duration::from_nanos(self.rng.random_range(longest / 10..=longest));
-        let Some(&place) = self.places.get(&to) else { return };
-        let cut = self.sides.as_ref().is_some_and(|sides| sides.get(from) != sides.get(place));
+        let Some(&node_index) = self.indexes.get(&to) else { return };
+        let cut = self.sides.as_ref().is_some_and(|sides| sides.get(from) != sides.get(node_index));
         if !lost && !cut {
-            self.queue.push_at(self.queue.now() + delay, Event::Datagram(place, bytes));
+            self.queue.push_at(self.queue.now() + delay, Event::Datagram(node_index, bytes));
         }
     }
 }
@@ -388,44 +395,44 @@ impl Member {
 }
 
 /// Maximum time for a cluster to converge.
-const PATIENCE: Duration = Duration::from_secs(120);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Crashes one node, and returns the detection time of each other node.
 ///
 /// # Panics
 /// If the cluster does not converge, or a node never detects the crash.
-pub fn death(setting: Setting) -> Vec<Duration> {
-    let mut world = World::new(setting);
-    assert!(world.run_until_agreed(PATIENCE).is_some(), "seed {}: no cluster", setting.seed);
+pub fn death(scenario: Setting) -> Vec<Duration> {
+    let mut world = World::new(scenario);
+    assert!(world.run_until_agreed(CONVERGENCE_TIMEOUT).is_some(), "seed {}: no cluster", scenario.seed);
     let waited = Duration::from_millis(world.rng.random_range(0..10_000));
     world.run(waited);
-    let place = world.rng.random_range(0..setting.nodes);
-    let (dead, began) = (world.node(place), world.now());
-    world.crash(place);
+    let node_index = world.rng.random_range(0..scenario.nodes);
+    let (dead, started_at) = (world.node(node_index), world.now());
+    world.crash(node_index);
     world.run(Duration::from_secs(60));
-    let mut knew = BTreeMap::new();
-    for said in world.said().iter().filter(|said| said.of == dead && said.at >= began) {
-        assert_eq!(said.liveness, Liveness::Down, "seed {}: a dead node is said to be alive", setting.seed);
-        knew.entry(said.by).or_insert(said.at - began);
+    let mut detected = BTreeMap::new();
+    for change in world.changes().iter().filter(|change| change.subject == dead && change.at >= started_at) {
+        assert_eq!(change.liveness, Liveness::Down, "seed {}: a dead node is reported alive", scenario.seed);
+        detected.entry(change.observer).or_insert(change.at - started_at);
     }
-    assert_eq!(knew.len(), setting.nodes - 1, "seed {}: not all know", setting.seed);
-    knew.into_values().collect()
+    assert_eq!(detected.len(), scenario.nodes - 1, "seed {}: not all know", scenario.seed);
+    detected.into_values().collect()
 }
 
 /// Pauses one node for 2 s of every 10. Returns the number of false failure reports and of datagrams.
 ///
 /// # Panics
 /// If the cluster does not converge.
-pub fn frozen(setting: Setting, how_long: Duration) -> (usize, u64) {
-    let mut world = World::new(setting);
-    assert!(world.run_until_agreed(PATIENCE).is_some(), "seed {}: no cluster", setting.seed);
-    let (began, place) = (world.now(), world.rng.random_range(0..setting.nodes));
-    let before = world.said().len();
-    while world.now() - began < how_long {
-        world.freeze(place, Duration::from_secs(2));
+pub fn frozen(scenario: Setting, duration: Duration) -> (usize, u64) {
+    let mut world = World::new(scenario);
+    assert!(world.run_until_agreed(CONVERGENCE_TIMEOUT).is_some(), "seed {}: no cluster", scenario.seed);
+    let (started_at, node_index) = (world.now(), world.rng.random_range(0..scenario.nodes));
+    let before = world.changes().len();
+    while world.now() - started_at < duration {
+        world.freeze(node_index, Duration::from_secs(2));
         world.run(Duration::from_secs(10));
     }
-    let deaths = world.said()[before..].iter().filter(|said| said.liveness == Liveness::Down).count();
+    let deaths = world.changes()[before..].iter().filter(|change| change.liveness == Liveness::Down).count();
     (deaths, world.datagrams())
 }
 
@@ -433,12 +440,14 @@ pub fn frozen(setting: Setting, how_long: Duration) -> (usize, u64) {
 ///
 /// # Panics
 /// If the cluster does not converge, before or after the partition.
-pub fn partition(setting: Setting) -> Duration {
-    let mut world = World::new(setting);
-    assert!(world.run_until_agreed(PATIENCE).is_some(), "seed {}: no cluster", setting.seed);
-    let half = world.rng.random_range(1..setting.nodes);
-    world.cut(|place| place < half);
+pub fn partition(scenario: Setting) -> Duration {
+    let mut world = World::new(scenario);
+    assert!(world.run_until_agreed(CONVERGENCE_TIMEOUT).is_some(), "seed {}: no cluster", scenario.seed);
+    let half = world.rng.random_range(1..scenario.nodes);
+    world.cut(|node_index| node_index < half);
     world.run(Duration::from_secs(60));
     world.heal();
-    world.run_until_agreed(PATIENCE).unwrap_or_else(|| panic!("seed {}: they never agree", setting.seed))
+    world
+        .run_until_agreed(CONVERGENCE_TIMEOUT)
+        .unwrap_or_else(|| panic!("seed {}: they never agree", scenario.seed))
 }

@@ -59,7 +59,7 @@ fn damaged_content_is_fetched_again_by_every_route() {
         assert!(node.run(&["get", &id, "--path", path, "-"]).stdout == *content, "{path}");
     }
     node.ok(&["verify"]);
-    let indexed = node.socket().stat_one(velo_object::BlobId::of(&small)).expect("velod answers");
+    let indexed = node.socket().stat_one(velo_object::BlobId::of(&small)).expect("velod responds");
     assert!(indexed.is_some(), "the contents of the repaired pack are not found by id");
 
     cluster.nodes[0].stop();

@@ -2,20 +2,15 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::Path;
 
 use velo_object::BlobId;
 use velo_socket::JobState;
 use velo_tests::content::{assert_same, many_files, random_file};
-use velo_tests::{Cluster, Node, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
+use velo_tests::{Cluster, Node, text, wait_until};
 
 /// Sends a request and returns the connection.
-fn ask(node: &Node, path: &str) -> TcpStream {
-    let http = node.http().expect("it answers HTTP");
+fn send_request(node: &Node, path: &str) -> TcpStream {
+    let http = node.http().expect("an HTTP address");
     let mut tcp = TcpStream::connect(http).expect("it accepts");
     let token = node.token();
     write!(
@@ -28,15 +23,15 @@ fn ask(node: &Node, path: &str) -> TcpStream {
 
 /// Returns the status line and the body of a response that is not chunked.
 fn get(node: &Node, path: &str) -> (String, Vec<u8>) {
-    let mut answer = Vec::new();
-    ask(node, path).read_to_end(&mut answer).expect("an answer");
-    let end = answer.windows(4).position(|part| part == b"\r\n\r\n").expect("a head");
-    let head = String::from_utf8_lossy(&answer[..end]).into_owned();
-    (head.lines().next().unwrap_or_default().to_owned(), answer.split_off(end + 4))
+    let mut response = Vec::new();
+    send_request(node, path).read_to_end(&mut response).expect("an answer");
+    let end = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a head");
+    let head = String::from_utf8_lossy(&response[..end]).into_owned();
+    (head.lines().next().unwrap_or_default().to_owned(), response.split_off(end + 4))
 }
 
 #[test]
-fn files_of_a_tree_come_alone() {
+fn only_the_requested_files_of_a_tree_are_fetched() {
     let cluster = Cluster::start(2);
     let source = cluster.path("source");
     many_files(&source, 1, 300, 3000);
@@ -50,7 +45,7 @@ fn files_of_a_tree_come_alone() {
         assert!(body == std::fs::read(source.join(path)).expect("a file"), "{path} differs");
     }
     let other = BlobId::of(&std::fs::read(source.join("one")).expect("a file"));
-    let here = cluster.nodes[1].socket().stat_one(other).expect("velod answers");
+    let here = cluster.nodes[1].socket().stat_one(other).expect("velod responds");
     assert_eq!(here, None, "nobody asked for the other file");
     // The whole tree can be fetched after some of its files.
     let dest = cluster.path("dest");
@@ -59,11 +54,11 @@ fn files_of_a_tree_come_alone() {
 }
 
 #[test]
-fn a_reader_that_goes_away_leaves_no_job_behind() {
+fn a_disconnect_cancels_the_job() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let jobs = || node.socket().jobs().expect("velod answers");
-    let reader = ask(node, &format!("/v1/blobs/{}", BlobId::of(b"nowhere").to_hex()));
+    let jobs = || node.socket().jobs().expect("velod responds");
+    let reader = send_request(node, &format!("/v1/blobs/{}", BlobId::of(b"nowhere").to_hex()));
     wait_until("its job begins", || !jobs().is_empty());
     drop(reader);
     wait_until("its job ends", || jobs().iter().all(|job| job.state == JobState::Cancelled));

@@ -7,11 +7,7 @@ use std::path::Path;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
 use velo_tests::services::{http, nginx};
-use velo_tests::{Cluster, Node, Settings, skip, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
+use velo_tests::{Cluster, Node, Settings, skip, text, wait_until};
 
 /// Bytes that the store's files take.
 fn used(node: &Node) -> u64 {
@@ -20,7 +16,7 @@ fn used(node: &Node) -> u64 {
 
 /// Returns whether the file system keeps files in place. One with shared extents does not.
 fn is_possible(cluster: &Cluster) -> bool {
-    let folder = fs::File::open(cluster.path("")).expect("a folder");
+    let folder = fs::File::open(cluster.path("")).expect("a directory");
     let kind = rustix::fs::fstatfs(&folder).expect("a disk").f_type as u32;
     // ext4 and tmpfs
     let possible = [0xEF53, 0x0102_1994].contains(&kind);
@@ -134,10 +130,10 @@ fn a_copy_in_the_store_is_made_on_request_and_moves_on_request() {
 }
 
 #[test]
-fn what_a_url_names_is_on_the_disk_once() {
+fn an_import_is_stored_once() {
     let cluster = Cluster::start(1);
     let root = cluster.path("served");
-    fs::create_dir(&root).expect("a folder");
+    fs::create_dir(&root).expect("a directory");
     random_file(&root.join("weights"), 1, 8 << 20);
     let Some(server) = nginx(&root, &cluster.path(""), "").filter(|_| is_possible(&cluster)) else { return };
     for name in ["first", "second"] {
@@ -160,9 +156,14 @@ fn more_large_files_than_one_job_takes_arrive_once_each() {
         // Little data, but more than one piece.
         let path = source.join(format!("large-{at}"));
         random_file(&path, at, 4096);
-        fs::File::options().write(true).open(&path).expect("a file").set_len((1 << 20) + 1).expect("room");
+        fs::File::options()
+            .write(true)
+            .open(&path)
+            .expect("a file")
+            .set_len((1 << 20) + 1)
+            .expect("free space");
     }
-    fs::copy(source.join("large-0"), source.join("the-same")).expect("room");
+    fs::copy(source.join("large-0"), source.join("the-same")).expect("free space");
     let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
     let got = node.json(&["get", &id, text(&dest)]);
     assert_same(&source, &dest);
@@ -187,12 +188,12 @@ fn a_reader_does_not_wait_behind_a_transfer_into_a_destination() {
     assert!(node.counter("pieces_verified_total") < 96, "the reader waited for the whole file");
     // A local put completes the transfer.
     node.ok(&["put", text(&source)]);
-    assert!(get.wait().expect("it is ours").success(), "{}", node.log_tail());
+    assert!(get.wait().expect("a child process").success(), "{}", node.log_tail());
     assert!(same_file(&source, &dest));
 }
 
 #[test]
-fn what_another_job_has_brought_into_the_store_stays_there() {
+fn content_that_another_job_stored_stays_in_the_store() {
     let extra = "[net.limits]\ndownload = \"40Mbit/s\"\n".to_owned();
     let cluster = Cluster::start_with(2, &Settings { extra, ..Settings::default() });
     if !is_possible(&cluster) {
@@ -204,12 +205,12 @@ fn what_another_job_has_brought_into_the_store_stays_there() {
     let mut get = node.command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
     wait_until("the transfer has begun", || node.counter("pieces_verified_total") > 0);
     assert!(read(node, &id, 0, (20 << 20) - 1) == fs::read(&source).expect("the file"));
-    assert!(get.wait().expect("it is ours").success() && same_file(&source, &dest));
+    assert!(get.wait().expect("a child process").success() && same_file(&source, &dest));
     wait_until("the store has its copy", || used(node) >= 20 << 20);
 }
 
 #[test]
-fn programs_read_what_the_node_keeps_at_a_destination() {
+fn in_place_content_is_readable_over_http() {
     let mut cluster = Cluster::start(2);
     if !is_possible(&cluster) {
         return;
@@ -235,7 +236,10 @@ fn temporary_files_stay_only_while_they_are_of_use() {
     }
     let (source, folder, node) = (cluster.path("source"), cluster.path("folder"), &cluster.nodes[1]);
     let names = || -> Vec<_> {
-        fs::read_dir(&folder).expect("a folder").map(|entry| entry.expect("an entry").file_name()).collect()
+        fs::read_dir(&folder)
+            .expect("a directory")
+            .map(|entry| entry.expect("an entry").file_name())
+            .collect()
     };
     let (dest, nowhere) = (folder.join("file"), format!("blob:{}", "ab".repeat(32)));
     assert!(!node.run(&["get", "--wait", "1s", &nowhere, text(&dest)]).status.success());
@@ -245,11 +249,11 @@ fn temporary_files_stay_only_while_they_are_of_use() {
     let id = put(&cluster.nodes[0], &source);
     let mut get = node.command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
     wait_until("the transfer has begun", || node.counter("pieces_verified_total") > 1);
-    get.kill().and_then(|()| get.wait()).expect("it is ours");
+    get.kill().and_then(|()| get.wait()).expect("a child process");
     assert_eq!(names().len(), 1, "what has arrived is kept");
     // The next run copies it from the store.
     node.ok(&["put", text(&source)]);
-    wait_until("velod has let the file go", || node.counter("jobs_running") == 0);
+    wait_until("the job has ended", || node.counter("jobs_running") == 0);
     node.ok(&["get", &id, text(&dest)]);
     assert_eq!(names(), ["file"]);
 }
@@ -299,8 +303,8 @@ fn a_lost_pinned_file_is_reported_until_it_returns() {
     let dest = cluster.path("dest");
     let mut get = cluster.nodes[1].command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
     wait_until("the table and the pack have arrived", || cluster.nodes[1].counter("store_packs") > 0);
-    fs::copy(&away, &large).expect("room");
-    assert!(get.wait().expect("it is ours").success());
+    fs::copy(&away, &large).expect("free space");
+    assert!(get.wait().expect("a child process").success());
     assert_same(&source, &dest);
     node.ok(&["verify"]);
     assert_eq!([tier(0, 0), tier(1, 2)], ["has", "has"]);

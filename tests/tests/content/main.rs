@@ -1,6 +1,8 @@
 //! Files and trees on real nodes: round trips of all kinds of entries, destinations, and unsafe input.
 
 mod damage;
+mod http;
+mod in_place;
 mod update;
 
 use std::ffi::OsStr;
@@ -10,7 +12,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, sym
 use std::path::Path;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
-use velo_tests::{Cluster, Node};
+use velo_tests::{Cluster, Node, text};
 
 velo_tests::over_each_fabric!(
     every_kind_of_entry_arrives_the_same,
@@ -19,12 +21,8 @@ velo_tests::over_each_fabric!(
     sparse_stays_sparse,
     names_and_prefixes_resolve,
     crafted_trees_are_refused,
-    a_link_in_the_way_is_never_followed,
+    a_link_in_the_destination_is_never_followed,
 );
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
 
 fn put(node: &Node, path: &Path) -> String {
     node.json(&["put", text(path)])["id"].as_str().expect("an id").to_owned()
@@ -77,8 +75,10 @@ fn every_kind_of_entry_arrives_the_same(fabric: &'static str) {
         assert_eq!(mode & 0o7000, 0, "no setuid");
         if name == "passed-through" {
             let content = fs::read(source.join("five-pieces")).expect("a file");
-            let kept =
-                cluster.nodes[1].socket().stat_one(velo_object::BlobId::of(&content)).expect("velod answers");
+            let kept = cluster.nodes[1]
+                .socket()
+                .stat_one(velo_object::BlobId::of(&content))
+                .expect("velod responds");
             assert_eq!(kept, None, "--no-keep kept a blob in the store");
         }
     }
@@ -93,10 +93,10 @@ fn no_keep_keeps_what_is_pinned_and_nothing_else(fabric: &'static str) {
     let id = put(&cluster.nodes[0], &source);
     // Sets the pin without fetching, like a concurrent `velo pin`.
     let root = id.parse().expect("an id");
-    cluster.nodes[1].socket().pin(root, true).expect("velod answers");
+    cluster.nodes[1].socket().pin(root, true).expect("velod responds");
     cluster.nodes[1].ok(&["get", &id, text(&cluster.path("dest")), "--no-keep"]);
     assert_same(&source, &cluster.path("dest"));
-    let pins = cluster.nodes[1].socket().pins().expect("velod answers");
+    let pins = cluster.nodes[1].socket().pins().expect("velod responds");
     assert!(pins.contains(&root), "{pins:?}");
 
     let small = cluster.path("small");
@@ -106,7 +106,7 @@ fn no_keep_keeps_what_is_pinned_and_nothing_else(fabric: &'static str) {
     cluster.nodes[1].ok(&["get", &blob, text(&dest), "--no-keep"]);
     assert_eq!(fs::read(&dest).expect("a file"), b"a few bytes");
     let kept =
-        cluster.nodes[1].socket().stat_one(velo_object::BlobId::of(b"a few bytes")).expect("velod answers");
+        cluster.nodes[1].socket().stat_one(velo_object::BlobId::of(b"a few bytes")).expect("velod responds");
     assert_eq!(kept, None, "--no-keep kept a blob in the store");
 }
 
@@ -257,7 +257,7 @@ fn two_runs_write_to_one_destination() {
 }
 
 #[test]
-fn what_another_run_gives_up_is_brought_again() {
+fn content_that_a_concurrent_run_removes_is_fetched_again() {
     let cluster = Cluster::start(2);
     let source = cluster.path("source");
     many_files(&source, 1, 50, 10_000);
@@ -273,7 +273,7 @@ fn what_another_run_gives_up_is_brought_again() {
             let mut socket = cluster.nodes[1].socket();
             let mut given_up = 0;
             while given_up < 2 && !ended.load(std::sync::atomic::Ordering::Relaxed) {
-                given_up += socket.forget(vec![pack]).expect("velod answers").0;
+                given_up += socket.forget(vec![pack]).expect("velod responds").0;
                 std::thread::sleep(std::time::Duration::from_millis(2));
             }
             given_up
@@ -288,7 +288,7 @@ fn what_another_run_gives_up_is_brought_again() {
 }
 
 #[test]
-fn a_killed_run_leaves_nothing_for_good() {
+fn temporary_files_of_killed_runs_are_removed() {
     let cluster = Cluster::start(1);
     let source = cluster.path("source");
     fs::create_dir(&source).expect("a directory");
@@ -316,8 +316,8 @@ fn links_out_of_a_directory_are_reported_or_followed() {
     fs::write(cluster.path("weights"), b"weights").expect("a file");
     symlink("../../weights", source.join("model")).expect("a link");
     let output = cluster.nodes[0].run(&["put", "-q", text(&source)]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.contains("model -> ../../weights"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && message.contains("model -> ../../weights"), "{message}");
     let id = cluster.nodes[0].json(&["put", text(&source), "--follow-links", "--name", "m/one"]);
     assert_eq!((&id["files"], &id["links"]), (&1.into(), &0.into()));
     cluster.nodes[0].ok(&["get", "m/one", text(&dest)]);
@@ -340,12 +340,12 @@ fn a_destination_that_is_a_link_or_a_pipe_stays_one() {
     let node = &cluster.nodes[0];
     let (source, link, file) = (cluster.path("source"), cluster.path("link"), cluster.path("file"));
     random_file(&source, 1, 300_000);
-    let content = fs::read(&source).expect("there");
-    fs::write(&file, b"before").expect("room");
+    let content = fs::read(&source).expect("the file exists");
+    fs::write(&file, b"before").expect("free space");
     symlink("file", &link).expect("a link");
     let id = put(node, &source);
     node.ok(&["get", &id, text(&link)]);
-    assert!(link.is_symlink() && fs::read(&file).expect("there") == content);
+    assert!(link.is_symlink() && fs::read(&file).expect("the file exists") == content);
     let output = node.run(&["get", &id, "/dev/stdout"]);
     assert!(output.status.success() && output.stdout == content, "{output:?}");
     let output = node.run(&["vm", "get", &id, "/dev/stdout"]);
@@ -361,8 +361,8 @@ fn special_files_are_refused_by_name() {
         .expect("a FIFO");
     let output = cluster.nodes[0].run(&["put", text(&source)]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("a-pipe"), "names the culprit: {said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(message.contains("a-pipe"), "names the culprit: {message}");
 }
 
 fn names_and_prefixes_resolve(fabric: &'static str) {
@@ -416,7 +416,7 @@ fn crafted_trees_are_refused(fabric: &'static str) {
     }
 }
 
-fn a_link_in_the_way_is_never_followed(fabric: &'static str) {
+fn a_link_in_the_destination_is_never_followed(fabric: &'static str) {
     let cluster = Cluster::over(fabric, 2);
     let source = cluster.path("source");
     fs::create_dir_all(source.join("sub")).expect("a directory");

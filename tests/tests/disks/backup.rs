@@ -1,16 +1,18 @@
-//! A node is restored from an old backup after the cluster has changed. `releases/manual.rs` tests the documented commands.
+//! A node is restored from an old backup after the cluster has changed. `releases/manual.rs` tests the
+//! documented commands.
 
 use std::time::{Duration, Instant};
 
 use velo_tests::{Cluster, PATIENCE, Settings, wait_until};
 
+use crate::fixtures::{Repository, Tree, resolve_name};
 use crate::shell;
-use crate::stock::{Repository, Tree, meaning};
 
 /// Replaces the data directory `$1` by the backup `$2`.
 const REPLACE: &str = r#"rm -rf "$1"; cp -a "$2" "$1""#;
 
-/// Runs a script on the data directory (`$1`) and the backup (`$2`) of the second node, while that is stopped.
+/// Runs a script on the data directory (`$1`) and the backup (`$2`) of the second node, while that is
+/// stopped.
 fn offline(cluster: &mut Cluster, script: &str) {
     cluster.nodes[1].stop();
     shell(script, &[&cluster.nodes[1].dir.join("data"), &cluster.path("backup")]);
@@ -50,8 +52,8 @@ fn later_changes_of_the_cluster_win_against_the_backup() {
         wait_until("the node has the later names, policies and revocations", || {
             let policies = node.json(&["replicate", "status"])["policies"].to_string();
             let peers = node.json(&["peers"]);
-            meaning(node, "changed").as_ref() == Some(&new.id)
-                && meaning(node, "removed").is_none()
+            resolve_name(node, "changed").as_ref() == Some(&new.id)
+                && resolve_name(node, "removed").is_none()
                 && policies.contains(&new.id)
                 && !policies.contains(&old.id)
                 && peers["peers"].as_array().into_iter().flatten().any(|peer| peer["state"] == "revoked")
@@ -59,9 +61,9 @@ fn later_changes_of_the_cluster_win_against_the_backup() {
     }
     if velo_tests::full() {
         // A policy that is met is checked once a minute.
-        let began = Instant::now();
+        let started_at = Instant::now();
         while !new.is_on(&cluster.nodes[1]) {
-            assert!(began.elapsed() < 4 * PATIENCE, "the policy does not replace the lost copy");
+            assert!(started_at.elapsed() < 4 * PATIENCE, "the policy does not replace the lost copy");
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -86,7 +88,7 @@ fn the_first_change_of_a_name_after_the_restore_is_not_lost() {
     offline(&mut cluster, REPLACE);
 
     assert_eq!(cluster.nodes[1].json(&["ref", "set", "name", &third.id])["ref"]["version"], 5);
-    wait_until("the name spreads", || meaning(&cluster.nodes[0], "name").as_ref() == Some(&third.id));
+    wait_until("the name spreads", || resolve_name(&cluster.nodes[0], "name").as_ref() == Some(&third.id));
 }
 
 #[test]

@@ -16,8 +16,8 @@ const FILE_BYTES: u64 = (48 << 20) + 1000;
 fn cached_bytes(file: impl Into<OwnedFd>) -> Option<u64> {
     let mut fincore = Command::new("fincore");
     fincore.args(["--bytes", "--noheadings", "--output", "RES", "/dev/stdin"]).stdin(file.into());
-    let said = String::from_utf8(fincore.output().ok()?.stdout).expect("text");
-    Some(said.trim().parse().expect("a number"))
+    let message = String::from_utf8(fincore.output().ok()?.stdout).expect("text");
+    Some(message.trim().parse().expect("a number"))
 }
 
 #[test]

@@ -4,7 +4,7 @@ use velo_tests::Settings;
 use velo_tests::content::assert_same;
 use velo_tests::disk::Disk;
 
-use crate::stock::Tree;
+use crate::fixtures::Tree;
 use crate::{FAILED, Pair, assert_refused, shell, text};
 
 fn start() -> Option<Pair> {
@@ -20,7 +20,8 @@ fn a_stored_file_is_on_the_disk_when_get_has_ended() {
     let tree = Tree::put(cluster, 0, 1, (24 << 20) + 1000, &[]);
     // The destination is on another disk, so only the store flushes this one.
     tree.assert_got(&tree.get(&cluster.nodes[1]).output().expect("velo starts"));
-    // The image has only what the file system has sent to its device. A copy of it is the disk after a power loss.
+    // The image has only what the file system has sent to its device. A copy of it is the disk after a power
+    // loss.
     let after = cluster.path("after");
     let script = r#"cp --sparse=always "$1.ext4" "$2.ext4"; mkdir "$2"; mount -o loop "$2.ext4" "$2""#;
     shell(script, &[disk.dir(), &after]);

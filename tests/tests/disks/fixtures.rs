@@ -32,8 +32,8 @@ impl Tree {
     pub fn put(cluster: &Cluster, at: usize, seed: u64, bytes: u64, options: &[&str]) -> Self {
         let source = cluster.path(&format!("source-{seed}"));
         Self::write(&source, seed, bytes);
-        let answer = cluster.nodes[at].json(&[&["put", text(&source)], options].concat());
-        Self { source, id: answer["id"].as_str().expect("an id").to_owned() }
+        let response = cluster.nodes[at].json(&[&["put", text(&source)], options].concat());
+        Self { source, id: response["id"].as_str().expect("an id").to_owned() }
     }
 
     fn copy(&self) -> PathBuf {
@@ -63,7 +63,7 @@ impl Tree {
     pub fn is_on(&self, node: &Node) -> bool {
         let (mut socket, root) = (node.socket(), self.root());
         let is_complete = |socket: &mut Client, blob| {
-            socket.stat_one(blob).expect("velod answers").is_some_and(|stat| stat.complete)
+            socket.stat_one(blob).expect("velod responds").is_some_and(|stat| stat.complete)
         };
         if !is_complete(&mut socket, root) {
             return false;
@@ -73,7 +73,7 @@ impl Tree {
     }
 
     pub fn is_pinned_on(&self, node: &Node) -> bool {
-        node.socket().stat_one(self.root()).expect("velod answers").is_some_and(|stat| stat.pinned)
+        node.socket().stat_one(self.root()).expect("velod responds").is_some_and(|stat| stat.pinned)
     }
 
     fn root(&self) -> BlobId {
@@ -82,7 +82,7 @@ impl Tree {
 }
 
 /// The id to which a name refers on this node.
-pub fn meaning(node: &Node, name: &str) -> Option<String> {
+pub fn resolve_name(node: &Node, name: &str) -> Option<String> {
     let listed = node.json(&["ref", "ls"]);
     let entry = listed["refs"].as_array()?.iter().find(|entry| entry["name"] == name)?;
     entry["id"].as_str().map(str::to_owned)

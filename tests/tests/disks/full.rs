@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use velo_tests::{Cluster, Settings, wait_until};
 
-use crate::stock::{Repository, Tree, meaning};
+use crate::fixtures::{Repository, Tree, resolve_name};
 use crate::{FAILED, Pair, UNAVAILABLE, assert_refused, ext4, text};
 
 #[test]
@@ -24,11 +24,11 @@ fn a_running_node_refuses_writes_and_recovers_without_a_restart() {
     assert_refused(&node.run(&["put", text(&remote.source)]), FAILED, &no_room);
     assert_refused(&remote.get(node).output().expect("velo starts"), FAILED, &no_room);
     wait_until("the status names the problem", || node.ok(&["status"]).contains("free disk space"));
-    // The book has a few free pages, so the first names still fit.
+    // The metadata database has a few free pages, so the first names still fit.
     let name = |number: usize| format!("{}/{number}", "n".repeat(100));
     let mut attempts = (0..2000).map(|number| (number, node.run(&["ref", "set", &name(number), &own.id])));
     let (refused, output) =
-        attempts.find(|(_, output)| !output.status.success()).expect("the book cannot grow");
+        attempts.find(|(_, output)| !output.status.success()).expect("the metadata database cannot grow");
     assert_refused(&output, UNAVAILABLE, &["No space left on device", "free disk space"]);
     cluster.nodes[0].ok(&["replicate", &remote.id, "--copies", "2"]);
     repository.push("main");
@@ -37,14 +37,14 @@ fn a_running_node_refuses_writes_and_recovers_without_a_restart() {
     wait_until("the policy is met", || remote.is_on(node));
     remote.assert_readable(node);
     repository.assert_replicated(cluster);
-    assert!((0..refused).all(|number| meaning(node, &name(number)).as_ref() == Some(&own.id)));
+    assert!((0..refused).all(|number| resolve_name(node, &name(number)).as_ref() == Some(&own.id)));
     node.ok(&["ref", "set", &name(refused), &own.id]);
     node.ok(&["verify"]);
     assert_eq!((node.velod_pid(), node.control_pid()), daemons);
 }
 
 #[test]
-fn content_can_be_removed_when_the_book_has_used_its_last_space() {
+fn content_can_be_removed_when_the_metadata_database_cannot_grow() {
     let Some(Pair { disk, cluster }) = &Pair::start(256 << 20, &Settings::default()) else { return };
     let trees = [1, 2, 3].map(|seed| Tree::put(cluster, 1, seed, 2 << 20, &[]));
     let node = &cluster.nodes[1];
@@ -52,7 +52,7 @@ fn content_can_be_removed_when_the_book_has_used_its_last_space() {
     let mut socket = node.socket();
     let mut add =
         |number: u32| socket.metadata_put("filler", &number.to_be_bytes(), Some(vec![0; 1000]), None);
-    assert!((0..10_000).any(|number| add(number).is_err()), "the book cannot grow");
+    assert!((0..10_000).any(|number| add(number).is_err()), "the metadata database cannot grow");
     for tree in trees {
         node.ok(&["rm", &tree.id]);
         assert!(!tree.is_on(node));

@@ -1,28 +1,27 @@
-//! Real nodes on file systems that are read-only, full, slow or remote, and data directories that are moved or restored.
+//! Real nodes on file systems that are read-only, full, slow or remote, and data directories that are moved
+//! or restored.
 
 mod backup;
-mod direct;
+mod direct_io;
+mod direct_io_faults;
+mod fixtures;
 mod full;
 mod moving;
+mod multiple;
 mod network;
 mod read_only;
 mod slow;
-mod stock;
 
 use std::path::Path;
 use std::process::{Command, Output};
 
 use velo_tests::disk::Disk;
-use velo_tests::{Cluster, Node, Settings, skip};
+use velo_tests::{Cluster, Node, Settings, skip, text};
 
 /// The exit status of `velo` for a failure of a disk.
 const FAILED: i32 = 1;
-/// The exit status of `velo` if velo-control cannot write to the book.
+/// The exit status of `velo` if velo-control cannot write to the metadata database.
 const UNAVAILABLE: i32 = 4;
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
 
 /// Runs a shell script that must succeed. The paths are `$1`, `$2` and so on.
 fn shell(script: &str, paths: &[&Path]) {

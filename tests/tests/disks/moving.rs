@@ -6,7 +6,7 @@ use velo_tests::content::{assert_same, random_file, same_file};
 use velo_tests::local::{have, pull};
 use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 
-use crate::stock::{Repository, Tree, meaning};
+use crate::fixtures::{Repository, Tree, resolve_name};
 use crate::{ext4, shell, text};
 
 /// Stops the second node, lets a script move its data directory from `$1` to `$2`, and starts it there.
@@ -38,7 +38,7 @@ fn survives(mut cluster: Cluster, dir: &str, script: &str) -> Cluster {
 
     let node = &cluster.nodes[1];
     assert_eq!(node.id(), id);
-    assert_eq!(meaning(node, "own").as_ref(), Some(&own.id));
+    assert_eq!(resolve_name(node, "own").as_ref(), Some(&own.id));
     assert!(own.is_pinned_on(node) && cached.is_on(node) && !cached.is_pinned_on(node));
     for tree in [&own, &in_place, &cached] {
         tree.assert_readable(node);

@@ -1,4 +1,5 @@
-//! A node with several disks (`store.dirs`): one fails, the others keep working, and lost content is fetched again.
+//! A node with several disks (`store.dirs`): one fails, the others keep working, and lost content is fetched
+//! again.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -10,13 +11,9 @@ use velo_object::{BlobId, ObjectId};
 use velo_socket::{BlobReader, ErrorCode, JobState};
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
 use velo_tests::local::{finish, have, pull, read};
-use velo_tests::{Cluster, Node, Settings, skip, wait_until};
+use velo_tests::{Cluster, Node, Settings, skip, text, wait_until};
 
 const MIB: u64 = 1 << 20;
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
 
 fn run(program: &str, arguments: &[&str]) -> bool {
     Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
@@ -90,7 +87,7 @@ fn model(dir: &Path, seed: u64) {
     (0..6).for_each(|part| random_file(&dir.join(format!("part{part}")), seed + part, 4 * MIB));
 }
 
-fn figure(node: &Node, name: &str, disk: usize) -> u64 {
+fn disk_metric(node: &Node, name: &str, disk: usize) -> u64 {
     node.counter(&format!("store_dir_{name}{{disk=\"{disk}\"}}"))
 }
 
@@ -119,14 +116,14 @@ fn pinned_and_replicated_content_of_a_failed_disk_is_fetched_again() {
         node.json(&["replicate", "status"])["policies"][0]["present"] == 2
     });
     let pinned_bytes = node.counter("store_pinned_bytes");
-    assert!((1..=3).all(|disk| figure(node, "used_bytes", disk) >= 8 * MIB), "content is spread");
+    assert!((1..=3).all(|disk| disk_metric(node, "used_bytes", disk) >= 8 * MIB), "content is spread");
     let velod = node.velod_pid();
 
     disks[1].fail();
     wait_until("the node notices it by itself", || node.counter("store_lost_total") > 0);
     wait_until("all is fetched again", || node.counter("store_incomplete_pins") == 0);
     assert_eq!((node.counter("store_pinned_bytes"), node.velod_pid()), (pinned_bytes, velod));
-    assert_eq!([1, 2, 3].map(|disk| figure(node, "failed", disk)), [0, 1, 0]);
+    assert_eq!([1, 2, 3].map(|disk| disk_metric(node, "failed", disk)), [0, 1, 0]);
     assert!(problems(node).contains("have failed (1 of 3)"), "{}", problems(node));
     assert!(node.ok(&["status"]).contains("FAILED"));
     assert_eq!(node.run(&["doctor"]).status.code(), Some(1));
@@ -169,7 +166,7 @@ fn a_transfer_continues_on_another_disk() {
     wait_until("the transfer begins", || have(&mut socket, id.blob).is_some_and(|have| have.count() >= 2));
     let dirs: Vec<&Path> = disks.iter().map(|disk| disk.dir.as_path()).collect();
     disks[receiving(&dirs, id.blob)].fail();
-    let ended = finish(&mut socket, job).expect("velod answers");
+    let ended = finish(&mut socket, job).expect("velod responds");
     assert_eq!((ended.state, ended.done_bytes, ended.total_bytes), (JobState::Complete, 40 * MIB, 40 * MIB));
     assert!(read(&mut socket, id.blob) == fs::read(&source).expect("the source"));
     assert_eq!(cluster.nodes[1].counter("store_dir_failed"), 1);
@@ -204,7 +201,7 @@ fn a_reader_of_the_abandoned_file_gets_an_error_and_no_zeros() {
         reader = BlobReader::open(node.socket(), id.blob, true).ok();
         reader.is_some()
     });
-    socket.cancel(job).expect("velod answers");
+    socket.cancel(job).expect("velod responds");
     let failing = dirs[receiving(&dirs, id.blob)];
     fs::rename(failing.join("velo-store"), failing.join("away")).expect("renamed");
     wait_until("the node notices it", || node.counter("store_dir_failed") == 1);
@@ -221,7 +218,7 @@ fn a_reader_of_the_abandoned_file_gets_an_error_and_no_zeros() {
 }
 
 #[test]
-fn a_node_starts_without_a_disk_and_names_what_only_that_one_had() {
+fn a_node_starts_without_a_disk_and_reports_the_lost_content() {
     let mut cluster = Cluster::start(1);
     let Some(disks) = with_three_disks(&mut cluster, "") else { return };
     let sources = [1, 2, 3].map(|seed| cluster.path(&format!("source{seed}")));
@@ -230,8 +227,8 @@ fn a_node_starts_without_a_disk_and_names_what_only_that_one_had() {
     cluster.nodes[1].stop();
     assert!(disks[2].unmount());
     cluster.nodes[1].up(&[]);
-    let said = problems(&cluster.nodes[1]);
-    assert!(said.contains("nothing is mounted at") && said.contains("lost content (1)"), "{said}");
+    let message = problems(&cluster.nodes[1]);
+    assert!(message.contains("nothing is mounted at") && message.contains("lost content (1)"), "{message}");
     assert_eq!(
         fs::read_dir(&disks[2].dir).expect("the mount point").count(),
         0,

@@ -9,7 +9,7 @@ use velo_tests::content::assert_same;
 use velo_tests::disk::Disk;
 use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 
-use crate::stock::Tree;
+use crate::fixtures::Tree;
 use crate::{FAILED, assert_refused, doctor, text};
 
 const SERVER: &str = "/usr/lib/openssh/sftp-server";

@@ -4,7 +4,7 @@ use std::fs;
 
 use velo_tests::{Node, Settings};
 
-use crate::stock::{Tree, meaning};
+use crate::fixtures::{Tree, resolve_name};
 use crate::{FAILED, Pair, assert_refused, doctor, shell, text};
 
 const CAUSE_AND_REMEDY: [&str; 2] = ["Read-only file system", "mount it read-write"];
@@ -46,7 +46,7 @@ fn a_node_serves_its_content_after_its_file_system_became_read_only() {
     assert_refused(&node.run(&["put", text(&remote.source)]), FAILED, &CAUSE_AND_REMEDY);
     assert_refused(&node.run(&["rm", &own.id]), FAILED, &CAUSE_AND_REMEDY);
     assert_refused(&node.run(&["ref", "set", "own", &remote.id]), crate::UNAVAILABLE, &CAUSE_AND_REMEDY);
-    assert_eq!(meaning(node, "own").as_ref(), Some(&own.id));
+    assert_eq!(resolve_name(node, "own").as_ref(), Some(&own.id));
     let destination = disk.dir().join("destination");
     assert_refused(&cluster.nodes[0].run(&["get", &own.id, text(&destination)]), FAILED, &CAUSE_AND_REMEDY);
 

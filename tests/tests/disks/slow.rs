@@ -7,7 +7,7 @@ use std::time::Duration;
 use velo_tests::{Node, Settings, wait_until};
 
 use crate::Pair;
-use crate::stock::Tree;
+use crate::fixtures::Tree;
 
 /// The tree is three times as large as the buffers, so the disk must slow the sender down.
 const BYTES: u64 = 96 << 20;
@@ -23,7 +23,7 @@ fn start(command: &mut Command) -> Child {
 fn assert_nobody_was_blamed(node: &Node) {
     assert_eq!(node.counter("pieces_bad_total"), 0);
     assert_eq!(node.counter("jobs_failed_total"), 0);
-    assert!(node.socket().status().expect("velod answers").quarantined.is_empty());
+    assert!(node.socket().status().expect("velod responds").quarantined.is_empty());
 }
 
 #[test]

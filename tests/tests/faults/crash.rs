@@ -14,7 +14,7 @@ use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::Client;
 use velo_tests::content::{assert_same, many_files, random_file};
 use velo_tests::local::{self, read};
-use velo_tests::{Node, Settings, full, has_program, skip, velo_executable, wait_until};
+use velo_tests::{Node, Settings, full, has_program, skip, text, velo_executable, wait_until};
 
 /// All system calls with which the store modifies the disk.
 const CALLS: &[&str] = &[
@@ -95,7 +95,8 @@ impl Velod {
             if let Some(pid) = rustix::process::Pid::from_raw(number) {
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
-            // strace ends when the last thread of velod is gone; until then one of them holds the store's lock.
+            // strace ends when the last thread of velod is gone; until then one of them holds the store's
+            // lock.
             wait_until("velod dies", || child.try_wait().expect("a child").is_some());
         }
         let _ = child.kill();
@@ -123,7 +124,7 @@ impl Drop for Velod {
 fn check_all(socket: &mut Client) {
     let mut after = None;
     loop {
-        let page = socket.list(after, 1000).expect("velod answers");
+        let page = socket.list(after, 1000).expect("velod responds");
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (blob, _) in page.iter().filter(|(_, stat)| stat.complete) {
@@ -185,10 +186,6 @@ fn source() -> Source {
     Source { _scratch: scratch, path }
 }
 
-fn text(path: &Path) -> &str {
-    path.to_str().expect("UTF-8")
-}
-
 fn id_of(output: &std::process::Output) -> Option<ObjectId> {
     let value: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
     value["id"].as_str()?.parse().ok()
@@ -219,7 +216,7 @@ fn an_ingest_survives_a_kill_at_every_call() {
             let hit = velod.end();
             velod.start(None);
             assert!(velod.ready(), "{call} {when}: velod does not start again:\n{}", velod.node.log_tail());
-            let mut socket = velod.socket().expect("velod answers");
+            let mut socket = velod.socket().expect("velod responds");
             check_all(&mut socket);
             if let Some(id) = acknowledged {
                 let dest = scratch.path().join("dest");
@@ -230,7 +227,7 @@ fn an_ingest_survives_a_kill_at_every_call() {
                     "{call} {when}: the acknowledged tree is lost"
                 );
                 assert!(
-                    socket.pins().expect("velod answers").contains(&id),
+                    socket.pins().expect("velod responds").contains(&id),
                     "{call} {when}: its pin is lost"
                 );
                 materialise(&velod, id, &dest);
@@ -249,7 +246,7 @@ fn an_ingest_survives_a_kill_at_every_call() {
 
 /// Writes a tree to `dest`, using only velod's socket.
 fn materialise(velod: &Velod, id: ObjectId, dest: &Path) {
-    let mut socket = velod.socket().expect("velod answers");
+    let mut socket = velod.socket().expect("velod responds");
     let table = read(&mut socket, id.blob);
     let tree = velo_object::Tree::parse(table).expect("a valid tree");
     fs::create_dir_all(dest).expect("a directory");
@@ -289,7 +286,7 @@ fn a_pull_survives_a_kill_at_every_call() {
             let scratch = tempfile::Builder::new().prefix("velo-crash-").tempdir().expect("a directory");
             let mut velod =
                 Velod { node: Node::new(&scratch.path().join("node"), &Settings::default()), child: None };
-            borrow_identity(&cluster, &velod.node);
+            copy_identity(&cluster, &velod.node);
             velod.start(Some(&format!("inject={call}:signal=KILL:when={when}")));
             if velod.ready() {
                 let _ = pull(&velod, &member, id);
@@ -297,7 +294,7 @@ fn a_pull_survives_a_kill_at_every_call() {
             let hit = velod.end();
             velod.start(None);
             assert!(velod.ready(), "{call} {when}: velod does not start again:\n{}", velod.node.log_tail());
-            check_all(&mut velod.socket().expect("velod answers"));
+            check_all(&mut velod.socket().expect("velod responds"));
             let status = pull(&velod, &member, id)
                 .unwrap_or_else(|| panic!("{call} {when}: {}", velod.node.log_tail()));
             assert_eq!(status.state, velo_socket::JobState::Complete, "{call} {when}");
@@ -312,7 +309,8 @@ fn a_pull_survives_a_kill_at_every_call() {
     assert!(hits > 20, "only {hits} kills: the injection does not work");
 }
 
-/// `velo vm get` itself is killed: the base is never damaged, DEST is the old version or the new one, and the same command completes.
+/// `velo vm get` itself is killed: the base is never damaged, DEST is the old version or the new one, and the
+/// same command completes.
 #[test]
 fn an_image_survives_a_kill_of_its_update_at_every_call() {
     let calls = calls();
@@ -328,15 +326,15 @@ fn an_image_survives_a_kill_of_its_update_at_every_call() {
     let mut new = old.clone();
     new[3000..3100].fill(0);
     new[(2 << 20) + 5..(4 << 20) - 7].fill(1);
-    fs::write(&image, &new).expect("room");
+    fs::write(&image, &new).expect("free space");
     node.ok(&["vm", "put", text(&image), "--base", "vm", "--name", "vm"]);
-    fs::write(&base, &old).expect("room");
+    fs::write(&base, &old).expect("free space");
     let arguments = ["vm", "get", "vm", text(&dest), "--from", text(&base)];
     let mut hits = 0;
     for call in calls {
         let mut hit_at = Some(1);
         while let Some(when) = hit_at {
-            fs::write(&dest, &old).expect("room");
+            fs::write(&dest, &old).expect("free space");
             let traced = node.command(&arguments);
             let mut command = Command::new("strace");
             command.args([
@@ -353,7 +351,7 @@ fn an_image_survives_a_kill_of_its_update_at_every_call() {
             assert!(hit || ended.status.success(), "{call} {when}: {ended:?}");
             let there = fs::read(&dest).expect("DEST never goes");
             assert!(there == new || (hit && there == old), "{call} {when}: DEST is neither version");
-            assert!(fs::read(&base).expect("it is there") == old, "{call} {when}: the base was changed");
+            assert!(fs::read(&base).expect("the file exists") == old, "{call} {when}: the base was changed");
             node.ok(&arguments);
             assert!(
                 fs::read(&dest).expect("it was written") == new,
@@ -368,7 +366,7 @@ fn an_image_survives_a_kill_of_its_update_at_every_call() {
 }
 
 /// Gives a node without velo-control a certificate, by copying the identity of a node that has joined.
-fn borrow_identity(cluster: &velo_tests::Cluster, node: &Node) {
+fn copy_identity(cluster: &velo_tests::Cluster, node: &Node) {
     let made = cluster.path("joined");
     if !made.exists() {
         let mut joining = Node::new(&made, &Settings::default());

@@ -111,11 +111,11 @@ fn a_pod_mounts_content_through_the_driver() {
     let id = put["id"].as_str().expect("an id");
     let arguments = [&text(&folder), &text(&target), "models/a", id];
     let output = Command::new(&python).args(["-c", CALLS]).args(arguments).output().expect("python starts");
-    let (said, log) = (String::from_utf8_lossy(&output.stderr), fs::read_to_string(folder.join("log")));
-    if said.contains("CAP_SYS_ADMIN") {
+    let (message, log) = (String::from_utf8_lossy(&output.stderr), fs::read_to_string(folder.join("log")));
+    if message.contains("CAP_SYS_ADMIN") {
         return skip("velo csi: the kernel refuses to mount");
     }
-    assert!(output.status.success(), "{said}\n{}", log.unwrap_or_default());
+    assert!(output.status.success(), "{message}\n{}", log.unwrap_or_default());
 
     kill_process(Pid::from_child(&driver.0), Signal::TERM).expect("it runs");
     assert!(driver.0.wait().expect("it ends").success());

@@ -53,7 +53,7 @@ fn waiting_readers_end_when_the_holder_or_all_processes_of_the_mount_are_killed(
     assert!(reason.contains("Input/output error"), "{reason}");
 
     let reader = waiting_reader(&cluster.nodes[1], &long.0.join("second"), &source.join("second"));
-    for process in successor_of(serving).into_iter().chain([serving]) {
+    for process in standby_of(serving).into_iter().chain([serving]) {
         kill_process(process, Signal::KILL).expect("it runs");
     }
     let reason = end_of(reader).expect_err("nobody serves it");
@@ -72,7 +72,7 @@ fn waiting_reader(node: &Node, mounted: &Path, source: &Path) -> Child {
     let reader =
         Command::new("cmp").args([mounted, source]).env("LC_ALL", "C").stderr(Stdio::piped()).spawn();
     wait_until("the content is asked for", || {
-        node.socket().jobs().expect("velod answers").iter().any(|job| job.missing.contains(&blob))
+        node.socket().jobs().expect("velod responds").iter().any(|job| job.missing.contains(&blob))
     });
     reader.expect("cmp runs")
 }
@@ -89,7 +89,7 @@ pub(super) fn signal(pid: i32, signal: Signal) {
 }
 
 /// Returns the standby process of a mount, or `None` if the kernel cannot resend FUSE requests.
-fn successor_of(serving: Pid) -> Option<Pid> {
+fn standby_of(serving: Pid) -> Option<Pid> {
     let release = rustix::system::uname();
     let mut numbers = release.release().to_str().expect("a version").split(['.', '-']).map(str::parse::<u32>);
     if (numbers.next()?.ok()?, numbers.next()?.ok()?) < (6, 9) {
@@ -105,7 +105,7 @@ fn successor_of(serving: Pid) -> Option<Pid> {
 /// Returns whether a file uses passthrough. Kills the mount's processes to find out.
 fn reads_directly(serving: Pid, file: &Path) -> bool {
     let open = File::open(file).expect("a mounted file");
-    let successor = successor_of(serving).expect("it waits");
+    let successor = standby_of(serving).expect("it waits");
     for process in [successor, serving] {
         kill_process(process, Signal::KILL).expect("it runs");
     }
@@ -132,7 +132,7 @@ fn readers_survive_kills_of_the_process_that_serves() {
     node.ok(&["get", "tree", cluster.path("copy").to_str().expect("a path")]);
     let before = MountPoint::new(&cluster, "before");
     let Some(first) = mount(node, &before, &["tree"]) else { return };
-    if successor_of(first).is_none() {
+    if standby_of(first).is_none() {
         stop(first, &before);
         return skip("velo mount: this kernel does not repeat requests to a process that takes over");
     }
@@ -147,7 +147,7 @@ fn readers_survive_kills_of_the_process_that_serves() {
         for round in 0..3 {
             std::thread::scope(|scope| {
                 let reader = scope.spawn(|| shell(&mount_point.0, sums));
-                let next = successor_of(serving).expect("as before");
+                let next = standby_of(serving).expect("as before");
                 std::thread::sleep(Duration::from_millis(20 * round));
                 kill_process(serving, Signal::KILL).expect("it runs");
                 serving = next;
@@ -184,7 +184,7 @@ fn a_read_that_waits_when_its_process_is_killed_ends_later() {
     let (cluster, source, _) = cluster(|dir| random_file(&dir.join("late"), 9, 20 << 20));
     let mount_point = MountPoint::new(&cluster, "mounted");
     let Some(serving) = mount(&cluster.nodes[1], &mount_point, &["--lazy", "tree"]) else { return };
-    let Some(next) = successor_of(serving) else {
+    let Some(next) = standby_of(serving) else {
         return skip("velo mount: this kernel does not repeat requests to a process that takes over");
     };
     let holder = Pid::from_raw(cluster.nodes[0].velod_pid()).expect("a process");
@@ -210,7 +210,7 @@ fn no_process_stays_behind_a_mount_that_was_ended() {
     let node = &cluster.nodes[1];
     let removed = MountPoint::new(&cluster, "removed");
     let Some(serving) = mount(node, &removed, &["tree"]) else { return };
-    successor_of(serving);
+    standby_of(serving);
     let open = File::open(removed.0.join("file")).expect("a mounted file");
     assert!(limited("umount", &["--lazy", removed.text()]).status.success());
     open.read_at(&mut [0; 8], 0).expect("it is served until it is closed");
@@ -220,7 +220,7 @@ fn no_process_stays_behind_a_mount_that_was_ended() {
     // `timeout` sends the same signal twice.
     let stopped = MountPoint::new(&cluster, "stopped");
     let serving = mount(node, &stopped, &["tree"]).expect("as before");
-    successor_of(serving);
+    standby_of(serving);
     for _ in 0..2 {
         // After the first one it may have ended.
         let _ = kill_process(serving, Signal::TERM);
@@ -244,13 +244,13 @@ fn a_mount_at_a_link_by_a_node_with_a_relative_directory_is_taken_over() {
     command.args(["mount", "--background", "--json", "tree"]).arg(&link).current_dir(&node.dir);
     command.envs([("VELO_DATA_DIR", "data"), ("VELO_CONFIG", "velo.toml")]);
     let Some(serving) = served_by(&command.output().expect("velo runs")) else { return };
-    let Some(next) = successor_of(serving) else {
+    let Some(next) = standby_of(serving) else {
         stop(serving, &mount_point);
         return skip("velo mount: this kernel does not repeat requests to a process that takes over");
     };
     kill_process(next, Signal::KILL).expect("it runs");
-    wait_until("another one waits", || successor_of(serving) != Some(next));
-    let next = successor_of(serving).expect("as before");
+    wait_until("another one waits", || standby_of(serving) != Some(next));
+    let next = standby_of(serving).expect("as before");
     kill_process(serving, Signal::KILL).expect("it runs");
     assert!(same_file(&mount_point.0.join("file"), &source.join("file")));
     stop(next, &mount_point);
@@ -274,10 +274,14 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
     cluster.nodes[0].kill();
     let node = &cluster.nodes[1];
     for name in ["missing", "small"] {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let error = fs::read(mount_point.0.join(name)).expect_err("nobody has it");
         assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()), "{name}");
-        assert!(began.elapsed() >= Duration::from_secs(2), "it gave up after {:?}", began.elapsed());
+        assert!(
+            started_at.elapsed() >= Duration::from_secs(2),
+            "it gave up after {:?}",
+            started_at.elapsed()
+        );
     }
     let missing = velo_object::BlobId::of(&fs::read(source.join("missing")).expect("a file"));
     let log = log_of(node, &mount_point);
@@ -286,7 +290,7 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
 
     // Killing both processes leaves a dead mount. Files that are open with passthrough stay readable.
     let open = File::open(mount_point.0.join("here")).expect("a mounted file");
-    if let Some(successor) = successor_of(first) {
+    if let Some(successor) = standby_of(first) {
         kill_process(successor, Signal::KILL).expect("it waits");
     }
     kill_process(first, Signal::KILL).expect("it runs");

@@ -7,11 +7,11 @@ use rustix::process::Signal;
 use velo_tests::content::{random_file, same_file};
 use velo_tests::{Settings, wait_until};
 
-use super::endings::signal;
+use super::failures::signal;
 use super::{MountPoint, can_mount, cluster, cluster_of, limited, log_of, mount, stop};
 
 #[test]
-fn a_full_store_makes_room_and_a_file_that_cannot_fit_is_named() {
+fn a_full_store_evicts_and_an_oversized_file_is_reported() {
     if !can_mount() {
         return;
     }
@@ -53,7 +53,7 @@ fn a_drained_node_fetches_only_what_is_read() {
     assert!(same_file(&mount_point.0.join("read"), &source.join("read")));
     wait_until("the log says why", || log_of(node, &mount_point).contains("drained"));
     let rest = velo_object::BlobId::of(&fs::read(source.join("rest")).expect("a file"));
-    let stat = || node.socket().stat_one(rest).expect("velod answers");
+    let stat = || node.socket().stat_one(rest).expect("velod responds");
     assert!(stat().is_none());
     node.ok(&["drain", "--undo"]);
     wait_until("the rest has come", || stat().is_some_and(|stat| stat.complete));
@@ -61,7 +61,7 @@ fn a_drained_node_fetches_only_what_is_read() {
 }
 
 #[test]
-fn daemons_that_stand_still_fail_reads_and_lose_no_profile() {
+fn stopped_daemons_fail_reads_and_lose_no_profile() {
     if !can_mount() {
         return;
     }

@@ -1,8 +1,9 @@
 //! `velo mount`: a mounted tree behaves like a copy, also while its content arrives and after processes are
 //! killed.
 
+mod csi;
 mod damage;
-mod endings;
+mod failures;
 mod limits;
 
 use std::fs::{self, File};
@@ -97,15 +98,15 @@ fn mount(node: &Node, mount_point: &MountPoint, arguments: &[&str]) -> Option<Pi
 
 /// Extracts the serving process from the output of `velo mount --background`.
 fn served_by(output: &Output) -> Option<Pid> {
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    if said.contains("CAP_SYS_ADMIN") {
+    let message = String::from_utf8_lossy(&output.stdout).into_owned();
+    if message.contains("CAP_SYS_ADMIN") {
         skip("velo mount: the kernel refuses to mount");
         return None;
     }
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    let answer: serde_json::Value = serde_json::from_str(said.trim()).expect("JSON");
-    assert_eq!(answer["ok"], true);
-    Pid::from_raw(answer["pid"].as_i64().expect("a process") as i32)
+    assert!(output.status.success(), "{message}{}", String::from_utf8_lossy(&output.stderr));
+    let response: serde_json::Value = serde_json::from_str(message.trim()).expect("JSON");
+    assert_eq!(response["ok"], true);
+    Pid::from_raw(response["pid"].as_i64().expect("a process") as i32)
 }
 
 fn log_of(node: &Node, mount_point: &MountPoint) -> String {
@@ -264,12 +265,12 @@ fn a_lazy_mount_fetches_what_is_read_and_keeps_it() {
     // Cached content cannot be evicted while it is mounted.
     let wanted = velo_object::BlobId::of(&fs::read(source.join("wanted")).expect("a file"));
     wait_until("it is complete", || {
-        node.socket().stat_one(wanted).expect("velod answers").is_some_and(|stat| stat.complete)
+        node.socket().stat_one(wanted).expect("velod responds").is_some_and(|stat| stat.complete)
     });
-    assert_eq!(node.socket().forget(vec![wanted]).expect("velod answers"), (0, 0, 1));
+    assert_eq!(node.socket().forget(vec![wanted]).expect("velod responds"), (0, 0, 1));
     stop(pid, &mount_point);
     wait_until("nobody holds it any more", || {
-        node.socket().forget(vec![wanted]).expect("velod answers").0 == 1
+        node.socket().forget(vec![wanted]).expect("velod responds").0 == 1
     });
 
     // A single file has a directory of its own.
@@ -293,16 +294,19 @@ fn times_depend_only_on_the_content_and_directories_can_be_renamed() {
     for (number, content) in ["one", "one", "two"].into_iter().enumerate() {
         fs::write(source.join("old/file"), content).expect("a file");
         node.ok(&["put", source.to_str().expect("a path"), "--name", "tree"]);
-        let place = MountPoint::new(&cluster, &format!("mounted-{number}"));
+        let mount_point = MountPoint::new(&cluster, &format!("mounted-{number}"));
         let changes = cluster.path(&format!("changes-{number}"));
-        let Some(_) = mount(node, &place, &["--writable", changes.to_str().expect("a path"), "tree"]) else {
+        let Some(_) = mount(node, &mount_point, &["--writable", changes.to_str().expect("a path"), "tree"])
+        else {
             return;
         };
-        fs::rename(place.0.join("old"), place.0.join("new")).expect("renamed");
-        assert_same(&source.join("old"), &place.0.join("new"));
-        times.push(fs::metadata(place.0.join("new/file")).and_then(|file| file.modified()).expect("a time"));
-        assert!(limited("umount", &[place.text()]).status.success());
-        wait_until("nothing is mounted", || !place.is_mounted());
+        fs::rename(mount_point.0.join("old"), mount_point.0.join("new")).expect("renamed");
+        assert_same(&source.join("old"), &mount_point.0.join("new"));
+        times.push(
+            fs::metadata(mount_point.0.join("new/file")).and_then(|file| file.modified()).expect("a time"),
+        );
+        assert!(limited("umount", &[mount_point.text()]).status.success());
+        wait_until("nothing is mounted", || !mount_point.is_mounted());
     }
     assert!(times[0] == times[1] && times[1] != times[2], "{times:?}");
 }
@@ -314,48 +318,48 @@ fn changes_are_kept_apart_from_the_content_and_can_be_stored() {
     }
     let (cluster, source, _) = cluster(everything);
     let node = &cluster.nodes[1];
-    let place = MountPoint::new(&cluster, "mounted");
+    let mount_point = MountPoint::new(&cluster, "mounted");
     let kept = cluster.path("changes, and more");
     let arguments = ["--writable", kept.to_str().expect("a path"), "tree"];
-    let Some(pid) = mount(node, &place, &arguments) else { return };
-    assert_same(&source, &place.0);
+    let Some(pid) = mount(node, &mount_point, &arguments) else { return };
+    assert_same(&source, &mount_point.0);
     let change = "echo changed >> medium && rm large && mkdir -p new/folder && echo new > new/folder/file";
-    shell(&place.0, change);
+    shell(&mount_point.0, change);
     shell(&source, change);
-    assert_same(&source, &place.0);
+    assert_same(&source, &mount_point.0);
     let second = MountPoint::new(&cluster, "second");
     let busy = node.run(&["mount", "--writable", arguments[1], "tree", second.text()]);
     assert!(String::from_utf8_lossy(&busy.stderr).contains("another mount uses it"));
 
     // The changed tree can be put, and fetched on the other node.
-    node.ok(&["put", place.text(), "--name", "edited"]);
+    node.ok(&["put", mount_point.text(), "--name", "edited"]);
     let copy = cluster.path("copy");
     cluster.nodes[0].ok(&["get", "edited", copy.to_str().expect("a path")]);
     assert_same(&source, &copy);
 
     // Unmounting ends the process.
-    assert!(limited("umount", &[place.text()]).status.success());
-    wait_until("nothing is mounted", || !place.is_mounted());
+    assert!(limited("umount", &[mount_point.text()]).status.success());
+    wait_until("nothing is mounted", || !mount_point.is_mounted());
     wait_until("its process has ended", || {
         !Path::new("/proc").join(pid.as_raw_nonzero().to_string()).exists()
     });
-    let other = node.run(&["mount", "--writable", arguments[1], "edited", place.text()]);
+    let other = node.run(&["mount", "--writable", arguments[1], "edited", mount_point.text()]);
     assert!(String::from_utf8_lossy(&other.stderr).contains("choose another directory"));
 
     // The changes are there again, also after the process was killed.
-    let pid = mount(node, &place, &arguments).expect("as before");
-    assert_same(&source, &place.0);
+    let pid = mount(node, &mount_point, &arguments).expect("as before");
+    assert_same(&source, &mount_point.0);
     kill_process(pid, Signal::KILL).expect("it runs");
     wait_until("its process has ended", || {
         !Path::new("/proc").join(pid.as_raw_nonzero().to_string()).exists()
     });
-    let pid = mount(node, &place, &arguments).expect("the dead mount is replaced");
-    assert_same(&source, &place.0);
-    stop(pid, &place);
+    let pid = mount(node, &mount_point, &arguments).expect("the dead mount is replaced");
+    assert_same(&source, &mount_point.0);
+    stop(pid, &mount_point);
 }
 
 #[test]
-fn a_later_mount_fetches_first_what_the_first_reader_wanted() {
+fn a_later_mount_prefetches_by_the_recorded_profile() {
     if !can_mount() {
         return;
     }
@@ -380,7 +384,7 @@ fn a_later_mount_fetches_first_what_the_first_reader_wanted() {
     wait_until("the third node knows the profile", || {
         refs(&cluster.nodes[2], &["profiles/"]) == [name.clone()]
     });
-    assert_eq!(refs(&cluster.nodes[2], &[]), ["tree"], "people do not see it");
+    assert_eq!(refs(&cluster.nodes[2], &[]), ["tree"], "profiles are hidden");
 
     // The third node prefetches without any reader.
     let pid = mount(&cluster.nodes[2], &mount_point, &["--lazy", "tree"]).expect("as before");
@@ -389,7 +393,7 @@ fn a_later_mount_fetches_first_what_the_first_reader_wanted() {
     wait_until("it has what was read elsewhere", || {
         velod.wait(blob("wanted"), 15 << 20..17 << 20, Duration::ZERO).is_ok()
     });
-    assert!(velod.stat_one(blob("unwanted")).expect("velod answers").is_none());
+    assert!(velod.stat_one(blob("unwanted")).expect("velod responds").is_none());
     stop(pid, &mount_point);
 }
 

@@ -2,17 +2,17 @@
 //! page.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::AtomicBool;
 
 use velo_tests::content::random_file;
 use velo_tests::services::redis;
-use velo_tests::{Cluster, Node, Settings, full, has_program, skip, wait_until};
+use velo_tests::{Cluster, Node, Settings, full, has_program, skip, text, wait_until};
 
 use crate::browser::Browser;
 use crate::prometheus::Prometheus;
-use crate::{StopWhenDropped, deploy, keep_moving};
+use crate::{StopWhenDropped, deploy, generate_traffic};
 
 const PASSWORD: &str = "of-the-tests";
 
@@ -42,21 +42,17 @@ impl Drop for Disk {
 }
 
 /// Waits until the alert fires, and the node's status and page show `sentence`.
-fn seen(prometheus: &Prometheus, alert: &str, node: &Node, sentence: &str) {
+fn assert_reported(prometheus: &Prometheus, alert: &str, node: &Node, sentence: &str) {
     wait_until(&format!("{alert} fires"), || prometheus.fires(alert));
     wait_until(&format!("`velo status` says: {sentence}"), || node.ok(&["status"]).contains(sentence));
     let browser = Browser::open(node.json(&["dashboard"])["url"].as_str().expect("an address"));
     // The page renders backticks as markup.
-    let shown = sentence.replace('`', "");
-    wait_until(&format!("the page says: {shown}"), || browser.text("#problems").contains(&shown));
-}
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
+    let displayed = sentence.replace('`', "");
+    wait_until(&format!("the page says: {displayed}"), || browser.text("#problems").contains(&displayed));
 }
 
 #[test]
-fn each_trouble_fires_its_alert_and_is_said_in_words() {
+fn each_failure_fires_its_alert_and_is_explained() {
     if !full() {
         return skip("alerts of a real cluster in which things fail: `tests/run --full` has it");
     }
@@ -92,34 +88,39 @@ fn each_trouble_fires_its_alert_and_is_said_in_words() {
     std::thread::scope(|scope| {
         let (reader, dest) = (&cluster.nodes[2], cluster.path("again"));
         let (id, stop) = (&id, &stop);
-        scope.spawn(move || keep_moving(reader, id, &dest, stop));
+        scope.spawn(move || generate_traffic(reader, id, &dest, stop));
         let stopped = StopWhenDropped(stop);
-        seen(&prometheus, "VeloSourceSlow", reader, "is much slower than its peers");
+        assert_reported(&prometheus, "VeloSourceSlow", reader, "is much slower than its peers");
         drop(stopped);
     });
 
     redis.kill();
-    seen(&prometheus, "VeloCacheDown", &cluster.nodes[1], "the cache (`cache.url`) is unavailable");
+    assert_reported(
+        &prometheus,
+        "VeloCacheDown",
+        &cluster.nodes[1],
+        "the cache (`cache.url`) is unavailable",
+    );
 
     if let Some(disk) = &disk {
         disk.fill();
         let refused = cluster.nodes[4].run(&["get", "--keep-copy", &id, text(&cluster.path("no room"))]);
         assert!(!refused.status.success(), "there is no room for it");
-        seen(&prometheus, "VeloStoreFull", &cluster.nodes[4], "the store has no room");
+        assert_reported(&prometheus, "VeloStoreFull", &cluster.nodes[4], "the store has no room");
     }
 
     // One node gets a certificate of another cluster.
-    let stranger = Node::new(&cluster.path("stranger"), &Settings::default());
-    stranger.ok(&["cluster", "init"]);
+    let foreign_node = Node::new(&cluster.path("stranger"), &Settings::default());
+    foreign_node.ok(&["cluster", "init"]);
     cluster.nodes[3].stop();
     for file in ["node.crt", "node.key"] {
         let [own, other] =
-            [&cluster.nodes[3], &stranger].map(|node| node.dir.join("data/identity").join(file));
+            [&cluster.nodes[3], &foreign_node].map(|node| node.dir.join("data/identity").join(file));
         fs::copy(other, own).expect("its identity");
     }
     let broken = cluster.nodes[3].command(&["up"]).spawn();
     let mut broken = broken.expect("velo up starts");
-    seen(
+    assert_reported(
         &prometheus,
         "VeloCertificateRefused",
         &cluster.nodes[0],
@@ -130,6 +131,6 @@ fn each_trouble_fires_its_alert_and_is_said_in_words() {
     broken.wait().expect("it ends");
 
     cluster.nodes[1].kill();
-    seen(&prometheus, "VeloMemberDown", &cluster.nodes[0], "not answer");
+    assert_reported(&prometheus, "VeloMemberDown", &cluster.nodes[0], "not answer");
     wait_until("VeloNodeUnreachable fires", || prometheus.fires("VeloNodeUnreachable"));
 }

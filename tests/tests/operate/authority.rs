@@ -34,7 +34,7 @@ fn sees(node: &Node, state: &str, count: usize) -> bool {
 }
 
 #[test]
-fn the_cluster_goes_on_without_the_node_that_created_it() {
+fn the_cluster_survives_the_loss_of_its_founder() {
     let mut cluster = Cluster::start(3);
     let second = cluster.nodes[1].id();
     let refused = cluster.nodes[1].run(&["cluster", "authority", "add", &cluster.nodes[2].id()]);
@@ -46,14 +46,16 @@ fn the_cluster_goes_on_without_the_node_that_created_it() {
 
     cluster.nodes[0].kill();
     let rest = &cluster.nodes[1..];
-    wait_until("people hear of it", || warns(&rest[1], "does not answer: if it is gone for good"));
+    wait_until("the status warns of the lost authority", || {
+        warns(&rest[1], "does not answer: if it is gone for good")
+    });
     let newcomer = join(&cluster.path("newcomer"), &Settings::default(), &rest[0], &token(&rest[0]));
     let elsewhere = Node::new(&cluster.path("elsewhere"), &Settings::default());
     let address = rest[0].listen().expect("it listens").to_string();
     let refused = elsewhere.run(&["cluster", "join", &address, "--token", &unused]);
     assert!(!refused.status.success(), "a token counts at the node that made it");
     rest[0].ok(&["cluster", "revoke", &newcomer.id()]);
-    wait_until("all know it", || sees(&rest[1], "revoked", 1));
+    wait_until("the revocation spreads", || sees(&rest[1], "revoked", 1));
 
     // A node can give up the authority only while another holder is reachable.
     assert!(!rest[0].run(&["cluster", "authority", "rm"]).status.success());
@@ -167,7 +169,9 @@ fn a_year_passes() {
                 cluster.nodes[2].up(&[]);
                 away[2] = false;
                 cluster.nodes[3].up(&[]);
-                wait_until("the revoked one is told so", || warns(&cluster.nodes[3], "this node is revoked"));
+                wait_until("the revoked node reports its state", || {
+                    warns(&cluster.nodes[3], "this node is revoked")
+                });
                 assert!(sees(&cluster.nodes[1], "revoked", 1) && !certified(&cluster.nodes[3], day));
                 cluster.nodes[3].stop();
             }
@@ -204,7 +208,7 @@ fn a_year_passes() {
     let late = Node::new(&cluster.path("late"), &clock.settings());
     let address = cluster.nodes[0].listen().expect("it listens").to_string();
     let refused = late.run(&["cluster", "join", &address, "--token", &old]);
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("expired"), "{said}");
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && message.contains("expired"), "{message}");
     late.ok(&["cluster", "join", &address, "--token", &token(&cluster.nodes[0])]);
 }

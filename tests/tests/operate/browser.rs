@@ -17,16 +17,16 @@ pub fn http(method: &str, host: &str, path: &str, token: &str, body: &str) -> st
          Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
         body.len()
     )?;
-    let mut answer = BufReader::new(tcp);
+    let mut response = BufReader::new(tcp);
     let (mut line, mut length) = (String::new(), None);
-    while answer.read_line(&mut line)? > 2 {
+    while response.read_line(&mut line)? > 2 {
         if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
             length = value.trim().parse().ok();
         }
         line.clear();
     }
     let mut body = Vec::new();
-    answer.take(length.unwrap_or(u64::MAX)).read_to_end(&mut body)?;
+    response.take(length.unwrap_or(u64::MAX)).read_to_end(&mut body)?;
     Ok(String::from_utf8_lossy(&body).into_owned())
 }
 
@@ -52,43 +52,43 @@ impl Browser {
         let options =
             json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--window-size=1200,1000"] });
         let wanted = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } });
-        let made = browser.ask("POST", "/session", &wanted);
+        let made = browser.request("POST", "/session", &wanted);
         browser.session = format!("/session/{}", made["sessionId"].as_str().expect("a session"));
-        browser.ask("POST", &format!("{}/url", browser.session), &json!({ "url": address }));
+        browser.request("POST", &format!("{}/url", browser.session), &json!({ "url": address }));
         browser
     }
 
-    fn ask(&self, method: &str, path: &str, body: &Value) -> Value {
-        let answer = http(method, &self.host, path, "", &body.to_string()).expect("chromedriver answers");
-        let answer: Value = serde_json::from_str(&answer).expect("JSON");
-        assert!(answer["value"]["error"].is_null(), "{path}: {answer}");
-        answer["value"].clone()
+    fn request(&self, method: &str, path: &str, body: &Value) -> Value {
+        let response = http(method, &self.host, path, "", &body.to_string()).expect("chromedriver answers");
+        let response: Value = serde_json::from_str(&response).expect("JSON");
+        assert!(response["value"]["error"].is_null(), "{path}: {response}");
+        response["value"].clone()
     }
 
     /// Sends a command of the Chrome DevTools Protocol.
-    fn tell(&self, command: &str, parameters: &Value) -> Value {
+    fn devtools(&self, command: &str, parameters: &Value) -> Value {
         let body = json!({ "cmd": command, "params": parameters });
-        self.ask("POST", &format!("{}/goog/cdp/execute", self.session), &body)
+        self.request("POST", &format!("{}/goog/cdp/execute", self.session), &body)
     }
 
     /// Gives the page this width, and the height that it needs.
     pub fn resize(&self, width: u32, dark: bool) {
         let scheme =
             json!([{ "name": "prefers-color-scheme", "value": if dark { "dark" } else { "light" } }]);
-        self.tell("Emulation.setEmulatedMedia", &json!({ "features": scheme }));
+        self.devtools("Emulation.setEmulatedMedia", &json!({ "features": scheme }));
         for height in [json!(800), self.run("return document.documentElement.scrollHeight")] {
             let metrics =
                 json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-            self.tell("Emulation.setDeviceMetricsOverride", &metrics);
+            self.devtools("Emulation.setDeviceMetricsOverride", &metrics);
         }
     }
 
     /// Saves a screenshot as `NAME.png` in the directory `VELO_PICTURES`, if that variable is set.
-    pub fn picture(&self, name: &str) {
+    pub fn screenshot(&self, name: &str) {
         let Some(folder) = std::env::var_os("VELO_PICTURES") else { return };
         // Lets animations finish.
         std::thread::sleep(std::time::Duration::from_secs(1));
-        let taken = self.tell("Page.captureScreenshot", &json!({ "format": "png" }));
+        let taken = self.devtools("Page.captureScreenshot", &json!({ "format": "png" }));
         let bytes = BASE64_STANDARD.decode(taken["data"].as_str().expect("a picture")).expect("base64");
         std::fs::write(std::path::Path::new(&folder).join(format!("{name}.png")), bytes)
             .expect("it is written");
@@ -96,7 +96,11 @@ impl Browser {
 
     /// Runs a script in the page and returns its result.
     pub fn run(&self, script: &str) -> Value {
-        self.ask("POST", &format!("{}/execute/sync", self.session), &json!({ "script": script, "args": [] }))
+        self.request(
+            "POST",
+            &format!("{}/execute/sync", self.session),
+            &json!({ "script": script, "args": [] }),
+        )
     }
 
     /// The text of an element.

@@ -1,14 +1,8 @@
 //! Performance diagnostics: `get --explain`, `bench` and `doctor --peer`.
 
-use std::path::Path;
-
 use serde_json::Value;
 use velo_tests::content::{many_files, random_file};
-use velo_tests::{Cluster, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
+use velo_tests::{Cluster, text, wait_until};
 
 #[test]
 fn a_transfer_is_explained_and_measured() {
@@ -22,8 +16,8 @@ fn a_transfer_is_explained_and_measured() {
     let explained = &got["explained"];
     let seconds = |value: &Value| value.as_f64().expect("a number");
     let parts = explained["parts"].as_array().expect("parts");
-    let of = |what: &str| {
-        parts.iter().find(|part| part["what"] == what).map_or(0.0, |part| seconds(&part["seconds"]))
+    let of = |label: &str| {
+        parts.iter().find(|part| part["what"] == label).map_or(0.0, |part| seconds(&part["seconds"]))
     };
     let sum: f64 = parts.iter().map(|part| seconds(&part["seconds"])).sum();
     assert!((sum - seconds(&explained["seconds"])).abs() < 1e-6, "{explained}");
@@ -37,17 +31,20 @@ fn a_transfer_is_explained_and_measured() {
 
     let peer = cluster.nodes[0].id();
     for fabric in ["tcp", "udp", "tcp"] {
-        let came =
+        let received =
             || cluster.nodes[1].counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
-        let before = came();
+        let before = received();
         let measured =
             cluster.nodes[1].json(&["bench", "--peer", &peer, "--fabric", fabric, "--size", "64MiB"]);
         assert_eq!(measured["fabric"], fabric);
-        wait_until(&format!("64 MiB are counted for {fabric}"), || came() - before >= 64 << 20);
+        wait_until(&format!("64 MiB are counted for {fabric}"), || received() - before >= 64 << 20);
     }
     let refused = cluster.nodes[1].run(&["bench", "--peer", &peer, "--fabric", "xdp"]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("this node does not have the fabric xdp"), "{said}");
+    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(
+        !refused.status.success() && message.contains("this node does not have the fabric xdp"),
+        "{message}"
+    );
 
     let found = cluster.nodes[1].run(&["--json", "doctor", "--peer", &peer]);
     let found: Value = serde_json::from_slice(&found.stdout).expect("JSON");
@@ -56,6 +53,7 @@ fn a_transfer_is_explained_and_measured() {
         findings.iter().any(|finding| finding["what"] == "members" && finding["verdict"] == "good"),
         "{found}"
     );
-    let measured = |finding: &&Value| finding["what"].as_str().is_some_and(|what| what.starts_with("from "));
+    let measured =
+        |finding: &&Value| finding["what"].as_str().is_some_and(|label| label.starts_with("from "));
     assert!(findings.iter().find(measured).is_some_and(|finding| finding["verdict"] != "error"), "{found}");
 }

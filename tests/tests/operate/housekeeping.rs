@@ -7,13 +7,9 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 use velo_tests::content::random_file;
-use velo_tests::{Cluster, Node, skip, wait_until};
+use velo_tests::{Cluster, Node, skip, text, wait_until};
 
 const MIB: u64 = 1 << 20;
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
 
 fn put(node: &Node, path: &Path, name: &str) -> String {
     node.json(&["put", text(path), "--name", name])["id"].as_str().expect("an id").to_owned()
@@ -48,10 +44,12 @@ fn names_policies_and_the_store_are_kept_in_order() {
     // A policy can be removed by name even after the name has a new version.
     random_file(&file, 1, 2 * MIB);
     let first = put(a, &file, "model");
-    let asked = a.run(&["replicate", "model", "--copies", "9"]);
-    let said = String::from_utf8_lossy(&asked.stderr).into_owned();
-    assert!(asked.status.success() && said.contains("the cluster has only 2 nodes"), "{said}");
-    wait_until("the other node has its copy", || blobs(b).iter().any(|(whole, pinned)| *whole && *pinned));
+    let output = a.run(&["replicate", "model", "--copies", "9"]);
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success() && message.contains("the cluster has only 2 nodes"), "{message}");
+    wait_until("the other node has its copy", || {
+        blobs(b).iter().any(|(complete, pinned)| *complete && *pinned)
+    });
     random_file(&file, 2, 2 * MIB);
     let second = put(a, &file, "model");
     let removed = a.json(&["replicate", "rm", "model"]);
@@ -64,17 +62,17 @@ fn names_policies_and_the_store_are_kept_in_order() {
     random_file(&unnamed, 3, 3 * MIB);
     let id = a.json(&["put", text(&unnamed)])["id"].as_str().expect("an id").to_owned();
     let before_ms = now_ms();
-    for what in [&*id, "model"] {
-        b.ok(&["pin", what]);
-        b.ok(&["unpin", what]);
+    for target in [&*id, "model"] {
+        b.ok(&["pin", target]);
+        b.ok(&["unpin", target]);
     }
     // A job id is its start time. The live page and `top` rely on that.
     let jobs = b.json(&["status"])["jobs"].clone();
     let last = jobs.as_array().expect("jobs").iter().filter_map(|job| job["job"].as_u64()).max();
     assert!((before_ms..=now_ms()).contains(&last.expect("a transfer")), "{jobs}");
-    let may = b.json(&["prune", "--dry-run"]);
-    assert!(may["bytes"].as_u64() >= Some(3 * MIB), "{may}");
-    assert_eq!(b.json(&["prune"])["bytes"], may["bytes"], "it does what it said");
+    let preview = b.json(&["prune", "--dry-run"]);
+    assert!(preview["bytes"].as_u64() >= Some(3 * MIB), "{preview}");
+    assert_eq!(b.json(&["prune"])["bytes"], preview["bytes"], "the dry run was accurate");
     assert_eq!(names(&b.json(&["ls"])), ["model"]);
     assert_eq!(b.json(&["prune"])["blobs"], 0);
     b.ok(&["prune", "--all"]);
@@ -93,9 +91,9 @@ fn names_policies_and_the_store_are_kept_in_order() {
     let image = cluster.path("image");
     random_file(&image, 4, 4 * MIB);
     a.ok(&["vm", "put", text(&image), "--name", "base"]);
-    let mut content = fs::read(&image).expect("there");
+    let mut content = fs::read(&image).expect("the file exists");
     content[5000] ^= 1;
-    fs::write(&image, content).expect("room");
+    fs::write(&image, content).expect("free space");
     a.ok(&["vm", "put", text(&image), "--base", "base", "--name", "disk"]);
     let listed = a.ok(&["ls"]);
     assert!(listed.contains("disk") && listed.contains("delta") && !listed.contains("deltas/"), "{listed}");

@@ -114,7 +114,7 @@ fn moment(rates: Sample) -> Moment {
 }
 
 /// Serves one request: a file of the page, or the event stream until the client disconnects.
-fn answer(mut tcp: TcpStream) -> std::io::Result<()> {
+fn serve(mut tcp: TcpStream) -> std::io::Result<()> {
     let mut lines = BufReader::new(tcp.try_clone()?).lines();
     let first = lines.next().transpose()?.unwrap_or_default();
     lines.map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
@@ -130,22 +130,22 @@ fn answer(mut tcp: TcpStream) -> std::io::Result<()> {
     if !body.is_empty() {
         return Ok(());
     }
-    let mut say =
+    let mut send_event =
         |event: &str, data: Value| write!(tcp, "event: {event}\ndata: {data}\n\n").and_then(|()| tcp.flush());
     let now_ms = || {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("it is after 1970");
         since.as_millis() as u64
     };
-    say("history", json!(history(now_ms())))?;
-    say("members", json!(members()))?;
+    send_event("history", json!(history(now_ms())))?;
+    send_event("members", json!(members()))?;
     loop {
-        say("now", json!(moment(history(now_ms()).pop().expect("the last"))))?;
+        send_event("now", json!(moment(history(now_ms()).pop().expect("the last"))))?;
         std::thread::sleep(Duration::from_secs(2));
     }
 }
 
 #[test]
-fn the_page_has_room_for_200_members() {
+fn the_page_fits_200_members() {
     if let Some(missing) = ["chromium", "chromedriver"].iter().find(|program| !has_program(program)) {
         return skip(&format!("the page of 200 members: {missing} is missing"));
     }
@@ -153,21 +153,22 @@ fn the_page_has_room_for_200_members() {
     let address = format!("http://{}/#token=any", server.local_addr().expect("its address"));
     std::thread::spawn(move || {
         for tcp in server.incoming().map_while(Result::ok) {
-            std::thread::spawn(|| answer(tcp));
+            std::thread::spawn(|| serve(tcp));
         }
     });
     let browser = Browser::open(&address);
     let rows = "return document.querySelectorAll('#members tr').length";
     wait_until("every member has its row", || browser.run(rows) == MEMBERS);
-    assert!(browser.text("#members tr:nth-child(2)").contains("down"), "who is down stands above the others");
+    assert!(browser.text("#members tr:nth-child(2)").contains("down"), "failed members are listed first");
     for width in [1180, 390] {
         browser.resize(width, false);
         assert_eq!(browser.run("return document.documentElement.scrollWidth <= innerWidth"), true, "{width}");
-        browser.picture(if width > 1000 { "members-200" } else { "phone" });
+        browser.screenshot(if width > 1000 { "members-200" } else { "phone" });
     }
     browser.run("const find = document.querySelector('#find'); find.value = 'gpu-094'; find.dispatchEvent(new Event('input'))");
     assert_eq!(browser.run(rows), 1);
-    // Of the finished transfers of a name, the page shows the newest, unless that is only a small step such as the list of files.
+    // Of the finished transfers of a name, the page shows the newest, unless that is only a small step such
+    // as the list of files.
     let shown_job = |received: [u64; 2]| {
         let transfers = [0, 1].map(|job| {
             json!({ "job": job, "what": "model", "state": "complete", "total_bytes": received[job], "received_bytes": received[job], "elapsed_ms": 1 })
@@ -178,9 +179,9 @@ fn the_page_has_room_for_200_members() {
     assert_eq!(shown_job([30_000_000, 300]), json!([0]));
     assert_eq!(shown_job([300, 30_000_000]), json!([1]));
     // Measures the time to render one update.
-    let began = "return performance.now()";
-    let before = browser.run(began).as_f64().expect("a time");
+    let started_at = "return performance.now()";
+    let before = browser.run(started_at).as_f64().expect("a time");
     browser.run("for (let turn = 0; turn < 20; turn++) { find.value = ''; showMembers(); showCharts(); }");
-    let took_ms = (browser.run(began).as_f64().expect("a time") - before) / 20.0;
-    println!("showing a moment of 200 members takes {took_ms:.1} ms");
+    let took_ms = (browser.run(started_at).as_f64().expect("a time") - before) / 20.0;
+    println!("rendering an update of 200 members takes {took_ms:.1} ms");
 }

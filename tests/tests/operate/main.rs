@@ -1,12 +1,17 @@
 //! Monitoring and routine operation. A real Prometheus must have data for every dashboard query, and the live
 //! page in a real browser must agree with the metrics.
 
+mod alerts;
+mod authority;
 mod browser;
-mod crowded;
+mod diagnostics;
+mod housekeeping;
+mod identity;
+mod large_cluster;
+mod output;
 mod prometheus;
+mod replication;
 mod scrape;
-mod tools;
-mod troubles;
 
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -34,8 +39,8 @@ fn promtool(arguments: &[&str], input: &str) -> Result<String, String> {
     let mut child = child.spawn().expect("promtool starts");
     child.stdin.take().expect("it is piped").write_all(input.as_bytes()).expect("it reads");
     let output = child.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    if output.status.success() { Ok(said) } else { Err(said) }
+    let message = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(message) } else { Err(message) }
 }
 
 #[test]
@@ -48,7 +53,7 @@ fn the_alerts_fire_when_they_should() {
 }
 
 /// Generates traffic until `stop` is set.
-fn keep_moving(node: &Node, id: &str, dest: &Path, stop: &AtomicBool) {
+fn generate_traffic(node: &Node, id: &str, dest: &Path, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         node.ok(&["get", "--no-keep", id, dest.to_str().expect("UTF-8")]);
         clear(dest);
@@ -58,11 +63,11 @@ fn keep_moving(node: &Node, id: &str, dest: &Path, stop: &AtomicBool) {
 /// Removes a file or a directory tree.
 fn clear(path: &Path) {
     let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
-    removed.expect("it was there");
+    removed.expect("the file exists");
 }
 
 fn metrics(node: &Node) -> String {
-    let http = node.http().expect("it answers HTTP").to_string();
+    let http = node.http().expect("an HTTP address").to_string();
     browser::http("GET", &http, "/metrics", &node.token(), "").expect("metrics")
 }
 
@@ -77,7 +82,7 @@ fn dashboards_and_the_page_show_what_happens() {
     let browser = Browser::open(&page);
     browser.resize(1180, false);
     wait_until("the page shows all members", || browser.text("#up").starts_with("4 of 4"));
-    browser.picture("empty");
+    browser.screenshot("empty");
     let source = cluster.path("source");
     many_files(&source.join("small"), 1, 100, 4096);
     // A screenshot needs a transfer that lasts.
@@ -88,15 +93,15 @@ fn dashboards_and_the_page_show_what_happens() {
     let watched = &cluster.nodes[1];
     put_versions(&cluster);
 
-    let said = promtool(&["check", "metrics"], &metrics(watched));
-    assert_eq!(said.as_deref().map(str::trim), Ok(""), "promtool check metrics");
+    let message = promtool(&["check", "metrics"], &metrics(watched));
+    assert_eq!(message.as_deref().map(str::trim), Ok(""), "promtool check metrics");
 
     let prometheus = Prometheus::start(&cluster, &deploy());
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (at, node) in cluster.nodes.iter().enumerate().skip(1) {
             let (dest, stop) = (cluster.path(&format!("dest-{at}")), &stop);
-            scope.spawn(move || keep_moving(node, name, &dest, stop));
+            scope.spawn(move || generate_traffic(node, name, &dest, stop));
         }
         let stopped = StopWhenDropped(&stop);
         wait_until("the page shows the transfer by its name", || browser.text("#transfers").contains(name));
@@ -106,10 +111,10 @@ fn dashboards_and_the_page_show_what_happens() {
             std::thread::sleep(Duration::from_secs(2));
         }
         browser.resize(1180, false);
-        browser.picture("transfer");
+        browser.screenshot("transfer");
         let mut silent = Vec::new();
         wait_until("every panel has data", || {
-            silent = prometheus.silent_panels(&deploy().join("grafana"));
+            silent = prometheus.empty_panels(&deploy().join("grafana"));
             std::thread::sleep(Duration::from_millis(500));
             silent.is_empty() || prometheus.age() > Duration::from_secs(45)
         });
@@ -136,13 +141,13 @@ fn dashboards_and_the_page_show_what_happens() {
         browser.text("#problems").contains("does not answer: its host")
     });
     browser.resize(1180, true);
-    browser.picture("node-dead");
+    browser.screenshot("node-dead");
     cluster.nodes[1].kill();
     wait_until("the page says that the connection is lost", || {
         browser.text("#lost").starts_with("Connection lost")
     });
     browser.resize(1180, false);
-    browser.picture("connection-lost");
+    browser.screenshot("connection-lost");
 }
 
 /// Creates data for the dashboard of repositories and images.
@@ -157,9 +162,9 @@ fn put_versions(cluster: &Cluster) {
     std::fs::OpenOptions::new()
         .write(true)
         .open(image)
-        .expect("it is there")
+        .expect("the file exists")
         .write_at(b"changed", 5 << 20)
-        .expect("room");
+        .expect("free space");
     cluster.nodes[0].ok(&["vm", "put", image, "--base", "vm/watched", "--name", "vm/watched"]);
 }
 

@@ -9,14 +9,10 @@ use serde_json::{Value, json};
 use velo_tests::content::random_file;
 use velo_tests::repository::{Author, git};
 use velo_tests::services::nginx;
-use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
+use velo_tests::{Cluster, Node, Settings, has_program, skip, text, wait_until};
 
 const MIB: u64 = 1 << 20;
 const COLUMNS: usize = 80;
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
 
 fn put(node: &Node, path: &Path, name: &str) -> String {
     node.json(&["put", text(path), "--name", name])["id"].as_str().expect("an id").to_owned()
@@ -59,9 +55,10 @@ fn screen(node: &Node, arguments: &[&str]) -> String {
     String::from_utf8(script.wait_with_output().expect("it ends").stdout).expect("UTF-8")
 }
 
-fn assert_fits(shown: &str) {
-    let long: Vec<&str> = shown.lines().filter(|line| line.trim_end().chars().count() > COLUMNS).collect();
-    assert!(long.is_empty(), "{long:#?} in\n{shown}");
+fn assert_fits(displayed: &str) {
+    let long: Vec<&str> =
+        displayed.lines().filter(|line| line.trim_end().chars().count() > COLUMNS).collect();
+    assert!(long.is_empty(), "{long:#?} in\n{displayed}");
 }
 
 #[test]
@@ -147,9 +144,9 @@ fn a_failed_connection_is_reported_in_plain_words() {
     let dest = cluster.path("dest");
     for command in [&["get", &url, text(&dest)][..], &["--json", "warm", &url, "--nodes", "all"]] {
         let output = cluster.nodes[0].run(command);
-        let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
-        assert_eq!(output.status.code(), Some(4), "{said}");
-        assert!(said.contains("the connection failed") && !said.contains("comes about"), "{said}");
+        let message = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+        assert_eq!(output.status.code(), Some(4), "{message}");
+        assert!(message.contains("the connection failed") && !message.contains("comes about"), "{message}");
     }
 }
 
@@ -159,10 +156,10 @@ fn top_shows_the_newest_transfer_of_a_name() {
     let node = &cluster.nodes[1];
     let row = || node.ok(&["top"]).lines().find(|line| line.starts_with("model ")).unwrap_or("").to_owned();
     // The second version is the smaller one.
-    for (size_bytes, shown) in [(3 * MIB, "3.15 MB  done"), (2 * MIB, "2.10 MB  done")] {
+    for (size_bytes, displayed) in [(3 * MIB, "3.15 MB  done"), (2 * MIB, "2.10 MB  done")] {
         publish(&cluster, "model", size_bytes, size_bytes);
         node.ok(&["pin", "model"]);
-        wait_until(shown, || row().contains(shown));
+        wait_until(displayed, || row().contains(displayed));
     }
 }
 
@@ -188,8 +185,8 @@ fn a_name_without_its_tag_gets_a_suggestion() {
     let cluster = Cluster::start(2);
     publish(&cluster, "model:prod", 1, 1000);
     let output = cluster.nodes[1].run(&["get", "model", text(&cluster.path("dest"))]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(3) && said.contains("did you mean `model:prod`?"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(3) && message.contains("did you mean `model:prod`?"), "{message}");
 }
 
 #[test]
@@ -202,9 +199,9 @@ fn the_policy_of_an_old_version_is_pointed_out() {
     assert_eq!(replicate(), "");
     wait_until("a policy keeps a copy here", || node.ok(&["prune"]).contains("2.10 MB is kept by policies"));
     publish(&cluster, "model", 2, 1000);
-    let said = replicate();
-    assert!(said.contains("Version 1 of model still has a policy"), "{said}");
-    let command = said.lines().find_map(|line| line.strip_prefix("  velo ")).expect("a command to copy");
+    let message = replicate();
+    assert!(message.contains("Version 1 of model still has a policy"), "{message}");
+    let command = message.lines().find_map(|line| line.strip_prefix("  velo ")).expect("a command to copy");
     node.ok(&command.split(' ').collect::<Vec<_>>());
     assert_eq!(replicate(), "");
 }
@@ -215,8 +212,8 @@ fn repo_names_a_working_tree_and_a_stopped_primary() {
     let (work, bare) = (cluster.path("work"), cluster.path("bare.git"));
     git(cluster.scratch.path(), &["init", "--quiet", text(&work)]);
     let refused = cluster.nodes[0].run(&["repo", "add", text(&work), "--name", "project"]);
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("has a working tree"), "{said}");
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && message.contains("has a working tree"), "{message}");
     git(cluster.scratch.path(), &["init", "--quiet", "--bare", text(&bare)]);
     cluster.nodes[0].ok(&["repo", "add", text(&bare), "--name", "project"]);
     let status =
@@ -238,9 +235,9 @@ fn long_names_keep_their_tag_in_a_terminal() {
         random_file(&file, seed, 1000);
         put(node, &file, &format!("models/an-organisation/Meta-Llama-3.1-70B-Instruct-FP8:{tag}"));
     }
-    let shown = screen(node, &["ls"]);
-    assert_fits(&shown);
-    assert!(["…", ":prod ", ":staging "].iter().all(|part| shown.contains(part)), "{shown}");
+    let displayed = screen(node, &["ls"]);
+    assert_fits(&displayed);
+    assert!(["…", ":prod ", ":staging "].iter().all(|part| displayed.contains(part)), "{displayed}");
 }
 
 #[test]
@@ -251,8 +248,8 @@ fn progress_begins_with_its_label() {
     let cluster = Cluster::start(1);
     let file = cluster.path("file");
     random_file(&file, 1, MIB);
-    let shown = screen(&cluster.nodes[0], &["put", text(&file)]);
-    assert!(shown.contains("putting") && !shown.contains('█'), "{shown}");
+    let displayed = screen(&cluster.nodes[0], &["put", text(&file)]);
+    assert!(displayed.contains("putting") && !displayed.contains('█'), "{displayed}");
 }
 
 #[test]
@@ -276,15 +273,15 @@ fn the_log_fits_a_terminal_and_keeps_its_format_in_a_file() {
 
     let to = File::create(&screen).expect("a file");
     let _script = Terminal(in_terminal(node, &["up"]).stdout(to).spawn().expect("script starts"));
-    let shown = || fs::read_to_string(&screen).expect("text");
+    let displayed = || fs::read_to_string(&screen).expect("text");
     wait_until("the node is up", || {
-        ["velo is up", "velo-control is ready"].iter().all(|t| shown().contains(t))
+        ["velo is up", "velo-control is ready"].iter().all(|t| displayed().contains(t))
     });
-    let shown = shown();
-    assert_fits(&shown);
-    assert!(shown.contains(&format!("Z  INFO velod is ready node={} ", &id[..12])), "{shown}");
-    assert!(shown.contains(&format!("\n{:16}", "")), "long lines continue under their text: {shown}");
-    assert!(!shown.contains('\x1b'), "NO_COLOR is set: {shown}");
+    let displayed = displayed();
+    assert_fits(&displayed);
+    assert!(displayed.contains(&format!("Z  INFO velod is ready node={} ", &id[..12])), "{displayed}");
+    assert!(displayed.contains(&format!("\n{:16}", "")), "long lines continue under their text: {displayed}");
+    assert!(!displayed.contains('\x1b'), "NO_COLOR is set: {displayed}");
 }
 
 /// A running `script`. Its command gets Ctrl-C when the test ends.

@@ -15,7 +15,7 @@ use crate::browser::http;
 pub struct Prometheus {
     child: Child,
     host: String,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl Prometheus {
@@ -39,7 +39,7 @@ impl Prometheus {
                 "  - job_name: node{at}\n    authorization: {{credentials_file: {}}}\n    static_configs: [{{targets: [\"{}\"]}}]\n\
                  \x20   relabel_configs: [{{target_label: job, replacement: velo}}]",
                 node.dir.join("data/run/token").display(),
-                node.http().expect("it answers HTTP"),
+                node.http().expect("an HTTP address"),
             );
         }
         std::fs::write(dir.join("prometheus.yml"), config).expect("a configuration");
@@ -55,7 +55,7 @@ impl Prometheus {
             .stderr(log)
             .spawn()
             .expect("prometheus starts");
-        let prometheus = Self { child, host, began: Instant::now() };
+        let prometheus = Self { child, host, started_at: Instant::now() };
         let up = || prometheus.query("count(up{job=\"velo\"} == 1)");
         let all = cluster.nodes.len().to_string();
         wait_until("prometheus reads all nodes", || up().is_some_and(|result| result[0]["value"][1] == *all));
@@ -64,7 +64,7 @@ impl Prometheus {
 
     /// Time since the start.
     pub fn age(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Whether an alert fires.
@@ -76,14 +76,14 @@ impl Prometheus {
     /// Returns the result of a query, or `None` if Prometheus does not respond. Panics on an invalid query.
     fn query(&self, query: &str) -> Option<Value> {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        let answer = http("GET", &self.host, &format!("/api/v1/query?query={escaped}"), "", "").ok()?;
-        let answer: Value = serde_json::from_str(&answer).ok()?;
-        assert_ne!(answer["status"], "error", "{query}: {answer}");
-        Some(answer["data"]["result"].clone())
+        let response = http("GET", &self.host, &format!("/api/v1/query?query={escaped}"), "", "").ok()?;
+        let response: Value = serde_json::from_str(&response).ok()?;
+        assert_ne!(response["status"], "error", "{query}: {response}");
+        Some(response["data"]["result"].clone())
     }
 
     /// Returns the panel queries without data.
-    pub fn silent_panels(&self, dashboards: &Path) -> Vec<String> {
+    pub fn empty_panels(&self, dashboards: &Path) -> Vec<String> {
         let mut silent = Vec::new();
         for file in std::fs::read_dir(dashboards).expect("dashboards") {
             let text = std::fs::read(file.expect("a file").path()).expect("a dashboard");

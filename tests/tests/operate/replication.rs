@@ -24,8 +24,8 @@ fn is_met(node: &Node) -> bool {
 
 /// Returns whether the node has a complete copy.
 fn holds(node: &Node, id: &str) -> bool {
-    let answer = node.json(&["stat", id]);
-    answer["here"]["complete"] == true
+    let response = node.json(&["stat", id]);
+    response["here"]["complete"] == true
 }
 
 #[test]
@@ -53,8 +53,8 @@ fn a_policy_is_met_kept_and_met_again_after_a_node_is_gone() {
     // A user can remove the user's pin, but not the policy's.
     cluster.nodes[0].ok(&["unpin", &id]);
     let refused = cluster.nodes[0].run(&["rm", &id]);
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && told.contains("velo replicate rm"), "{told}");
+    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && message.contains("velo replicate rm"), "{message}");
 
     // A holder fails permanently, and the spare node of its zone gets a correct copy.
     let spare = (1..4).find(|n| !holders.contains(n)).expect("one of three");
@@ -67,7 +67,7 @@ fn a_policy_is_met_kept_and_met_again_after_a_node_is_gone() {
 
     // The deficit names the zone without a live node.
     cluster.nodes[0].stop();
-    wait_until("the deficit is told", || {
+    wait_until("the deficit is reported", || {
         let policy = policy(&cluster.nodes[spare]);
         policy["present"] == 2 && policy["deficit"].to_string().contains("no member of zone a is up")
     });

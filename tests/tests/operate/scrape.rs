@@ -57,17 +57,17 @@ fn a_scrape_with_1000_members_and_100000_ids_is_small() {
     node.stop();
     node.up(&[]);
 
-    let url = format!("http://{}/metrics", node.http().expect("it answers HTTP"));
+    let url = format!("http://{}/metrics", node.http().expect("an HTTP address"));
     let token = format!("Bearer {}", node.token());
     let scrape = || {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (status, _, body) = services::http("GET", &url, &[("Authorization", &token)], b"");
         assert_eq!(status, 200);
-        (began.elapsed(), String::from_utf8(body).expect("text"))
+        (started_at.elapsed(), String::from_utf8(body).expect("text"))
     };
     // The fastest of several scrapes is least affected by other load.
-    let (took, text) = (0..20).map(|_| scrape()).min_by_key(|(took, _)| *took).expect("some");
-    println!("{} bytes in {took:?}", text.len());
+    let (elapsed, text) = (0..20).map(|_| scrape()).min_by_key(|(elapsed, _)| *elapsed).expect("some");
+    println!("{} bytes in {elapsed:?}", text.len());
     let value = |name: &str| -> usize {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|value| value.parse().ok()).unwrap_or(0)

@@ -11,11 +11,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use velo_tests::namespaces::Hub;
 use velo_tests::repository::{Author, assert_same_repository, git, git_command, refs, try_git};
-use velo_tests::{Cluster, Node, Settings, full, skip, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("UTF-8")
-}
+use velo_tests::{Cluster, Node, Settings, full, skip, text, wait_until};
 
 fn copy(node: &Node) -> PathBuf {
     node.dir.join("data/repositories/project.git")
@@ -102,9 +98,13 @@ fn whatever_is_killed_no_push_is_lost_and_no_ref_lacks_its_objects() {
     for (replica, node) in replicas.iter().zip(&cluster.nodes[1..]) {
         // After many crashes, `velo up` backs off for half a minute.
         wait_until("the replica's node is up again", || node.run(&["repo", "ls"]).status.success());
-        let began = Instant::now();
+        let started_at = Instant::now();
         while refs(replica) != refs(&origin) {
-            assert!(began.elapsed() < Duration::from_secs(60), "a replica is behind: {}", node.log_tail());
+            assert!(
+                started_at.elapsed() < Duration::from_secs(60),
+                "a replica is behind: {}",
+                node.log_tail()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
         assert_same_repository(&origin, replica);
@@ -112,7 +112,7 @@ fn whatever_is_killed_no_push_is_lost_and_no_ref_lacks_its_objects() {
 }
 
 #[test]
-fn a_push_is_one_update_and_no_setting_of_git_goes_past_it() {
+fn a_push_is_one_update_and_no_git_setting_bypasses_the_hook() {
     let mut cluster = Cluster::start(2);
     let origin = cluster.path("origin.git");
     let mut author = Author::new(&cluster.path("work.git"), 4);
@@ -149,11 +149,11 @@ fn a_push_is_one_update_and_no_setting_of_git_goes_past_it() {
         let pushed = command.output().expect("git is installed");
         (pushed.status.success(), String::from_utf8_lossy(&pushed.stderr).into_owned())
     };
-    let (done, said) = push(&replica);
-    assert!(!done && said.contains(&cluster.nodes[0].id()[..12]), "{said}");
+    let (done, message) = push(&replica);
+    assert!(!done && message.contains(&cluster.nodes[0].id()[..12]), "{message}");
     cluster.nodes[1].stop();
-    let (done, said) = push(&origin);
-    assert!(!done && said.contains("velo repo ack"), "no other node has it: {said}");
+    let (done, message) = push(&origin);
+    assert!(!done && message.contains("velo repo ack"), "no other node has it: {message}");
 
     // Removing one of a repository's two names keeps the hooks.
     cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", "second"]);
@@ -164,7 +164,7 @@ fn a_push_is_one_update_and_no_setting_of_git_goes_past_it() {
 }
 
 #[test]
-fn what_changes_no_ref_needs_no_node() {
+fn git_maintenance_works_without_the_node() {
     let mut cluster = Cluster::start(1);
     let origin = cluster.path("origin.git");
     let mut author = Author::new(&cluster.path("work.git"), 5);
@@ -179,11 +179,13 @@ fn what_changes_no_ref_needs_no_node() {
 }
 
 #[test]
-fn two_nodes_that_took_pushes_apart_keep_both_histories() {
-    let what = "a primary that is cut off";
+fn a_split_brain_keeps_both_histories() {
+    let description = "a primary that is cut off";
     let hub = match Hub::new(3) {
         Ok(hub) => hub,
-        Err(error) => return skip(&format!("{what}: network namespaces cannot be made here: {error}")),
+        Err(error) => {
+            return skip(&format!("{description}: network namespaces cannot be made here: {error}"));
+        }
     };
     let cluster = Cluster::within(&hub.ends, &Settings::default());
     let origin = cluster.path("origin.git");
@@ -215,8 +217,8 @@ fn two_nodes_that_took_pushes_apart_keep_both_histories() {
 
     hub.cut(0, true).expect("cut off");
     let refused = cluster.nodes[1].run(&["repo", "promote", "project"]);
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("--force"), "{said}");
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && message.contains("--force"), "{message}");
     cluster.nodes[1].ok(&["repo", "promote", "--force", "project"]);
     git(author.dir(), &["branch", "--force", "there", "main"]);
     author.write("there", 2);
@@ -242,12 +244,12 @@ fn two_nodes_that_took_pushes_apart_keep_both_histories() {
     }
     wait_until("all are the same", || refs(&origin) == refs(&second) && refs(&third) == refs(&second));
     assert_same_repository(&second, &origin);
-    let said = cluster.nodes[2].ok(&["repo", "status", "project"]);
-    assert!(said.contains(&kept), "{said}");
+    let message = cluster.nodes[2].ok(&["repo", "status", "project"]);
+    assert!(message.contains(&kept), "{message}");
     // The former primary rejects pushes and names its successor.
     let refused = push(0, &origin, "main:refs/heads/late");
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains(&cluster.nodes[1].id()[..12]), "{said}");
+    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && message.contains(&cluster.nodes[1].id()[..12]), "{message}");
 }
 
 #[test]

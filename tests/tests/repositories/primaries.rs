@@ -1,21 +1,17 @@
 //! Acknowledgement levels of pushes, and failover of the primary.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Output;
 
 use velo_tests::repository::{Author, assert_same_repository, git, refs, try_git};
 use velo_tests::services::etcd;
-use velo_tests::{Cluster, Node, Settings, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("UTF-8")
-}
+use velo_tests::{Cluster, Node, Settings, text, wait_until};
 
 fn copy(node: &Node) -> PathBuf {
     node.dir.join("data/repositories/project.git")
 }
 
-fn said(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -46,7 +42,7 @@ fn begin(cluster: &Cluster, add: &[&str]) -> (PathBuf, Author) {
 }
 
 #[test]
-fn a_push_is_done_when_those_have_it_that_must() {
+fn a_push_waits_for_its_acknowledgement_level() {
     let mut cluster = cluster(&["a", "a", "b", "c"], "[repositories]\nack_timeout_s = 3\n");
     let (origin, mut author) = begin(&cluster, &["--ack", "quorum"]);
     let push = |author: &mut Author, branch: &str| {
@@ -62,7 +58,7 @@ fn a_push_is_done_when_those_have_it_that_must() {
     // Another zone must have the commit as soon as the push returns.
     for branch in ["main", "one", "two"] {
         let (pushed, commit) = push(&mut author, branch);
-        assert!(pushed.status.success(), "{}", said(&pushed));
+        assert!(pushed.status.success(), "{}", stderr(&pushed));
         let there = cluster.nodes[2..].iter().filter(|node| has(node, branch, &commit)).count();
         assert!(there >= 1, "{branch} is in no other zone");
     }
@@ -71,35 +67,35 @@ fn a_push_is_done_when_those_have_it_that_must() {
     assert!(
         pushed.status.success() && has(&cluster.nodes[2], "main", &commit),
         "two of three: {}",
-        said(&pushed)
+        stderr(&pushed)
     );
 
     cluster.nodes[2].kill();
     let before = refs(&origin);
     let (refused, _) = push(&mut author, "late");
     assert!(
-        !refused.status.success() && said(&refused).contains("a majority of zones"),
+        !refused.status.success() && stderr(&refused).contains("a majority of zones"),
         "{}",
-        said(&refused)
+        stderr(&refused)
     );
-    assert!(said(&refused).contains("b, c"), "the zones are named: {}", said(&refused));
+    assert!(stderr(&refused).contains("b, c"), "the zones are named: {}", stderr(&refused));
     assert_eq!(refs(&origin), before);
-    wait_until("the log takes back what was refused", || refs(&copy(&cluster.nodes[1])) == before);
+    wait_until("the refused push is rolled back", || refs(&copy(&cluster.nodes[1])) == before);
 
     // The level `zone` needs only the second node, until that fails too.
     cluster.nodes[1].ok(&["repo", "ack", "project", "zone"]);
     let (pushed, commit) = push(&mut author, "near");
-    assert!(pushed.status.success() && has(&cluster.nodes[1], "near", &commit), "{}", said(&pushed));
+    assert!(pushed.status.success() && has(&cluster.nodes[1], "near", &commit), "{}", stderr(&pushed));
     cluster.nodes[1].kill();
     let (refused, _) = push(&mut author, "main");
     assert!(
-        !refused.status.success() && said(&refused).contains("another node of this zone"),
+        !refused.status.success() && stderr(&refused).contains("another node of this zone"),
         "{}",
-        said(&refused)
+        stderr(&refused)
     );
     cluster.nodes[0].ok(&["repo", "ack", "project", "local"]);
     let (pushed, _) = push(&mut author, "main");
-    assert!(pushed.status.success(), "{}", said(&pushed));
+    assert!(pushed.status.success(), "{}", stderr(&pushed));
     let status = cluster.nodes[0].ok(&["repo", "status", "project"]);
     assert!(status.contains("A push succeeds when the primary has it"), "{status}");
 
@@ -111,8 +107,8 @@ fn a_push_is_done_when_those_have_it_that_must() {
 }
 
 #[test]
-fn another_node_goes_on_when_the_primary_dies() {
-    let scratch = tempfile::tempdir().expect("a folder");
+fn a_replica_takes_over_when_the_primary_fails() {
+    let scratch = tempfile::tempdir().expect("a directory");
     let service = etcd(scratch.path());
     let urls = service.iter().map(|service| format!("\"{}\"", service.url())).collect::<String>();
     let mut cluster =
@@ -146,7 +142,7 @@ fn another_node_goes_on_when_the_primary_dies() {
         assert_same_repository(&there, &copy(node));
     }
     let refused = try_git(author.dir(), &["push", "--quiet", text(&origin), "main:refs/heads/late"]);
-    assert!(!refused.status.success() && said(&refused).contains("repo promote"), "{}", said(&refused));
+    assert!(!refused.status.success() && stderr(&refused).contains("repo promote"), "{}", stderr(&refused));
 
     // While etcd is down, no node accepts pushes.
     if let Some(mut service) = service {
@@ -154,7 +150,7 @@ fn another_node_goes_on_when_the_primary_dies() {
         let before = refs(&there);
         author.write("main", 1);
         let refused = try_git(author.dir(), &["push", "--quiet", text(&there), "main"]);
-        assert!(!refused.status.success() && said(&refused).contains("etcd"), "{}", said(&refused));
+        assert!(!refused.status.success() && stderr(&refused).contains("etcd"), "{}", stderr(&refused));
         assert_eq!(refs(&there), before);
     }
 }

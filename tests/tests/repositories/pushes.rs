@@ -5,11 +5,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use velo_tests::repository::{Author, assert_same_repository, git, git_command, refs, try_git};
-use velo_tests::{Cluster, Node, Settings, has_program, skip, velo_executable, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("UTF-8")
-}
+use velo_tests::{Cluster, Node, Settings, has_program, skip, text, velo_executable, wait_until};
 
 /// Returns the path of a node's copy of `team/project`.
 fn copy(node: &Node) -> PathBuf {
@@ -41,8 +37,8 @@ fn pushes_arrive_everywhere() {
     let cluster = Cluster::start(3);
     let (origin, mut author) = begin(&cluster, 60);
     wait_for_all(&cluster, &origin);
-    let push = |author: &Author, what: &[&str]| {
-        git(author.dir(), &[&["push", "--quiet", text(&origin)], what].concat());
+    let push = |author: &Author, refspecs: &[&str]| {
+        git(author.dir(), &[&["push", "--quiet", text(&origin)], refspecs].concat());
         wait_for_all(&cluster, &origin);
     };
 
@@ -72,10 +68,10 @@ fn pushes_arrive_everywhere() {
     // A replica rejects pushes and names the primary.
     author.write("main", 1);
     let refused = try_git(author.dir(), &["push", text(&copy(&cluster.nodes[1])), "main"]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
     let primary = &cluster.nodes[0].id()[..12];
-    assert!(!refused.status.success() && said.contains(primary), "{said}");
-    assert!(said.contains("velo repo promote"), "{said}");
+    assert!(!refused.status.success() && message.contains(primary), "{message}");
+    assert!(message.contains("velo repo promote"), "{message}");
 
     let status = cluster.nodes[2].json(&["repo", "status", "team/project"]);
     let copies = status["repository"]["copies"].as_array().expect("a list");
@@ -103,7 +99,7 @@ fn push_freely(author: &Author, origin: &Path) {
 }
 
 #[test]
-fn objects_are_found_by_their_id_alone_and_large_files_come_along() {
+fn objects_are_found_by_id_and_lfs_files_are_replicated() {
     let cluster = Cluster::start(2);
     let (origin, _) = begin(&cluster, 10);
     wait_for_all(&cluster, &origin);
@@ -194,7 +190,7 @@ fn pushes_to_a_replica_are_forwarded_and_velo_urls_lead_to_it() {
     wait_for_all(&cluster, &origin);
     // As `git-remote-velo` on the PATH, for the second node.
     let (helper, replica) = (cluster.path("bin/git-remote-velo"), &cluster.nodes[1]);
-    std::fs::create_dir(cluster.path("bin")).expect("a folder");
+    std::fs::create_dir(cluster.path("bin")).expect("a directory");
     let (velo, data) = (velo_executable(), replica.dir.join("data"));
     let script = format!(
         "#!/bin/sh\nexec {} --data-dir {} repo remote-helper \"$@\"\n",

@@ -5,36 +5,36 @@ use velo_tests::sim::cold::{Outcome, Setting, World};
 use velo_tests::sim::swarm::GBIT;
 
 /// Uses a file of 8 GiB. `velo-benches tiers` simulates 140 GB and 512 nodes.
-fn setting(nodes: usize) -> Setting {
-    let setting = Setting::new(1, 8 << 30, nodes, 10.0 * GBIT, 100.0 * GBIT);
-    Setting { unit_bytes: 8 << 20, ..setting }
+fn scenario(nodes: usize) -> Setting {
+    let scenario = Setting::new(1, 8 << 30, nodes, 10.0 * GBIT, 100.0 * GBIT);
+    Setting { unit_bytes: 8 << 20, ..scenario }
 }
 
-fn run(setting: &Setting) -> (Outcome, f64) {
-    let outcome = World::new(setting.clone()).run(20.0 * setting.bound_s());
+fn run(scenario: &Setting) -> (Outcome, f64) {
+    let outcome = World::new(scenario.clone()).run(20.0 * scenario.bound_s());
     let makespan_s = outcome.makespan_s.unwrap_or_else(|| panic!("not all have it: {outcome:?}"));
-    let ratio = makespan_s / setting.bound_s();
-    println!("{} nodes: {ratio:.3} × the bound, {outcome:?}", setting.nodes);
+    let ratio = makespan_s / scenario.bound_s();
+    println!("{} nodes: {ratio:.3} × the bound, {outcome:?}", scenario.nodes);
     (outcome, ratio)
 }
 
 #[test]
 fn an_origin_is_read_once_and_never_waits() {
     for nodes in if full() { vec![8, 24, 64] } else { vec![8, 24] } {
-        let (outcome, ratio) = run(&setting(nodes));
+        let (outcome, ratio) = run(&scenario(nodes));
         assert!(ratio <= 1.15, "{nodes} nodes: {ratio}");
         assert!(outcome.amplification <= 1.02, "{nodes} nodes: {outcome:?}");
     }
 }
 
 #[test]
-fn what_readers_take_with_them_is_read_again_and_no_more() {
-    let (outcome, _) = run(&setting(24).with_crashes());
+fn only_the_segments_of_crashed_readers_are_read_again() {
+    let (outcome, _) = run(&scenario(24).with_crashes());
     assert!(outcome.amplification <= 1.1, "{outcome:?}");
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let setting = setting(12).with_crashes();
-    assert_eq!(World::new(setting.clone()).run(600.0), World::new(setting).run(600.0));
+    let scenario = scenario(12).with_crashes();
+    assert_eq!(World::new(scenario.clone()).run(600.0), World::new(scenario).run(600.0));
 }

@@ -27,37 +27,38 @@ fn show(figures: &Figures) {
 }
 
 #[test]
-fn all_is_found_again_after_a_tenth_has_left_and_costs_grow_with_ids_by_nodes() {
+fn lookups_recover_from_failures_and_cost_scales_with_ids_per_node() {
     let (nodes, ids) = if full() { (1000, 1_000_000) } else { (60, 6_000) };
     let of = |nodes, ids, zones| {
         let figures = run(Setting { nodes, ids, zones, seed: 1 });
         show(&figures);
         figures
     };
-    let whole = of(nodes, ids, 3);
+    let full_size = of(nodes, ids, 3);
     // Only the first run is measured, because the allocator does not return freed memory.
     println!(
         "a node's directory takes {:.0} KB, what the simulator keeps of it among that",
-        whole.memory_bytes / 1e3
+        full_size.memory_bytes / 1e3
     );
     let half = of(nodes / 2, ids / 2, 3);
     // With one zone an id has only two indexers, and some ids lose both.
     let single = of(nodes, ids, 1);
-    for figures in [&whole, &half, &single] {
+    for figures in [&full_size, &half, &single] {
         assert!(figures.all_found < Duration::from_secs(30), "{figures:?}");
         assert!(figures.all_found_after_coming < Duration::from_secs(30), "{figures:?}");
         assert!(figures.most_entries as f64 <= 2.0 * figures.entries, "{figures:?}");
-        // One and a half copies of an id on average, two index holders in each zone; an announcement costs 130 bytes more than its ids.
+        // One and a half copies of an id on average, two index holders in each zone; an announcement costs
+        // 130 bytes more than its ids.
         let held = 1.5 * ids as f64 / nodes as f64;
         let indexed = held * 2.0 * figures.setting.zones as f64;
         assert!(figures.sent_bytes <= indexed * 136.0, "{figures:?}");
     }
     // Twice the ids over twice the nodes: the same for each node.
-    assert!((whole.entries / half.entries - 1.0).abs() < 0.02, "{half:?} {whole:?}");
+    assert!((full_size.entries / half.entries - 1.0).abs() < 0.02, "{half:?} {full_size:?}");
 }
 
 #[test]
-fn of_two_thousand_who_get_the_same_everybody_hears_of_the_same_front_and_of_who_has_it() {
+fn two_thousand_requesters_find_the_holder_and_the_same_gateways() {
     let member = |number: u32| NodeId::from_bytes(*BlobId::of(&number.to_le_bytes()).as_bytes());
     let (now, blob, holder) = (Instant::now(), BlobId::of(b"weights"), member(0));
     let mut directory = Directory::new(now, holder, "zone", &[7; 32], 0.5);
@@ -67,14 +68,14 @@ fn of_two_thousand_who_get_the_same_everybody_hears_of_the_same_front_and_of_who
     for number in 1..2000 {
         directory.find(now, Key::of(&blob), member(number), true, 32);
     }
-    let mut fronts = Vec::new();
-    for asker in (1..2000).step_by(37) {
-        let named = directory.find(now, Key::of(&blob), member(asker), true, 32);
+    let mut gateway_sets = Vec::new();
+    for requester in (1..2000).step_by(37) {
+        let named = directory.find(now, Key::of(&blob), member(requester), true, 32);
         assert!(named.contains(&holder) && named.len() <= 64, "{} are named", named.len());
         let candidate = |node: &NodeId| Candidate { node: *node, distance: 1, full: *node == holder };
         let candidates: Vec<Candidate> = named.iter().map(candidate).collect();
-        fronts.push(neighbours(&member(asker), &blob, &candidates, 0).0);
+        gateway_sets.push(neighbours(&member(requester), &blob, &candidates, 0).0);
     }
-    fronts.dedup();
-    assert_eq!(fronts.len(), 1, "all know the same");
+    gateway_sets.dedup();
+    assert_eq!(gateway_sets.len(), 1, "all know the same");
 }

@@ -7,8 +7,8 @@ use foca::{Codec as _, Header, Incarnation, Member, Message, PostcardCodec, Stat
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 use velo_proto::membership::{Liveness, MAX_MEMBERS, MAX_PACKET_BYTES, Sealer};
+use velo_tests::full;
 use velo_tests::sim::members::{Setting, World, death, frozen, keyring, partition};
-use velo_tests::{Cluster, Node, Settings, full, wait_until};
 
 const NODES: usize = 16;
 
@@ -24,25 +24,26 @@ fn p99(mut of: Vec<Duration>) -> Duration {
 
 #[test]
 fn a_dead_node_is_known_everywhere_in_ten_seconds() {
-    let knew: Vec<_> = (0..seeds()).flat_map(|seed| death(Setting::datacentre(NODES, seed))).collect();
-    let (p99, count) = (p99(knew.clone()), knew.len());
-    println!("{count} times: p99 {p99:?}, longest {:?}", knew.iter().max());
+    let detection_times: Vec<_> =
+        (0..seeds()).flat_map(|seed| death(Setting::datacentre(NODES, seed))).collect();
+    let (p99, count) = (p99(detection_times.clone()), detection_times.len());
+    println!("{count} times: p99 {p99:?}, longest {:?}", detection_times.iter().max());
     assert!(p99 <= Duration::from_secs(10), "p99 {p99:?}");
 }
 
 #[test]
-fn a_node_that_stands_still_now_and_then_is_not_dead() {
+fn short_pauses_cause_no_false_failures() {
     let hours = if full() { 24 } else { 1 };
     let (deaths, datagrams) = frozen(Setting::datacentre(NODES, 1), Duration::from_secs(hours * 3600));
-    println!("{hours} h, {datagrams} datagrams: {deaths} times said to be dead");
+    println!("{hours} h, {datagrams} datagrams: {deaths} false failure reports");
     assert_eq!(deaths, 0);
 }
 
 #[test]
-fn two_halves_are_one_again_in_fifteen_seconds() {
-    let took: Vec<_> = (0..seeds()).map(|seed| partition(Setting::datacentre(NODES, seed))).collect();
-    println!("{} times: p99 {:?}", took.len(), p99(took.clone()));
-    assert!(p99(took.clone()) <= Duration::from_secs(15), "{took:?}");
+fn a_partition_heals_within_fifteen_seconds() {
+    let elapsed: Vec<_> = (0..seeds()).map(|seed| partition(Setting::datacentre(NODES, seed))).collect();
+    println!("{} times: p99 {:?}", elapsed.len(), p99(elapsed.clone()));
+    assert!(p99(elapsed.clone()) <= Duration::from_secs(15), "{elapsed:?}");
 }
 
 #[test]
@@ -52,7 +53,7 @@ fn the_same_seed_gives_the_same_run() {
         world.run(Duration::from_secs(20));
         world.crash(3);
         world.run(Duration::from_secs(20));
-        (world.trace(), world.said().len())
+        (world.trace(), world.changes().len())
     };
     assert_eq!(run(1), run(1));
     assert_ne!(run(1), run(2));
@@ -108,7 +109,7 @@ impl Liar {
             message: Message::Gossip,
         };
         let mut plain = Vec::new();
-        PostcardCodec.encode_header(&header, &mut plain).expect("room");
+        PostcardCodec.encode_header(&header, &mut plain).expect("free space");
         let (mut members, mut count) = (Vec::new(), 0_u16);
         while plain.len() + members.len() < MAX_PACKET_BYTES - 80 {
             self.invented += 1;
@@ -116,7 +117,7 @@ impl Liar {
             let peer = Peer { node, generation: 1, address: SocketAddr::from(([10, 8, 8, 8], 1)) };
             PostcardCodec
                 .encode_member(&Member::new(peer, Incarnation::default(), State::Alive), &mut members)
-                .expect("room");
+                .expect("free space");
             count += 1;
         }
         plain.extend_from_slice(&count.to_be_bytes());
@@ -127,11 +128,11 @@ impl Liar {
 
 #[test]
 fn a_million_invented_members_leave_memory_in_bounds() {
-    let setting = Setting::datacentre(4, 5);
-    let mut world = World::new(setting);
+    let scenario = Setting::datacentre(4, 5);
+    let mut world = World::new(scenario);
     assert!(world.run_until_agreed(Duration::from_secs(60)).is_some());
     let to = SocketAddr::from(([10, 0, 0, 2], 7441));
-    let mut liar = Liar::new(setting.seed, world.node(2), to);
+    let mut liar = Liar::new(scenario.seed, world.node(2), to);
     let mut refused = 0;
     while liar.invented < 1_000_000 {
         for _ in 0..100 {
@@ -139,57 +140,29 @@ fn a_million_invented_members_leave_memory_in_bounds() {
         }
         // The receiver forwards the accepted members and probes them.
         world.run(Duration::from_millis(10));
-        for place in 0..4 {
-            let counts = world.counts(place);
+        for index in 0..4 {
+            let counts = world.counts(index);
             assert!(counts.members <= MAX_MEMBERS && counts.unproven <= 2048, "{counts:?}");
             assert!(counts.updates <= MAX_MEMBERS && counts.records <= MAX_MEMBERS, "{counts:?}");
             assert!(counts.timers <= 4 * MAX_MEMBERS, "{counts:?}");
             refused = refused.max(counts.refused);
         }
     }
-    assert!(refused > 900_000, "{refused} refused: were they heard at all?");
+    assert!(refused > 900_000, "{refused} refused: the datagrams may not have been processed");
     // A real node can still join.
-    let (late, began) = (world.add(), world.now());
+    let (late, started_at) = (world.add(), world.now());
     let node = world.node(late);
-    let known = |world: &World, place: usize| {
-        let last = world.said().iter().rfind(|said| said.by == place && said.of == node);
-        last.is_some_and(|said| said.liveness == Liveness::Alive)
+    let known = |world: &World, index: usize| {
+        let last = world.changes().iter().rfind(|change| change.observer == index && change.subject == node);
+        last.is_some_and(|change| change.liveness == Liveness::Alive)
     };
-    while !(0..4).all(|place| known(&world, place)) {
-        assert!(world.now() - began < Duration::from_secs(600), "it is never let in: {:?}", world.counts(1));
+    while !(0..4).all(|index| known(&world, index)) {
+        assert!(
+            world.now() - started_at < Duration::from_secs(600),
+            "it is never let in: {:?}",
+            world.counts(1)
+        );
         world.run(Duration::from_secs(1));
     }
-    println!("one that joins after that is known everywhere in {:?}", world.now() - began);
-}
-
-#[test]
-fn the_copy_of_a_nodes_directory_does_not_start_and_the_original_goes_on() {
-    let cluster = Cluster::start(2);
-    let (first, original) = (&cluster.nodes[0], &cluster.nodes[1]);
-    // If both started within two seconds, either of them may yield.
-    wait_until("the original is clearly older", || {
-        original.json(&["status"])["status"]["up_ms"].as_u64() > Some(4000)
-    });
-    let mut copy = Node::new(&cluster.path("copy"), &Settings::default());
-    let mut copying = std::process::Command::new("cp");
-    copying.arg("-a").args([original.dir.join("data"), copy.dir.join("data")]);
-    assert!(copying.status().expect("cp starts").success());
-    // A copy that starts successfully is stopped by the timeout, and fails the test.
-    copy.wrapped(&["timeout", "30"]);
-    let started = copy.run(&["up"]);
-    let told = String::from_utf8_lossy(&started.stderr).into_owned();
-    assert!(
-        !started.status.success() && told.contains("another node runs with the identity of this one"),
-        "{told}"
-    );
-
-    wait_until("the original tells of it", || {
-        original.json(&["status"])["status"]["problems"].to_string().contains("with the identity of this one")
-    });
-    let file = cluster.path("file");
-    std::fs::write(&file, b"still there").expect("written");
-    let id = original.json(&["put", file.to_str().expect("UTF-8")])["id"].as_str().expect("an id").to_owned();
-    let dest = cluster.path("dest");
-    first.ok(&["get", &id, dest.to_str().expect("UTF-8")]);
-    assert_eq!(std::fs::read(dest).expect("there"), b"still there");
+    println!("one that joins after that is known everywhere in {:?}", world.now() - started_at);
 }

@@ -12,14 +12,14 @@ fn one_zone(seed: u64, pullers: usize) -> Setting {
     Setting::one_zone(seed, BYTES, pullers, RATE).in_units_of(UNIT_BYTES, 16)
 }
 
-fn run(setting: &Setting) -> (Outcome, f64) {
-    let outcome = World::new(setting.clone()).run(20.0 * setting.bound_s());
-    let makespan_s = outcome.makespan_s(setting).unwrap_or_else(|| panic!("not all have it: {outcome:?}"));
-    let ratio = makespan_s / setting.bound_s();
+fn run(scenario: &Setting) -> (Outcome, f64) {
+    let outcome = World::new(scenario.clone()).run(20.0 * scenario.bound_s());
+    let makespan_s = outcome.makespan_s(scenario).unwrap_or_else(|| panic!("not all have it: {outcome:?}"));
+    let ratio = makespan_s / scenario.bound_s();
     println!(
         "{} nodes, seed {}: {makespan_s:.2} s, {ratio:.3} × the bound",
-        setting.nodes.len(),
-        setting.seed
+        scenario.nodes.len(),
+        scenario.seed
     );
     (outcome, ratio)
 }
@@ -31,7 +31,7 @@ fn swarms(quick: &[(usize, u64)], thorough: &[(usize, u64)]) -> Vec<(usize, u64)
 }
 
 #[test]
-fn many_nodes_have_it_in_little_more_than_the_least_time() {
+fn distribution_time_is_near_the_lower_bound() {
     for (nodes, seed) in swarms(&[(8, 1), (40, 1)], &[(8, 10), (64, 5), (512, 1)]) {
         let (_, ratio) = run(&one_zone(seed, nodes));
         assert!(ratio <= 1.15, "{nodes} nodes, seed {seed}: {ratio}");
@@ -55,22 +55,22 @@ fn nodes_that_die_or_are_slow_hardly_delay_the_others() {
 }
 
 #[test]
-fn whatever_happens_all_end_with_the_content_or_know_what_is_missing() {
+fn random_faults_cause_no_corruption_and_no_stuck_node() {
     let seeds = if full() { 200 } else { 12 };
     let (mut complete, mut waiting) = (0, 0);
     for seed in 0..seeds {
-        let setting = chaos(seed);
-        let outcome = World::new(setting.clone()).run(600.0);
+        let scenario = chaos(seed);
+        let outcome = World::new(scenario.clone()).run(600.0);
         assert_eq!(outcome.bad_pieces, 0, "seed {seed}: damaged pieces were taken");
         assert_eq!(outcome.false_charges, 0, "seed {seed}: honest nodes were charged");
         assert!(
-            outcome.keeps_limits(&setting),
+            outcome.keeps_limits(&scenario),
             "seed {seed}: {:?} under {:?}",
             outcome.held,
-            setting.limits()
+            scenario.limits()
         );
         for (node, end) in outcome.ends.iter().enumerate() {
-            let faults = &setting.faults;
+            let faults = &scenario.faults;
             assert!(!matches!(end, End::Stuck(_)), "seed {seed}: node {node}: {end:?} after {faults:?}");
             complete += u32::from(*end == End::Complete);
             waiting += u32::from(matches!(end, End::Waiting(_)));

@@ -1,15 +1,10 @@
 //! The origin tier on real servers: S3, Azure Blob Storage and HTTP.
 
-use std::path::Path;
 use std::process::Command;
 
 use velo_tests::content::{assert_same, many_files, random_file};
 use velo_tests::services::{Service, azure, http, nginx, nginx_sent_bytes, python, s3};
-use velo_tests::{Cluster, Settings, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
+use velo_tests::{Cluster, Settings, text, wait_until};
 
 /// Returns settings with the bucket as the origin.
 fn with_bucket(s3: &Service, url: &str, secret: &str) -> Settings {
@@ -66,9 +61,9 @@ fn a_tree_goes_through_a_bucket_and_is_read_once() {
 
     let getting = Cluster::start_with(3, &settings);
     let gets: Vec<_> = (0..3)
-        .map(|at| {
-            let dest = getting.path(&format!("dest-{at}"));
-            let get = getting.nodes[at].command(&["get", id, text(&dest)]).spawn().expect("velo starts");
+        .map(|index| {
+            let dest = getting.path(&format!("dest-{index}"));
+            let get = getting.nodes[index].command(&["get", id, text(&dest)]).spawn().expect("velo starts");
             (get, dest)
         })
         .collect();
@@ -83,16 +78,16 @@ fn a_tree_goes_through_a_bucket_and_is_read_once() {
 }
 
 #[test]
-fn what_is_wrong_with_a_bucket_is_said() {
+fn bucket_errors_are_reported() {
     let Some(s3) = s3() else { return };
     let settings = with_bucket(&s3, "s3://no-such-bucket", "tests");
     let cluster = Cluster::start_with(1, &settings);
     let file = cluster.path("file");
     random_file(&file, 1, 1000);
     let failed = cluster.nodes[0].run(&["put", text(&file), "--origin"]);
-    let said = String::from_utf8_lossy(&failed.stderr).into_owned();
-    assert!(!failed.status.success() && said.contains("s3://no-such-bucket"), "{said}");
-    assert!(said.contains("there is no such bucket"), "{said}");
+    let message = String::from_utf8_lossy(&failed.stderr).into_owned();
+    assert!(!failed.status.success() && message.contains("s3://no-such-bucket"), "{message}");
+    assert!(message.contains("there is no such bucket"), "{message}");
 
     let nobody = Settings {
         extra: "[origin]\nurl = \"s3://models\"\nendpoint = \"http://127.0.0.1:9\"\n".into(),
@@ -100,15 +95,18 @@ fn what_is_wrong_with_a_bucket_is_said() {
     };
     let cluster = Cluster::start_with(1, &nobody);
     let failed = cluster.nodes[0].run(&["put", text(&file), "--origin"]);
-    let said = String::from_utf8_lossy(&failed.stderr).into_owned();
-    assert!(!failed.status.success() && said.contains("s3://models") && said.contains("refused"), "{said}");
+    let message = String::from_utf8_lossy(&failed.stderr).into_owned();
+    assert!(
+        !failed.status.success() && message.contains("s3://models") && message.contains("refused"),
+        "{message}"
+    );
 }
 
 #[test]
 fn an_origin_behind_a_web_server_is_read_with_and_without_ranges() {
-    let scratch = tempfile::tempdir().expect("a folder");
+    let scratch = tempfile::tempdir().expect("a directory");
     let folder = scratch.path().join("files");
-    std::fs::create_dir(&folder).expect("a folder");
+    std::fs::create_dir(&folder).expect("a directory");
     let origin =
         |url: &str| Settings { extra: format!("[origin]\nurl = \"{url}\"\n"), ..Settings::default() };
     let putting = Cluster::start_with(1, &origin(&format!("file://{}", folder.display())));
@@ -116,8 +114,8 @@ fn an_origin_behind_a_web_server_is_read_with_and_without_ranges() {
     random_file(&file, 1, (30 << 20) + 5);
     let id =
         putting.nodes[0].json(&["put", text(&file), "--origin"])["id"].as_str().expect("an id").to_owned();
-    for (at, more) in ["", "max_ranges 0;"].iter().enumerate() {
-        let scratch = scratch.path().join(at.to_string());
+    for (index, more) in ["", "max_ranges 0;"].iter().enumerate() {
+        let scratch = scratch.path().join(index.to_string());
         let Some(nginx) = nginx(&folder, &scratch, more) else { return };
         let getting = Cluster::start_with(1, &origin(&nginx.url()));
         let dest = getting.path("dest");

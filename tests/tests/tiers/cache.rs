@@ -4,13 +4,9 @@ use std::path::Path;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
 use velo_tests::services::{Service, ask_redis, redis, redis_at};
-use velo_tests::{Cluster, Settings, wait_until};
+use velo_tests::{Cluster, Settings, text, wait_until};
 
 const PASSWORD: &str = "of the tests";
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
 
 fn with_cache(redis: &Service, password: &str) -> Settings {
     // On a busy machine Redis may take longer than the 100 ms that are the default.
@@ -19,20 +15,20 @@ fn with_cache(redis: &Service, password: &str) -> Settings {
 }
 
 #[test]
-fn small_things_come_from_the_cache_and_what_is_wrong_with_it_costs_little() {
+fn small_content_is_cached_and_cache_failures_are_tolerated() {
     let Some(mut redis) = redis(PASSWORD) else { return };
     let settings = with_cache(&redis, &PASSWORD.replace(' ', "%20"));
     let cluster = Cluster::start_with(3, &settings);
-    let hits = |at: usize| cluster.nodes[at].metric("velo_tier_hits_total{tier=\"l2\"}");
+    let hits = |index: usize| cluster.nodes[index].metric("velo_tier_hits_total{tier=\"l2\"}");
     let put = |name: &str, seed| {
         let source = cluster.path(name);
         many_files(&source, seed, 50, 3000);
         let id = cluster.nodes[0].json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
         (source, id)
     };
-    let get = |at: usize, id: &str, name: &str, source: &Path| {
+    let get = |index: usize, id: &str, name: &str, source: &Path| {
         let dest = cluster.path(name);
-        cluster.nodes[at].ok(&["get", id, text(&dest)]);
+        cluster.nodes[index].ok(&["get", id, text(&dest)]);
         assert_same(source, &dest);
     };
     let digits = |id: &str| id.split(':').nth(1).expect("its digits").to_owned();
@@ -65,7 +61,7 @@ fn small_things_come_from_the_cache_and_what_is_wrong_with_it_costs_little() {
 }
 
 #[test]
-fn a_wrong_password_is_told_and_nothing_waits_for_it() {
+fn a_wrong_password_is_logged_and_the_cache_is_bypassed() {
     let Some(redis) = redis(PASSWORD) else { return };
     let cluster = Cluster::start_with(2, &with_cache(&redis, "wrong"));
     let source = cluster.path("source");
@@ -86,10 +82,10 @@ fn the_outboard_of_a_large_file_comes_from_the_cache() {
     std::fs::create_dir(&source).expect("a directory");
     random_file(&source.join("large"), 1, (9 << 20) + 5);
     let id = cluster.nodes[0].json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
-    let get = |at: usize| {
-        let dest = cluster.path(&format!("dest-{at}"));
+    let get = |index: usize| {
+        let dest = cluster.path(&format!("dest-{index}"));
         // `--link` fetches into the store, which is the route that uses the cache.
-        cluster.nodes[at].ok(&["get", "--link", &id, text(&dest)]);
+        cluster.nodes[index].ok(&["get", "--link", &id, text(&dest)]);
         assert_same(&source, &dest);
     };
     let outboards = || ask_redis(&redis, PASSWORD, &["KEYS", "*:outboard"]);
@@ -104,7 +100,7 @@ fn the_outboard_of_a_large_file_comes_from_the_cache() {
 }
 
 #[test]
-fn pieces_that_peers_ask_for_again_and_again_come_from_memory() {
+fn hot_pieces_are_served_from_memory() {
     let extra = "[store]\nhot_memory = \"64MiB\"\n".to_owned();
     let cluster = Cluster::start_with(2, &Settings { extra, ..Settings::default() });
     let source = cluster.path("source");

@@ -6,25 +6,18 @@ use std::time::Duration;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
 use velo_tests::services::{Service, http, nginx, nginx_sent_bytes, s3};
-use velo_tests::{Cluster, Settings, full, skip, wait_until};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
+use velo_tests::{Cluster, Settings, full, skip, text, wait_until};
 
 fn with_s3(s3: &Service) -> Settings {
     let extra = format!("[origin]\nendpoint = \"{}\"\nregion = \"us-east-1\"\n", s3.url());
-    let credentials = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
-    Settings {
-        extra,
-        environment: credentials.map(|name| (name, "tests".to_owned())).into(),
-        ..Settings::default()
-    }
+    let credentials = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "tests".to_owned()));
+    let environment = credentials.into_iter().chain([("AWS_EC2_METADATA_DISABLED", "true".to_owned())]);
+    Settings { extra, environment: environment.collect(), ..Settings::default() }
 }
 
-fn get(cluster: &Cluster, at: usize, url: &str) -> (Child, PathBuf) {
-    let dest = cluster.path(&format!("dest-{at}"));
-    (cluster.nodes[at].command(&["get", url, text(&dest)]).spawn().expect("velo starts"), dest)
+fn get(cluster: &Cluster, index: usize, url: &str) -> (Child, PathBuf) {
+    let dest = cluster.path(&format!("dest-{index}"));
+    (cluster.nodes[index].command(&["get", url, text(&dest)]).spawn().expect("velo starts"), dest)
 }
 
 fn read_bytes(cluster: &Cluster) -> u64 {
@@ -56,7 +49,7 @@ fn a_prefix_of_a_bucket_becomes_a_directory_on_every_node() {
     cluster.nodes[0].ok(&["get", "s3://models/org", text(&part), "--include", "file-*"]);
     assert_same(&source.join("000"), &part.join("000"));
     assert!(read_bytes(&cluster) < 1 << 20 && !part.join("middle").exists(), "skipped files were read");
-    let gets: Vec<_> = (0..3).map(|at| get(&cluster, at, "s3://models/org")).collect();
+    let gets: Vec<_> = (0..3).map(|index| get(&cluster, index, "s3://models/org")).collect();
     for (mut get, dest) in gets {
         assert!(get.wait().expect("it ends").success(), "{}", cluster.nodes[0].log_tail());
         assert_same(&source, &dest);
@@ -78,22 +71,22 @@ fn a_prefix_of_a_bucket_becomes_a_directory_on_every_node() {
 
 #[test]
 fn a_web_server_is_read_once_also_when_a_reader_is_killed() {
-    let scratch = tempfile::tempdir().expect("a folder");
+    let scratch = tempfile::tempdir().expect("a directory");
     let folder = scratch.path().join("files");
-    std::fs::create_dir(&folder).expect("a folder");
+    std::fs::create_dir(&folder).expect("a directory");
     let bytes = if full() { 2 << 30 } else { 400 << 20 };
     random_file(&folder.join("weights"), 1, bytes);
     // Slow enough for a kill in the middle.
     let Some(nginx) = nginx(&folder, scratch.path(), "limit_rate 12m;") else { return };
     let url = format!("{}/weights", nginx.url());
     let mut cluster = Cluster::start_with(4, &Settings::default());
-    let gets: Vec<_> = (0..4).map(|at| get(&cluster, at, &url)).collect();
+    let gets: Vec<_> = (0..4).map(|index| get(&cluster, index, &url)).collect();
     wait_until("a third has been read", || nginx_sent_bytes(scratch.path()) > bytes / 3);
     cluster.nodes[3].kill();
-    for (at, (mut get, dest)) in gets.into_iter().enumerate() {
+    for (index, (mut get, dest)) in gets.into_iter().enumerate() {
         let done = get.wait().expect("it ends").success();
-        if at < 3 {
-            assert!(done, "{}", cluster.nodes[at].log_tail());
+        if index < 3 {
+            assert!(done, "{}", cluster.nodes[index].log_tail());
             assert!(same_file(&folder.join("weights"), &dest));
         }
     }
@@ -108,9 +101,9 @@ fn a_file_that_is_replaced_while_several_nodes_read_it_is_one_version_everywhere
     if !full() {
         return skip("a large file that is replaced while several nodes read it: only in the full run");
     }
-    let scratch = tempfile::tempdir().expect("a folder");
+    let scratch = tempfile::tempdir().expect("a directory");
     let folder = scratch.path().join("files");
-    std::fs::create_dir(&folder).expect("a folder");
+    std::fs::create_dir(&folder).expect("a directory");
     // Larger than the read-ahead of two nodes.
     let bytes = 400 << 20;
     let versions = [1, 2].map(|seed| {
@@ -126,19 +119,20 @@ fn a_file_that_is_replaced_while_several_nodes_read_it_is_one_version_everywhere
     // Only the date and the size tell the versions apart; slow enough for a change in the middle.
     let Some(nginx) = nginx(&folder, scratch.path(), "etag off; limit_rate 4m;") else { return };
     let cluster = Cluster::start_with(2, &Settings::default());
-    let gets: Vec<_> = (0..2).map(|at| get(&cluster, at, &format!("{}/weights", nginx.url()))).collect();
+    let gets: Vec<_> =
+        (0..2).map(|index| get(&cluster, index, &format!("{}/weights", nginx.url()))).collect();
     wait_until("some of it has been read", || nginx_sent_bytes(scratch.path()) > bytes / 20);
     std::fs::rename(&versions[1], &file).expect("it is replaced");
-    for (at, (mut get, dest)) in gets.into_iter().enumerate() {
-        assert!(get.wait().expect("it ends").success(), "{}", cluster.nodes[at].log_tail());
+    for (index, (mut get, dest)) in gets.into_iter().enumerate() {
+        assert!(get.wait().expect("it ends").success(), "{}", cluster.nodes[index].log_tail());
         // A node that requested all ranges before the change has the old version.
         let is_whole = same_file(&file, &dest) || same_file(&versions[0], &dest);
-        assert!(is_whole, "node {at} has one version");
+        assert!(is_whole, "node {index} has one version");
     }
 }
 
 #[test]
-fn what_cannot_be_fetched_of_a_bucket_is_named_and_the_rest_arrives() {
+fn unreadable_objects_are_reported_and_the_rest_arrives() {
     let Some(s3) = s3() else { return };
     let cluster = Cluster::start_with(1, &with_s3(&s3));
     let put = |key: &str, class: &str, content: &[u8]| {
@@ -155,9 +149,9 @@ fn what_cannot_be_fetched_of_a_bucket_is_named_and_the_rest_arrives() {
 
     put("m/old", "GLACIER", b"archived");
     let got = cluster.nodes[0].run(&["get", "s3://models/m", text(&dest)]);
-    let said = String::from_utf8_lossy(&got.stderr).into_owned();
-    assert_eq!(got.status.code(), Some(1), "{said}");
-    assert!(said.contains("s3://models/m/old") && said.contains("InvalidObjectState"), "{said}");
+    let message = String::from_utf8_lossy(&got.stderr).into_owned();
+    assert_eq!(got.status.code(), Some(1), "{message}");
+    assert!(message.contains("s3://models/m/old") && message.contains("InvalidObjectState"), "{message}");
     assert!(dest.join("sub/config.json").is_file() && !dest.join("old").exists());
 }
 
@@ -167,33 +161,33 @@ fn reader(cluster: &Cluster, port: u16) -> Option<usize> {
         .args(["-Htnp", "state", "established", &format!("dport = :{port}")])
         .output()
         .expect("ss");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    cluster.nodes.iter().position(|node| said.contains(&format!("pid={},", node.control_pid())))
+    let message = String::from_utf8_lossy(&output.stdout).into_owned();
+    cluster.nodes.iter().position(|node| message.contains(&format!("pid={},", node.control_pid())))
 }
 
 #[test]
-fn one_stream_is_begun_again_by_one_node_when_its_reader_is_killed_in_the_middle() {
+fn one_node_restarts_a_download_without_ranges_after_its_reader_is_killed() {
     if !full() {
         return skip("a web server without ranges whose reader is killed: only in the full run");
     }
-    let scratch = tempfile::tempdir().expect("a folder");
+    let scratch = tempfile::tempdir().expect("a directory");
     let folder = scratch.path().join("files");
-    std::fs::create_dir(&folder).expect("a folder");
+    std::fs::create_dir(&folder).expect("a directory");
     let bytes = 120 << 20;
     random_file(&folder.join("weights"), 1, bytes);
     let Some(nginx) = nginx(&folder, scratch.path(), "max_ranges 0; limit_rate 12m;") else { return };
     let (url, port) = (format!("{}/weights", nginx.url()), nginx.address.port());
     let mut cluster = Cluster::start_with(4, &Settings::default());
-    let gets: Vec<_> = (0..4).map(|at| get(&cluster, at, &url)).collect();
+    let gets: Vec<_> = (0..4).map(|index| get(&cluster, index, &url)).collect();
     wait_until("somebody reads", || reader(&cluster, port).is_some());
     // Wait for about a third of the download, which takes ten seconds.
     std::thread::sleep(Duration::from_secs(3));
     let victim = reader(&cluster, port).expect("it still reads");
     cluster.nodes[victim].kill();
-    for (at, (mut get, dest)) in gets.into_iter().enumerate() {
+    for (index, (mut get, dest)) in gets.into_iter().enumerate() {
         let done = get.wait().expect("it ends").success();
-        if at != victim {
-            assert!(done, "{}", cluster.nodes[at].log_tail());
+        if index != victim {
+            assert!(done, "{}", cluster.nodes[index].log_tail());
             assert!(same_file(&folder.join("weights"), &dest));
         }
     }

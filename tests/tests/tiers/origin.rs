@@ -5,11 +5,7 @@ use std::path::Path;
 
 use velo_object::{ObjectId, Tree};
 use velo_tests::content::{assert_same, many_files, random_file};
-use velo_tests::{Cluster, Node, Settings};
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
+use velo_tests::{Cluster, Node, Settings, text};
 
 /// Returns settings with a directory as the origin.
 fn with_origin(folder: &Path) -> Settings {
@@ -34,7 +30,7 @@ fn put(node: &Node, source: &Path) -> ObjectId {
 
 #[test]
 fn another_cluster_gets_a_tree_from_the_origin() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let settings = with_origin(folder.path());
     let putting = Cluster::start_with(1, &settings);
     let source = source(&putting);
@@ -44,17 +40,17 @@ fn another_cluster_gets_a_tree_from_the_origin() {
     let mut getting = Cluster::start_with(2, &settings);
     getting.join(&Settings::default());
     getting.wait_for_members();
-    for (at, name) in [(0, "kept"), (2, "from the member that read it")] {
+    for (index, name) in [(0, "kept"), (2, "from the member that read it")] {
         let dest = getting.path(name);
-        getting.nodes[at].ok(&["get", &id, text(&dest)]);
+        getting.nodes[index].ok(&["get", &id, text(&dest)]);
         assert_same(&source, &dest);
     }
     assert_eq!(getting.nodes[0].counter("jobs_failed_total"), 0);
 }
 
 #[test]
-fn what_is_not_kept_comes_from_the_origin_too() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn no_keep_also_reads_from_the_origin() {
+    let folder = tempfile::tempdir().expect("a directory");
     let settings = with_origin(folder.path());
     let putting = Cluster::start_with(1, &settings);
     let source = source(&putting);
@@ -68,7 +64,7 @@ fn what_is_not_kept_comes_from_the_origin_too() {
 
 #[test]
 fn the_origin_fills_what_a_member_lacks() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let cluster = Cluster::start_with(2, &with_origin(folder.path()));
     let source = source(&cluster);
     let id = put(&cluster.nodes[0], &source);
@@ -89,8 +85,8 @@ fn the_origin_fills_what_a_member_lacks() {
 }
 
 #[test]
-fn what_neither_members_nor_the_origin_have_is_not_waited_for_without_end() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn a_get_of_missing_content_times_out() {
+    let folder = tempfile::tempdir().expect("a directory");
     let settings = with_origin(folder.path());
     let putting = Cluster::start_with(1, &settings);
     let source = source(&putting);

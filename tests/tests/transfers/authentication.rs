@@ -20,9 +20,9 @@ use velod::identity::{DATA_ALPN, SESSION_ALPN, certificate_facts, cluster_of};
 
 /// Accepts any server certificate.
 #[derive(Debug)]
-struct Careless;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Careless {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -56,9 +56,9 @@ impl ServerCertVerifier for Careless {
 
 /// A directory with a client certificate and key, or `None` for an anonymous client.
 #[derive(Clone, Copy)]
-struct Claim<'a>(Option<&'a Path>);
+struct Credentials<'a>(Option<&'a Path>);
 
-impl Claim<'_> {
+impl Credentials<'_> {
     fn node(self) -> NodeId {
         let Some(dir) = self.0 else { return NodeId::from_bytes([7; 32]) };
         let der = CertificateDer::from_pem_file(dir.join("node.crt")).expect("a certificate");
@@ -71,7 +71,7 @@ impl Claim<'_> {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("TLS 1.3")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Careless));
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
         let mut config = match self.0 {
             None => config.with_no_client_auth(),
             Some(dir) => {
@@ -96,7 +96,7 @@ fn hello(cluster: [u8; 32], node: NodeId) -> Vec<u8> {
 }
 
 /// Sends a hello to a node. Returns the size of the first application data, or 0 if the node disconnects.
-fn bytes_sent_to(node: &Node, alpn: &[u8], claim: Claim<'_>) -> usize {
+fn bytes_sent_to(node: &Node, alpn: &[u8], claim: Credentials<'_>) -> usize {
     let authority = CertificateDer::from_pem_file(identity(node).join("ca.crt")).expect("the authority");
     let hello = hello(cluster_of(&authority).expect("a cluster"), claim.node());
     let mut tls = claim.client(alpn);
@@ -111,7 +111,7 @@ fn bytes_sent_to(node: &Node, alpn: &[u8], claim: Claim<'_>) -> usize {
         Err(error) => {
             assert!(
                 !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
-                "a stranger is not let go"
+                "the connection stays open"
             );
             0
         }
@@ -129,24 +129,24 @@ fn put_something(cluster: &Cluster) -> String {
 }
 
 #[test]
-fn without_a_certificate_of_this_cluster_nothing_comes() {
+fn peers_without_a_cluster_certificate_get_no_data() {
     let cluster = Cluster::start(2);
     put_something(&cluster);
     let target = &cluster.nodes[0];
     let (member, foreign) = (identity(&cluster.nodes[1]), Cluster::start(1));
     let foreign = identity(&foreign.nodes[0]);
-    let answered = bytes_sent_to(target, SESSION_ALPN, Claim(Some(&member)));
-    assert!(answered > 0, "a member gets an answer: the count counts");
+    let response_bytes = bytes_sent_to(target, SESSION_ALPN, Credentials(Some(&member)));
+    assert!(response_bytes > 0, "a member gets an answer (control)");
     for alpn in [SESSION_ALPN, DATA_ALPN] {
-        assert_eq!(bytes_sent_to(target, alpn, Claim(None)), 0, "no certificate");
-        assert_eq!(bytes_sent_to(target, alpn, Claim(Some(&foreign))), 0, "another cluster's");
+        assert_eq!(bytes_sent_to(target, alpn, Credentials(None)), 0, "no certificate");
+        assert_eq!(bytes_sent_to(target, alpn, Credentials(Some(&foreign))), 0, "another cluster's");
     }
-    let answered = bytes_sent_to(target, SESSION_ALPN, Claim(Some(&member)));
-    assert!(answered > 0, "a member still gets one");
+    let response_bytes = bytes_sent_to(target, SESSION_ALPN, Credentials(Some(&member)));
+    assert!(response_bytes > 0, "a member still gets one");
 }
 
 #[test]
-fn rdma_tells_no_stranger_a_key_of_memory() {
+fn rdma_keys_are_not_sent_to_unauthenticated_peers() {
     if !velo_tests::rdma::ready() {
         return;
     }
@@ -157,13 +157,13 @@ fn rdma_tells_no_stranger_a_key_of_memory() {
     let granted = || target.counter("fabric_leases_granted_total{fabric=\"rdma\"}");
     let (member, foreign) = (identity(&cluster.nodes[1]), Cluster::start_with(1, &settings));
     let foreign = identity(&foreign.nodes[0]);
-    let strangers = || {
+    let probe_unauthenticated = || {
         for alpn in [SESSION_ALPN, DATA_ALPN] {
-            assert_eq!(bytes_sent_to(target, alpn, Claim(None)), 0, "no certificate");
-            assert_eq!(bytes_sent_to(target, alpn, Claim(Some(&foreign))), 0, "another cluster's");
+            assert_eq!(bytes_sent_to(target, alpn, Credentials(None)), 0, "no certificate");
+            assert_eq!(bytes_sent_to(target, alpn, Credentials(Some(&foreign))), 0, "another cluster's");
         }
     };
-    strangers();
+    probe_unauthenticated();
     assert_eq!((target.counter(paths), granted()), (0, 0), "a queue pair was made");
     velo_tests::rdma::warm_up(&cluster, 1, 0);
     let file = cluster.path("more");
@@ -175,9 +175,9 @@ fn rdma_tells_no_stranger_a_key_of_memory() {
     assert!(read > 0, "the member has read nothing by its grants");
     // The same holds while a member has queue pairs and grants.
     let before = granted();
-    strangers();
-    assert_eq!(granted(), before, "a stranger got a grant");
-    assert!(bytes_sent_to(target, SESSION_ALPN, Claim(Some(&member))) > 0);
+    probe_unauthenticated();
+    assert_eq!(granted(), before, "an unauthenticated peer got a grant");
+    assert!(bytes_sent_to(target, SESSION_ALPN, Credentials(Some(&member))) > 0);
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn plain_streams_need_the_key_of_a_session_also_where_the_network_is_trusted() {
     for trusted in [false, true] {
         let cluster = Cluster::start_with(2, &Settings { trusted, ..Settings::default() });
         put_something(&cluster);
-        let member = Claim(Some(&identity(&cluster.nodes[1]))).node();
+        let member = Credentials(Some(&identity(&cluster.nodes[1]))).node();
         let preamble = Preamble { node: member, session: [1; 16], stream: 0, nonce: [2; 16] };
         let mut torn = preamble.encode(&[0; 32]).to_vec();
         torn.truncate(PREAMBLE_BYTES - 1);
@@ -198,7 +198,7 @@ fn plain_streams_need_the_key_of_a_session_also_where_the_network_is_trusted() {
             let _ = tcp.write_all(words);
             let mut got = Vec::new();
             if let Err(error) = tcp.read_to_end(&mut got) {
-                assert_eq!(error.kind(), ErrorKind::ConnectionReset, "it is not let go");
+                assert_eq!(error.kind(), ErrorKind::ConnectionReset, "the connection stays open");
             }
             assert!(got.is_empty(), "{} bytes for {words:?}", got.len());
         }
@@ -214,17 +214,17 @@ fn a_revoked_node_gets_nothing_and_loses_its_sessions() {
     let revoked = cluster.nodes[2].id();
     let identity = identity(&cluster.nodes[2]);
     for node in &cluster.nodes[..2] {
-        let answered = bytes_sent_to(node, SESSION_ALPN, Claim(Some(&identity)));
-        assert!(answered > 0, "before it is revoked it gets an answer");
+        let response_bytes = bytes_sent_to(node, SESSION_ALPN, Credentials(Some(&identity)));
+        assert!(response_bytes > 0, "before it is revoked it gets an answer");
     }
     cluster.nodes[0].ok(&["cluster", "revoke", &revoked]);
     for node in &cluster.nodes[..2] {
         wait_until("the revocation is known and its session closed", || {
-            let status = node.socket().status().expect("velod answers");
+            let status = node.socket().status().expect("velod responds");
             status.sessions.iter().all(|session| session.node.to_hex() != revoked)
         });
         for alpn in [SESSION_ALPN, DATA_ALPN] {
-            assert_eq!(bytes_sent_to(node, alpn, Claim(Some(&identity))), 0, "a revoked certificate");
+            assert_eq!(bytes_sent_to(node, alpn, Credentials(Some(&identity))), 0, "a revoked certificate");
         }
         wait_until("it is no member any more", || {
             let peers = node.json(&["peers"]);
@@ -247,14 +247,14 @@ fn a_revoked_node_gets_nothing_and_loses_its_sessions() {
 }
 
 #[test]
-fn packets_of_strangers_are_not_answered() {
+fn unauthenticated_packets_get_no_response() {
     let cluster = Cluster::over("udp", 2);
     let id = put_something(&cluster);
     cluster.nodes[1].ok(&["get", &id, cluster.path("dest").to_str().expect("UTF-8")]);
     cluster.assert_carried_by("udp");
     let target = &cluster.nodes[0];
     let sent = "fabric_tx_datagrams_total{fabric=\"udp\"}";
-    assert!(target.counter(sent) > 0, "a member is answered: the count counts");
+    assert!(target.counter(sent) > 0, "a member is answered (control)");
     let udp = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     udp.set_read_timeout(Some(Duration::from_millis(500))).expect("a deadline");
     let address = target.udp().expect("it listens");
@@ -271,7 +271,7 @@ fn packets_of_strangers_are_not_answered() {
         }
     }
     let mut buffer = [0; 2048];
-    assert!(udp.recv_from(&mut buffer).is_err(), "a stranger's datagram was answered");
+    assert!(udp.recv_from(&mut buffer).is_err(), "an unauthenticated datagram was answered");
     // And it still serves members.
     let path = cluster.path("more");
     fs::write(&path, vec![3; 2_000_000]).expect("a file");
@@ -282,30 +282,30 @@ fn packets_of_strangers_are_not_answered() {
 }
 
 #[test]
-fn http_wants_its_token_and_gossip_does_not_answer_strangers() {
+fn http_and_gossip_require_authentication() {
     let cluster = Cluster::start(1);
     let id = put_something(&cluster);
     let http = cluster.nodes[0].http().expect("it listens");
-    let ask = |path: &str, header: &str| {
+    let request = |path: &str, header: &str| {
         let mut tcp = TcpStream::connect(http).expect("it accepts");
         tcp.set_read_timeout(Some(Duration::from_secs(10))).expect("a deadline");
         write!(tcp, "GET {path} HTTP/1.1\r\nHost: {http}\r\n{header}Connection: close\r\n\r\n")
             .expect("a request");
-        let mut answer = Vec::new();
-        tcp.read_to_end(&mut answer).expect("an answer");
-        String::from_utf8_lossy(&answer).into_owned()
+        let mut response = Vec::new();
+        tcp.read_to_end(&mut response).expect("an answer");
+        String::from_utf8_lossy(&response).into_owned()
     };
     for path in ["/v1/status", "/v1/peers", "/v1/refs", &format!("/v1/blobs/{id}"), "/metrics"] {
-        let refused = ask(path, "");
+        let refused = request(path, "");
         assert!(refused.starts_with("HTTP/1.1 401"), "{path}: {refused}");
-        let refused = ask(path, "Authorization: Bearer wrong\r\n");
+        let refused = request(path, "Authorization: Bearer wrong\r\n");
         assert!(refused.starts_with("HTTP/1.1 401"), "{path}: {refused}");
     }
-    assert!(ask("/healthz", "").starts_with("HTTP/1.1 200"));
+    assert!(request("/healthz", "").starts_with("HTTP/1.1 200"));
     let token = cluster.nodes[0].token();
-    assert!(ask("/v1/status", &format!("Authorization: Bearer {token}\r\n")).starts_with("HTTP/1.1 200"));
+    assert!(request("/v1/status", &format!("Authorization: Bearer {token}\r\n")).starts_with("HTTP/1.1 200"));
     let rebound =
-        ask("/v1/status", &format!("Authorization: Bearer {token}\r\nOrigin: http://evil.example\r\n"));
+        request("/v1/status", &format!("Authorization: Bearer {token}\r\nOrigin: http://evil.example\r\n"));
     assert!(rebound.starts_with("HTTP/1.1 403"), "another site's page: {rebound}");
 
     let gossip: std::net::SocketAddr = {
@@ -319,5 +319,5 @@ fn http_wants_its_token_and_gossip_does_not_answer_strangers() {
         udp.send_to(&vec![0x5a; length], gossip).expect("a datagram");
     }
     let mut buffer = [0; 2048];
-    assert!(udp.recv_from(&mut buffer).is_err(), "a stranger's datagram was answered");
+    assert!(udp.recv_from(&mut buffer).is_err(), "an unauthenticated datagram was answered");
 }

@@ -17,7 +17,7 @@ fn content_goes_over_shared_memory() {
     if let Err(reason) = Dpdk::probe(None) {
         return skip(&format!("velod over DPDK: {reason}"));
     }
-    let scratch = tempfile::tempdir().expect("a folder");
+    let scratch = tempfile::tempdir().expect("a directory");
     let socket = scratch.path().join("memif");
     let socket = socket.to_str().expect("UTF-8");
     let mut cluster = Cluster::start_with(1, &settings("server", socket, 1));
@@ -32,6 +32,6 @@ fn content_goes_over_shared_memory() {
     cluster.nodes[1].ok(&["get", &id, dest.to_str().expect("UTF-8")]);
     assert!(same_file(&source, &dest));
     cluster.assert_carried_by("dpdk");
-    let said = cluster.nodes[1].ok(&["status"]);
-    assert!(said.contains("dpdk 0 at 10.77.0.2:"), "{said}");
+    let message = cluster.nodes[1].ok(&["status"]);
+    assert!(message.contains("dpdk 0 at 10.77.0.2:"), "{message}");
 }

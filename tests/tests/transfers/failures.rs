@@ -9,22 +9,18 @@ use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::JobState;
 use velo_tests::content::{random_file, same_file};
 use velo_tests::local::{finish, have, job as job_status, pull};
-use velo_tests::{Cluster, Node, wait_until};
+use velo_tests::{Cluster, Node, text, wait_until};
 
 const BYTES: u64 = 384 << 20;
 
 velo_tests::over_each_fabric!(
-    a_killed_receiver_goes_on_where_it_was,
+    a_killed_receiver_resumes,
     a_killed_provider_is_replaced_by_another,
     a_stalled_provider_is_replaced_by_another,
-    velod_goes_on_without_control,
-    a_killed_velod_comes_back_by_itself,
+    velod_continues_without_control,
+    a_killed_velod_is_restarted,
     a_damaged_piece_is_refused_and_its_sender_named,
 );
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
-}
 
 fn put(node: &Node, path: &Path) -> ObjectId {
     node.json(&["put", text(path)])["id"].as_str().expect("an id").parse().expect("an id")
@@ -42,10 +38,10 @@ fn wait_for_the_middle(node: &Node, blob: BlobId) {
 
 fn kill_velod(node: &Node) {
     let pid = Pid::from_raw(node.velod_pid()).expect("a process id");
-    kill_process(pid, Signal::KILL).expect("velod is there");
+    kill_process(pid, Signal::KILL).expect("velod runs");
 }
 
-fn a_killed_receiver_goes_on_where_it_was(fabric: &'static str) {
+fn a_killed_receiver_resumes(fabric: &'static str) {
     let mut cluster = Cluster::over(fabric, 2);
     let source = cluster.path("source");
     random_file(&source, 1, BYTES);
@@ -84,7 +80,7 @@ fn a_killed_provider_is_replaced_by_another(fabric: &'static str) {
     };
     wait_for_the_middle(&cluster.nodes[2], id.blob);
     cluster.nodes[0].kill();
-    let status = finish(&mut cluster.nodes[2].socket(), job).expect("velod answers");
+    let status = finish(&mut cluster.nodes[2].socket(), job).expect("velod responds");
     assert_eq!(status.state, JobState::Complete);
     assert_eq!(status.duplicate_pieces, 0);
     let dest = cluster.path("dest");
@@ -105,14 +101,14 @@ fn a_stalled_provider_is_replaced_by_another(fabric: &'static str) {
     wait_for_the_middle(&cluster.nodes[2], id.blob);
     // The stopped process keeps its connections open, but sends nothing.
     let pid = Pid::from_raw(cluster.nodes[0].velod_pid()).expect("a process id");
-    kill_process(pid, Signal::STOP).expect("velod is there");
-    let status = finish(&mut cluster.nodes[2].socket(), job).expect("velod answers");
-    kill_process(pid, Signal::CONT).expect("velod is there");
+    kill_process(pid, Signal::STOP).expect("velod runs");
+    let status = finish(&mut cluster.nodes[2].socket(), job).expect("velod responds");
+    kill_process(pid, Signal::CONT).expect("velod runs");
     assert_eq!(status.state, JobState::Complete);
     cluster.nodes[0].kill();
 }
 
-fn velod_goes_on_without_control(fabric: &'static str) {
+fn velod_continues_without_control(fabric: &'static str) {
     let cluster = Cluster::over(fabric, 2);
     let source = cluster.path("source");
     random_file(&source, 4, BYTES);
@@ -122,12 +118,12 @@ fn velod_goes_on_without_control(fabric: &'static str) {
         let pid = Pid::from_raw(node.control_pid()).expect("a process id");
         kill_process(pid, Signal::KILL).expect("velo-control is there");
     }
-    let status = finish(&mut cluster.nodes[1].socket(), job).expect("velod answers");
+    let status = finish(&mut cluster.nodes[1].socket(), job).expect("velod responds");
     assert_eq!(status.state, JobState::Complete);
     cluster.assert_carried_by(fabric);
 }
 
-fn a_killed_velod_comes_back_by_itself(fabric: &'static str) {
+fn a_killed_velod_is_restarted(fabric: &'static str) {
     let cluster = Cluster::over(fabric, 2);
     let source = cluster.path("source");
     random_file(&source, 5, 8 << 20);
@@ -174,7 +170,7 @@ fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
     );
     cluster.nodes[1].up(&[]);
     socket.add_sources(job, vec![honest]).expect("another source");
-    let status = finish(&mut socket, job).expect("velod answers");
+    let status = finish(&mut socket, job).expect("velod responds");
     assert_eq!(status.state, JobState::Complete);
 
     assert!(cluster.nodes[2].counter("pieces_bad_total") >= 1);
@@ -185,10 +181,10 @@ fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
     assert!(same_file(&source, &dest));
 
     let output = cluster.nodes[0].run(&["--json", "verify"]);
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(said.contains(&id.blob.to_hex()), "verify names the damaged blob: {said}");
+    let message = String::from_utf8_lossy(&output.stdout);
+    assert!(message.contains(&id.blob.to_hex()), "verify names the damaged blob: {message}");
     assert_eq!(output.status.code(), Some(5), "{output:?}");
-    let stat = cluster.nodes[0].socket().stat_one(id.blob).expect("velod answers");
+    let stat = cluster.nodes[0].socket().stat_one(id.blob).expect("velod responds");
     assert!(stat.is_none_or(|stat| !stat.complete), "the damaged blob is quarantined");
     cluster.nodes[0].ok(&["get", &id.to_string(), text(&cluster.path("repaired"))]);
     assert!(same_file(&source, &cluster.path("repaired")), "it comes back from the others");
@@ -203,7 +199,7 @@ fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
         flip_a_byte(&stored_file(&cluster.nodes[0], id), 12_345);
         let job = pull(&mut socket, id, vec![liar]).expect("a job");
         wait_until("it is noticed", || job_status(&mut socket, job).bad_pieces > 0);
-        let quarantined = socket.status().expect("velod answers").quarantined;
+        let quarantined = socket.status().expect("velod responds").quarantined;
         if let [out] = &quarantined[..] {
             assert!(out.node == liar && out.reason.contains(&id.blob.to_hex()), "{out:?}");
             break;

@@ -6,7 +6,7 @@ use velo_tests::content::{random_file, same_file};
 use velo_tests::{Cluster, Settings, wait_until};
 
 #[test]
-fn a_closed_udp_port_costs_a_note_and_no_transfer() {
+fn a_blocked_udp_port_causes_a_reported_fallback() {
     // The nodes advertise a port that never responds, like a firewall that drops packets.
     let nowhere = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let advertise = nowhere.local_addr().expect("bound");
@@ -26,13 +26,13 @@ fn a_closed_udp_port_costs_a_note_and_no_transfer() {
 
     let unproven = "fabric_fallbacks_total{fabric=\"udp\",reason=\"unproven\"}";
     wait_until("the attempt has failed and is counted", || node.counter(unproven) > 0);
-    let said = node.ok(&["status"]);
+    let message = node.ok(&["status"]);
     let provider = cluster.nodes[0].id();
     let note = format!("udp to node {} has failed (no reply arrived)", &provider[..12]);
-    assert!(said.contains(&note) && said.contains("over tcp"), "{said}");
+    assert!(message.contains(&note) && message.contains("over tcp"), "{message}");
     assert!(
-        said.lines().any(|line| line.starts_with("worker") && line.contains("udp 0 at 127.0.0.1:")),
-        "{said}"
+        message.lines().any(|line| line.starts_with("worker") && line.contains("udp 0 at 127.0.0.1:")),
+        "{message}"
     );
     let peers = node.json(&["peers"]);
     let peers = peers["peers"].as_array().expect("a list");
@@ -44,7 +44,7 @@ fn a_closed_udp_port_costs_a_note_and_no_transfer() {
 }
 
 #[test]
-fn packets_are_seen_in_the_status() {
+fn the_status_shows_udp_sessions() {
     let cluster = Cluster::over("udp", 2);
     let source = cluster.path("source");
     random_file(&source, 1, 32 << 20);

@@ -3,9 +3,9 @@
 use velo_tests::Cluster;
 use velo_tests::content::{assert_same, many_files, random_file};
 
-velo_tests::over_each_fabric!(peers_feed_peers);
+velo_tests::over_each_fabric!(receivers_serve_each_other);
 
-fn peers_feed_peers(fabric: &'static str) {
+fn receivers_serve_each_other(fabric: &'static str) {
     let cluster = Cluster::over(fabric, 4);
     let source = cluster.path("source");
     many_files(&source.join("small"), 1, 600, 4096);

@@ -15,18 +15,18 @@ fn put(cluster: &Cluster, bytes: u64) -> String {
 }
 
 #[test]
-fn content_goes_past_the_kernel() {
-    let what = "velod over xdp";
-    let Some(link) = link_or_skip(9_000, what) else { return };
+fn content_is_transferred_over_xdp() {
+    let description = "velod over xdp";
+    let Some(link) = link_or_skip(9_000, description) else { return };
     for trusted in [true, false] {
         let extra = format!("[fabric.xdp]\ninterface = \"{DEVICE}\"\n");
         let settings = Settings { fabric: Some("xdp"), trusted, extra, ..Settings::default() };
         let cluster = Cluster::at_ends(&link, &settings);
-        let said = cluster.nodes[1].ok(&["status"]);
-        if !said.contains("xdp 0 at 10.77.0.2:7510") {
-            let lines: Vec<_> = said.lines().filter(|line| line.contains("xdp")).collect();
-            assert!(!lines.is_empty(), "the status says nothing of xdp:\n{said}");
-            return skip(&format!("{what}: {}", lines.join("; ")));
+        let message = cluster.nodes[1].ok(&["status"]);
+        if !message.contains("xdp 0 at 10.77.0.2:7510") {
+            let lines: Vec<_> = message.lines().filter(|line| line.contains("xdp")).collect();
+            assert!(!lines.is_empty(), "the status says nothing of xdp:\n{message}");
+            return skip(&format!("{description}: {}", lines.join("; ")));
         }
         let id = put(&cluster, 64 << 20);
         // Transfers use TCP until the XDP probe has succeeded.
@@ -34,7 +34,7 @@ fn content_goes_past_the_kernel() {
             let dest = cluster.path("dest");
             cluster.nodes[1].ok(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
             assert!(same_file(&cluster.path("source"), &dest));
-            std::fs::remove_file(&dest).expect("it was there");
+            std::fs::remove_file(&dest).expect("the file exists");
             cluster.nodes[1].counter("fabric_received_bytes_total{fabric=\"xdp\"}") > 0
         });
         cluster.assert_carried_by("xdp");
@@ -57,39 +57,40 @@ fn block(link: &Link, blocked: bool) -> bool {
 }
 
 #[test]
-fn a_transfer_goes_on_when_packets_stop_coming_through() {
-    let what = "packets that are blocked in mid-transfer";
-    let Some(link) = link_or_skip(1_500, what) else { return };
+fn a_transfer_continues_when_udp_is_blocked() {
+    let description = "packets that are blocked in mid-transfer";
+    let Some(link) = link_or_skip(1_500, description) else { return };
     if !block(&link, true) || !block(&link, false) {
-        return skip(&format!("{what}: nftables are missing"));
+        return skip(&format!("{description}: nftables are missing"));
     }
     let slow = ["netns", "exec", link.a.name(), "tc", "qdisc", "add", "dev", DEVICE, "root", "tbf"];
     let rate = ["rate", "400mbit", "burst", "256kb", "latency", "20ms"];
     if !Command::new("ip").args(slow).args(rate).status().is_ok_and(|status| status.success()) {
-        return skip(&format!("{what}: `tc … tbf` is missing"));
+        return skip(&format!("{description}: `tc … tbf` is missing"));
     }
     let cluster = Cluster::at_ends(&link, &Settings { fabric: Some("udp"), ..Settings::default() });
     let (id, node) = (put(&cluster, 256 << 20), &cluster.nodes[1]);
     let dest = cluster.path("dest");
-    let came = |fabric: &str| node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
+    let received =
+        |fabric: &str| node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
     let mut get = node.command(&["get", &id, dest.to_str().expect("UTF-8")]).spawn().expect("velo starts");
-    wait_until("packets carry it", || came("udp") > 32 << 20);
+    wait_until("packets carry it", || received("udp") > 32 << 20);
     assert!(block(&link, true));
-    let before = came("tcp");
-    assert!(get.wait().expect("it is ours").success(), "{}", node.log_tail());
+    let before = received("tcp");
+    assert!(get.wait().expect("a child process").success(), "{}", node.log_tail());
     assert!(same_file(&cluster.path("source"), &dest));
-    let rest = came("tcp") - before;
+    let rest = received("tcp") - before;
     assert!(rest > 32 << 20, "{rest} bytes came over TCP: {}", node.log_tail());
     assert!(node.counter("fabric_fallbacks_total") > 0);
-    let said = node.ok(&["status"]);
-    assert!(said.contains("udp to node"), "the operator is told: {said}");
+    let message = node.ok(&["status"]);
+    assert!(message.contains("udp to node"), "the operator is told: {message}");
     assert!(block(&link, false));
 }
 
 #[test]
 fn tcp_replaces_udp_where_the_network_limits_udp() {
-    let what = "a network that limits the rate of UDP";
-    let Some(link) = link_or_skip(9_000, what) else { return };
+    let description = "a network that limits the rate of UDP";
+    let Some(link) = link_or_skip(9_000, description) else { return };
     // Only UDP is assigned to the limited class.
     let limit = format!(
         "tc qdisc add dev {DEVICE} root handle 1: htb && tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 200mbit && \
@@ -98,7 +99,7 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     );
     let limited = Command::new("ip").args(["netns", "exec", link.a.name(), "sh", "-c", &limit]).status();
     if !limited.is_ok_and(|status| status.success()) {
-        return skip(&format!("{what}: `tc … htb` or nftables are missing"));
+        return skip(&format!("{description}: `tc … htb` or nftables are missing"));
     }
     let mut cluster = Cluster::at_ends(&link, &Settings { trusted: true, ..Settings::default() });
     let id = put(&cluster, 256 << 20);
@@ -106,7 +107,7 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     let get = |node: &velo_tests::Node| {
         node.ok(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
         assert!(same_file(&source, &dest));
-        std::fs::remove_file(&dest).expect("it was there");
+        std::fs::remove_file(&dest).expect("the file exists");
     };
     let node = &mut cluster.nodes[1];
     for _ in 0..40 {
@@ -117,7 +118,7 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     let udp = node.counter("calibration_udp_bytes_per_second");
     assert!((1..40_000_000).contains(&udp), "{udp} bytes a second: {}", node.log_tail());
     if node.counter("calibration_prefers_tcp") == 0 {
-        return skip(&format!("{what}: this machine is too busy to exceed the limit over TCP"));
+        return skip(&format!("{description}: this machine is too busy to exceed the limit over TCP"));
     }
     let doctor = String::from_utf8_lossy(&node.run(&["doctor"]).stdout).into_owned();
     assert!(doctor.contains("TCP is used"), "{doctor}");
@@ -125,7 +126,13 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     node.stop();
     node.up(&[]);
     get(node);
-    let came = |fabric: &str| node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
+    let received =
+        |fabric: &str| node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
     assert_eq!(node.counter("calibration_udp_bytes_per_second"), udp, "the result is kept");
-    assert!(came("tcp") > came("udp"), "{} bytes over TCP, {} over UDP", came("tcp"), came("udp"));
+    assert!(
+        received("tcp") > received("udp"),
+        "{} bytes over TCP, {} over UDP",
+        received("tcp"),
+        received("udp")
+    );
 }

@@ -56,9 +56,9 @@ fn content_is_read_from_the_providers_memory_and_nothing_goes_by_tcp() {
         let on_sockets = provider.counter("fabric_wire_sent_bytes_total{fabric=\"tcp\"}");
         [sent(provider, "tcp"), on_sockets, sent(provider, "rdma"), packets().unwrap_or(0)]
     };
-    let (before, begun) = (counted(), Instant::now());
+    let (before, started_at) = (counted(), Instant::now());
     get(&cluster.nodes[1], &id, &dest);
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     assert!(same_file(&source, &dest));
     let after = counted();
     let [by_tcp, on_sockets, by_rdma, packets] = std::array::from_fn(|at| after[at] - before[at]);
@@ -71,10 +71,13 @@ fn content_is_read_from_the_providers_memory_and_nothing_goes_by_tcp() {
     // The kernel's counter confirms it: a packet carries at most 4 KiB.
     let soft = addresses().iter().all(|address| address.port.device.starts_with("rxe"));
     assert!(!soft || packets >= size / 4096, "the devices sent {packets} packets");
-    let said = cluster.nodes[1].ok(&["status"]);
-    println!("{said}");
-    assert!(said.contains("over rdma") && said.contains("registered in"), "{said}");
-    assert!(said.contains("% of its rate") && said.contains("% of what rdma has received"), "{said}");
+    let message = cluster.nodes[1].ok(&["status"]);
+    println!("{message}");
+    assert!(message.contains("over rdma") && message.contains("registered in"), "{message}");
+    assert!(
+        message.contains("% of its rate") && message.contains("% of what rdma has received"),
+        "{message}"
+    );
     // Each device has its share.
     let devices: std::collections::BTreeSet<_> =
         addresses().into_iter().map(|address| address.port.device).collect();
@@ -103,9 +106,14 @@ fn a_killed_provider_is_replaced_by_another() {
     let (before, by_rdma) = (count(2), sent(&cluster.nodes[0], "rdma"));
     let mut pull = cluster.nodes[2].command(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
     let mut pull = pull.spawn().expect("velo runs");
-    wait_until("some has come", || count(2) > before + 4 && sent(&cluster.nodes[0], "rdma") > by_rdma + MIB);
-    let (here, from_other) = (count(2) - before, content_sent(&cluster.nodes[1]));
-    assert!(here < 48 && pull.try_wait().expect("it runs").is_none(), "{here} of 64 are here already");
+    wait_until("some pieces have arrived", || {
+        count(2) > before + 4 && sent(&cluster.nodes[0], "rdma") > by_rdma + MIB
+    });
+    let (verified, from_other) = (count(2) - before, content_sent(&cluster.nodes[1]));
+    assert!(
+        verified < 48 && pull.try_wait().expect("it runs").is_none(),
+        "{verified} of 64 are here already"
+    );
     cluster.nodes[0].kill();
     assert!(pull.wait().expect("it ends").success(), "{}", cluster.nodes[2].log_tail());
     assert!(same_file(&source, &dest));
@@ -119,7 +127,7 @@ fn content_sent(node: &Node) -> u64 {
 }
 
 #[test]
-fn leases_that_are_too_short_cost_time_and_no_byte() {
+fn short_leases_cause_no_corruption() {
     if !full() || !ready() {
         return;
     }
@@ -130,21 +138,21 @@ fn leases_that_are_too_short_cost_time_and_no_byte() {
     warm_up(&cluster, 1, 0);
     get(&cluster.nodes[1], &id, &dest);
     assert!(same_file(&source, &dest));
-    let ran_out = cluster.nodes[1].counter("fabric_leases_ran_out_total");
+    let timed_out = cluster.nodes[1].counter("fabric_leases_ran_out_total");
     let expired = cluster.nodes[0].counter("fabric_leases_expired_total");
-    println!("{ran_out} leases ran out, {expired} were taken back");
+    println!("{timed_out} leases ran out, {expired} were taken back");
     // An emulated device needs longer than one lease for its outstanding reads.
-    assert!(ran_out + expired > 0 || std::env::var_os("VELO_RDMA_REQUIRED").is_none());
+    assert!(timed_out + expired > 0 || std::env::var_os("VELO_RDMA_REQUIRED").is_none());
 }
 
 #[test]
-fn without_a_device_a_node_starts_and_says_so() {
+fn a_node_without_a_device_starts_and_reports_it() {
     if !addresses().is_empty() {
         return;
     }
     let cluster = Cluster::start_with(1, &settings(""));
-    let said = cluster.nodes[0].ok(&["status"]);
-    assert!(said.contains("the fabric rdma is off: this host has no RDMA device"), "{said}");
+    let message = cluster.nodes[0].ok(&["status"]);
+    assert!(message.contains("the fabric rdma is off: this host has no RDMA device"), "{message}");
 }
 
 /// Soft-RoCE devices with their interfaces. Removed devices are recreated on drop.
@@ -208,14 +216,17 @@ fn with_devices_removed(count: impl FnOnce(usize) -> usize, check: impl FnOnce(&
     let by_tcp = received(reader, "tcp");
     let mut pull = reader.command(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
     let mut pull = pull.spawn().expect("velo runs");
-    wait_until("some has come", || reader.counter("pieces_verified_total") > before + 8);
-    let here = reader.counter("pieces_verified_total") - before;
+    wait_until("some pieces have arrived", || reader.counter("pieces_verified_total") > before + 8);
+    let verified = reader.counter("pieces_verified_total") - before;
     let middle = Middle {
         by_tcp: received(reader, "tcp"),
         by_device: devices.0.iter().map(|(name, _)| (name.clone(), received_by(reader, name))).collect(),
     };
     // The transfer is less than half done, and has used only RDMA.
-    assert!(here < 64 && pull.try_wait().expect("it runs").is_none(), "{here} of 128 are here already");
+    assert!(
+        verified < 64 && pull.try_wait().expect("it runs").is_none(),
+        "{verified} of 128 are here already"
+    );
     assert!(
         received(reader, "rdma") >= by_rdma + 8 * MIB && middle.by_tcp == by_tcp,
         "RDMA did not carry it"
@@ -228,22 +239,25 @@ fn with_devices_removed(count: impl FnOnce(usize) -> usize, check: impl FnOnce(&
 }
 
 #[test]
-fn removed_with_all_its_devices_everything_goes_on_over_tcp() {
+fn removing_all_devices_falls_back_to_tcp() {
     with_devices_removed(
         |all| all,
         |cluster, middle| {
             let by_tcp = received(&cluster.nodes[1], "tcp") - middle.by_tcp;
             assert!(by_tcp >= 8 * MIB, "{by_tcp} bytes came by TCP after that");
             let fallbacks = cluster.nodes[1].counter("fabric_fallbacks_total");
-            let said = cluster.nodes[1].ok(&["status"]);
-            assert!(fallbacks > 0 && said.contains("over tcp") && said.contains("rdma at rxe"), "{said}");
-            assert!(said.contains("currently unusable"), "{said}");
+            let message = cluster.nodes[1].ok(&["status"]);
+            assert!(
+                fallbacks > 0 && message.contains("over tcp") && message.contains("rdma at rxe"),
+                "{message}"
+            );
+            assert!(message.contains("currently unusable"), "{message}");
         },
     );
 }
 
 #[test]
-fn removed_while_nothing_moves_a_device_is_let_go_of_and_used_again_when_it_is_back() {
+fn removing_an_idle_device_releases_it_until_it_returns() {
     if !full() || !ready() {
         return;
     }
@@ -254,7 +268,7 @@ fn removed_while_nothing_moves_a_device_is_let_go_of_and_used_again_when_it_is_b
     // The removal blocks until all processes have closed the device.
     devices.remove(devices.0.len());
     let node = &cluster.nodes[1];
-    wait_until("the node says so", || node.ok(&["status"]).contains("0 of its ports are left"));
+    wait_until("the node reports the removal", || node.ok(&["status"]).contains("0 of its ports are left"));
     let (source, dest) = (cluster.path("source"), cluster.path("dest"));
     random_file(&source, 5, 8 * MIB);
     get(node, &put(&cluster.nodes[0], &source), &dest);
@@ -274,7 +288,7 @@ fn removed_while_nothing_moves_a_device_is_let_go_of_and_used_again_when_it_is_b
 }
 
 #[test]
-fn removed_with_one_of_its_devices_another_carries_on() {
+fn removing_one_device_fails_over_to_another() {
     if !full() {
         return;
     }
@@ -282,8 +296,8 @@ fn removed_with_one_of_its_devices_another_carries_on() {
         |all| all - 1,
         |cluster, middle| {
             let reader = &cluster.nodes[1];
-            let said = reader.ok(&["status"]);
-            assert!(said.contains("rdma at rxe0 port 1 has failed"), "{said}");
+            let message = reader.ok(&["status"]);
+            assert!(message.contains("rdma at rxe0 port 1 has failed"), "{message}");
             let (left, before) = middle.by_device.last().expect("one is left");
             let since = received_by(reader, left) - before;
             assert!(since >= 8 * MIB, "{left} carried {since} bytes after that");
@@ -327,10 +341,10 @@ fn a_link_that_goes_down_and_up_is_used_again() {
     };
     set_link(link, "down");
     let failed = format!("rdma at {device} port 1 has failed");
-    wait_until("it is told", || reader.ok(&["status"]).contains(&failed));
-    let (by_it, by_rdma) = (received_by(reader, device), received(reader, "rdma"));
+    wait_until("the failure is reported", || reader.ok(&["status"]).contains(&failed));
+    let (device_bytes, by_rdma) = (received_by(reader, device), received(reader, "rdma"));
     more(1);
-    assert_eq!(received_by(reader, device), by_it, "the link is down");
+    assert_eq!(received_by(reader, device), device_bytes, "the link is down");
     assert!(devices.0.len() == 1 || received(reader, "rdma") > by_rdma, "the other does not carry on");
     set_link(link, "up");
     for node in &cluster.nodes {
@@ -341,13 +355,13 @@ fn a_link_that_goes_down_and_up_is_used_again() {
     wait_until("it carries again", || {
         seed += 1;
         more(seed);
-        received_by(reader, device) > by_it
+        received_by(reader, device) > device_bytes
     });
     println!("{}", reader.ok(&["status"]));
 }
 
 #[test]
-fn where_the_network_is_not_trusted_rdma_is_off_and_the_node_says_so() {
+fn rdma_is_off_on_an_untrusted_network() {
     if !ready() {
         return;
     }
@@ -358,12 +372,12 @@ fn where_the_network_is_not_trusted_rdma_is_off_and_the_node_says_so() {
     get(&cluster.nodes[1], &put(&cluster.nodes[0], &source), &dest);
     assert!(same_file(&source, &dest));
     for node in &cluster.nodes {
-        let said = node.ok(&["status"]);
+        let message = node.ok(&["status"]);
         assert!(
-            said.contains("the fabric rdma is off: nothing is encrypted on the network of rxe0"),
-            "{said}"
+            message.contains("the fabric rdma is off: nothing is encrypted on the network of rxe0"),
+            "{message}"
         );
-        assert!(said.contains("set `fabric.rdma.trusted = true`"), "{said}");
+        assert!(message.contains("set `fabric.rdma.trusted = true`"), "{message}");
         assert_eq!(node.counter("fabric_paths_opened_total{fabric=\"rdma\"}"), 0);
     }
     // This also shows that the TCP counters, which another test expects to be zero, work.
@@ -373,20 +387,20 @@ fn where_the_network_is_not_trusted_rdma_is_off_and_the_node_says_so() {
 }
 
 #[test]
-fn where_the_plugin_is_missing_the_node_says_so() {
+fn a_missing_plugin_is_reported() {
     if !ready() {
         return;
     }
     let cluster = Cluster::start_with(1, &settings("plugin = \"/nowhere/libvelo_fabric_rdma.so\"\n"));
-    let said = cluster.nodes[0].ok(&["status"]);
+    let message = cluster.nodes[0].ok(&["status"]);
     assert!(
-        said.contains("the fabric rdma is off") && said.contains("/nowhere/libvelo_fabric_rdma.so"),
-        "{said}"
+        message.contains("the fabric rdma is off") && message.contains("/nowhere/libvelo_fabric_rdma.so"),
+        "{message}"
     );
 }
 
 #[test]
-fn where_too_little_may_be_locked_the_node_says_how_much_it_needs() {
+fn too_low_a_memlock_limit_is_reported_with_the_required_value() {
     if !ready() {
         return;
     }
@@ -405,11 +419,11 @@ fn where_too_little_may_be_locked_the_node_says_how_much_it_needs() {
     let caps = ["--bounding-set=-ipc_lock", "--inh-caps=-ipc_lock"];
     node.wrapped(&["prlimit", &limit, "setpriv", caps[0], caps[1]]);
     node.up(&[]);
-    let said = node.ok(&["status"]);
-    let named = said.split("raise RLIMIT_MEMLOCK to ").nth(1).and_then(|rest| rest.split(' ').next());
-    let named: u64 = named.and_then(|kib| kib.parse().ok()).unwrap_or_else(|| panic!("{said}"));
+    let message = node.ok(&["status"]);
+    let named = message.split("raise RLIMIT_MEMLOCK to ").nth(1).and_then(|rest| rest.split(' ').next());
+    let named: u64 = named.and_then(|kib| kib.parse().ok()).unwrap_or_else(|| panic!("{message}"));
     println!("{named} KiB are named, for {} KiB of pools", registered >> 10);
-    assert!(named << 10 > registered, "not even the pools of all devices: {said}");
+    assert!(named << 10 > registered, "not even the pools of all devices: {message}");
     assert_eq!(node.counter("fabric_port_registered_bytes"), 0);
     // The suggested limit is sufficient.
     node.stop();

@@ -120,7 +120,7 @@ fn the_delta_pins_of_earlier_releases_are_converted() {
     node.stop();
     node.up(&[]);
     prune(node);
-    assert_eq!(node.socket().pins().expect("velod answers"), [ids[2].parse().expect("an id")]);
+    assert_eq!(node.socket().pins().expect("velod responds"), [ids[2].parse().expect("an id")]);
     assert_gives(node, "vm", &image.content);
 }
 
@@ -155,7 +155,7 @@ fn restore_points_outlive_the_deltas_of_a_watch() {
     }
     drop(watch);
     kept.push(image.content);
-    assert_eq!(node.socket().pins().expect("velod answers").len(), kept.len());
+    assert_eq!(node.socket().pins().expect("velod responds").len(), kept.len());
     node.ok(&["prune", "--all"]);
     kept.iter().for_each(|content| assert_gives(node, &id_of(content), content));
 }

@@ -39,9 +39,9 @@ fn serve(node: &Node, arguments: &[&str]) -> (Child, PathBuf) {
 
 fn ended(child: Child) -> Value {
     let output = child.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}");
-    serde_json::from_str(said.trim()).expect("JSON")
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{report}");
+    serde_json::from_str(report.trim()).expect("JSON")
 }
 
 #[test]
@@ -54,17 +54,17 @@ fn a_guest_runs_before_its_memory_has_arrived() {
     // A connection that only probes the socket is not taken for the guest.
     drop(UnixStream::connect(&socket).expect("it listens"));
     let _stream = guest.connect(&socket).expect("it still listens");
-    let began = Instant::now();
-    for at in [47 * MIB + 123, 0, 6 * MIB, 30 * MIB - 4] {
-        assert_eq!(guest.read(at, 8), memory[at..at + 8], "at {at}");
+    let started_at = Instant::now();
+    for offset in [47 * MIB + 123, 0, 6 * MIB, 30 * MIB - 4] {
+        assert_eq!(guest.read(offset, 8), memory[offset..offset + 8], "at {offset}");
     }
-    eprintln!("four places of 48 MiB on another node: {:?}", began.elapsed());
+    eprintln!("four places of 48 MiB on another node: {:?}", started_at.elapsed());
     // Discarded pages read as zeros, whether they were filled before or not.
-    guest.give_back(29 * MIB, 2 * MIB);
+    guest.discard(29 * MIB, 2 * MIB);
     assert_eq!(guest.read(30 * MIB - 4, 8), [0; 8]);
-    let said = ended(server);
-    assert_eq!(said["filled_bytes"], 48 * MIB);
-    assert!(said["faults"].as_u64().expect("a number") >= 4, "{said}");
+    let report = ended(server);
+    assert_eq!(report["filled_bytes"], 48 * MIB);
+    assert!(report["faults"].as_u64().expect("a number") >= 4, "{report}");
     let mut wanted = memory;
     wanted[29 * MIB..31 * MIB].fill(0);
     assert!(guest.read(0, 48 * MIB) == wanted, "the memory differs");
@@ -72,7 +72,7 @@ fn a_guest_runs_before_its_memory_has_arrived() {
 }
 
 #[test]
-fn only_touched_memory_is_filled_until_the_server_is_to_end() {
+fn a_lazy_server_fills_only_touched_pages_until_it_is_stopped() {
     let Some(guest) = Guest::new(32 * MIB) else {
         return skip("velo vm serve: the kernel has no userfaultfd for this user");
     };
@@ -88,19 +88,19 @@ fn only_touched_memory_is_filled_until_the_server_is_to_end() {
     // The server exits when its guest does.
     let (server, socket) = serve(&cluster.nodes[1], &["--lazy"]);
     let own = std::env::current_exe().expect("this program");
-    let status = Command::new(own).args(["--exact", "child"]).env(SOCKET, &socket).status();
+    let status = Command::new(own).args(["--exact", "lazy_resume::child"]).env(SOCKET, &socket).status();
     assert!(status.expect("it runs").success());
-    let said = ended(server);
-    let filled = said["filled_bytes"].as_u64().expect("a number");
-    assert!((4096..MIB as u64).contains(&filled), "{said}");
+    let report = ended(server);
+    let filled = report["filled_bytes"].as_u64().expect("a number");
+    assert!((4096..MIB as u64).contains(&filled), "{report}");
 
     // A guest with another memory size is rejected.
     let (server, socket) = serve(&cluster.nodes[1], &[]);
     let large = Guest::new(33 * MIB).expect("as before");
     let _stream = large.connect(&socket).expect("it listens");
     let output = server.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(!output.status.success() && said.contains("another guest"), "{said}");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success() && report.contains("another guest"), "{report}");
 }
 
 /// A short-lived guest. The test above runs it as a child process.

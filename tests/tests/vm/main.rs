@@ -1,6 +1,8 @@
 //! Versions of VM images on real nodes: transfers by deltas, chains and differing pieces, and invalid input.
 
 mod chains;
+mod lazy_resume;
+mod migration;
 mod safety;
 
 use std::fs;
@@ -11,7 +13,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
-use velo_tests::{Cluster, Node, has_program, skip};
+use velo_tests::{Cluster, Node, has_program, skip, text};
 
 const MIB: usize = 1 << 20;
 
@@ -27,7 +29,7 @@ impl Image {
         let mut random = SmallRng::seed_from_u64(8);
         let mut content = vec![0; mib * MIB];
         content.chunks_mut(MIB).step_by(2).for_each(|part| random.fill_bytes(part));
-        fs::write(&path, &content).expect("room");
+        fs::write(&path, &content).expect("free space");
         Self { path, content, random }
     }
 
@@ -37,7 +39,7 @@ impl Image {
             let page = self.random.random_range(0..self.content.len() / 4096) * 4096;
             self.random.fill_bytes(&mut self.content[page..page + 700]);
         }
-        fs::write(&self.path, &self.content).expect("room");
+        fs::write(&self.path, &self.content).expect("free space");
     }
 
     fn path(&self) -> &str {
@@ -51,10 +53,6 @@ impl Image {
             path.display()
         );
     }
-}
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("UTF-8")
 }
 
 /// Puts a version as a delta. Returns its id and the size of the delta.
@@ -114,7 +112,7 @@ impl Drop for Background {
 }
 
 #[test]
-fn versions_travel_as_what_differs() {
+fn only_the_differences_between_versions_are_transferred() {
     let cluster = Cluster::start(2);
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let mut image = Image::new(cluster.path("image"), 12);
@@ -137,13 +135,13 @@ fn versions_travel_as_what_differs() {
 
     // The error for a wrong base names both ids, and nothing is written.
     let wrong = cluster.path("wrong");
-    fs::write(&wrong, b"no image at all").expect("room");
+    fs::write(&wrong, b"no image at all").expect("free space");
     let untouched = cluster.path("untouched");
     let refused = b.run(&["vm", "get", "vm", text(&untouched), "--from", text(&wrong)]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(5), "{said}");
+    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(5), "{message}");
     let wrong_id = velo_object::BlobId::of(b"no image at all").to_string();
-    assert!(said.contains(&wrong_id) && said.contains(&first), "{said}");
+    assert!(message.contains(&wrong_id) && message.contains(&first), "{message}");
     assert!(!untouched.exists());
 
     // A chain, from a file that the user has, on a node that has no version in its store.
@@ -171,10 +169,10 @@ fn versions_travel_as_what_differs() {
     assert_eq!(refused.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&refused.stderr).contains(&second));
     assert_eq!(a.json(&["vm", "squash", "vm"])["deltas"], 4);
-    fs::remove_file(&dest).expect("it is there");
+    fs::remove_file(&dest).expect("the file exists");
     assert_eq!(a.json(&["vm", "get", "vm", text(&dest), "--from", text(&base)])["deltas"], 1);
     image.assert_at(&dest);
-    fs::remove_file(&dest).expect("it is there");
+    fs::remove_file(&dest).expect("the file exists");
     // Node b has the chain already, so nothing is transferred.
     let got = b.json(&["vm", "get", "vm", text(&dest), "--from", text(&base)]);
     assert_eq!((got["deltas"].as_u64(), got["received_bytes"].as_u64()), (Some(4), Some(0)), "{got}");
@@ -197,7 +195,7 @@ fn versions_travel_as_what_differs() {
 
 /// Commands on one node must not break the versions of another.
 #[test]
-fn versions_that_others_make_stay_whole() {
+fn versions_survive_commands_on_other_nodes() {
     let mut cluster = Cluster::start(2);
     let mut image = Image::new(cluster.path("image"), 4);
     let (dest, dest_dir) = (cluster.path("dest"), cluster.path("folder"));
@@ -206,10 +204,10 @@ fn versions_that_others_make_stay_whole() {
         let first = a.json(&["vm", "put", image.path(), "--name", "vm"])["id"].clone();
         let first = first.as_str().expect("an id").to_owned();
         // Reverting an image creates no cycle of deltas.
-        let before = fs::read(&image.path).expect("there");
+        let before = fs::read(&image.path).expect("the file exists");
         image.change();
         let (changed, _) = put(a, &image, "vm");
-        fs::write(&image.path, &before).expect("room");
+        fs::write(&image.path, &before).expect("free space");
         let again = a.json(&["vm", "put", image.path(), "--base", &changed, "--name", "vm"]);
         assert_eq!((again["id"].as_str(), again["delta"].as_str()), (Some(first.as_str()), None), "{again}");
         a.ok(&["vm", "rm", &changed]);
@@ -250,8 +248,8 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
     let path = |name: &str| text(&cluster.path(name)).to_owned();
     let refused = |arguments: &[&str], reason: &str| {
         let output = node.run(arguments);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(2) && said.contains(reason), "{arguments:?}: {said}");
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.code() == Some(2) && message.contains(reason), "{arguments:?}: {message}");
     };
     let image = Image::new(cluster.path("image"), 4);
     node.ok(&["vm", "put", image.path(), "--name", "memory"]);
@@ -259,14 +257,14 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
     let (diff, copy) = (path("diff"), path("copy"));
     let file = fs::File::create(&diff).expect("new");
     file.set_len(4 * MIB as u64).expect("sparse");
-    file.write_all_at(&[7; 8192], 1 << 20).expect("room");
-    fs::write(&copy, fs::read(&diff).expect("there")).expect("room");
+    file.write_all_at(&[7; 8192], 1 << 20).expect("free space");
+    fs::write(&copy, fs::read(&diff).expect("the file exists")).expect("free space");
     refused(&["vm", "put", &copy, "--base", "memory", "--diff"], "has no holes");
     node.ok(&["vm", "put", &diff, "--base", "memory", "--diff", "--name", "memory"]);
     let mut now = image.content.clone();
     now[MIB..MIB + 8192].fill(7);
     node.ok(&["vm", "get", "memory", &path("dest")]);
-    assert!(fs::read(path("dest")).expect("there") == now, "the diff lies over its base");
+    assert!(fs::read(path("dest")).expect("the file exists") == now, "the diff lies over its base");
 
     if !["qemu-img", "qemu-io", "mkfs.ext4"].iter().all(|program| has_program(program)) {
         skip("bitmaps of QEMU: qemu-img, qemu-io or mkfs.ext4 is not installed (qemu-utils, e2fsprogs)");
@@ -319,22 +317,22 @@ fn a_diff_is_refused_where_holes_are_coarse() {
     let diff = huge.0.join("diff");
     let file = fs::File::create(&diff).expect("new");
     file.set_len(8 * MIB as u64).expect("sparse");
-    file.write_all_at(&[7; 4096], 1 << 20).expect("room");
+    file.write_all_at(&[7; 4096], 1 << 20).expect("free space");
     let output = node.run(&["vm", "put", text(&diff), "--base", "memory", "--diff"]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(2) && said.contains("more than a page at once"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(2) && message.contains("more than a page at once"), "{message}");
 }
 
 /// Runs one of QEMU's tools, which must succeed.
 fn qemu(program: &str, arguments: &[&str]) {
     let output = std::process::Command::new(program).args(arguments).output().expect("it starts");
-    let said =
+    let message =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {arguments:?}: {said}");
+    assert!(output.status.success(), "{program} {arguments:?}: {message}");
 }
 
 #[test]
-fn qcow2_images_come_back_as_what_they_hold() {
+fn qcow2_images_are_restored_as_raw_images() {
     if !["qemu-img", "qemu-io"].iter().all(|program| has_program(program)) {
         skip("qcow2 images: qemu-img and qemu-io are not installed (qemu-utils)");
         return;
@@ -365,7 +363,7 @@ fn qcow2_images_come_back_as_what_they_hold() {
     mode(&base, 0o600);
     put(&base, &[]);
     check(&base, "qcow2");
-    assert_eq!(fs::metadata(&dest).expect("there").permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(&dest).expect("the file exists").permissions().mode() & 0o777, 0o600);
     // An overlay with a backing file, and then an internal snapshot.
     assert!(put(&over, &["--base", "disk"])["delta_bytes"].as_u64().expect("a size") < 10_000);
     check(&over, "qcow2");
@@ -393,19 +391,19 @@ fn qcow2_images_come_back_as_what_they_hold() {
 
 /// Checkpoints of a model: large files that change in places, side by side with small ones.
 #[test]
-fn directories_travel_as_what_differs_in_their_files() {
+fn directories_are_updated_by_deltas() {
     let cluster = Cluster::start(2);
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let (model, dest) = (cluster.path("model"), cluster.path("dest"));
     fs::create_dir_all(model.join("parts")).expect("new");
     let mut weights = [Image::new(model.join("parts/1"), 4), Image::new(model.join("parts/2"), 3)];
     weights[1].change();
-    fs::write(model.join("config"), "first").expect("room");
+    fs::write(model.join("config"), "first").expect("free space");
     let first = a.json(&["put", text(&model), "--name", "model"])["id"].as_str().expect("an id").to_owned();
     b.ok(&["get", "model", text(&dest)]);
 
     weights[0].change();
-    fs::write(model.join("config"), "second").expect("room");
+    fs::write(model.join("config"), "second").expect("free space");
     let put = a.json(&["put", text(&model), "--base", "model", "--name", "model"]);
     assert_eq!(put["deltas"]["files"], 1, "{put}");
     let got = b.json(&["get", "model", text(&dest)]);
@@ -450,11 +448,11 @@ fn directories_travel_as_what_differs_in_their_files() {
 
 /// Takes more versions than the ring holds, so that delta names are reused.
 #[test]
-fn what_is_watched_for_long_has_few_names() {
+fn a_long_watch_reuses_its_delta_names() {
     let cluster = Cluster::start(2);
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let mut image = Image::new(cluster.path("memory"), 3);
-    let memory = fs::File::options().write(true).open(&image.path).expect("there");
+    let memory = fs::File::options().write(true).open(&image.path).expect("the file exists");
     let words =
         ["--json", "vm", "watch", image.path(), "--to", "live", "--every", "1ms", "--compress", "zstd"];
     let mut watch = a.command(&words).stdout(Stdio::piped()).spawn().expect("velo starts");
@@ -467,7 +465,7 @@ fn what_is_watched_for_long_has_few_names() {
         if versions < 70 {
             let at = versions as usize * 4096;
             image.content[at..at + 8].copy_from_slice(&versions.to_le_bytes());
-            memory.write_all_at(&image.content[at..at + 8], at as u64).expect("room");
+            memory.write_all_at(&image.content[at..at + 8], at as u64).expect("free space");
         } else if round["delta_bytes"] == 0 {
             break;
         }
@@ -495,7 +493,7 @@ fn what_is_watched_for_long_has_few_names() {
     image.assert_at(&dest);
 
     // A second watch continues in the same ring.
-    memory.write_all_at(b"again", 5000).expect("room");
+    memory.write_all_at(b"again", 5000).expect("free space");
     image.content[5000..5005].copy_from_slice(b"again");
     a.ok(&["vm", "watch", image.path(), "--to", "live", "--stop-and-copy"]);
     assert_eq!(b.json(&["vm", "get", "live", text(&dest)])["way"], "deltas");

@@ -64,19 +64,19 @@ impl Guest {
         };
         let mut guest = Self { qemu, serial: connect(&serial), qmp: BufReader::new(connect(&qmp)) };
         guest.qmp.read_line(&mut String::new()).expect("a greeting");
-        guest.ask(json!({ "execute": "qmp_capabilities" }));
+        guest.execute(json!({ "execute": "qmp_capabilities" }));
         guest
     }
 
     /// Executes a QMP command and returns its result.
-    fn ask(&mut self, command: Value) -> Value {
+    fn execute(&mut self, command: Value) -> Value {
         writeln!(self.qmp.get_mut(), "{command}").expect("QEMU lives");
         loop {
             let mut line = String::new();
             assert!(self.qmp.read_line(&mut line).expect("QEMU answers") > 0, "QEMU ended");
-            let answer: Value = serde_json::from_str(&line).expect("JSON");
-            assert!(answer.get("error").is_none(), "{command}: {answer}");
-            if let Some(value) = answer.get("return") {
+            let response: Value = serde_json::from_str(&line).expect("JSON");
+            assert!(response.get("error").is_none(), "{command}: {response}");
+            if let Some(value) = response.get("return") {
                 return value.clone();
             }
         }
@@ -86,12 +86,12 @@ impl Guest {
     fn ignore_memory(&mut self) {
         let capabilities = json!([{ "capability": "x-ignore-shared", "state": true }]);
         let arguments = json!({ "capabilities": capabilities });
-        self.ask(json!({ "execute": "migrate-set-capabilities", "arguments": arguments }));
+        self.execute(json!({ "execute": "migrate-set-capabilities", "arguments": arguments }));
     }
 
     fn wait_for_migration(&mut self) {
         wait_until("the devices' state moves", || {
-            let status = self.ask(json!({ "execute": "query-migrate" }));
+            let status = self.execute(json!({ "execute": "query-migrate" }));
             assert_ne!(status["status"], "failed", "{status}");
             status["status"] == "completed"
         });
@@ -105,17 +105,17 @@ impl Guest {
 
     /// Reads the serial console until `expected` appears.
     fn wait_for(&mut self, expected: &str) {
-        let (mut said, mut some) = (String::new(), [0; 4096]);
-        while !said.contains(expected) {
-            let len = self.serial.read(&mut some).unwrap_or_else(|error| panic!("{error}; it said: {said}"));
-            assert!(len > 0, "QEMU ended; it said: {said}");
-            said.push_str(&String::from_utf8_lossy(&some[..len]));
+        let (mut output, mut some) = (String::new(), [0; 4096]);
+        while !output.contains(expected) {
+            let len = self.serial.read(&mut some).unwrap_or_else(|error| panic!("{error}; output: {output}"));
+            assert!(len > 0, "QEMU ended; output: {output}");
+            output.push_str(&String::from_utf8_lossy(&some[..len]));
         }
     }
 }
 
-fn lines(said: impl Read) -> impl Iterator<Item = Value> {
-    BufReader::new(said).lines().map(|line| serde_json::from_str(&line.expect("UTF-8")).expect("JSON"))
+fn lines(output: impl Read) -> impl Iterator<Item = Value> {
+    BufReader::new(output).lines().map(|line| serde_json::from_str(&line.expect("UTF-8")).expect("JSON"))
 }
 
 impl Drop for Guest {
@@ -126,7 +126,7 @@ impl Drop for Guest {
 }
 
 #[test]
-fn a_guest_goes_on_elsewhere_from_what_arrived() {
+fn a_running_guest_migrates_to_another_node() {
     // Emulation is too slow for the default run.
     if !full() {
         skip("a guest that moves while it runs: `tests/run --full` has it");
@@ -138,7 +138,7 @@ fn a_guest_goes_on_elsewhere_from_what_arrived() {
     }
     let Some(kernel) = kernel() else { return };
     let cluster = Cluster::start(2);
-    let (here, there) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (source_node, target_node) = (&cluster.nodes[0], &cluster.nodes[1]);
     let text = |name: &str| cluster.path(name).to_str().expect("UTF-8").to_owned();
     let (memory, state, arrived) = (text("memory"), text("state"), text("arrived"));
     let mut guest = Guest::start(&cluster.path("source"), &kernel, Path::new(&memory), false);
@@ -166,9 +166,9 @@ fn a_guest_goes_on_elsewhere_from_what_arrived() {
     ];
     let follow = ["--json", "vm", "get", "live", &arrived, "--follow"];
     let rounds = std::thread::scope(|scope| {
-        let watching = scope.spawn(|| lines(here.ok(&watch).as_bytes()).collect::<Vec<_>>());
-        wait_until("there is a first version", || there.run(&["stat", "live"]).status.success());
-        let mut follower = there.command(&follow).stdout(Stdio::piped()).spawn().expect("velo starts");
+        let watching = scope.spawn(|| lines(source_node.ok(&watch).as_bytes()).collect::<Vec<_>>());
+        wait_until("there is a first version", || target_node.run(&["stat", "live"]).status.success());
+        let mut follower = target_node.command(&follow).stdout(Stdio::piped()).spawn().expect("velo starts");
         let rounds = watching.join().expect("it ends");
         let id = &rounds.last().expect("a version")["id"];
         let arrived = lines(follower.stdout.take().expect("a pipe")).any(|got| got["id"] == *id);
@@ -183,20 +183,20 @@ fn a_guest_goes_on_elsewhere_from_what_arrived() {
     assert!(last["delta_bytes"].as_u64().expect("a number") < 32 << 20, "{last}");
 
     // The guest is paused. Save its device state and end the source.
-    assert_eq!(guest.ask(json!({ "execute": "query-status" }))["running"], false);
+    assert_eq!(guest.execute(json!({ "execute": "query-status" }))["running"], false);
     guest.ignore_memory();
-    guest.ask(json!({ "execute": "migrate", "arguments": { "uri": format!("exec:cat > {state}") } }));
+    guest.execute(json!({ "execute": "migrate", "arguments": { "uri": format!("exec:cat > {state}") } }));
     guest.wait_for_migration();
     drop(guest);
-    here.ok(&["put", &state, "--name", "live-devices"]);
+    source_node.ok(&["put", &state, "--name", "live-devices"]);
 
-    there.ok(&["get", "live-devices", &text("devices")]);
+    target_node.ok(&["get", "live-devices", &text("devices")]);
     let mut guest = Guest::start(&cluster.path("destination"), &kernel, Path::new(&arrived), true);
     guest.ignore_memory();
     let uri = format!("exec:cat {}", text("devices"));
-    guest.ask(json!({ "execute": "migrate-incoming", "arguments": { "uri": uri } }));
+    guest.execute(json!({ "execute": "migrate-incoming", "arguments": { "uri": uri } }));
     guest.wait_for_migration();
-    guest.ask(json!({ "execute": "cont" }));
+    guest.execute(json!({ "execute": "cont" }));
     guest.shell("echo it has $(cat /value)", &format!("it has {VALUE}"));
     // The background counter is still running.
     guest.shell(

@@ -1,4 +1,5 @@
-//! The allocator of this test program. It reports to [`heap`], and stores the account of each allocation in one byte behind it.
+//! The allocator of this test program. It reports to [`heap`], and stores the account of each allocation in
+//! one byte behind it.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
@@ -13,7 +14,8 @@ fn with_account(layout: Layout) -> Option<Layout> {
     Layout::from_size_align(layout.size() + size_of::<Account>(), layout.align()).ok()
 }
 
-// SAFETY: the system's allocator provides all memory, with the requested alignment and at least the requested size.
+// SAFETY: the system's allocator provides all memory, with the requested alignment and at least the requested
+// size.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(larger) = with_account(layout) else { return std::ptr::null_mut() };

@@ -6,7 +6,7 @@ use velo_tests::sim::year::{Month, Setting, Table, Usage, run};
 /// Allowed growth of a table from the third to the fourth quarter. Linear growth would give 1.4.
 const TOLERANCE: f64 = 1.1;
 
-fn setting() -> Setting {
+fn scenario() -> Setting {
     if full() {
         Setting {
             seed: 1,
@@ -56,26 +56,29 @@ fn heap_limit(table: Table) -> Option<f64> {
 
 fn print(months: &[Month]) {
     for table in months[0].keys() {
-        let row = |what: &str, value: fn(&Usage) -> f64| {
+        let row = |label: &str, value: fn(&Usage) -> f64| {
             let values: String = months.iter().map(|month| format!("{:7.0}", value(&month[table]))).collect();
-            println!("{:12}{what:10}{values}", format!("{table:?}"));
+            println!("{:12}{label:10}{values}", format!("{table:?}"));
         };
         row("entries", |usage| usage.entries);
         row("permanent", |usage| usage.permanent);
         row("heap kB", |usage| usage.heap_bytes / 1e3);
-        row("book kB", |usage| usage.book_bytes / 1e3);
+        row("disk kB", |usage| usage.database_bytes / 1e3);
     }
 }
 
 #[test]
 fn tables_level_off_or_grow_for_a_reason() {
-    let setting = setting();
-    let year = run(setting);
-    println!("{setting:?}\n{:?}", year.events);
+    let scenario = scenario();
+    let year = run(scenario);
+    println!("{scenario:?}\n{:?}", year.events);
     print(&year.months);
     let events = year.events;
-    assert!(events.arrivals > 12 * setting.nodes && events.long_failures > 0, "{events:?}");
-    assert!(events.revocations > 50 && events.removals > setting.names && events.evictions > 0, "{events:?}");
+    assert!(events.arrivals > 12 * scenario.nodes && events.long_failures > 0, "{events:?}");
+    assert!(
+        events.revocations > 50 && events.removals > scenario.names && events.evictions > 0,
+        "{events:?}"
+    );
 
     for &table in year.months[0].keys() {
         let quarters = |value: fn(&Usage) -> f64| {
@@ -83,11 +86,11 @@ fn tables_level_off_or_grow_for_a_reason() {
                 year.months[first..first + 3].iter().map(|month| value(&month[&table]) / 3.0).sum::<f64>()
             })
         };
-        let levels_off = |what: &str, value: fn(&Usage) -> f64, explained: f64| {
+        let levels_off = |label: &str, value: fn(&Usage) -> f64, explained: f64| {
             let [third, fourth] = quarters(value);
             assert!(
                 fourth <= TOLERANCE * explained * third,
-                "{table:?}: {what} grow from {third:.0} to {fourth:.0}"
+                "{table:?}: {label} grow from {third:.0} to {fourth:.0}"
             );
         };
         let [third, fourth] = quarters(|usage| usage.entries);
@@ -95,7 +98,7 @@ fn tables_level_off_or_grow_for_a_reason() {
         levels_off("the entries without a reason to stay", |usage| usage.entries - usage.permanent, 1.0);
         // Bytes may grow as much as the entries.
         let more_entries = (fourth / third).max(1.0);
-        levels_off("the bytes in the book", |usage| usage.book_bytes, more_entries);
+        levels_off("the bytes in the metadata database", |usage| usage.database_bytes, more_entries);
         let heap = quarters(|usage| usage.heap_bytes)[1] / fourth;
         match heap_limit(table) {
             Some(limit) => assert!(heap <= limit, "{table:?}: {heap:.0} bytes of heap for each entry"),

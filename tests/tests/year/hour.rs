@@ -1,7 +1,8 @@
 //! One source sends content to very many nodes for an hour.
 //!
-//! All nodes have links of 10 Gbit/s, so the bound is the time that one copy needs on one link. The content is planned in 4,000 large units, because
-//! pieces would take days to simulate. The delay until a unit has reached all nodes therefore weighs a thousand times as much as that of a piece.
+//! All nodes have links of 10 Gbit/s, so the bound is the time that one copy needs on one link. The content
+//! is planned in 4,000 large units, because pieces would take days to simulate. The delay until a unit has
+//! reached all nodes therefore weighs a thousand times as much as that of a piece.
 
 use velo_object::PIECE_BYTES;
 use velo_swarm::Planner;
@@ -26,46 +27,47 @@ fn planner_bytes(nodes: usize) -> usize {
 }
 
 #[test]
-fn all_nodes_have_the_content_in_little_more_than_the_least_time() {
+fn distribution_time_is_near_the_lower_bound() {
     let nodes = nodes();
     let unit_us = (HOUR_S * 1e6) as u64 / UNITS;
-    let mut setting = Setting::one_zone(1, BYTES, nodes, RATE)
+    let mut scenario = Setting::one_zone(1, BYTES, nodes, RATE)
         .in_units_of(BYTES / UNITS, UNITS_IN_FLIGHT)
         .with_late_news(7 * unit_us, 3 * unit_us);
-    setting.timeout_factor = setting.unit_bytes / PIECE_BYTES;
-    assert_eq!((setting.bound_s(), setting.units()), (HOUR_S, UNITS));
+    scenario.timeout_factor = scenario.unit_bytes / PIECE_BYTES;
+    assert_eq!((scenario.bound_s(), scenario.units()), (HOUR_S, UNITS));
 
-    let (mut world, mut most_bytes) = (World::new(setting.clone()), 0);
+    let (mut world, mut peak_bytes) = (World::new(scenario.clone()), 0);
     for minutes in (10..=60).step_by(10) {
         world.run(f64::from(minutes) * 60.0);
-        most_bytes = most_bytes.max(planner_bytes(nodes));
+        peak_bytes = peak_bytes.max(planner_bytes(nodes));
     }
     let outcome = world.run(2.0 * HOUR_S);
-    let makespan_s = outcome.makespan_s(&setting).expect("all nodes have the content");
-    let (ratio, copies) = (makespan_s / setting.bound_s(), outcome.sent_bytes[0] as f64 / BYTES as f64);
+    let makespan_s = outcome.makespan_s(&scenario).expect("all nodes have the content");
+    let (ratio, copies) = (makespan_s / scenario.bound_s(), outcome.sent_bytes[0] as f64 / BYTES as f64);
     println!(
-        "{nodes} nodes: {makespan_s:.0} s, {ratio:.3} × the bound; the source sent {copies:.3} copies; {} events; {most_bytes} bytes in each planner",
+        "{nodes} nodes: {makespan_s:.0} s, {ratio:.3} × the bound; the source sent {copies:.3} copies; {} events; {peak_bytes} bytes in each planner",
         outcome.events
     );
     assert!((1.0..=1.15).contains(&ratio), "{ratio}");
     assert!(copies <= 1.05, "{copies}");
-    assert!((1_000..100_000).contains(&most_bytes), "{most_bytes}");
+    assert!((1_000..100_000).contains(&peak_bytes), "{peak_bytes}");
 }
 
-/// A planner has a bit for each piece and neighbour, so large units hide most of its memory. The number of neighbours is the same in all large swarms.
+/// A planner has a bit for each piece and neighbour, so large units hide most of its memory. The number of
+/// neighbours is the same in all large swarms.
 #[test]
 fn the_memory_of_a_planner_follows_from_the_pieces_and_the_neighbours() {
     let (bytes, nodes) = if full() { (BYTES / 4, 200) } else { (BYTES / 400, 60) };
-    let mut setting = Setting::one_zone(1, bytes, nodes, RATE);
-    setting.nodes[0].up = RATE / 4.0;
-    let mut world = World::new(setting.clone());
+    let mut scenario = Setting::one_zone(1, bytes, nodes, RATE);
+    scenario.nodes[0].up = RATE / 4.0;
+    let mut world = World::new(scenario.clone());
     // A planner has a map of each neighbour that has announced a piece.
     let all_have_sent = (0..16).any(|step| {
-        let outcome = world.run(1.5_f64.powi(step) * setting.bound_s() / 5000.0);
+        let outcome = world.run(1.5_f64.powi(step) * scenario.bound_s() / 5000.0);
         outcome.counters.verified >= 20 * nodes as u64 && outcome.sent_bytes.iter().all(|sent| *sent > 0)
     });
-    let (memory, map_bytes) = (planner_bytes(nodes), setting.units() as usize / 8);
-    println!("{} pieces, {nodes} nodes: {memory} bytes in each planner", setting.units());
+    let (memory, map_bytes) = (planner_bytes(nodes), scenario.units() as usize / 8);
+    println!("{} pieces, {nodes} nodes: {memory} bytes in each planner", scenario.units());
     assert!(all_have_sent, "all nodes exchange pieces");
     assert!((16 * map_bytes..50 * map_bytes + 100_000).contains(&memory), "{memory}");
 }

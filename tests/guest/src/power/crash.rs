@@ -1,7 +1,8 @@
-//! The disk model: what a power cut does to the writes since the last flush, and the choice of cuts in a record.
+//! The disk model: what a power cut does to the writes since the last flush, and the choice of cuts in a
+//! record.
 //!
-//! A cut lies just before a flush completes. An earlier cut in the same epoch gives an image that this one can give, too, and has no more
-//! acknowledgements before it. So the later cut is the stricter test.
+//! A cut lies just before a flush completes. An earlier cut in the same epoch gives an image that this one
+//! can give, too, and has no more acknowledgements before it. So the later cut is the stricter test.
 
 use std::collections::HashSet;
 use std::ops::{AddAssign, RangeInclusive};
@@ -20,7 +21,7 @@ const PASSES: usize = 200;
 
 /// The probabilities of one power cut.
 #[derive(Debug, Clone, Copy)]
-pub struct Odds {
+pub struct Probabilities {
     /// A write is lost as a whole.
     pub drop: f64,
     /// A write that is not lost reaches the medium with only some of its sectors.
@@ -29,7 +30,7 @@ pub struct Odds {
     pub reorder: f64,
 }
 
-impl Odds {
+impl Probabilities {
     fn draw(random: &mut impl RngExt) -> Self {
         let drop = [0.0, 0.1, 0.5, 0.9][random.random_range(0..4)];
         Self { drop, tear: [0.0, 0.1, 0.5][random.random_range(0..3)], reorder: 0.75 }
@@ -69,7 +70,7 @@ pub struct Cut<'a> {
 /// Decides which parts of unflushed writes reach the medium, and in which order.
 pub fn cut_power<'a>(
     unflushed: &[Write<'a>],
-    odds: Odds,
+    odds: Probabilities,
     random: &mut impl RngExt,
 ) -> (Vec<Write<'a>>, Faults) {
     let mut kept: Vec<usize> = (0..unflushed.len()).filter(|_| !random.random_bool(odds.drop)).collect();
@@ -114,9 +115,11 @@ fn tear<'a>(write: Write<'a>, random: &mut impl RngExt) -> Vec<Write<'a>> {
     }
 }
 
-/// Chooses `count` cuts within `span` whose images all differ, sorted by their epochs. The result is shorter if the record gives no more.
+/// Chooses `count` cuts within `span` whose images all differ, sorted by their epochs. The result is shorter
+/// if the record gives no more.
 ///
-/// Up to half of the cuts directly follow an acknowledgement and drop every unflushed write. The others are spread evenly over the epochs.
+/// Up to half of the cuts directly follow an acknowledgement and drop every unflushed write. The others are
+/// spread evenly over the epochs.
 pub fn choose<'a>(
     epochs: &[Epoch<'a>],
     span: RangeInclusive<Position>,
@@ -147,8 +150,11 @@ pub fn choose<'a>(
         let mut medium = Medium::new(epochs);
         let mut drawn = Vec::new();
         for epoch in chosen {
-            let odds =
-                if pass == 0 { Odds { drop: 1.0, tear: 0.0, reorder: 0.0 } } else { Odds::draw(random) };
+            let odds = if pass == 0 {
+                Probabilities { drop: 1.0, tear: 0.0, reorder: 0.0 }
+            } else {
+                Probabilities::draw(random)
+            };
             let (landed, faults) = cut_power(&epochs[epoch].writes, odds, random);
             drawn.push((medium.before(epoch).fingerprint_with(&landed), Cut { epoch, landed, faults }));
         }
@@ -172,7 +178,8 @@ impl<'a> Medium<'a> {
         Self { epochs, flushed: 0, image: Image::default() }
     }
 
-    /// The image with all writes before this epoch. The epoch must not be less than that of the previous call.
+    /// The image with all writes before this epoch. The epoch must not be less than that of the previous
+    /// call.
     pub fn before(&mut self, epoch: usize) -> &mut Image {
         self.epochs[self.flushed..epoch].iter().for_each(|flushed| self.image.apply(&flushed.writes));
         self.flushed = epoch;

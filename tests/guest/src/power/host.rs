@@ -1,6 +1,7 @@
 //! Kernel setup of a run: namespaces, mounts and the boot id.
 //!
-//! All mounts are in private mount namespaces, and each loop device detaches with its mount. So the kernel removes them however a run ends.
+//! All mounts are in private mount namespaces, and each loop device detaches with its mount. So the kernel
+//! removes them however a run ends.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -30,8 +31,8 @@ pub fn text(path: &Path) -> &str {
 pub fn execute(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("{program} does not start"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} {} failed: {}", arguments.join(" "), said.trim());
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program} {} failed: {}", arguments.join(" "), message.trim());
     Ok(())
 }
 
@@ -43,7 +44,8 @@ pub fn unshared(namespaces: &[&str]) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Prepares new mount and network namespaces: the tmpfs, the loopback interface, and a boot id that can be changed.
+/// Prepares new mount and network namespaces: the tmpfs, the loopback interface, and a boot id that can be
+/// changed.
 pub fn prepare() -> anyhow::Result<()> {
     execute("mount", &["-t", "tmpfs", "power-loss", SCRATCH])?;
     execute("ip", &["link", "set", "lo", "up"])?;

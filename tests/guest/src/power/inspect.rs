@@ -26,7 +26,8 @@ const SPARSE_BYTES: u64 = 16 << 20;
 /// Reads data directories.
 #[derive(Debug, Default)]
 pub struct Inspector {
-    /// The ids of large blobs by the hashes of their extents. Each image would otherwise spend most of its time on hashing holes.
+    /// The ids of large blobs by the hashes of their extents. Each image would otherwise spend most of its
+    /// time on hashing holes.
     sparse: HashMap<blake3::Hash, BlobId>,
 }
 
@@ -37,7 +38,8 @@ pub fn identity(data_dir: &Path) -> anyhow::Result<String> {
 }
 
 impl Inspector {
-    /// The state of a data directory whose node does not run. It includes all pinned and named content, and `contents`.
+    /// The state of a data directory whose node does not run. It includes all pinned and named content, and
+    /// `contents`.
     pub fn state<'a>(
         &mut self,
         data_dir: &Path,
@@ -160,13 +162,14 @@ fn check_partial(store: &Store, id: BlobId, stat: &BlobStat) -> anyhow::Result<(
     Ok(())
 }
 
-/// The names in the book. Their signatures are verified.
+/// The names in the metadata database. Their signatures are verified.
 fn names(store: &Store, data_dir: &Path) -> anyhow::Result<Vec<(String, ObjectId)>> {
     let entries = store.metadata().scan("refs", None, usize::MAX)?;
     let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], false)).collect();
     let mut names = Vec::new();
     for held in Held::decode_all(&values, &Identity::load(data_dir)?.cluster) {
-        let current = held.map_err(|reason| anyhow!("a name in the book is unusable: {reason}"))?.current;
+        let current =
+            held.map_err(|reason| anyhow!("a name in the metadata database is unusable: {reason}"))?.current;
         names.extend(current.id().map(|id| (current.record.name.as_str().to_owned(), id)));
     }
     Ok(names)
@@ -179,9 +182,9 @@ fn git_refs(repository: &Path) -> anyhow::Result<State> {
     }
     let git = |arguments: &[&str]| {
         let output = try_git(repository, &[&["--git-dir=."], arguments].concat());
-        let [printed, said] =
+        let [printed, message] =
             [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-        let first = said.lines().chain(printed.lines()).next().unwrap_or_default();
+        let first = message.lines().chain(printed.lines()).next().unwrap_or_default();
         ensure!(output.status.success(), "git {} fails: {first}", arguments[0]);
         Ok(printed)
     };

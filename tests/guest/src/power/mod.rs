@@ -1,8 +1,9 @@
 //! Power loss at many points of a recorded workload.
 //!
-//! A *run* executes one phase of the workload with real nodes. One node has its data on ext4 on a disk that records each write and each flush.
-//! The workload notes what the node has acknowledged at which position of that record. The run then derives crash images from the record, mounts
-//! each one, and compares what the product recovers with the acknowledgements.
+//! A *run* executes one phase of the workload with real nodes. One node has its data on ext4 on a disk that
+//! records each write and each flush. The workload notes what the node has acknowledged at which position of
+//! that record. The run then derives crash images from the record, mounts each one, and compares what the
+//! product recovers with the acknowledgements.
 //!
 //! | module | job |
 //! |---|---|

@@ -20,7 +20,7 @@ pub enum Subject {
     Content(String),
     /// A caller has pinned this id.
     Pin(String),
-    /// The book has the policy with this key.
+    /// The metadata database has the policy with this key.
     Policy(String),
     /// The id that a name refers to.
     Name(String),
@@ -45,7 +45,8 @@ pub struct Change {
     pub value: Option<String>,
     /// From here on, an image may have the new value.
     pub began: Position,
-    /// From here on, an image must not have an earlier value. None if the node has promised nothing, as for an eviction.
+    /// From here on, an image must not have an earlier value. None if the node has promised nothing, as for
+    /// an eviction.
     pub acknowledged: Option<Position>,
 }
 
@@ -142,10 +143,10 @@ mod tests {
     #[test]
     fn an_acknowledged_value_is_required_and_a_begun_one_is_allowed() {
         let name = Subject::Name("n".to_owned());
-        let change = |value: Option<&str>, began, acknowledged| Change {
+        let change = |value: Option<&str>, started_at, acknowledged| Change {
             subject: name.clone(),
             value: value.map(str::to_owned),
-            began,
+            began: started_at,
             acknowledged,
         };
         let changes =

@@ -1,7 +1,9 @@
-//! The record of a disk: its writes and flushes in the order of their arrival. The disk is all zeros at the start.
+//! The record of a disk: its writes and flushes in the order of their arrival. The disk is all zeros at the
+//! start.
 //!
-//! An entry has an offset (8 bytes), a length (8 bytes) and that many bytes of data. The length 0 means a flush. A *position* is a length of
-//! the record in bytes, so any process can read the current position from the size of the file.
+//! An entry has an offset (8 bytes), a length (8 bytes) and that many bytes of data. The length 0 means a
+//! flush. A *position* is a length of the record in bytes, so any process can read the current position from
+//! the size of the file.
 //!
 //! A loop device has no FUA. The kernel sends such a write as a write and a flush.
 

@@ -1,16 +1,17 @@
-//! The recording disk: a FUSE file system with one file. A loop device over that file passes each flush on as `fsync`.
+//! The recording disk: a FUSE file system with one file. A loop device over that file passes each flush on as
+//! `fsync`.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
     BackgroundSession, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo, LockOwner,
     OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, Request, WriteFlags,
 };
+use parking_lot::Mutex;
 
 use super::image::{DISK_BYTES, Image};
 use super::record::{Write, append_flush, append_write};
@@ -51,15 +52,11 @@ fn attributes(ino: INodeNo) -> FileAttr {
 }
 
 impl Recorder {
-    fn state(&self) -> MutexGuard<'_, (Image, File)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record_write(&self, offset_bytes: u64, bytes: &[u8]) -> Result<(), Errno> {
         if offset_bytes.saturating_add(bytes.len() as u64) > DISK_BYTES as u64 {
             return Err(Errno::ENOSPC);
         }
-        let (image, record) = &mut *self.state();
+        let (image, record) = &mut *self.0.lock();
         image.apply(&[Write { offset_bytes: offset_bytes as usize, bytes }]);
         append_write(record, offset_bytes, bytes).map_err(|_| Errno::EIO)
     }
@@ -91,7 +88,7 @@ impl Filesystem for Recorder {
         reply: ReplyData,
     ) {
         let start = (offset as usize).min(DISK_BYTES);
-        reply.data(&self.state().0.bytes()[start..(start + size as usize).min(DISK_BYTES)]);
+        reply.data(&self.0.lock().0.bytes()[start..(start + size as usize).min(DISK_BYTES)]);
     }
 
     fn write(
@@ -131,7 +128,7 @@ impl Filesystem for Recorder {
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        match append_flush(&mut self.state().1) {
+        match append_flush(&mut self.0.lock().1) {
             Ok(()) => reply.ok(),
             Err(_) => reply.error(Errno::EIO),
         }

@@ -12,7 +12,8 @@ use super::promises::{Allowed, Subject};
 use super::run::Run;
 use super::workload::{DAMAGED, UNLIMITED, data_dir, tested_node};
 
-/// The node must start without help, deliver all acknowledged content, find no damage, and accept new content. Its peer does not run.
+/// The node must start without help, deliver all acknowledged content, find no damage, and accept new
+/// content. Its peer does not run.
 pub fn restart(run: &Run, allowed: &Allowed<'_>) {
     // In a full store, the put below would evict cache that the image must have.
     let mut node = tested_node(run, UNLIMITED);
@@ -24,7 +25,8 @@ pub fn restart(run: &Run, allowed: &Allowed<'_>) {
         node.ok(&["get", "--keep-copy", id, text(&work.path().join(number.to_string()))]);
     }
     let verified = node.run(&["verify"]);
-    // The status also reports pins that lack content, such as a quarantined file. The required content was read above.
+    // The status also reports pins that lack content, such as a quarantined file. The required content was
+    // read above.
     let is_sound = String::from_utf8_lossy(&verified.stdout).contains("no damage.");
     assert!(
         verified.status.success()
@@ -32,7 +34,8 @@ pub fn restart(run: &Run, allowed: &Allowed<'_>) {
         "velo verify fails: {verified:?}"
     );
     if run.tests_primary() && allowed.requires(&Subject::GitRef("refs/heads/main".to_owned())) {
-        // The log can lack the last push, or have one that was not acknowledged. The node settles that after its start.
+        // The log can lack the last push, or have one that was not acknowledged. The node settles that after
+        // its start.
         let agrees = || node.run(&["repo", "verify", "pushed"]).status.success();
         wait_until("the repository agrees with its log", agrees);
         if run.acknowledgement() == "local" {

@@ -24,7 +24,8 @@ pub const RECORD: &str = "record";
 const PROMISES: &str = "promises.json";
 /// The file of the run's parameters, where a failed run is kept.
 pub const PARAMETERS: &str = "run.json";
-/// Mount options of ext4. They differ in which data reaches the disk without a flush, and in whether metadata can precede its data.
+/// Mount options of ext4. They differ in which data reaches the disk without a flush, and in whether metadata
+/// can precede its data.
 const MOUNTS: [&str; 5] = [
     "data=ordered",
     "data=writeback,nodelalloc",
@@ -112,8 +113,8 @@ impl Run {
         host::prepare()?;
         fs::create_dir(scratch("fuse"))?;
         let disk = recorder::serve(&scratch("fuse"), &scratch(RECORD)).context("FUSE does not mount")?;
-        // The process that serves the disk must not share a namespace with the mount of ext4. If it were killed, its exit would unmount
-        // ext4 and wait for its own replies.
+        // The process that serves the disk must not share a namespace with the mount of ext4. If it were
+        // killed, its exit would unmount ext4 and wait for its own replies.
         let workload =
             host::unshared(&["--mount"])?.args(["--workload", &serde_json::to_string(self)?]).status()?;
         ensure!(workload.success(), "the workload has ended with {workload}");
@@ -185,7 +186,8 @@ impl Run {
     }
 }
 
-/// Calls `prepare`, and compares the mounted image with what is allowed. Errors and panics are violations, too.
+/// Calls `prepare`, and compares the mounted image with what is allowed. Errors and panics are violations,
+/// too.
 fn violations(
     allowed: &Allowed<'_>,
     inspector: &mut Inspector,

@@ -6,8 +6,8 @@
 //! The origin serves ranges one at a time, in request order. Each node has its own uplink and downlink, as in
 //! [`super::swarm`].
 
-mod reading;
-mod spreading;
+mod distribution;
+mod origin;
 mod world;
 
 use velo_object::PIECE_BYTES;
@@ -42,9 +42,9 @@ impl Setting {
 
     /// Crashes a tenth of the nodes one by one during the transfer, half of them silently.
     pub fn with_crashes(mut self) -> Self {
-        let whole_us = self.bound_s() * 1e6;
+        let total_us = self.bound_s() * 1e6;
         let lost = (0..self.nodes as u32).filter(|node| node % 10 == 3);
-        let when = |node: u32| (whole_us * (0.05 + 0.85 * f64::from(node) / self.nodes as f64)) as u64;
+        let when = |node: u32| (total_us * (0.05 + 0.85 * f64::from(node) / self.nodes as f64)) as u64;
         self.crashes = lost.map(|node| (when(node), node, node % 20 == 3)).collect();
         self
     }

@@ -9,8 +9,8 @@ use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
 use velo_proto::readers::{AHEAD, Following, Key, Said, SecondLook, segment_bytes};
 use velo_swarm::{Failure, Limits, Planner};
 
-use super::reading::Read;
-use super::spreading::Transfer;
+use super::distribution::Transfer;
+use super::origin::Read;
 use super::{Outcome, Setting};
 use crate::sim::queue::Queue;
 
@@ -19,7 +19,7 @@ const BEGIN_NS: u64 = 100_000_000;
 /// One-way latency between two nodes.
 pub(super) const LATENCY_NS: u64 = 50_000;
 /// Time until a node detects a crash, as measured by the membership simulation.
-const KNOWN_NS: std::ops::Range<u64> = 4_000_000_000..10_000_000_000;
+const DETECTION_NS: std::ops::Range<u64> = 4_000_000_000..10_000_000_000;
 /// Maximum number of outstanding units per node.
 const IN_FLIGHT: u64 = 32;
 
@@ -27,21 +27,21 @@ const IN_FLIGHT: u64 = 32;
 pub(super) enum Event {
     Begin(u32),
     /// A node sends a request to the reader of a segment.
-    Ask {
+    SendRequest {
         node: u32,
         segment: usize,
     },
     /// The reader receives the request.
-    Asked {
+    Request {
         node: u32,
         by: u32,
         segment: usize,
     },
     /// The requester receives the reader's progress, or `None` if the segment is available.
-    Said {
+    Response {
         node: u32,
         segment: usize,
-        said: Option<Said>,
+        progress: Option<Said>,
     },
     /// A range arrives from the origin.
     Range {
@@ -57,11 +57,11 @@ pub(super) enum Event {
     Arrived(Transfer),
     Failed(Transfer, Failure),
     /// A node announces its new pieces.
-    Tell(u32),
+    Announce(u32),
     /// A planner's deadline.
     Wake(u32),
     /// A node checks whether a segment has stalled.
-    Look {
+    CheckStall {
         node: u32,
         segment: usize,
     },
@@ -80,11 +80,11 @@ pub(super) enum Event {
 
 /// State of a segment on a node that needs it.
 #[derive(Debug)]
-pub(super) enum Part {
+pub(super) enum SegmentState {
     /// Waits for the reader. Keeps the pieces that arrived before an earlier holder crashed.
-    Asking(Following, PieceSet),
+    Requesting(Following, PieceSet),
     /// Fetches the segment from other nodes.
-    Getting { have: PieceSet, outboard: bool, moved_ns: u64 },
+    Fetching { have: PieceSet, outboard: bool, progress_ns: u64 },
 }
 
 #[derive(Debug)]
@@ -96,7 +96,7 @@ pub(super) struct Segment {
     /// Number of live nodes with a complete copy.
     pub(super) holders: u32,
     /// For each node, its neighbours for this segment.
-    pub(super) contacts: Vec<Vec<u32>>,
+    pub(super) neighbours: Vec<Vec<u32>>,
 }
 
 impl Segment {
@@ -119,34 +119,34 @@ pub(super) struct Node {
     pub(super) up_free_ns: u64,
     pub(super) down_free_ns: u64,
     pub(super) wakes_ns: u64,
-    pub(super) news: Vec<(usize, u64)>,
-    pub(super) tells_ns: u64,
-    pub(super) parts: BTreeMap<usize, Part>,
+    pub(super) new_pieces: Vec<(usize, u64)>,
+    pub(super) next_announce_ns: u64,
+    pub(super) parts: BTreeMap<usize, SegmentState>,
     /// The first incomplete segment.
     first: usize,
-    begun: usize,
+    next_segment: usize,
     pub(super) stored: Vec<bool>,
     /// For each segment, whether the node knows its id.
     pub(super) mapped: Vec<bool>,
-    brought: Vec<bool>,
+    complete: Vec<bool>,
     pub(super) reads: BTreeMap<usize, Read>,
     /// Segment reads that wait for a free slot.
     pub(super) queued: VecDeque<usize>,
     pub(super) read_bytes: u64,
-    pub(super) look: SecondLook,
+    pub(super) spot_check: SecondLook,
     pub(super) gone: BTreeSet<u32>,
     finished_ns: Option<u64>,
 }
 
 /// A simulated cluster and its origin.
 pub struct World {
-    pub(super) setting: Setting,
+    pub(super) scenario: Setting,
     base: Instant,
     pub(super) now: u64,
     queue: Queue<Event>,
     pub(super) rng: StdRng,
     pub(super) nodes: Vec<Node>,
-    pub(super) places: HashMap<NodeId, u32>,
+    pub(super) indexes: HashMap<NodeId, u32>,
     pub(super) segments: Vec<Segment>,
     pub(super) origin_free_ns: u64,
     pub(super) origin_bytes: u64,
@@ -158,17 +158,17 @@ pub struct World {
 
 impl World {
     /// Creates the nodes, and schedules their starts and crashes.
-    pub fn new(setting: Setting) -> Self {
-        let mut rng = StdRng::seed_from_u64(setting.seed);
-        let segment = segment_bytes(setting.size_bytes);
-        let count = setting.size_bytes.div_ceil(segment) as usize;
+    pub fn new(scenario: Setting) -> Self {
+        let mut rng = StdRng::seed_from_u64(scenario.seed);
+        let segment = segment_bytes(scenario.size_bytes);
+        let count = scenario.size_bytes.div_ceil(segment) as usize;
         let segments: Vec<Segment> = (0..count as u64)
-            .map(|at| {
-                let bytes = segment.min(setting.size_bytes - at * segment);
+            .map(|index| {
+                let bytes = segment.min(scenario.size_bytes - index * segment);
                 let key: Key = rng.random();
-                let units = bytes.div_ceil(setting.unit_bytes);
-                let contacts = vec![Vec::new(); setting.nodes];
-                Segment { key, blob: BlobId::of(&key), bytes, units, holders: 0, contacts }
+                let units = bytes.div_ceil(scenario.unit_bytes);
+                let contacts = vec![Vec::new(); scenario.nodes];
+                Segment { key, blob: BlobId::of(&key), bytes, units, holders: 0, neighbours: contacts }
             })
             .collect();
         let limits = Limits { bytes_in_flight: IN_FLIGHT * PIECE_BYTES, ..Limits::default() };
@@ -184,28 +184,28 @@ impl World {
                 up_free_ns: 0,
                 down_free_ns: 0,
                 wakes_ns: u64::MAX,
-                news: Vec::new(),
-                tells_ns: 0,
+                new_pieces: Vec::new(),
+                next_announce_ns: 0,
                 parts: BTreeMap::new(),
                 first: 0,
-                begun: 0,
+                next_segment: 0,
                 stored: vec![false; count],
                 mapped: vec![false; count],
-                brought: vec![false; count],
+                complete: vec![false; count],
                 reads: BTreeMap::new(),
                 queued: VecDeque::new(),
                 read_bytes: 0,
-                look: SecondLook::default(),
+                spot_check: SecondLook::default(),
                 gone: BTreeSet::new(),
                 finished_ns: None,
             }
         };
-        let nodes: Vec<Node> = (0..setting.nodes).map(&mut node).collect();
+        let nodes: Vec<Node> = (0..scenario.nodes).map(&mut node).collect();
         let mut world = Self {
             base: Instant::now(),
             now: 0,
             queue: Queue::default(),
-            places: nodes.iter().zip(0..).map(|(node, place)| (node.id, place)).collect(),
+            indexes: nodes.iter().zip(0..).map(|(node, position)| (node.id, position)).collect(),
             unfinished: nodes.len(),
             nodes,
             segments,
@@ -215,14 +215,14 @@ impl World {
             failed: false,
             trace: 0,
             rng,
-            setting,
+            scenario,
         };
         for node in 0..world.nodes.len() as u32 {
             let when = world.rng.random_range(0..BEGIN_NS);
             world.push(when, Event::Begin(node));
         }
-        for number in 0..world.setting.crashes.len() {
-            world.push(world.setting.crashes[number].0 * 1000, Event::Crash(number));
+        for number in 0..world.scenario.crashes.len() {
+            world.push(world.scenario.crashes[number].0 * 1000, Event::Crash(number));
         }
         world
     }
@@ -240,28 +240,28 @@ impl World {
         while self.unfinished > 0 && !self.failed {
             let Some(event) = self.queue.pop_until(Duration::from_secs_f64(limit_s)) else { break };
             self.now = self.queue.now().as_nanos() as u64;
-            self.happen(event);
+            self.handle_event(event);
         }
         let mut finished = self.nodes.iter().filter(|node| node.alive).map(|node| node.finished_ns);
         let last = finished.try_fold(0, |last: u64, finished| Some(last.max(finished?)));
         Outcome {
             makespan_s: last.map(|ns| ns as f64 / 1e9),
-            amplification: self.origin_bytes as f64 / self.setting.size_bytes as f64,
+            amplification: self.origin_bytes as f64 / self.scenario.size_bytes as f64,
             reads: self.reads,
             trace: self.trace,
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Begin(node) => self.look_ahead(node),
-            Event::Ask { node, segment } => self.ask(node, segment),
-            Event::Asked { node, by, segment } => {
-                let said = self.fetching(node, segment);
-                self.push(self.now + LATENCY_NS, Event::Said { node: by, segment, said });
+            Event::Begin(node) => self.read_ahead(node),
+            Event::SendRequest { node, segment } => self.send_request(node, segment),
+            Event::Request { node, by, segment } => {
+                let progress = self.handle_request(node, segment);
+                self.push(self.now + LATENCY_NS, Event::Response { node: by, segment, progress });
             }
-            Event::Said { node, segment, said } => self.heard(node, segment, said),
-            Event::Range { node, segment } => self.range_came(node, segment),
+            Event::Response { node, segment, progress } => self.handle_response(node, segment, progress),
+            Event::Range { node, segment } => self.handle_range(node, segment),
             Event::Read { node, segment } => {
                 if self.nodes[node as usize].alive {
                     self.nodes[node as usize].reads.remove(&segment);
@@ -270,14 +270,14 @@ impl World {
             }
             Event::Arrived(transfer) => self.arrived(transfer),
             Event::Failed(transfer, failure) => self.transfer_failed(transfer, failure),
-            Event::Tell(node) => self.tell(node),
+            Event::Announce(node) => self.announce(node),
             Event::Wake(node) => {
                 if self.nodes[node as usize].wakes_ns <= self.now {
                     self.nodes[node as usize].wakes_ns = u64::MAX;
-                    self.act(node);
+                    self.poll_planner(node);
                 }
             }
-            Event::Look { node, segment } => self.look_after(node, segment),
+            Event::CheckStall { node, segment } => self.check_stall(node, segment),
             Event::Crash(number) => self.crash(number),
             Event::Lost { node, peer } => self.lost(node, peer),
             Event::Gone { node, peer } => {
@@ -288,33 +288,37 @@ impl World {
     }
 
     /// Starts all segments within the node's read-ahead window.
-    fn look_ahead(&mut self, at: u32) {
+    fn read_ahead(&mut self, node_index: u32) {
         loop {
-            let node = &mut self.nodes[at as usize];
-            if !node.alive || node.begun == self.segments.len() || node.begun >= node.first + AHEAD {
+            let node = &mut self.nodes[node_index as usize];
+            if !node.alive
+                || node.next_segment == self.segments.len()
+                || node.next_segment >= node.first + AHEAD
+            {
                 return;
             }
-            let segment = node.begun;
-            node.begun += 1;
-            self.begin_asking(at, segment, PieceSet::new(self.segments[segment].units));
+            let segment = node.next_segment;
+            node.next_segment += 1;
+            self.start_request(node_index, segment, PieceSet::new(self.segments[segment].units));
         }
     }
 
     /// Marks a segment as complete on a node, and advances its window.
-    pub(super) fn brought(&mut self, at: u32, segment: usize) {
-        let node = &mut self.nodes[at as usize];
+    pub(super) fn complete_segment(&mut self, node_index: u32, segment: usize) {
+        let node = &mut self.nodes[node_index as usize];
         node.parts.remove(&segment);
-        node.brought[segment] = true;
-        while node.brought.get(node.first) == Some(&true) {
+        node.complete[segment] = true;
+        while node.complete.get(node.first) == Some(&true) {
             node.first += 1;
         }
         if node.first == self.segments.len() && node.finished_ns.is_none() {
             node.finished_ns = Some(self.now);
             self.unfinished -= 1;
-            let mixed = (self.trace ^ self.now ^ u64::from(at) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let mixed =
+                (self.trace ^ self.now ^ u64::from(node_index) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             self.trace = mixed ^ mixed >> 29;
         }
-        self.look_ahead(at);
+        self.read_ahead(node_index);
     }
 
     /// Fails the run, because a node has found no reader for a segment.
@@ -323,19 +327,19 @@ impl World {
     }
 
     fn crash(&mut self, number: usize) {
-        let (_, at, silent) = self.setting.crashes[number];
-        let node = &mut self.nodes[at as usize];
+        let (_, node_index, silent) = self.scenario.crashes[number];
+        let node = &mut self.nodes[node_index as usize];
         (node.alive, node.silent, node.died_ns) = (false, silent, self.now);
         self.unfinished -= usize::from(node.finished_ns.is_none());
         for (segment, _) in node.stored.iter().enumerate().filter(|(_, stored)| **stored) {
             self.segments[segment].holders -= 1;
         }
-        for other in (0..self.nodes.len() as u32).filter(|other| *other != at) {
+        for other in (0..self.nodes.len() as u32).filter(|other| *other != node_index) {
             if !silent {
-                self.push(self.now + LATENCY_NS, Event::Lost { node: other, peer: at });
+                self.push(self.now + LATENCY_NS, Event::Lost { node: other, peer: node_index });
             }
-            let known = self.now + self.rng.random_range(KNOWN_NS);
-            self.push(known, Event::Gone { node: other, peer: at });
+            let known = self.now + self.rng.random_range(DETECTION_NS);
+            self.push(known, Event::Gone { node: other, peer: node_index });
         }
     }
 }

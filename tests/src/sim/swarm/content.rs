@@ -45,11 +45,11 @@ impl Content {
     /// whether its bytes were correct.
     pub(super) fn check(&self, index: u64, damaged: bool) -> (bool, bool) {
         *self.checked[index as usize][usize::from(damaged)].get_or_init(|| {
-            let whole = &self.pieces[index as usize];
-            let (mut bytes, len) = (whole.to_vec(), whole.len());
+            let original = &self.pieces[index as usize];
+            let (mut bytes, len) = (original.to_vec(), original.len());
             bytes[len / 2] ^= u8::from(damaged);
-            let right = *bytes == **whole;
-            (Verified::check(bytes, len, Expected::Piece(&self.outboard, index)).is_ok(), right)
+            let correct = *bytes == **original;
+            (Verified::check(bytes, len, Expected::Piece(&self.outboard, index)).is_ok(), correct)
         })
     }
 }

@@ -7,14 +7,14 @@ use velo_object::PieceSet;
 use super::content::Content;
 use super::network::{Links, Read};
 use super::node::Node;
-use super::setting::{GBIT, Setting};
+use super::scenario::{GBIT, Setting};
 use super::world::{Event, World, node_id};
 
 /// Timeout of a session without traffic.
 const SILENCE_NS: u64 = 20_000_000_000;
 const STALLED_NS: u64 = 2_000_000_000;
 /// Delay that each lost packet adds.
-const RESENT_NS: u64 = 200_000_000;
+const RETRANSMIT_NS: u64 = 200_000_000;
 /// Interval between connection attempts.
 const REDIAL_NS: u64 = 1_000_000_000;
 
@@ -48,56 +48,58 @@ pub enum Fault {
 pub fn chaos(seed: u64) -> Setting {
     let mut rng = StdRng::seed_from_u64(seed);
     let content = Content::shared();
-    let mut setting = Setting::one_zone(seed, content.outboard().size_bytes(), 15, 0.1 * GBIT);
+    let mut scenario = Setting::one_zone(seed, content.outboard().size_bytes(), 15, 0.1 * GBIT);
     let full = rng.random_range(1..=3);
-    for node in &mut setting.nodes {
+    for node in &mut scenario.nodes {
         node.up = rng.random_range(0.05..0.3) * GBIT;
         node.down = node.up;
         node.zone = u8::from(rng.random_bool(0.2));
     }
-    setting.nodes[..full].iter_mut().for_each(|node| node.full = true);
-    let units = setting.units();
+    scenario.nodes[..full].iter_mut().for_each(|node| node.full = true);
+    let units = scenario.units();
     for _ in 0..rng.random_range(1..=8) {
-        let at = rng.random_range(0..8_000_000);
+        let time_us = rng.random_range(0..8_000_000);
         let node = rng.random_range(0..16);
-        let later = at + rng.random_range(100_000..30_000_000);
+        let later = time_us + rng.random_range(100_000..30_000_000);
         match rng.random_range(0..7) {
-            0 => setting.faults.push((at, Fault::Crash { node, silent: rng.random() })),
+            0 => scenario.faults.push((time_us, Fault::Crash { node, silent: rng.random() })),
             1 => {
-                setting.faults.push((at, Fault::Crash { node, silent: rng.random() }));
-                setting.faults.push((later, Fault::Restart(node)));
+                scenario.faults.push((time_us, Fault::Crash { node, silent: rng.random() }));
+                scenario.faults.push((later, Fault::Restart(node)));
             }
             2 => {
                 let side = (0..16).filter(|_| rng.random()).collect();
-                setting.faults.push((at, Fault::Cut(side)));
-                setting.faults.push((later, Fault::Heal));
+                scenario.faults.push((time_us, Fault::Cut(side)));
+                scenario.faults.push((later, Fault::Heal));
             }
             3 => {
                 let (to, lost) = (rng.random_range(0..16), rng.random_range(1..1000));
-                setting.faults.push((at, Fault::Loss(node, to, lost)));
+                scenario.faults.push((time_us, Fault::Loss(node, to, lost)));
             }
-            4 => setting.faults.push((at, Fault::Damage(node, rng.random_range(0..units)))),
-            5 => setting.faults.push((at, Fault::Lie(node))),
-            _ => setting.faults.push((at, Fault::Clock(node, rng.random_range(1_000..3_600_000_000)))),
+            4 => scenario.faults.push((time_us, Fault::Damage(node, rng.random_range(0..units)))),
+            5 => scenario.faults.push((time_us, Fault::Lie(node))),
+            _ => scenario.faults.push((time_us, Fault::Clock(node, rng.random_range(1_000..3_600_000_000)))),
         }
     }
-    setting.in_flight = rng.random_range(2..=units);
-    setting.content = Some(content);
-    setting
+    scenario.in_flight = rng.random_range(2..=units);
+    scenario.content = Some(content);
+    scenario
 }
 
 impl World {
     pub(super) fn fault(&mut self, number: usize) {
         self.faults_left -= 1;
-        match self.setting.faults[number].1.clone() {
+        match self.scenario.faults[number].1.clone() {
             Fault::Crash { node, silent } => self.crash(node, silent),
             Fault::Restart(node) => self.restart(node),
             Fault::Cut(side) => {
-                let cut: Vec<bool> = (0..self.nodes.len() as u32).map(|at| side.contains(&at)).collect();
-                for (at, own) in cut.iter().enumerate() {
-                    let lost = self.nodes[at].peers.iter().filter(|peer| cut[**peer as usize] != *own);
+                let cut: Vec<bool> =
+                    (0..self.nodes.len() as u32).map(|node_index| side.contains(&node_index)).collect();
+                for (node_index, own) in cut.iter().enumerate() {
+                    let lost =
+                        self.nodes[node_index].peers.iter().filter(|peer| cut[**peer as usize] != *own);
                     for peer in lost.copied().collect::<Vec<_>>() {
-                        self.push(self.now + SILENCE_NS, Event::Lost { at: at as u32, peer });
+                        self.push(self.now + SILENCE_NS, Event::Lost { at: node_index as u32, peer });
                     }
                 }
                 self.cut = Some(cut);
@@ -112,9 +114,9 @@ impl World {
             Fault::Lie(node) => {
                 self.nodes[node as usize].lies = true;
                 if self.nodes[node as usize].alive {
-                    let all = (0..self.setting.units()).map(|unit| (unit, unit % 2 == 0)).collect();
-                    self.nodes[node as usize].news = all;
-                    self.tell(node);
+                    let all = (0..self.scenario.units()).map(|unit| (unit, unit % 2 == 0)).collect();
+                    self.nodes[node as usize].new_pieces = all;
+                    self.announce(node);
                 }
             }
             Fault::Clock(node, by) => {
@@ -125,15 +127,15 @@ impl World {
         }
     }
 
-    fn crash(&mut self, at: u32, silent: bool) {
-        let node = &mut self.nodes[at as usize];
+    fn crash(&mut self, node_index: u32, silent: bool) {
+        let node = &mut self.nodes[node_index as usize];
         if !node.alive {
             return;
         }
         (node.alive, node.silent) = (false, silent);
-        node.life += 1;
-        node.listeners.clear();
-        node.news.clear();
+        node.epoch += 1;
+        node.subscribers.clear();
+        node.new_pieces.clear();
         self.unfinished -= usize::from(node.finished_ns.is_none());
         let sent_bytes = node.links.sent_bytes;
         let links = std::mem::replace(&mut node.links, Links { sent_bytes, ..Links::default() });
@@ -141,44 +143,44 @@ impl World {
         for read in links.queue.into_iter().chain(links.sending).filter(|_| silent) {
             self.stall(read);
         }
-        let after = if silent { SILENCE_NS } else { 1000 * self.setting.latency_us };
+        let after = if silent { SILENCE_NS } else { 1000 * self.scenario.latency_us };
         for peer in peers {
-            self.push(self.now + after, Event::Lost { at: peer, peer: at });
+            self.push(self.now + after, Event::Lost { at: peer, peer: node_index });
         }
     }
 
-    fn restart(&mut self, at: u32) {
-        if self.nodes[at as usize].alive {
+    fn restart(&mut self, node_index: u32) {
+        if self.nodes[node_index as usize].alive {
             return;
         }
-        let fresh = Node::new(&self.setting, at as usize, &mut self.rng);
-        let old = std::mem::replace(&mut self.nodes[at as usize], fresh);
-        let node = &mut self.nodes[at as usize];
+        let fresh = Node::new(&self.scenario, node_index as usize, &mut self.rng);
+        let old = std::mem::replace(&mut self.nodes[node_index as usize], fresh);
+        let node = &mut self.nodes[node_index as usize];
         (node.have, node.outboard, node.finished_ns) = (old.have, old.outboard, old.finished_ns);
-        (node.damaged, node.lies, node.life) = (old.damaged, old.lies, old.life + 1);
+        (node.damaged, node.lies, node.epoch) = (old.damaged, old.lies, old.epoch + 1);
         if node.finished_ns.is_none() {
             self.unfinished += 1;
-            self.push(self.now, Event::Begin(at));
+            self.push(self.now, Event::Begin(node_index));
         }
     }
 
     /// Ends a session on one node, which reconnects if it is still incomplete.
-    pub(super) fn lost(&mut self, at: u32, peer: u32) {
-        let now = self.clock(at);
-        let node = &mut self.nodes[at as usize];
+    pub(super) fn lost(&mut self, node_index: u32, peer: u32) {
+        let now = self.clock(node_index);
+        let node = &mut self.nodes[node_index as usize];
         if !node.alive || !node.peers.remove(&peer) {
             return;
         }
-        node.listeners.retain(|listener| *listener != peer);
+        node.subscribers.retain(|listener| *listener != peer);
         node.planner.remove_source(now, &node_id(peer as usize));
         if node.finished_ns.is_none() {
-            self.push(self.now + REDIAL_NS, Event::Session(at, peer));
+            self.push(self.now + REDIAL_NS, Event::Session(node_index, peer));
         }
-        self.act(at);
+        self.poll_planner(node_index);
     }
 
     /// Returns whether two nodes can connect. Otherwise the first retries later, while it is incomplete.
-    pub(super) fn can_meet(&mut self, a: u32, b: u32) -> bool {
+    pub(super) fn can_connect(&mut self, a: u32, b: u32) -> bool {
         let (one, other) = (&self.nodes[a as usize], &self.nodes[b as usize]);
         let able = |node: &Node| node.alive && (node.pulls || node.have.is_full());
         // A half-open session is closed on both sides before it is established again.
@@ -205,7 +207,7 @@ impl World {
         let Some(&lost) = self.lossy.get(&(from, to)) else { return 0 };
         let mut delay = 0;
         while delay < STALLED_NS && self.rng.random_range(0..1000) < lost {
-            delay += RESENT_NS;
+            delay += RETRANSMIT_NS;
         }
         delay
     }
@@ -216,8 +218,8 @@ impl World {
     }
 
     /// Returns the pieces and holes that a node advertises.
-    pub(super) fn said(&self, at: u32) -> (PieceSet, PieceSet) {
-        let (node, units) = (&self.nodes[at as usize], self.setting.units());
+    pub(super) fn advertised(&self, node_index: u32) -> (PieceSet, PieceSet) {
+        let (node, units) = (&self.nodes[node_index as usize], self.scenario.units());
         if !node.lies {
             return (node.have.clone(), PieceSet::default());
         }

@@ -8,10 +8,10 @@ mod content;
 mod fault;
 mod network;
 mod node;
-mod setting;
+mod scenario;
 mod world;
 
 pub use content::Content;
 pub use fault::{Fault, chaos};
-pub use setting::{GBIT, NodeSetting, Setting, Wan};
+pub use scenario::{GBIT, NodeSetting, Setting, Wan};
 pub use world::{End, Outcome, World};

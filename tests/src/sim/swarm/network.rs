@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use velo_swarm::Tag;
 
-use super::setting::Setting;
+use super::scenario::Setting;
 
 /// Unit index that denotes the outboard.
 pub(super) const OUTBOARD: u32 = u32::MAX;
@@ -18,7 +18,7 @@ pub(super) struct Read {
     pub(super) reader: u32,
     pub(super) server: u32,
     /// Epochs of the reader and the server at the time of the request.
-    pub(super) lives: [u16; 2],
+    pub(super) epochs: [u16; 2],
 }
 
 /// A node's uplink and downlink.
@@ -32,15 +32,15 @@ pub(super) struct Links {
 
 /// The links between zones.
 #[derive(Debug)]
-pub(super) struct Between {
+pub(super) struct WanLinks {
     zones: usize,
     free_ns: Vec<u64>,
     pub(super) bytes: Vec<u64>,
 }
 
-impl Between {
-    pub(super) fn new(setting: &Setting) -> Self {
-        let zones = setting.nodes.iter().map(|node| usize::from(node.zone) + 1).max().unwrap_or(1);
+impl WanLinks {
+    pub(super) fn new(scenario: &Setting) -> Self {
+        let zones = scenario.nodes.iter().map(|node| usize::from(node.zone) + 1).max().unwrap_or(1);
         Self { zones, free_ns: vec![0; zones * zones], bytes: vec![0; zones * zones] }
     }
 

@@ -54,7 +54,8 @@ pub struct Setting {
     pub latency_us: u64,
     /// Maximum number of requested but unverified units per node.
     pub in_flight: u64,
-    /// The factor for the planner's timeouts. They are made for pieces, and a large unit on a slow link would exceed them.
+    /// The factor for the planner's timeouts. They are made for pieces, and a large unit on a slow link would
+    /// exceed them.
     pub timeout_factor: u64,
     /// The shortest time between two announcements of a node's new pieces.
     pub news_us: u64,
@@ -100,12 +101,12 @@ impl Setting {
     /// Crashes a tenth of the pullers one by one during the transfer, half of them silently. Slows a
     /// twentieth to a tenth of their bandwidth.
     pub fn with_failures(mut self) -> Self {
-        let (count, whole_us) = (self.nodes.len() as u64 - 1, self.bound_s() * 1e6);
+        let (count, total_us) = (self.nodes.len() as u64 - 1, self.bound_s() * 1e6);
         for at in 1..=count {
             let node = &mut self.nodes[at as usize];
             if at % 10 == 3 {
                 node.healthy = false;
-                let when = whole_us * (0.05 + 0.8 * at as f64 / count as f64);
+                let when = total_us * (0.05 + 0.8 * at as f64 / count as f64);
                 self.faults.push((when as u64, Fault::Crash { node: at as u32, silent: at % 20 == 3 }));
             } else if at % 20 == 5 {
                 (node.healthy, node.up, node.down) = (false, node.up / 10.0, node.down / 10.0);
@@ -122,8 +123,8 @@ impl Setting {
 
     /// Batches announcements and timers, which dominate the cost of a long run. Planners then react later
     /// than in velod.
-    pub fn with_late_news(mut self, news_us: u64, late_us: u64) -> Self {
-        (self.news_us, self.late_us) = (news_us, late_us);
+    pub fn with_late_news(mut self, announce_interval_us: u64, delay_us: u64) -> Self {
+        (self.news_us, self.late_us) = (announce_interval_us, delay_us);
         self
     }
 

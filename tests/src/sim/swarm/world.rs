@@ -9,19 +9,19 @@ use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, PIECE_BYTES};
 use velo_swarm::{Counters, Failure, Held};
 
-use super::network::{Between, Read};
+use super::network::{Read, WanLinks};
 use super::node::Node;
-use super::setting::Setting;
+use super::scenario::Setting;
 use crate::sim::queue::Queue;
 
 /// Nodes begin within this time of each other.
 const BEGIN_US: u64 = 20_000;
 
-pub(super) type News = Rc<Vec<(u64, bool)>>;
+pub(super) type Announcement = Rc<Vec<(u64, bool)>>;
 
 /// Recipients of an announcement.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Hearers {
+pub(super) enum Recipients {
     /// All subscribers in a zone.
     Zone(u8),
     One(u32),
@@ -34,7 +34,7 @@ pub(super) enum Event {
     /// The first node connects to the second.
     Session(u32, u32),
     /// A request arrives at its server.
-    Asked(Read),
+    Request(Read),
     /// An uplink finishes a transmission.
     Sent(Read),
     /// Data from another zone reaches the reader's downlink.
@@ -42,9 +42,9 @@ pub(super) enum Event {
     /// A read is complete.
     Arrived(Read),
     /// An announcement of new pieces arrives.
-    News { from: u32, to: Hearers, news: News },
+    Announcement { from: u32, to: Recipients, announcement: Announcement },
     /// A node announces its new pieces.
-    Tell(u32),
+    Announce(u32),
     /// A planner's deadline.
     Wake(u32),
     /// A read fails.
@@ -96,13 +96,13 @@ pub struct Outcome {
 
 /// A swarm in virtual time.
 pub struct World {
-    pub(super) setting: Setting,
+    pub(super) scenario: Setting,
     pub(super) now: u64,
     queue: Queue<Event>,
     events: u64,
     pub(super) rng: StdRng,
     pub(super) nodes: Vec<Node>,
-    pub(super) between: Between,
+    pub(super) wan_links: WanLinks,
     pub(super) blob: BlobId,
     /// Size as the planners see it, with one piece for each unit.
     pub(super) size: u64,
@@ -113,74 +113,75 @@ pub struct World {
     pub(super) lossy: BTreeMap<(u32, u32), u32>,
     pub(super) bad_pieces: u64,
     pub(super) false_charges: u64,
-    pub(super) held: Held,
+    pub(super) peak_usage: Held,
 }
 
-pub(super) fn node_id(place: usize) -> NodeId {
+pub(super) fn node_id(node_index: usize) -> NodeId {
     let mut id = [0; 32];
-    id[..8].copy_from_slice(&(place as u64).to_be_bytes());
-    id[8..16].copy_from_slice(&(place as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+    id[..8].copy_from_slice(&(node_index as u64).to_be_bytes());
+    id[8..16].copy_from_slice(&(node_index as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
     NodeId::from_bytes(id)
 }
 
-pub(super) fn place_of(node: &NodeId) -> usize {
+pub(super) fn index_of(node: &NodeId) -> usize {
     u64::from_be_bytes(node.as_bytes()[..8].try_into().expect("eight bytes")) as usize
 }
 
 impl Outcome {
     /// Seconds until the last healthy node was complete. `None` if one never completed.
-    pub fn makespan_s(&self, setting: &Setting) -> Option<f64> {
-        let healthy = self.finished_s.iter().zip(&setting.nodes).filter(|(_, node)| node.healthy);
+    pub fn makespan_s(&self, scenario: &Setting) -> Option<f64> {
+        let healthy = self.finished_s.iter().zip(&scenario.nodes).filter(|(_, node)| node.healthy);
         healthy.map(|(finished, _)| *finished).try_fold(0.0, |last: f64, finished| Some(last.max(finished?)))
     }
 
     /// Returns whether all planners stayed within their limits.
-    pub fn keeps_limits(&self, setting: &Setting) -> bool {
-        let (limits, held) = (setting.limits(), self.held);
-        held.bytes_in_flight <= limits.bytes_in_flight
-            && held.reads_per_source <= limits.reads_per_source
-            && held.sources <= limits.sources
-            && held.map_words_per_source <= limits.map_words_per_source
+    pub fn keeps_limits(&self, scenario: &Setting) -> bool {
+        let (limits, usage) = (scenario.limits(), self.held);
+        usage.bytes_in_flight <= limits.bytes_in_flight
+            && usage.reads_per_source <= limits.reads_per_source
+            && usage.sources <= limits.sources
+            && usage.map_words_per_source <= limits.map_words_per_source
     }
 }
 
 impl World {
     /// Creates the nodes, and schedules their starts and the faults.
-    pub fn new(setting: Setting) -> Self {
-        let mut rng = StdRng::seed_from_u64(setting.seed);
-        let exact = setting.unit_bytes == PIECE_BYTES;
-        let size = if exact { setting.size_bytes } else { setting.units() * PIECE_BYTES };
-        let nodes: Vec<Node> = (0..setting.nodes.len()).map(|at| Node::new(&setting, at, &mut rng)).collect();
+    pub fn new(scenario: Setting) -> Self {
+        let mut rng = StdRng::seed_from_u64(scenario.seed);
+        let exact = scenario.unit_bytes == PIECE_BYTES;
+        let size = if exact { scenario.size_bytes } else { scenario.units() * PIECE_BYTES };
+        let nodes: Vec<Node> =
+            (0..scenario.nodes.len()).map(|at| Node::new(&scenario, at, &mut rng)).collect();
         let mut world = Self {
             now: 0,
             queue: Queue::default(),
             events: 0,
-            unfinished: setting.nodes.iter().filter(|node| !node.full).count(),
-            between: Between::new(&setting),
-            blob: match &setting.content {
+            unfinished: scenario.nodes.iter().filter(|node| !node.full).count(),
+            wan_links: WanLinks::new(&scenario),
+            blob: match &scenario.content {
                 Some(content) => content.outboard().id(),
-                None => BlobId::of(&setting.seed.to_le_bytes()),
+                None => BlobId::of(&scenario.seed.to_le_bytes()),
             },
             size,
             nodes,
             trace: 0,
-            faults_left: setting.faults.len(),
+            faults_left: scenario.faults.len(),
             cut: None,
             lossy: BTreeMap::new(),
             bad_pieces: 0,
             false_charges: 0,
-            held: Held::default(),
+            peak_usage: Held::default(),
             rng,
-            setting,
+            scenario,
         };
         for at in 0..world.nodes.len() {
-            if !world.setting.nodes[at].full {
+            if !world.scenario.nodes[at].full {
                 let when = world.rng.random_range(0..BEGIN_US * 1000);
                 world.push(when, Event::Begin(at as u32));
             }
         }
-        for number in 0..world.setting.faults.len() {
-            world.push(world.setting.faults[number].0 * 1000, Event::Fault(number));
+        for number in 0..world.scenario.faults.len() {
+            world.push(world.scenario.faults[number].0 * 1000, Event::Fault(number));
         }
         world
     }
@@ -196,13 +197,13 @@ impl World {
             let Some(event) = self.queue.pop_until(Duration::from_secs_f64(limit_s)) else { break };
             self.now = self.queue.now().as_nanos() as u64;
             self.events += 1;
-            self.happen(event);
+            self.handle_event(event);
         }
         self.outcome()
     }
 
-    pub(super) fn note(&mut self, what: u64) {
-        let mixed = (self.trace ^ self.now ^ what.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    pub(super) fn update_trace(&mut self, value: u64) {
+        let mixed = (self.trace ^ self.now ^ value.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.trace = mixed ^ mixed >> 29;
     }
 
@@ -215,15 +216,15 @@ impl World {
             return End::Complete;
         }
         let missing = (0..node.have.len()).filter(|unit| !node.have.contains(*unit));
-        let gives = |unit: &u64| {
+        let is_obtainable = |unit: &u64| {
             self.nodes.iter().enumerate().any(|(other, holder)| {
                 let reached = holder.alive && !self.is_cut(at as u32, other as u32);
-                let trusted = !node.barred.contains(&(other as u32));
+                let trusted = !node.banned.contains(&(other as u32));
                 reached && trusted && holder.have.contains(*unit) && !holder.damaged.contains(unit)
             })
         };
-        let (there, nowhere): (Vec<u64>, Vec<u64>) = missing.partition(gives);
-        if there.is_empty() { End::Waiting(nowhere.len()) } else { End::Stuck(there.len()) }
+        let (obtainable, lost): (Vec<u64>, Vec<u64>) = missing.partition(is_obtainable);
+        if obtainable.is_empty() { End::Waiting(lost.len()) } else { End::Stuck(obtainable.len()) }
     }
 
     fn outcome(&self) -> Outcome {
@@ -239,8 +240,8 @@ impl World {
             counters.stalls += of_node.stalls;
             counters.impatient += of_node.impatient;
         }
-        let scale = self.setting.unit_bytes as f64 / PIECE_BYTES as f64;
-        let crossed = self.between.bytes.iter().max().copied().unwrap_or(0);
+        let scale = self.scenario.unit_bytes as f64 / PIECE_BYTES as f64;
+        let crossed = self.wan_links.bytes.iter().max().copied().unwrap_or(0);
         Outcome {
             finished_s: self.nodes.iter().map(|node| node.finished_ns.map(|ns| ns as f64 / 1e9)).collect(),
             ends: (0..self.nodes.len()).map(|at| self.end(at)).collect(),
@@ -249,7 +250,7 @@ impl World {
             sent_bytes: self.nodes.iter().map(|node| (node.links.sent_bytes as f64 * scale) as u64).collect(),
             wan_copies: crossed as f64 / self.size as f64,
             trace: self.trace,
-            held: self.held,
+            held: self.peak_usage,
             counters,
             events: self.events,
         }

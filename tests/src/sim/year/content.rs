@@ -53,17 +53,17 @@ impl World {
     pub(super) fn change_names(&mut self) {
         if self.day == 0 {
             for _ in 0..ARCHIVED {
-                let writer = self.any_running(self.setting.fixed..self.nodes.len());
+                let writer = self.any_running(self.scenario.fixed..self.nodes.len());
                 self.create_name(writer);
             }
         } else {
-            for event in 0..self.setting.versions + self.setting.removals {
-                let at = self.rng.random_range(0..self.catalogue.names.len());
-                self.change_name(at, event >= self.setting.versions);
+            for event in 0..self.scenario.versions + self.scenario.removals {
+                let position = self.rng.random_range(0..self.catalogue.names.len());
+                self.change_name(position, event >= self.scenario.versions);
             }
         }
-        while self.catalogue.names.len() < self.setting.names {
-            let among = if self.rng.random_ratio(1, 10) { self.nodes.len() } else { self.setting.fixed };
+        while self.catalogue.names.len() < self.scenario.names {
+            let among = if self.rng.random_ratio(1, 10) { self.nodes.len() } else { self.scenario.fixed };
             let writer = self.any_running(0..among);
             let created = self.create_name(writer);
             self.catalogue.names.push(created);
@@ -79,11 +79,12 @@ impl World {
         (name, version)
     }
 
-    /// Gives a name a new version or removes it. If its writer has gone for good, the operator must revoke that node first.
-    fn change_name(&mut self, at: usize, remove: bool) {
-        let (name, old) = self.catalogue.names[at].clone();
+    /// Gives a name a new version or removes it. If its writer has gone for good, the operator must revoke
+    /// that node first.
+    fn change_name(&mut self, position: usize, remove: bool) {
+        let (name, old) = self.catalogue.names[position].clone();
         let id = self.first.refs.live(&name).expect("a name").current.writer();
-        let mut writer = self.places[&id];
+        let mut writer = self.indexes[&id];
         match self.nodes[writer].state {
             State::Running => {}
             State::Failed(_) => return,
@@ -91,19 +92,19 @@ impl World {
                 if !self.first.revocations.contains(&id) {
                     self.revoke(writer);
                 }
-                writer = self.any_running(0..self.setting.fixed);
+                writer = self.any_running(0..self.scenario.fixed);
             }
         }
         if remove {
             self.write_name(writer, &name, None);
-            self.catalogue.names.swap_remove(at);
+            self.catalogue.names.swap_remove(position);
             self.events.removals += 1;
             let now_ms = self.now_ms();
             self.catalogue.removed_by_observer_ms.extend((writer == 0).then_some(now_ms));
         } else {
             let version = self.add_version();
             self.write_name(writer, &name, Some(tree(version)));
-            self.catalogue.names[at].1 = version;
+            self.catalogue.names[position].1 = version;
         }
         if self.first.policies.get(&tree(old)).is_some() {
             self.set_policy(tree(old), None);
@@ -114,7 +115,7 @@ impl World {
         let (change, now_ms) = (Change { name: name.clone(), id, expect: None }, self.now_ms());
         let revoked = |node: &NodeId| self.first.revocations.contains(node);
         match self.first.refs.change(&change, &self.nodes[writer].signer, now_ms, revoked) {
-            Ok(Step::Write(record)) => self.first.take_name(&record, now_ms),
+            Ok(Step::Write(record)) => self.first.merge_name(&record, now_ms),
             other => panic!("{name} is not written: {other:?}"),
         }
     }
@@ -136,7 +137,7 @@ impl World {
     fn set_policy(&mut self, id: ObjectId, wanted: Option<Wanted>) {
         let (writer, now_ms) = (self.any_running(0..self.nodes.len()), self.now_ms());
         let policy = self.first.policies.set(CLUSTER, id, wanted, &self.nodes[writer].signer, now_ms);
-        self.first.take_policy(&policy.expect("room for a policy"), now_ms);
+        self.first.merge_policy(&policy.expect("room for a policy"), now_ms);
     }
 
     /// Records a URL mapping, signed by a random node, on the first observer.
@@ -152,9 +153,9 @@ impl World {
         let (key, read_ms) = (file.key(), self.now_ms());
         let mapping =
             Mapping { cluster: CLUSTER, file, blob, size_bytes: VERSION_BYTES, read_ms, vouches: vec![] };
-        self.first.take_url(&key, &self.nodes[reader].signer.sign(&mapping));
+        self.first.store_url(&key, &self.nodes[reader].signer.sign(&mapping));
         self.events.urls += 1;
-        self.catalogue.read_by_fixed_nodes += usize::from(reader < self.setting.fixed);
+        self.catalogue.read_by_fixed_nodes += usize::from(reader < self.scenario.fixed);
     }
 
     pub(super) fn fetch_and_announce(&mut self) {
@@ -168,7 +169,7 @@ impl World {
                     node.store.push_back(version);
                 }
             }
-            node.evicted.extend(node.store.drain(..node.store.len().saturating_sub(self.setting.store)));
+            node.evicted.extend(node.store.drain(..node.store.len().saturating_sub(self.scenario.store)));
             self.events.evictions += node.evicted.len();
         }
         let members: Vec<Indexer> = self.nodes.iter().filter(|node| runs(node)).map(Node::indexer).collect();
@@ -189,14 +190,14 @@ impl World {
                 (for_observer(&mut node.store.iter()), for_observer(&mut node.evicted.iter()));
             self.index.receive(node, holds, dropped, now_ms);
         }
-        self.index.end(|node| runs(&self.nodes[self.places[node]]), now_ms);
+        self.index.end(|node| runs(&self.nodes[self.indexes[node]]), now_ms);
     }
 
     /// The first observer keeps its copies of today's policies, and releases those of removed policies.
     pub(super) fn keep_copies(&mut self) {
         let (now, now_ms, me) = (Instant::now(), self.now_ms(), self.nodes[0].id);
         let running = self.nodes.iter().filter(|node| node.state == State::Running);
-        let places: Vec<Candidate> = running
+        let candidates: Vec<Candidate> = running
             .map(|node| Candidate {
                 node: node.id,
                 zone: node.record.zone.clone(),
@@ -205,9 +206,10 @@ impl World {
             .collect();
         let policies = &self.first.policies;
         charge(Account::Policies, || {
-            self.reconciler.handle_members(now, now_ms, places.clone(), policies);
+            self.reconciler.handle_members(now, now_ms, candidates.clone(), policies);
             for (id, wanted, _) in policies.iter().filter(|(_, _, set_ms)| *set_ms >= now_ms) {
-                if place(&id.blob, wanted, &places, &BTreeMap::new(), VERSION_BYTES).chosen.contains(&me) {
+                if place(&id.blob, wanted, &candidates, &BTreeMap::new(), VERSION_BYTES).chosen.contains(&me)
+                {
                     self.keeper.keep(now, id);
                 }
             }

@@ -76,10 +76,10 @@ impl Gossip {
                 sender.handle_datagram(self.now, now_ms, &datagram);
             }
         }
-        self.hear(&mut sender, now_ms);
+        self.receive_from(&mut sender, now_ms);
         (0..PERIODS).for_each(|_| self.pass(PERIOD));
         sender.leave(self.now);
-        self.hear(&mut sender, now_ms);
+        self.receive_from(&mut sender, now_ms);
         let records = std::iter::from_fn(|| self.machine.poll_event()).filter_map(|event| match event {
             GossipEvent::Record(member) => Some(*member),
             _ => None,
@@ -87,7 +87,7 @@ impl Gossip {
         records.last().unwrap_or_else(|| panic!("gossip has dropped the record of {}", node.record.name))
     }
 
-    fn hear(&mut self, sender: &mut Machine, now_ms: u64) {
+    fn receive_from(&mut self, sender: &mut Machine, now_ms: u64) {
         while let Some((_, datagram)) = sender.poll_transmit() {
             self.call(|machine, now| machine.handle_datagram(now, now_ms, &datagram));
         }

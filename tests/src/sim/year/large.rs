@@ -18,7 +18,7 @@ pub struct LargeCluster {
     /// The heap of the member table.
     pub members_heap_bytes: usize,
     /// Size of the member table in the metadata database.
-    pub members_book_bytes: usize,
+    pub members_database_bytes: usize,
     /// The entries of the directory.
     pub directory_entries: usize,
     /// The heap of the directory.
@@ -31,17 +31,18 @@ fn key(number: u64) -> Key {
     Key::of(&BlobId::from_bytes(id))
 }
 
-/// Each of `members` nodes holds `ids` ids of its own, and one id that all hold. The measured node is an index holder of that id.
+/// Each of `members` nodes holds `ids` ids of its own, and one id that all hold. The measured node is an
+/// index holder of that id.
 pub fn large_cluster(members: usize, ids: usize, seed: u64) -> LargeCluster {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut nodes: Vec<Node> = (0..members).map(|place| Node::new(seed, place, BEGIN_MS)).collect();
+    let mut nodes: Vec<Node> = (0..members).map(|node_index| Node::new(seed, node_index, BEGIN_MS)).collect();
     let indexers: Vec<Indexer> = nodes.iter().map(Node::indexer).collect();
     let placement = Placement::new(indexers.clone());
     let common = key(rng.random());
     let me = placement.of(common, "")[0];
     let mut tables = Tables::new(me, nodes[0].id, true);
     for node in &mut nodes {
-        tables.take_member(&node.publish(BEGIN_MS));
+        tables.merge_member(&node.publish(BEGIN_MS));
     }
     let mut held = || (0..ids).map(|_| key(rng.random())).chain([common]).collect::<Vec<Key>>();
     let mut index = Index::new(nodes.iter().find(|node| node.id == me).expect("a member"));
@@ -58,7 +59,7 @@ pub fn large_cluster(members: usize, ids: usize, seed: u64) -> LargeCluster {
     index.end(|_| true, BEGIN_MS);
     LargeCluster {
         members_heap_bytes: heap::bytes(Account::Members),
-        members_book_bytes: tables.stored(Table::Members).1,
+        members_database_bytes: tables.stored(Table::Members).1,
         directory_entries: index.entries(),
         directory_heap_bytes: heap::bytes(Account::Directory),
     }

@@ -1,10 +1,12 @@
 //! A year of a cluster with autoscaling, to find tables that grow without a reason.
 //!
-//! Every day nodes arrive, fail, return, leave, vanish or are revoked. Names get new versions or are removed, policies follow them, some versions
-//! come from URLs, and every node fetches and evicts content. All records are signed by their nodes.
+//! Every day nodes arrive, fail, return, leave, vanish or are revoked. Names get new versions or are removed,
+//! policies follow them, some versions come from URLs, and every node fetches and evicts content. All records
+//! are signed by their nodes.
 //!
-//! **Real parts.** Observers hold the product's tables and apply its rules: `Roster`, `Revocations`, `Refs`, `Policies`, `Reconciler`, `Keeper`,
-//! `Directory`, the gossip `Machine` and `mapping::forgettable`. `tables.rs` calls them in the same way as the services of velo-control.
+//! **Real parts.** Observers hold the product's tables and apply its rules: `Roster`, `Revocations`, `Refs`,
+//! `Policies`, `Reconciler`, `Keeper`, `Directory`, the gossip `Machine` and `mapping::forgettable`.
+//! `tables.rs` calls them in the same way as the services of velo-control.
 //!
 //! | observer | role |
 //! |---|---|
@@ -14,12 +16,17 @@
 //!
 //! **Simplifications.**
 //!
-//! - All other nodes are only a key, a record and a list of content. They announce to the first observer what the real `Placement` assigns to it.
-//! - A day is one step. The directory's clock advances by one renewal period in a step, so its leases last three steps.
-//! - Each record reaches the first observer in real gossip datagrams. The sender then leaves gossip, and the simulator sets liveness. So the
-//!   measured gossip state lacks the probes, and has the keys of recent senders only.
-//! - The metadata database is a map with the keys and values that velo-control stores. The pages of LMDB are not counted.
-//! - The reconciler only chooses its policies. Its rounds, transfers, the store, tokens and repositories are left out.
+//! - All other nodes are only a key, a record and a list of content. They announce to the first observer what
+//!   the real `Placement` assigns to it.
+//! - A day is one step. The directory's clock advances by one renewal period in a step, so its leases last
+//!   three steps.
+//! - Each record reaches the first observer in real gossip datagrams. The sender then leaves gossip, and the
+//!   simulator sets liveness. So the measured gossip state lacks the probes, and has the keys of recent
+//!   senders only.
+//! - The metadata database is a map with the keys and values that velo-control stores. The pages of LMDB are
+//!   not counted.
+//! - The reconciler only chooses its policies. Its rounds, transfers, the store, tokens and repositories are
+//!   left out.
 
 mod content;
 mod gossip;

@@ -34,20 +34,23 @@ pub(super) struct Node {
 
 impl Node {
     /// Creates a running node. Node 0 holds the authority.
-    pub fn new(seed: u64, place: usize, now_ms: u64) -> Self {
-        let signer = signer(seed, place as u64);
-        let address = SocketAddr::from(([10, (place >> 16) as u8, (place >> 8) as u8, place as u8], 7440));
+    pub fn new(seed: u64, node_index: usize, now_ms: u64) -> Self {
+        let signer = signer(seed, node_index as u64);
+        let address = SocketAddr::from((
+            [10, (node_index >> 16) as u8, (node_index >> 8) as u8, node_index as u8],
+            7440,
+        ));
         let record = MemberRecord {
             cluster: CLUSTER,
             version: 0,
-            name: format!("worker-{place:06}"),
+            name: format!("worker-{node_index:06}"),
             addresses: vec![address],
             gossip: address,
-            zone: format!("zone-{}", place % ZONES),
+            zone: format!("zone-{}", node_index % ZONES),
             free_bytes: 1 << 40,
             fabrics: vec!["udp".to_owned(), "tcp".to_owned()],
             software: env!("CARGO_PKG_VERSION").to_owned(),
-            authority: place == 0,
+            authority: node_index == 0,
             started_ms: now_ms,
             room_bytes: 1 << 40,
             left: false,

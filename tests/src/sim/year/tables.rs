@@ -26,7 +26,7 @@ pub(super) struct Tables {
     pub revocations: Revocations,
     pub refs: Refs,
     pub policies: Policies,
-    book: BTreeMap<Table, BTreeMap<Vec<u8>, Vec<u8>>>,
+    database: BTreeMap<Table, BTreeMap<Vec<u8>, Vec<u8>>>,
 }
 
 fn encode(signed: &Signed) -> Vec<u8> {
@@ -46,7 +46,7 @@ impl Tables {
             revocations: Revocations::new(CLUSTER, authority),
             refs: Refs::new(CLUSTER),
             policies: charge(account(measured, Account::Policies), Policies::default),
-            book: BTreeMap::new(),
+            database: BTreeMap::new(),
         }
     }
 
@@ -54,17 +54,17 @@ impl Tables {
         charge(account(self.measured, of), || change(self))
     }
 
-    fn book(&mut self, table: Table) -> &mut BTreeMap<Vec<u8>, Vec<u8>> {
-        self.book.entry(table).or_default()
+    fn database(&mut self, table: Table) -> &mut BTreeMap<Vec<u8>, Vec<u8>> {
+        self.database.entry(table).or_default()
     }
 
     fn store(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        self.book(table).insert(key.to_vec(), [value, &SEAL].concat());
+        self.database(table).insert(key.to_vec(), [value, &SEAL].concat());
     }
 
     /// The entries and the bytes of a table in the metadata database.
     pub fn stored(&self, table: Table) -> (usize, usize) {
-        let entries = self.book.get(&table).into_iter().flatten();
+        let entries = self.database.get(&table).into_iter().flatten();
         entries.fold((0, 0), |(count, bytes), (key, value)| (count + 1, bytes + key.len() + value.len()))
     }
 
@@ -72,7 +72,7 @@ impl Tables {
         self.roster.get(node).is_some() || self.revocations.contains(node)
     }
 
-    pub fn take_member(&mut self, member: &CheckedMember) {
+    pub fn merge_member(&mut self, member: &CheckedMember) {
         assert!(self.roster.has_room_for(&member.node()), "the table of members is full");
         if !self.revocations.contains(&member.node())
             && self.change(Account::Members, |this| this.roster.merge(member))
@@ -86,16 +86,16 @@ impl Tables {
         self.change(Account::Members, |this| this.roster.set_liveness(node, liveness));
     }
 
-    pub fn take_revocations(&mut self, signed: &Signed) {
-        let heard = self.change(Account::Revocations, |this| this.revocations.merge(signed));
-        assert_eq!(heard, Heard::Newer);
+    pub fn merge_revocations(&mut self, signed: &Signed) {
+        let result = self.change(Account::Revocations, |this| this.revocations.merge(signed));
+        assert_eq!(result, Heard::Newer);
         for node in self.revocations.nodes() {
             self.change(Account::Members, |this| this.roster.remove(&node));
-            self.book(Table::Members).remove(&node.as_bytes()[..]);
+            self.database(Table::Members).remove(&node.as_bytes()[..]);
         }
     }
 
-    pub fn take_name(&mut self, record: &CheckedRef, now_ms: u64) {
+    pub fn merge_name(&mut self, record: &CheckedRef, now_ms: u64) {
         if self.was_member(&record.writer())
             && let (_, Some(held)) = self.change(Account::Names, |this| this.refs.merge(record, now_ms))
         {
@@ -103,7 +103,7 @@ impl Tables {
         }
     }
 
-    pub fn take_policy(&mut self, policy: &Policy, now_ms: u64) {
+    pub fn merge_policy(&mut self, policy: &Policy, now_ms: u64) {
         if self.was_member(&policy.writer()) && self.policies.is_news(policy, now_ms) {
             self.store(Table::Policies, policy.record.id.to_string().as_bytes(), &encode(&policy.signed));
             self.change(Account::Policies, |this| this.policies.merge(policy.clone()));
@@ -111,49 +111,49 @@ impl Tables {
     }
 
     /// Stores a mapping, and the tree of a listing with that one file.
-    pub fn take_url(&mut self, key: &[u8; 32], mapping: &Signed) {
-        self.book(Table::Urls).insert(key.to_vec(), encode(mapping));
-        self.book(Table::Urls).insert(blake3::hash(key).as_bytes().to_vec(), mapping.digest().to_vec());
+    pub fn store_url(&mut self, key: &[u8; 32], mapping: &Signed) {
+        self.database(Table::Urls).insert(key.to_vec(), encode(mapping));
+        self.database(Table::Urls).insert(blake3::hash(key).as_bytes().to_vec(), mapping.digest().to_vec());
     }
 
     /// Expires old records, as velo-control does every hour. Returns the expired members.
-    pub fn tidy(&mut self, now_ms: u64) -> Vec<NodeId> {
+    pub fn expire(&mut self, now_ms: u64) -> Vec<NodeId> {
         for name in self.refs.forgettable(self.node, now_ms) {
-            self.book(Table::Names).remove(name.as_str().as_bytes());
+            self.database(Table::Names).remove(name.as_str().as_bytes());
             self.change(Account::Names, |this| this.refs.forget(&name));
         }
         for id in self.change(Account::Policies, |this| this.policies.forget(now_ms)) {
-            self.book(Table::Policies).remove(id.to_string().as_bytes());
+            self.database(Table::Policies).remove(id.to_string().as_bytes());
         }
         let signers: HashSet<NodeId> = self.refs.writers().chain(self.policies.writers()).collect();
         let takes_part = |entry: &RosterEntry| entry.state() == "alive";
         let gone =
             self.change(Account::Members, |this| this.roster.forget_absent(now_ms, takes_part, &signers));
         for node in &gone {
-            self.book(Table::Members).remove(&node.as_bytes()[..]);
+            self.database(Table::Members).remove(&node.as_bytes()[..]);
         }
         let urls =
-            self.book.get(&Table::Urls).into_iter().flatten().map(|(key, value)| (&key[..], &value[..]));
+            self.database.get(&Table::Urls).into_iter().flatten().map(|(key, value)| (&key[..], &value[..]));
         let trusted = |node: &NodeId| self.was_member(node) && !self.revocations.contains(node);
         let keys = mapping::forgettable(urls, now_ms, trusted);
         for key in keys.into_iter().map(<[u8]>::to_vec).collect::<Vec<_>>() {
-            self.book(Table::Urls).remove(&key);
+            self.database(Table::Urls).remove(&key);
         }
         gone
     }
 
     /// Runs anti-entropy from another node, without message size limits. Returns the number of member records
     /// that were sent.
-    pub fn learn_from(&mut self, other: &Self, now_ms: u64) -> usize {
+    pub fn sync_from(&mut self, other: &Self, now_ms: u64) -> usize {
         if other.revocations.serial() > self.revocations.serial() {
-            self.take_revocations(other.revocations.signed().expect("a list"));
+            self.merge_revocations(other.revocations.signed().expect("a list"));
         }
         let (members, _) = other.roster.compare(&self.roster.versions());
         let sent = members.len();
         for signed in members {
             // The simulator has no forged records, and signatures would take most of its time.
             let record = signed.read().expect("a record");
-            self.take_member(&CheckedMember::of(record, signed, &CLUSTER).expect("a valid record"));
+            self.merge_member(&CheckedMember::of(record, signed, &CLUSTER).expect("a valid record"));
         }
         let mut after = None;
         while self.refs.digest(now_ms) != other.refs.digest(now_ms) {
@@ -161,7 +161,7 @@ impl Tables {
             let last = page.len() < PAGE_NAMES;
             let (names, _) = other.refs.compare(after.as_ref(), &page, last, usize::MAX, now_ms);
             for record in CheckedRef::check_all(names, &CLUSTER) {
-                self.take_name(&record.expect("a valid name"), now_ms);
+                self.merge_name(&record.expect("a valid name"), now_ms);
             }
             if last {
                 break;
@@ -171,7 +171,7 @@ impl Tables {
         let mut policies = other.policies.differing(&self.policies.digests(now_ms), usize::MAX, now_ms);
         policies.retain(|signed| !self.policies.has(signed));
         for policy in Policy::check_all(policies, &CLUSTER) {
-            self.take_policy(&policy.expect("a valid policy"), now_ms);
+            self.merge_policy(&policy.expect("a valid policy"), now_ms);
         }
         sent
     }

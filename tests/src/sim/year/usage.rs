@@ -26,12 +26,13 @@ pub enum Table {
 pub struct Usage {
     /// Its entries.
     pub entries: f64,
-    /// The entries that have a reason to stay for ever. The simulator counts them from its events, not from the table.
+    /// The entries that have a reason to stay for ever. The simulator counts them from its events, not from
+    /// the table.
     pub permanent: f64,
     /// Bytes on the heap.
     pub heap_bytes: f64,
     /// Bytes of keys and values in the metadata database.
-    pub book_bytes: f64,
+    pub database_bytes: f64,
 }
 
 /// The mean of each table over the days of a month.
@@ -45,7 +46,7 @@ pub(super) fn mean(days: &[Month]) -> Month {
         sum.entries += usage.entries / count;
         sum.permanent += usage.permanent / count;
         sum.heap_bytes += usage.heap_bytes / count;
-        sum.book_bytes += usage.book_bytes / count;
+        sum.database_bytes += usage.database_bytes / count;
     }
     month
 }

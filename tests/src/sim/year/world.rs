@@ -22,7 +22,7 @@ use crate::sim::members::signer;
 
 const DAYS: u64 = 365;
 /// The days on which the second observer is offline.
-pub(super) const AWAY: std::ops::Range<u64> = 150..211;
+pub(super) const OFFLINE_DAYS: std::ops::Range<u64> = 150..211;
 
 /// The size of the cluster, and the events of each day.
 #[derive(Debug, Clone, Copy)]
@@ -82,14 +82,14 @@ pub struct Year {
 }
 
 pub(super) struct World {
-    pub setting: Setting,
+    pub scenario: Setting,
     pub rng: StdRng,
     pub day: u64,
     pub events: Events,
     pub authority: Signer,
     /// All nodes that have ever joined. The observers are the first two.
     pub nodes: Vec<Node>,
-    pub places: HashMap<NodeId, usize>,
+    pub indexes: HashMap<NodeId, usize>,
     pub catalogue: Catalogue,
     pub first: Tables,
     second: Tables,
@@ -100,17 +100,17 @@ pub(super) struct World {
 }
 
 impl World {
-    fn new(setting: Setting) -> Self {
-        let authority = signer(setting.seed, u64::MAX);
-        let [first, second] = [0, 1].map(|place| Node::new(setting.seed, place, BEGIN_MS));
+    fn new(scenario: Setting) -> Self {
+        let authority = signer(scenario.seed, u64::MAX);
+        let [first, second] = [0, 1].map(|node_index| Node::new(scenario.seed, node_index, BEGIN_MS));
         let reconciler = || Reconciler::new(Instant::now(), BEGIN_MS, first.id, Duration::ZERO);
         Self {
-            setting,
-            rng: StdRng::seed_from_u64(setting.seed),
+            scenario,
+            rng: StdRng::seed_from_u64(scenario.seed),
             day: 0,
             events: Events::default(),
             nodes: Vec::new(),
-            places: HashMap::new(),
+            indexes: HashMap::new(),
             catalogue: Catalogue::default(),
             first: Tables::new(first.id, authority.public(), true),
             second: Tables::new(second.id, authority.public(), false),
@@ -127,16 +127,16 @@ impl World {
     }
 
     /// Returns a random running node from a range of indexes.
-    pub fn any_running(&mut self, places: std::ops::Range<usize>) -> usize {
+    pub fn any_running(&mut self, indexes: std::ops::Range<usize>) -> usize {
         loop {
-            let place = self.rng.random_range(places.clone());
-            if self.nodes[place].state == State::Running {
-                return place;
+            let node_index = self.rng.random_range(indexes.clone());
+            if self.nodes[node_index].state == State::Running {
+                return node_index;
             }
         }
     }
 
-    fn live_a_day(&mut self) {
+    fn simulate_day(&mut self) {
         let now_ms = self.now_ms();
         if self.day.is_multiple_of(30) {
             self.gossip.change_key(&self.authority, self.first.revocations.serial(), now_ms);
@@ -145,24 +145,25 @@ impl World {
         self.change_names();
         self.fetch_and_announce();
         self.keep_copies();
-        let forgotten = self.first.tidy(now_ms);
+        let forgotten = self.first.expire(now_ms);
         self.gossip.forget(&forgotten);
-        if !AWAY.contains(&self.day) {
+        if !OFFLINE_DAYS.contains(&self.day) {
             // The second observer still has the members that the first has just forgotten.
-            self.first.learn_from(&self.second, now_ms);
+            self.first.sync_from(&self.second, now_ms);
             catch_up(&mut self.second, &self.first, &self.nodes, now_ms);
-            let sent = self.first.learn_from(&self.second, now_ms);
+            let sent = self.first.sync_from(&self.second, now_ms);
             assert_eq!(sent, 0, "day {}: forgotten records circulate", self.day);
         }
     }
 
     fn measure(&self) -> Month {
-        let usage = |entries: usize, permanent: usize, account: Option<Account>, book_bytes: usize| Usage {
-            entries: entries as f64,
-            permanent: permanent as f64,
-            heap_bytes: account.map_or(0, heap::bytes) as f64,
-            book_bytes: book_bytes as f64,
-        };
+        let usage =
+            |entries: usize, permanent: usize, account: Option<Account>, database_bytes: usize| Usage {
+                entries: entries as f64,
+                permanent: permanent as f64,
+                heap_bytes: account.map_or(0, heap::bytes) as f64,
+                database_bytes: database_bytes as f64,
+            };
         let stored = |table, permanent, account| {
             let (entries, bytes) = self.first.stored(table);
             (table, usage(entries, permanent, account, bytes))
@@ -186,13 +187,13 @@ impl World {
 
 /// Synchronises `tables` with `from`, expires old records, and asserts that both agree.
 fn catch_up(tables: &mut Tables, from: &Tables, nodes: &[Node], now_ms: u64) {
-    tables.learn_from(from, now_ms);
+    tables.sync_from(from, now_ms);
     for node in nodes {
         if tables.roster.get(&node.id).is_some() {
             tables.set_liveness(node.id, node.state == State::Running);
         }
     }
-    tables.tidy(now_ms);
+    tables.expire(now_ms);
     let day = (now_ms - BEGIN_MS) / DAY_MS;
     assert!(tables.agrees_with(from, now_ms), "day {day}: names, policies or revocations differ");
     let mut running = nodes.iter().filter(|node| node.state == State::Running);
@@ -203,13 +204,13 @@ fn catch_up(tables: &mut Tables, from: &Tables, nodes: &[Node], now_ms: u64) {
 ///
 /// # Panics
 /// If an observer lacks a running member, a name or a policy, or if forgotten records circulate.
-pub fn run(setting: Setting) -> Year {
-    let (mut world, mut months) = (World::new(setting), Vec::new());
+pub fn run(scenario: Setting) -> Year {
+    let (mut world, mut months) = (World::new(scenario), Vec::new());
     for month in 1..=12 {
         let mut days = Vec::new();
         while world.day < month * DAYS / 12 {
             world.gossip.pass(Duration::from_millis(DAY_MS));
-            world.live_a_day();
+            world.simulate_day();
             days.push(world.measure());
             world.day += 1;
         }

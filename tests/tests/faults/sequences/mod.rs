@@ -13,56 +13,56 @@ mod world;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use velo_tests::full;
 
 use sequence::{Outcome, Sequence};
-use server::Happened;
+use server::FaultCounts;
 use world::{Interruption, World};
 
-const ON_ONE_CLUSTER: u64 = 25;
+const SEQUENCES_PER_CLUSTER: u64 = 25;
 /// Names of the operations.
 const KINDS: [&str; 4] = ["put", "get", "import", "push"];
 
 /// Counts of outcomes and faults.
 #[derive(Default)]
-pub struct Tally {
+pub struct Statistics {
     outcomes: BTreeMap<(&'static str, Outcome), u32>,
     interruptions: BTreeMap<Interruption, u32>,
-    server: Happened,
+    server: FaultCounts,
 }
 
 fn seeds() -> Range<u64> {
-    let Ok(asked) = std::env::var("VELO_SEED") else { return 0..if full() { 300 } else { 3 } };
+    let Ok(value) = std::env::var("VELO_SEED") else { return 0..if full() { 300 } else { 3 } };
     let number =
         |text: &str| text.parse::<u64>().expect("VELO_SEED is a number, or two with .. between them");
-    match asked.split_once("..") {
+    match value.split_once("..") {
         Some((first, end)) => number(first)..number(end),
-        None => number(&asked)..number(&asked) + 1,
+        None => number(&value)..number(&value) + 1,
     }
 }
 
 /// Runs batches of sequences, each on a new cluster, until no seeds are left.
-fn work(number: usize, next: &AtomicU64, end: u64, tally: &Mutex<Tally>) {
+fn work(number: usize, next: &AtomicU64, end: u64, tally: &Mutex<Statistics>) {
     loop {
-        let first = next.fetch_add(ON_ONE_CLUSTER, Ordering::Relaxed);
+        let first = next.fetch_add(SEQUENCES_PER_CLUSTER, Ordering::Relaxed);
         if first >= end {
             return;
         }
         let (mut world, mut ids) = (World::start(number), Vec::new());
-        for seed in first..end.min(first + ON_ONE_CLUSTER) {
-            let mut counted = Tally::default();
+        for seed in first..end.min(first + SEQUENCES_PER_CLUSTER) {
+            let mut counted = Statistics::default();
             ids.extend(Sequence::new(seed, &mut world, &mut counted).run());
-            tally.lock().expect("no other sequence failed").add(counted);
+            tally.lock().add(counted);
         }
         world.end(&ids);
     }
 }
 
 #[test]
-fn nothing_is_lost_or_mixed_whatever_fails_and_dies() {
+fn random_faults_lose_and_mix_no_content() {
     let seeds = seeds();
     let (next, tally) = (AtomicU64::new(seeds.start), Mutex::default());
     // Much of the time is waiting for processes to start.
@@ -73,35 +73,35 @@ fn nothing_is_lost_or_mixed_whatever_fails_and_dies() {
             scope.spawn(move || work(number, next, seeds.end, tally));
         }
     });
-    let tally = tally.into_inner().expect("no sequence failed");
+    let tally = tally.into_inner();
     println!("{} sequences\n{tally}", seeds.end - seeds.start);
     if std::env::var_os("VELO_SEED").is_none() {
         tally.assert_all_happened();
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for Statistics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for kind in KINDS {
-            let [done, refused, cut] =
-                [Outcome::Done, Outcome::Refused, Outcome::Cut].map(|outcome| self.count(kind, outcome));
+            let [done, refused, cut] = [Outcome::Done, Outcome::Refused, Outcome::Interrupted]
+                .map(|outcome| self.count(kind, outcome));
             writeln!(f, "{kind}: {done} succeeded, {refused} refused, {cut} cut by kills")?;
         }
         write!(f, "killed or restarted: {:?}\nthe server's faults: {:?}", self.interruptions, self.server)
     }
 }
 
-impl Tally {
+impl Statistics {
     fn count(&self, kind: &'static str, outcome: Outcome) -> u32 {
         self.outcomes.get(&(kind, outcome)).copied().unwrap_or_default()
     }
 
     fn add(&mut self, other: Self) {
-        for (what, count) in other.outcomes {
-            *self.outcomes.entry(what).or_default() += count;
+        for (kind, count) in other.outcomes {
+            *self.outcomes.entry(kind).or_default() += count;
         }
-        for (what, count) in other.interruptions {
-            *self.interruptions.entry(what).or_default() += count;
+        for (kind, count) in other.interruptions {
+            *self.interruptions.entry(kind).or_default() += count;
         }
         self.server.add(other.server);
     }
@@ -112,11 +112,11 @@ impl Tally {
             assert!(self.count(kind, Outcome::Done) > 0, "no {kind} succeeded");
         }
         // In each sequence the server refuses one import, and a node is killed in the middle of another one.
-        for outcome in [Outcome::Refused, Outcome::Cut] {
+        for outcome in [Outcome::Refused, Outcome::Interrupted] {
             assert!(self.count("import", outcome) > 0, "no import was {outcome:?}");
         }
         assert_eq!(self.interruptions.len(), 5, "a kind of interruption is missing");
-        let Happened { changed, rejected, truncated, delayed, refused } = self.server;
+        let FaultCounts { changed, rejected, truncated, delayed, refused } = self.server;
         assert!(
             [changed, rejected, truncated, delayed, refused].iter().all(|count| *count > 0),
             "a fault is missing"

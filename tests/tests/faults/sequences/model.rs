@@ -19,8 +19,8 @@ const SIZES: [usize; 9] = [0, 1, 3000, 70_000, 200_000, (1 << 20) - 1, (1 << 20)
 
 /// Returns a random size. Large ones are rare.
 pub fn size(random: &mut SmallRng) -> usize {
-    let most = if random.random_bool(0.2) { SIZES.len() } else { 6 };
-    SIZES[random.random_range(0..most)]
+    let max = if random.random_bool(0.2) { SIZES.len() } else { 6 };
+    SIZES[random.random_range(0..max)]
 }
 
 pub fn random_bytes(random: &mut SmallRng, size: usize) -> Bytes {
@@ -52,16 +52,16 @@ pub fn content(random: &mut SmallRng, before: Option<&Content>) -> Content {
 }
 
 /// Returns the path of a file within content at `root`.
-pub fn place(root: &Path, path: &Path) -> PathBuf {
+pub fn path_in(root: &Path, path: &Path) -> PathBuf {
     if path.as_os_str().is_empty() { root.to_owned() } else { root.join(path) }
 }
 
 /// Writes content to a new path.
 pub fn write(content: &Content, root: &Path) {
     for (path, bytes) in content {
-        let path = place(root, path);
+        let path = path_in(root, path);
         fs::create_dir_all(path.parent().expect("it is in the scratch directory")).expect("a directory");
-        fs::write(path, bytes.as_slice()).expect("room on the disk");
+        fs::write(path, bytes.as_slice()).expect("free space");
     }
 }
 
@@ -70,7 +70,7 @@ pub fn read(root: &Path) -> Content {
     let mut found = Content::new();
     let mut stack = vec![PathBuf::new()];
     while let Some(path) = stack.pop() {
-        let here = place(root, &path);
+        let here = path_in(root, &path);
         if here.is_dir() {
             let entries = fs::read_dir(&here).expect("a directory").map(|entry| entry.expect("an entry"));
             let names = entries.map(|entry| entry.file_name());
@@ -108,7 +108,7 @@ impl<T: PartialEq> Possible<T> {
 pub type Attempt<K, T> = (K, T, bool);
 
 /// Applies concurrent writes. Any of them may win. An acknowledged one rules out all earlier values.
-pub fn settle<K: Ord + Clone, T>(known: &mut BTreeMap<K, Possible<T>>, attempts: Vec<Attempt<K, T>>) {
+pub fn apply_writes<K: Ord + Clone, T>(known: &mut BTreeMap<K, Possible<T>>, attempts: Vec<Attempt<K, T>>) {
     for (key, _, done) in &attempts {
         let possible = known.entry(key.clone()).or_default();
         if *done {

@@ -8,12 +8,12 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::BlobId;
 use velo_tests::repository::git;
-use velo_tests::wait_until;
+use velo_tests::{text, wait_until};
 
-use crate::Tally;
-use crate::model::{self, Attempt, Bytes, Content, Model, settle};
-use crate::server::{Faults, Manner};
-use crate::world::{Interruption, NODES, World, output, text};
+use super::Statistics;
+use super::model::{self, Attempt, Bytes, Content, Model, apply_writes};
+use super::server::{Faults, Features};
+use super::world::{Interruption, NODES, World, output};
 
 const STEPS: u32 = 8;
 /// The step in which a server refuses everything, and nothing is killed.
@@ -32,11 +32,11 @@ pub enum Outcome {
     /// It failed without an interruption.
     Refused,
     /// It failed, and something was killed meanwhile.
-    Cut,
+    Interrupted,
 }
 
 /// The intended effect of an operation.
-enum Aim {
+enum Intent {
     Put {
         content: Content,
         name: Option<String>,
@@ -60,16 +60,16 @@ enum Aim {
 }
 
 struct Operation {
-    at: usize,
-    what: String,
-    aim: Aim,
+    node_index: usize,
+    description: String,
+    intent: Intent,
     child: Child,
 }
 
 pub struct Sequence<'a> {
     seed: u64,
     world: &'a mut World,
-    tally: &'a mut Tally,
+    statistics: &'a mut Statistics,
     model: Model,
     dir: PathBuf,
     urls: Vec<String>,
@@ -80,30 +80,30 @@ pub struct Sequence<'a> {
     used_names: Vec<(String, bool)>,
     /// Trace that is printed after a failure.
     steps: Vec<String>,
-    begun: Instant,
+    started_at: Instant,
 }
 
 impl<'a> Sequence<'a> {
-    pub fn new(seed: u64, world: &'a mut World, tally: &'a mut Tally) -> Self {
+    pub fn new(seed: u64, world: &'a mut World, tally: &'a mut Statistics) -> Self {
         let dir = world.cluster.path(&format!("sequence-{seed}"));
         std::fs::create_dir_all(dir.join("to")).expect("a directory");
-        let (urls, steps, begun) = (Vec::new(), Vec::new(), Instant::now());
+        let (urls, steps, started_at) = (Vec::new(), Vec::new(), Instant::now());
         Self {
             seed,
             world,
-            tally,
+            statistics: tally,
             model: Model::default(),
             dir,
             urls,
             importing: None,
             used_names: Vec::new(),
             steps,
-            begun,
+            started_at,
         }
     }
 
-    fn note(&mut self, what: impl std::fmt::Display) {
-        self.steps.push(format!("{:6.2} {what}", self.begun.elapsed().as_secs_f64()));
+    fn note(&mut self, description: impl std::fmt::Display) {
+        self.steps.push(format!("{:6.2} {description}", self.started_at.elapsed().as_secs_f64()));
     }
 
     /// Runs the sequence, and returns the ids that are complete on every node afterwards.
@@ -123,7 +123,7 @@ impl<'a> Sequence<'a> {
             self.model.check_files(&self.dir.join("to"));
         }
         self.check();
-        self.tally.server = self.world.server.clear();
+        self.statistics.server = self.world.server.clear();
         let _ = std::fs::remove_dir_all(&self.dir);
         std::mem::take(&mut self.model.ids).into_keys().collect()
     }
@@ -153,51 +153,51 @@ impl<'a> Sequence<'a> {
             use Interruption::{Client, Control, Node, Restart, Velod};
             [Client, Velod, Control, Node, Restart][(self.seed as usize + step as usize / 3) % 5]
         });
-        if let Some(what) = interruption {
-            let (at, after) = (random.random_range(0..NODES), random.random_range(0..400));
+        if let Some(fault) = interruption {
+            let (node_index, after) = (random.random_range(0..NODES), random.random_range(0..400));
             std::thread::sleep(Duration::from_millis(after));
-            self.interrupt(what, at, running[0].child.id());
+            self.interrupt(fault, node_index, running[0].child.id());
         }
         self.finish(running, interruption);
     }
 
-    fn interrupt(&mut self, what: Interruption, at: usize, client: u32) {
-        self.note(format!("  killed: {what:?}, on node {at} if it is of one"));
-        *self.tally.interruptions.entry(what).or_default() += 1;
-        self.world.interrupt(what, at, client);
+    fn interrupt(&mut self, interruption: Interruption, node_index: usize, client: u32) {
+        self.note(format!("  killed: {interruption:?}, on node {node_index} if it is of one"));
+        *self.statistics.interruptions.entry(interruption).or_default() += 1;
+        self.world.interrupt(interruption, node_index, client);
     }
 
     /// Kills a node while its import is stalled halfway.
     fn interrupt_an_import(&mut self, random: &mut SmallRng) {
-        let path = self.add_url(200_000, Manner { length: true, ..Manner::draw(random) });
-        self.world.server.set_faults(&path, Faults { held: true, ..Faults::default() });
+        let path = self.add_url(200_000, Features { length: true, ..Features::draw(random) });
+        self.world.server.set_faults(&path, Faults { stalled: true, ..Faults::default() });
         let mut running = self.import_of(&path, true, random);
         wait_until("the server is asked for the file", || {
-            self.world.server.is_held(&path) || running.child.try_wait().expect("a child").is_some()
+            self.world.server.is_stalled(&path) || running.child.try_wait().expect("a child").is_some()
         });
-        self.interrupt(Interruption::Node, running.at, running.child.id());
+        self.interrupt(Interruption::Node, running.node_index, running.child.id());
         self.world.server.set_faults(&path, Faults::default());
         self.finish(vec![running], Some(Interruption::Node));
     }
 
-    fn start(&mut self, at: usize, words: &[&str], aim: Aim) -> Operation {
-        let what = format!("velo {} on node {at}", words.join(" "));
-        self.note(format!("  {what}"));
-        let child = World::spawn(&mut self.world.cluster.nodes[at].command(words));
-        Operation { at, what, aim, child }
+    fn start(&mut self, node_index: usize, words: &[&str], intent: Intent) -> Operation {
+        let description = format!("velo {} on node {node_index}", words.join(" "));
+        self.note(format!("  {description}"));
+        let child = World::spawn(&mut self.world.cluster.nodes[node_index].command(words));
+        Operation { node_index, description, intent, child }
     }
 
     fn put(&mut self, source: &str, random: &mut SmallRng) -> Operation {
         let before = self.known(random).map(|(_, content)| content).filter(|_| random.random_bool(0.5));
         let (content, source) = (model::content(random, before.as_ref()), self.dir.join(source));
         model::write(&content, &source);
-        let at = random.random_range(0..NODES);
-        let name = random.random_bool(0.5).then(|| format!("sequence-{}/of-{at}", self.seed));
+        let node_index = random.random_range(0..NODES);
+        let name = random.random_bool(0.5).then(|| format!("sequence-{}/of-{node_index}", self.seed));
         let name = name.filter(|name| self.may_use(name, true));
         let mut words = vec!["--json", "put", text(&source)];
         words.extend(name.iter().flat_map(|name| ["--name", name]));
-        let aim = Aim::Put { content, name: name.clone() };
-        self.start(at, &words, aim)
+        let intent = Intent::Put { content, name: name.clone() };
+        self.start(node_index, &words, intent)
     }
 
     /// Whether this step may change or read this name.
@@ -223,28 +223,32 @@ impl<'a> Sequence<'a> {
 
     fn get(&mut self, random: &mut SmallRng) -> Operation {
         let (id, content) = self.known(random).expect("something was put");
-        let at = random.random_range(0..NODES);
+        let node_index = random.random_range(0..NODES);
         // Only a name with a certain value is used.
-        let name = format!("sequence-{}/of-{at}", self.seed);
+        let name = format!("sequence-{}/of-{node_index}", self.seed);
         let named = self.model.names.get(&name).and_then(|possible| possible.certain()).cloned();
         let named = named.filter(|_| random.random_bool(0.5)).filter(|_| self.may_use(&name, false));
-        let (what, content) = match named {
+        let (target, content) = match named {
             Some(named) => (name, named),
             None => (id, content),
         };
         let to = self.destination(content.contains_key(Path::new("")), random);
         let option = ["", "", "--keep-copy", "--no-keep", "--link"][random.random_range(0..5)];
         let full = self.dir.join("to").join(&to);
-        let words = ["--json", "get", &what, text(&full), option];
+        let words = ["--json", "get", &target, text(&full), option];
         let words = &words[..if option.is_empty() { 4 } else { 5 }];
         // Content that is only in a destination is lost when a later operation overwrites it.
-        self.start(at, words, Aim::Get { content, to, keeps: ["--keep-copy", "--link"].contains(&option) })
+        self.start(
+            node_index,
+            words,
+            Intent::Get { content, to, keeps: ["--keep-copy", "--link"].contains(&option) },
+        )
     }
 
-    fn add_url(&mut self, size: usize, manner: Manner) -> String {
+    fn add_url(&mut self, size: usize, features: Features) -> String {
         let path = format!("/{}/{}", self.seed, self.urls.len());
-        self.note(format!("  {path} has {size} bytes: {manner:?}"));
-        self.world.server.add(&path, (self.seed << 8) + self.urls.len() as u64, size, manner);
+        self.note(format!("  {path} has {size} bytes: {features:?}"));
+        self.world.server.add(&path, (self.seed << 8) + self.urls.len() as u64, size, features);
         self.urls.push(path.clone());
         path
     }
@@ -258,7 +262,7 @@ impl<'a> Sequence<'a> {
         let size = if random.random_bool(0.3) { LARGE } else { model::size(random) };
         let path = match self.urls.last().filter(|_| busy.is_none() && random.random_bool(0.4)) {
             Some(path) => path.clone(),
-            None => self.add_url(size, Manner::draw(random)),
+            None => self.add_url(size, Features::draw(random)),
         };
         let mut faults = Faults::draw(random, size);
         if is_refused || random.random_bool(0.1) {
@@ -271,85 +275,87 @@ impl<'a> Sequence<'a> {
         self.import_of(&path, may_succeed, random)
     }
 
-    /// Whether the stores keep what is imported. It is the same for a whole sequence, because one import can move what another one has kept.
+    /// Whether the stores keep what is imported. It is the same for a whole sequence, because one import can
+    /// move what another one has kept.
     fn keeps_imports(&self) -> bool {
         self.seed.is_multiple_of(2)
     }
 
     fn import_of(&mut self, path: &str, may_succeed: bool, random: &mut SmallRng) -> Operation {
         let (url, first) = (self.world.server.url(path), self.world.server.versions(path));
-        let (at, to) = (random.random_range(0..NODES), self.destination(true, random));
-        let aim = Aim::Import { path: path.to_owned(), first, to: to.clone(), may_succeed };
+        let (node_index, to) = (random.random_range(0..NODES), self.destination(true, random));
+        let intent = Intent::Import { path: path.to_owned(), first, to: to.clone(), may_succeed };
         let full = self.dir.join("to").join(to);
         let words = ["--json", "get", &url, text(&full), "--keep-copy"];
-        self.start(at, &words[..if self.keeps_imports() { 5 } else { 4 }], aim)
+        self.start(node_index, &words[..if self.keeps_imports() { 5 } else { 4 }], intent)
     }
 
     fn push(&mut self, branch: &str, random: &mut SmallRng) -> Operation {
         self.world.author.write(branch, random.random_range(1..4));
         let commit = git(self.world.author.dir(), &["rev-parse", &format!("refs/heads/{branch}")]);
         let branch = branch.to_owned();
-        let what = format!("git push of {commit} to {branch}");
-        self.note(format!("  {what}"));
+        let description = format!("git push of {commit} to {branch}");
+        self.note(format!("  {description}"));
         let child = World::spawn(&mut self.world.push(&[&branch]));
-        Operation { at: 0, what, aim: Aim::Push { branch, commit }, child }
+        Operation { node_index: 0, description, intent: Intent::Push { branch, commit }, child }
     }
 
     /// Waits for concurrent operations and applies their results to the model.
     fn finish(&mut self, running: Vec<Operation>, interruption: Option<Interruption>) {
         let (mut files, mut names, mut branches) = (Vec::new(), Vec::new(), Vec::new());
-        for (number, Operation { what, aim, child, .. }) in running.into_iter().enumerate() {
-            let ended = output(child, &what);
-            let is_cut = interruption.is_some_and(|what| what != Interruption::Client || number == 0);
+        for (number, Operation { description, intent, child, .. }) in running.into_iter().enumerate() {
+            let ended = output(child, &description);
+            let is_cut =
+                interruption.is_some_and(|description| description != Interruption::Client || number == 0);
             let done = ended.status.success();
             let outcome = match done {
                 true => Outcome::Done,
-                false if is_cut => Outcome::Cut,
+                false if is_cut => Outcome::Interrupted,
                 false => Outcome::Refused,
             };
-            let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-            self.note(format!("  {outcome:?} ({}): {what}: {said}", ended.status));
-            assert_ne!(ended.status.code(), Some(DAMAGED), "{what} found damage: {said}");
+            let message = String::from_utf8_lossy(&ended.stderr).into_owned();
+            self.note(format!("  {outcome:?} ({}): {description}: {message}", ended.status));
+            assert_ne!(ended.status.code(), Some(DAMAGED), "{description} found damage: {message}");
             let id = || {
-                let answer = serde_json::from_slice::<serde_json::Value>(&ended.stdout).expect("JSON");
-                answer["id"].as_str().expect("an id").to_owned()
+                let response = serde_json::from_slice::<serde_json::Value>(&ended.stdout).expect("JSON");
+                response["id"].as_str().expect("an id").to_owned()
             };
-            let kind = match aim {
-                Aim::Put { content, name } => {
-                    assert_ne!(outcome, Outcome::Refused, "{what}: {said}");
+            let kind = match intent {
+                Intent::Put { content, name } => {
+                    assert_ne!(outcome, Outcome::Refused, "{description}: {message}");
                     if done {
                         self.model.ids.insert(id(), content.clone());
                     }
                     names.extend(name.map(|name| (name, content, done)));
                     "put"
                 }
-                Aim::Get { content, to, keeps } => {
+                Intent::Get { content, to, keeps } => {
                     let may_fail = outcome != Outcome::Refused || ended.status.code() == Some(UNREACHABLE);
-                    assert!(may_fail, "{what}: {said}");
+                    assert!(may_fail, "{description}: {message}");
                     if done && keeps {
                         self.model.ids.insert(id(), content.clone());
                     }
                     files.extend(
-                        content.into_iter().map(|(path, bytes)| (model::place(&to, &path), bytes, done)),
+                        content.into_iter().map(|(path, bytes)| (model::path_in(&to, &path), bytes, done)),
                     );
                     "get"
                 }
-                Aim::Import { path, first, to, may_succeed } => {
-                    assert!(may_succeed || !done, "{what} succeeded, and all was refused");
+                Intent::Import { path, first, to, may_succeed } => {
+                    assert!(may_succeed || !done, "{description} succeeded, and all was refused");
                     let versions = self.world.server.versions_since(&path, first);
                     files.extend(self.imported(&to, versions, done.then(id)));
                     "import"
                 }
-                Aim::Push { branch, commit } => {
+                Intent::Push { branch, commit } => {
                     branches.push((branch, commit, done));
                     "push"
                 }
             };
-            *self.tally.outcomes.entry((kind, outcome)).or_default() += 1;
+            *self.statistics.outcomes.entry((kind, outcome)).or_default() += 1;
         }
-        settle(&mut self.model.files, files);
-        settle(&mut self.model.names, names);
-        settle(&mut self.model.branches, branches);
+        apply_writes(&mut self.model.files, files);
+        apply_writes(&mut self.model.names, names);
+        apply_writes(&mut self.model.branches, branches);
         if interruption.is_some() {
             self.world.wait_for_nodes();
         }
@@ -393,19 +399,22 @@ impl<'a> Sequence<'a> {
             self.world.wait_for_replica();
         }
         self.note("  the pushes are there");
-        for at in 0..NODES {
+        for node_index in 0..NODES {
             for (id, content) in &self.model.ids {
-                assert!(self.again(at, id) == *content, "{id} has other bytes on node {at}");
+                assert!(
+                    self.get_again(node_index, id) == *content,
+                    "{id} has other bytes on node {node_index}"
+                );
             }
             for (name, possible) in &self.model.names {
-                let as_given = || possible.allows(Some(&self.again(at, name)));
+                let as_given = || possible.allows(Some(&self.get_again(node_index, name)));
                 if possible.certain().is_none() {
                     continue;
                 }
-                if name.ends_with(&format!("of-{at}")) {
+                if name.ends_with(&format!("of-{node_index}")) {
                     assert!(as_given(), "{name} means something else where it was written");
                 } else {
-                    wait_until(&format!("{name} means on node {at} what it was given"), as_given);
+                    wait_until(&format!("{name} means on node {node_index} what it was given"), as_given);
                 }
             }
         }
@@ -414,23 +423,23 @@ impl<'a> Sequence<'a> {
             let server = &self.world.server;
             server.set_faults(path, Faults::default());
             let current = server.versions_since(path, server.versions(path));
-            let got = self.again(0, &server.url(path)).into_values().next();
+            let got = self.get_again(0, &server.url(path)).into_values().next();
             let is_current = got.is_some_and(|got| current.contains(&got));
             assert!(is_current, "{path} is another version than the server has");
         }
     }
 
     /// Gets content into a new destination, with retries.
-    fn again(&self, at: usize, what: &str) -> Content {
+    fn get_again(&self, node_index: usize, target: &str) -> Content {
         let to = self.dir.join("again");
-        wait_until(&format!("node {at} gets {what}"), || {
-            let got = self.world.cluster.nodes[at].run(&["get", "--keep-copy", what, text(&to)]);
+        wait_until(&format!("node {node_index} gets {target}"), || {
+            let got = self.world.cluster.nodes[node_index].run(&["get", "--keep-copy", target, text(&to)]);
             assert_ne!(got.status.code(), Some(DAMAGED), "{got:?}");
             got.status.success()
         });
         let got = model::read(&to);
         let removed = if to.is_dir() { std::fs::remove_dir_all(&to) } else { std::fs::remove_file(&to) };
-        removed.expect("it is ours");
+        removed.expect("the copy is removed");
         got
     }
 }

@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::model::{Bytes, random_bytes};
+use super::model::{Bytes, random_bytes};
 
 /// The kind of validator that the server sends.
 #[derive(Debug, Clone, Copy)]
-pub enum Version {
+pub enum Validator {
     Tag,
     WeakTag,
     Date,
@@ -22,8 +23,8 @@ pub enum Version {
 
 /// The HTTP features with which a file is served.
 #[derive(Debug, Clone, Copy)]
-pub struct Manner {
-    pub version: Version,
+pub struct Features {
+    pub validator: Validator,
     /// Whether range requests are supported.
     pub ranges: bool,
     /// Whether preconditions such as `If-Match` are evaluated.
@@ -32,12 +33,12 @@ pub struct Manner {
     pub length: bool,
 }
 
-impl Manner {
+impl Features {
     pub fn draw(random: &mut SmallRng) -> Self {
-        let version =
-            [Version::Tag, Version::WeakTag, Version::Date, Version::Nothing][random.random_range(0..4)];
+        let version = [Validator::Tag, Validator::WeakTag, Validator::Date, Validator::Nothing]
+            [random.random_range(0..4)];
         Self {
-            version,
+            validator: version,
             ranges: random.random_bool(0.7),
             conditions: random.random_bool(0.5),
             length: random.random_bool(0.8),
@@ -59,13 +60,13 @@ pub struct Faults {
     /// Every request is refused with this status.
     pub refused: Option<&'static str>,
     /// Whether responses stall halfway until the faults are changed.
-    pub held: bool,
+    pub stalled: bool,
 }
 
 impl Faults {
     /// Draws transient faults for a file of `size` bytes.
     pub fn draw(random: &mut SmallRng, size: usize) -> Self {
-        let mut some = |most: u32| if random.random_bool(0.5) { random.random_range(1..=most) } else { 0 };
+        let mut some = |max: u32| if random.random_bool(0.5) { random.random_range(1..=max) } else { 0 };
         let (changes, rejected, truncated, delayed) = (some(2), some(2), some(2), some(4));
         let changes = (0..changes).map(|_| random.random_range(0..=size as u64)).collect();
         Self { changes, rejected, truncated, delayed, ..Self::default() }
@@ -74,7 +75,7 @@ impl Faults {
 
 /// Number of injected faults of each kind.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Happened {
+pub struct FaultCounts {
     pub changed: u32,
     pub rejected: u32,
     pub truncated: u32,
@@ -82,7 +83,7 @@ pub struct Happened {
     pub refused: u32,
 }
 
-impl Happened {
+impl FaultCounts {
     pub fn add(&mut self, other: Self) {
         self.changed += other.changed;
         self.rejected += other.rejected;
@@ -95,16 +96,16 @@ impl Happened {
 struct File {
     /// The last one is served.
     versions: Vec<Bytes>,
-    manner: Manner,
+    features: Features,
     faults: Faults,
     random: SmallRng,
-    is_held: bool,
+    is_stalled: bool,
 }
 
 #[derive(Default)]
 struct State {
     files: BTreeMap<String, File>,
-    happened: Happened,
+    fault_counts: FaultCounts,
 }
 
 /// The server. It runs until the test ends.
@@ -127,7 +128,7 @@ struct Request {
     condition: Option<String>,
 }
 
-struct Answer {
+struct Response {
     head: String,
     body: Bytes,
     part: std::ops::Range<usize>,
@@ -145,7 +146,7 @@ impl Server {
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let shared = Arc::clone(&shared);
-                std::thread::spawn(move || shared.converse(&stream));
+                std::thread::spawn(move || shared.serve_connection(&stream));
             }
         });
         server
@@ -156,57 +157,53 @@ impl Server {
     }
 
     /// Serves a new file of random bytes.
-    pub fn add(&self, path: &str, seed: u64, size: usize, manner: Manner) {
+    pub fn add(&self, path: &str, seed: u64, size: usize, features: Features) {
         let mut random = SmallRng::seed_from_u64(seed);
         let versions = vec![random_bytes(&mut random, size)];
-        let file = File { versions, manner, faults: Faults::default(), random, is_held: false };
-        self.shared.lock().files.insert(path.to_owned(), file);
+        let file = File { versions, features, faults: Faults::default(), random, is_stalled: false };
+        self.shared.state.lock().files.insert(path.to_owned(), file);
     }
 
     /// Replaces the pending faults of a file.
     pub fn set_faults(&self, path: &str, faults: Faults) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let file = state.files.get_mut(path).expect("a file of this server");
-        (file.faults, file.is_held) = (faults, false);
+        (file.faults, file.is_stalled) = (faults, false);
         self.shared.changed.notify_all();
     }
 
     /// Returns the number of versions of a file so far.
     pub fn versions(&self, path: &str) -> usize {
-        self.shared.lock().files[path].versions.len()
+        self.shared.state.lock().files[path].versions.len()
     }
 
     /// Returns the versions that a request may yield if it began when there were `count`. Without a
     /// validator, Velo may also return an earlier version that a node has just read.
     pub fn versions_since(&self, path: &str, count: usize) -> Vec<Bytes> {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         let file = &state.files[path];
-        let first = if matches!(file.manner.version, Version::Nothing) { 0 } else { count - 1 };
+        let first = if matches!(file.features.validator, Validator::Nothing) { 0 } else { count - 1 };
         file.versions[first..].to_vec()
     }
 
     /// Returns whether a response is stalled.
-    pub fn is_held(&self, path: &str) -> bool {
-        self.shared.lock().files[path].is_held
+    pub fn is_stalled(&self, path: &str) -> bool {
+        self.shared.state.lock().files[path].is_stalled
     }
 
     /// Removes all files and returns the fault counts.
-    pub fn clear(&self) -> Happened {
-        std::mem::take(&mut *self.shared.lock()).happened
+    pub fn clear(&self) -> FaultCounts {
+        std::mem::take(&mut *self.shared.state.lock()).fault_counts
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn converse(&self, stream: &TcpStream) {
+    fn serve_connection(&self, stream: &TcpStream) {
         let mut reader = BufReader::new(stream);
         while let Some(request) = Request::read(&mut reader) {
-            let answer = self.lock().answer(&request);
-            std::thread::sleep(answer.delay);
-            if !self.send(stream, &request, &answer).unwrap_or(false) {
+            let response = self.state.lock().respond(&request);
+            std::thread::sleep(response.delay);
+            if !self.send(stream, &request, &response).unwrap_or(false) {
                 let _ = stream.shutdown(std::net::Shutdown::Both);
                 return;
             }
@@ -214,38 +211,38 @@ impl Shared {
     }
 
     /// Sends a response. Returns false if the connection must be closed.
-    fn send(&self, mut stream: &TcpStream, request: &Request, answer: &Answer) -> std::io::Result<bool> {
-        stream.write_all(answer.head.as_bytes())?;
+    fn send(&self, mut stream: &TcpStream, request: &Request, response: &Response) -> std::io::Result<bool> {
+        stream.write_all(response.head.as_bytes())?;
         if request.is_head {
             return Ok(true);
         }
-        let end = answer.cut_at.unwrap_or(answer.part.end);
-        let middle = answer.part.start + answer.part.len() / 2;
-        let mut at = answer.part.start;
+        let end = response.cut_at.unwrap_or(response.part.end);
+        let middle = response.part.start + response.part.len() / 2;
+        let mut at = response.part.start;
         while at < end {
             let next = end.min(at + (64 << 10));
-            stream.write_all(&answer.body[at..next])?;
-            self.lock().count_sent(&request.path, next - at);
-            if answer.part.len() > 1 && (at..next).contains(&middle) {
-                self.hold(&request.path);
+            stream.write_all(&response.body[at..next])?;
+            self.state.lock().count_sent(&request.path, next - at);
+            if response.part.len() > 1 && (at..next).contains(&middle) {
+                self.stall(&request.path);
             }
             at = next;
         }
-        Ok(answer.cut_at.is_none() && answer.head.contains("Content-Length"))
+        Ok(response.cut_at.is_none() && response.head.contains("Content-Length"))
     }
 
-    fn hold(&self, path: &str) {
-        let mut state = self.lock();
-        while let Some(file) = state.files.get_mut(path).filter(|file| file.faults.held) {
-            file.is_held = true;
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+    fn stall(&self, path: &str) {
+        let mut state = self.state.lock();
+        while let Some(file) = state.files.get_mut(path).filter(|file| file.faults.stalled) {
+            file.is_stalled = true;
+            self.changed.wait(&mut state);
         }
     }
 }
 
 impl State {
-    fn answer(&mut self, request: &Request) -> Answer {
-        let Some(file) = self.files.get_mut(&request.path) else { return Answer::status("404 Not Found") };
+    fn respond(&mut self, request: &Request) -> Response {
+        let Some(file) = self.files.get_mut(&request.path) else { return Response::status("404 Not Found") };
         let (random, faults) = (&mut file.random, &mut file.faults);
         let mut happens = |left: &mut u32, count: &mut u32| {
             let happens = *left > 0 && random.random_bool(0.5);
@@ -254,42 +251,42 @@ impl State {
             happens
         };
         if let Some(status) = faults.refused {
-            self.happened.refused += 1;
-            return Answer::status(status);
+            self.fault_counts.refused += 1;
+            return Response::status(status);
         }
-        if happens(&mut faults.rejected, &mut self.happened.rejected) {
+        if happens(&mut faults.rejected, &mut self.fault_counts.rejected) {
             let statuses = ["503 Busy\r\nRetry-After: 0", "429 Slow Down", "500 Broken"];
-            return Answer::status(statuses[random.random_range(0..3)]);
+            return Response::status(statuses[random.random_range(0..3)]);
         }
-        let is_delayed = happens(&mut faults.delayed, &mut self.happened.delayed);
+        let is_delayed = happens(&mut faults.delayed, &mut self.fault_counts.delayed);
 
         let number = file.versions.len();
         let body = Arc::clone(file.versions.last().expect("there is always one"));
-        let version = match file.manner.version {
-            Version::Tag => format!("\"version-{number}\""),
-            Version::WeakTag => format!("W/\"version-{number}\""),
+        let version = match file.features.validator {
+            Validator::Tag => format!("\"version-{number}\""),
+            Validator::WeakTag => format!("W/\"version-{number}\""),
             // The dates are old and differ for each version, so they are strong validators.
-            Version::Date => format!("Mon, 01 Jan 2024 {:02}:{:02}:00 GMT", number / 60 % 24, number % 60),
-            Version::Nothing => String::new(),
+            Validator::Date => format!("Mon, 01 Jan 2024 {:02}:{:02}:00 GMT", number / 60 % 24, number % 60),
+            Validator::Nothing => String::new(),
         };
-        if file.manner.conditions && request.condition.as_ref().is_some_and(|wanted| *wanted != version) {
-            return Answer::status("412 Precondition Failed");
+        if file.features.conditions && request.condition.as_ref().is_some_and(|wanted| *wanted != version) {
+            return Response::status("412 Precondition Failed");
         }
         let (mut status, mut headers, mut part) = ("200 OK", String::new(), 0..body.len());
-        if let Some((from, to)) = request.range.filter(|_| file.manner.ranges) {
+        if let Some((from, to)) = request.range.filter(|_| file.features.ranges) {
             let end = to.map_or(body.len(), |last| (last + 1).min(body.len()));
             if from >= end {
-                return Answer::status("416 Range Not Satisfiable");
+                return Response::status("416 Range Not Satisfiable");
             }
             (status, part) = ("206 Partial Content", from..end);
             headers = format!("Content-Range: bytes {from}-{}/{}\r\n", end - 1, body.len());
         }
-        headers += &match file.manner.version {
-            Version::Tag | Version::WeakTag => format!("ETag: {version}\r\n"),
-            Version::Date => format!("Last-Modified: {version}\r\n"),
-            Version::Nothing => String::new(),
+        headers += &match file.features.validator {
+            Validator::Tag | Validator::WeakTag => format!("ETag: {version}\r\n"),
+            Validator::Date => format!("Last-Modified: {version}\r\n"),
+            Validator::Nothing => String::new(),
         };
-        let has_length = file.manner.length || status != "200 OK";
+        let has_length = file.features.length || status != "200 OK";
         headers += &if has_length {
             format!("Content-Length: {}\r\n", part.len())
         } else {
@@ -298,10 +295,10 @@ impl State {
         // Each truncation has another offset. Without a length, Velo accepts two bodies that end at the same
         // offset.
         let cut_at = part.start + part.len() / (2 + faults.truncated as usize);
-        let is_cut = part.len() >= 1000 && happens(&mut faults.truncated, &mut self.happened.truncated);
+        let is_cut = part.len() >= 1000 && happens(&mut faults.truncated, &mut self.fault_counts.truncated);
         let delay = Duration::from_millis(if is_delayed { random.random_range(1..200) } else { 0 });
         let head = format!("HTTP/1.1 {status}\r\n{headers}\r\n");
-        Answer { head, body, part, cut_at: is_cut.then_some(cut_at), delay }
+        Response { head, body, part, cut_at: is_cut.then_some(cut_at), delay }
     }
 
     /// Counts sent bytes, and replaces the file when a change is due. Running responses keep their version.
@@ -313,13 +310,13 @@ impl State {
                 file.faults.changes.pop();
                 let next = random_bytes(&mut file.random, file.versions[0].len());
                 file.versions.push(next);
-                self.happened.changed += 1;
+                self.fault_counts.changed += 1;
             }
         }
     }
 }
 
-impl Answer {
+impl Response {
     fn status(status: &str) -> Self {
         let head = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n");
         Self { head, body: Bytes::default(), part: 0..0, cut_at: None, delay: Duration::ZERO }

@@ -2,20 +2,20 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_tests::repository::{Author, assert_same_repository, git, git_command, refs, try_git};
-use velo_tests::{Cluster, Node, PATIENCE, Settings, local, wait_until};
+use velo_tests::{Cluster, Node, PATIENCE, Settings, local, text, wait_until};
 
-use crate::server::Server;
+use super::server::Server;
 
 pub const NODES: usize = 2;
 /// A command that runs longer counts as hung.
-const HANGS: Duration = Duration::from_secs(5 * PATIENCE.as_secs());
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5 * PATIENCE.as_secs());
 
 /// A fault that interrupts running operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,10 +38,6 @@ pub struct World {
     pub author: Author,
     /// The repository at its primary, the first node.
     pub origin: PathBuf,
-}
-
-pub fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
 }
 
 impl World {
@@ -88,9 +84,9 @@ impl World {
     }
 
     /// Injects a fault into the client or a node. On return, the node is running or restarting.
-    pub fn interrupt(&mut self, what: Interruption, at: usize, client: u32) {
-        let node = &mut self.cluster.nodes[at];
-        match what {
+    pub fn interrupt(&mut self, interruption: Interruption, node_index: usize, client: u32) {
+        let node = &mut self.cluster.nodes[node_index];
+        match interruption {
             Interruption::Client => {
                 let _ = Pid::from_raw(client as i32).map(|group| kill_process_group(group, Signal::KILL));
             }
@@ -174,7 +170,8 @@ fn kill(process: i32) {
     wait_until("the daemon is gone", || test_kill_process(pid).is_err());
 }
 
-/// Kills all processes of a node. The system may take a moment to end the daemons, and until then they hold the locks of their files.
+/// Kills all processes of a node. The system may take a moment to end the daemons, and until then they hold
+/// the locks of their files.
 fn cut_power(node: &mut Node) {
     let daemons = [node.velod_pid(), node.control_pid()];
     node.kill();
@@ -188,21 +185,21 @@ fn cut_power(node: &mut Node) {
 
 /// Starts a node and waits for "velo is up". Only from then on does `velo up` restart killed daemons.
 fn start(node: &mut Node) {
-    let said = |node: &Node| {
+    let ready_count = |node: &Node| {
         fs::read_to_string(node.dir.join("log")).unwrap_or_default().matches("velo is up:").count()
     };
-    let before = said(node);
+    let before = ready_count(node);
     node.up(&[]);
-    wait_until("the node says that it is up", || said(node) > before);
+    wait_until("the node says that it is up", || ready_count(node) > before);
 }
 
 /// Waits until a program has ended.
-pub fn output(mut child: Child, what: &str) -> Output {
-    let began = Instant::now();
+pub fn output(mut child: Child, description: &str) -> Output {
+    let started_at = Instant::now();
     while child.try_wait().expect("a child").is_none() {
-        if began.elapsed() > HANGS {
+        if started_at.elapsed() > COMMAND_TIMEOUT {
             let _ = child.kill();
-            panic!("{what} does not end");
+            panic!("{description} does not end");
         }
         std::thread::sleep(Duration::from_millis(5));
     }

@@ -1,4 +1,5 @@
-//! A memory cgroup for the processes of one node. It is a child of the test's own cgroup, so the limits of that one still apply.
+//! A memory cgroup for the processes of one node. It is a child of the test's own cgroup, so the limits of
+//! that one still apply.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -6,7 +7,8 @@ use std::{fs, io, thread};
 
 use velo_tests::PATIENCE;
 
-/// The memory that a node under pressure may use beyond its anonymous memory. It is less than the workload moves through the page cache.
+/// The memory that a node under pressure may use beyond its anonymous memory. It is less than the workload
+/// moves through the page cache.
 const HEADROOM: u64 = 8 << 20;
 
 pub struct Cgroup {
@@ -43,11 +45,11 @@ impl Cgroup {
 
     /// Repeatedly reclaims the page cache for `duration`.
     ///
-    /// The limit of version 1 is hard, so it is lifted each time. A process that needs more anonymous memory than it allows cannot go on: Rust
-    /// aborts if the kernel has no memory for a new thread.
+    /// The limit of version 1 is hard, so it is lifted each time. A process that needs more anonymous memory
+    /// than it allows cannot go on: Rust aborts if the kernel has no memory for a new thread.
     pub fn press(&self, duration: Duration) -> io::Result<()> {
-        let began = Instant::now();
-        while began.elapsed() < duration {
+        let started_at = Instant::now();
+        while started_at.elapsed() < duration {
             self.squeeze()?;
             if self.version_1 {
                 self.release()?;
@@ -57,7 +59,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Lowers the limit to the anonymous memory plus [`HEADROOM`], or as close to that as the kernel can reclaim.
+    /// Lowers the limit to the anonymous memory plus [`HEADROOM`], or as close to that as the kernel can
+    /// reclaim.
     fn squeeze(&self) -> io::Result<()> {
         let statistics = fs::read_to_string(self.dir.join("memory.stat"))?;
         let key = if self.version_1 { "rss " } else { "anon " };
@@ -81,8 +84,8 @@ impl Cgroup {
 impl Drop for Cgroup {
     fn drop(&mut self) {
         // Killed processes leave the cgroup a moment later.
-        let began = Instant::now();
-        while fs::remove_dir(&self.dir).is_err() && began.elapsed() < PATIENCE {
+        let started_at = Instant::now();
+        while fs::remove_dir(&self.dir).is_err() && started_at.elapsed() < PATIENCE {
             thread::sleep(Duration::from_millis(20));
         }
     }

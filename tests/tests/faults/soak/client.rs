@@ -8,10 +8,11 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use velo_tests::content::{listing, many_files, random_file};
+use velo_tests::text;
 
-use crate::steps::{NOT_YET, eventually, interrupt, remove, try_velo, velo};
-use crate::web;
-use crate::world::{NODES, World, text};
+use super::steps::{NOT_YET, eventually, interrupt, remove, try_velo, velo};
+use super::web;
+use super::world::{NODES, World};
 
 /// The size of the largest file.
 const LARGEST: u64 = 5 << 20;
@@ -94,10 +95,10 @@ fn difference(source: &Path, copy: &Path) -> Option<String> {
     let (bytes, copied) =
         (fs::read(source).expect("the source is there"), fs::read(copy).unwrap_or_default());
     (bytes != copied).then(|| {
-        let at = bytes.iter().zip(&copied).take_while(|(one, other)| one == other).count();
-        let found = &copied[at..copied.len().min(at + 16)];
+        let offset = bytes.iter().zip(&copied).take_while(|(one, other)| one == other).count();
+        let found = &copied[offset..copied.len().min(offset + 16)];
         format!(
-            "{} has {} bytes of {}, and {found:02x?} at byte {at}",
+            "{} has {} bytes of {}, and {found:02x?} at byte {offset}",
             copy.display(),
             copied.len(),
             bytes.len()
@@ -150,8 +151,8 @@ impl<'a> Client<'a> {
     /// Reads each item on each node, and then releases all content and names.
     pub fn finish(mut self) {
         for home in 0..NODES {
-            for at in 0..NODES {
-                self.get(home, at, false);
+            for node_index in 0..NODES {
+                self.get(home, node_index, false);
             }
             self.release(home);
             remove(self.world, home, &["ref", "rm", &self.name(home)]);
@@ -166,7 +167,8 @@ impl<'a> Client<'a> {
         Duration::from_millis(self.random.random_range(5..60))
     }
 
-    /// Replaces the item of a node by a new file or tree. Copies of the old one stay in the caches until they are evicted.
+    /// Replaces the item of a node by a new file or tree. Copies of the old one stay in the caches until they
+    /// are evicted.
     fn put(&mut self, home: usize, interrupted: bool) {
         self.release(home);
         let source = self.world.path(&format!("source-{}-{home}", self.number));
@@ -190,8 +192,8 @@ impl<'a> Client<'a> {
         if interrupted {
             interrupt(&mut self.world.nodes()[home].command(&arguments), self.delay());
         }
-        let Some(answer) = velo(self.world, home, &arguments) else { return };
-        let id = answer["id"].as_str().expect("an id").to_owned();
+        let Some(response) = velo(self.world, home, &arguments) else { return };
+        let id = response["id"].as_str().expect("an id").to_owned();
         self.items[home] = Some(Item { id, name, source, replicated: false, pinned_at: None });
     }
 
@@ -200,44 +202,45 @@ impl<'a> Client<'a> {
         if item.replicated {
             remove(self.world, home, &["replicate", "rm", &item.id]);
         }
-        if let Some(at) = item.pinned_at {
-            remove(self.world, at, &["unpin", &item.id]);
+        if let Some(node_index) = item.pinned_at {
+            remove(self.world, node_index, &["unpin", &item.id]);
         }
         remove(self.world, home, &["rm", &item.id]);
     }
 
-    fn get(&mut self, home: usize, at: usize, interrupted: bool) -> Option<()> {
+    fn get(&mut self, home: usize, node_index: usize, interrupted: bool) -> Option<()> {
         let id = self.items[home].as_ref()?.id.clone();
-        self.fetch(home, at, &id, interrupted)
+        self.fetch(home, node_index, &id, interrupted)
     }
 
-    fn get_by_name(&mut self, home: usize, at: usize) -> Option<()> {
+    fn get_by_name(&mut self, home: usize, node_index: usize) -> Option<()> {
         let item = self.items[home].as_ref()?;
         let name = item.name.clone();
-        eventually(self.world, &format!("the update of {name} on node {at}"), || {
-            let answer = try_velo(self.world, at, &["ref", "ls"])?;
-            let mut names = answer["refs"].as_array().into_iter().flatten();
+        eventually(self.world, &format!("the update of {name} on node {node_index}"), || {
+            let response = try_velo(self.world, node_index, &["ref", "ls"])?;
+            let mut names = response["refs"].as_array().into_iter().flatten();
             let known = names.any(|entry| entry["name"] == name && entry["id"] == item.id);
             known.then_some(()).ok_or_else(|| NOT_YET.to_owned())
         })?;
-        self.fetch(home, at, &name, false)
+        self.fetch(home, node_index, &name, false)
     }
 
-    fn fetch(&mut self, home: usize, at: usize, what: &str, interrupted: bool) -> Option<()> {
+    fn fetch(&mut self, home: usize, node_index: usize, description: &str, interrupted: bool) -> Option<()> {
         let dir = self.world.path(&format!("copies-{}", self.number));
         delete(&dir);
         fs::create_dir(&dir).expect("a new directory");
         let copy = dir.join("copy");
         let mode =
             *["--keep-copy", "--keep-copy", "--no-keep", "--priority=normal"].choose(&mut self.random)?;
-        let arguments = ["get", mode, what, text(&copy)];
+        let arguments = ["get", mode, description, text(&copy)];
         if interrupted {
-            interrupt(&mut self.world.nodes()[at].command(&arguments), self.delay());
+            interrupt(&mut self.world.nodes()[node_index].command(&arguments), self.delay());
         }
-        velo(self.world, at, &arguments)?;
+        velo(self.world, node_index, &arguments)?;
         if let Some(difference) = difference(&self.items[home].as_ref()?.source, &copy) {
-            let command =
-                format!("`velo get {mode} {what}` on node {at} (interrupted before: {interrupted})");
+            let command = format!(
+                "`velo get {mode} {description}` on node {node_index} (interrupted before: {interrupted})"
+            );
             self.world.journal.fail(&format!("{command} wrote wrong content: {difference}"));
         }
         delete(&dir);
@@ -245,7 +248,7 @@ impl<'a> Client<'a> {
     }
 
     /// Reads a file or its end by HTTP.
-    fn read(&mut self, home: usize, at: usize, interrupted: bool) -> Option<()> {
+    fn read(&mut self, home: usize, node_index: usize, interrupted: bool) -> Option<()> {
         let item = self.items[home].as_ref()?;
         let (path, file) = match item.id.split_once(':')? {
             ("tree", hex) => (format!("/v1/trees/{hex}/{LARGE_FILE}"), item.source.join(LARGE_FILE)),
@@ -253,18 +256,19 @@ impl<'a> Client<'a> {
         };
         let bytes = fs::read(file).expect("the source is there");
         let offset = if self.random.random() { self.random.random_range(0..bytes.len()) } else { 0 };
-        let what = format!("GET {path} from byte {offset} on node {at}");
+        let description = format!("GET {path} from byte {offset} on node {node_index}");
         let attempt = |limit: usize| {
-            let body = web::read(self.world, at, &path, offset, limit).map_err(|error| error.to_string())?;
+            let body =
+                web::read(self.world, node_index, &path, offset, limit).map_err(|error| error.to_string())?;
             if !bytes[offset..].starts_with(&body) {
-                self.world.journal.fail(&format!("{what} returned wrong content"));
+                self.world.journal.fail(&format!("{description} returned wrong content"));
             }
             (offset + body.len() >= bytes.len()).then_some(()).ok_or_else(|| "the body is short".to_owned())
         };
         if interrupted {
             let _ = attempt(1000);
         }
-        eventually(self.world, &what, || attempt(usize::MAX))
+        eventually(self.world, &description, || attempt(usize::MAX))
     }
 
     fn replicate(&mut self, home: usize) -> Option<()> {
@@ -275,20 +279,20 @@ impl<'a> Client<'a> {
     }
 
     /// Moves the item's second pin to this node.
-    fn pin(&mut self, home: usize, at: usize) -> Option<()> {
+    fn pin(&mut self, home: usize, node_index: usize) -> Option<()> {
         let item = self.items[home].as_mut()?;
-        if let Some(before) = item.pinned_at.replace(at) {
+        if let Some(before) = item.pinned_at.replace(node_index) {
             remove(self.world, before, &["unpin", &item.id]);
         }
-        velo(self.world, at, &["pin", &item.id]).map(drop)
+        velo(self.world, node_index, &["pin", &item.id]).map(drop)
     }
 
     /// Removes a cached copy, and fetches it again.
-    fn remove_copy(&mut self, home: usize, at: usize) -> Option<()> {
+    fn remove_copy(&mut self, home: usize, node_index: usize) -> Option<()> {
         let item = self.items[home].as_ref()?;
-        if !item.replicated && item.pinned_at != Some(at) {
-            remove(self.world, at, &["rm", &item.id]);
+        if !item.replicated && item.pinned_at != Some(node_index) {
+            remove(self.world, node_index, &["rm", &item.id]);
         }
-        self.get(home, at, false)
+        self.get(home, node_index, false)
     }
 }

@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use velo_tests::disk::run;
 use velo_tests::namespaces::DEVICE;
 
-use crate::world::{NODES, World};
+use super::world::{NODES, World};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -48,7 +48,8 @@ pub const LANES: [&[Fault]; 4] = [
     &[Fault::MemoryPressure, Fault::Pause],
 ];
 
-/// Steps of the clock in seconds. They lie on both sides of the skew that certificates allow and of the leases of the directory.
+/// Steps of the clock in seconds. They lie on both sides of the skew that certificates allow and of the
+/// leases of the directory.
 const CLOCK_STEPS: [i64; 4] = [30, 900, 3 * 3600, 2 * 86_400];
 
 /// Tells clients whether faults are active, and lets them hold back new ones.
@@ -70,7 +71,7 @@ impl Gate {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut GateState) -> T) -> T {
-        work(&mut self.0.lock().expect("no holder panics"))
+        work(&mut self.0.lock())
     }
 
     pub fn hold(&self) -> Hold<'_> {
@@ -79,7 +80,7 @@ impl Gate {
     }
 
     /// The time since the last fault ended, or zero during a fault.
-    pub fn calm_for(&self) -> Duration {
+    pub fn time_since_fault(&self) -> Duration {
         self.with(|state| match state.active {
             0 => state.last_end.unwrap_or(state.made).elapsed(),
             _ => Duration::ZERO,
@@ -117,7 +118,7 @@ pub fn inject(world: &World, lane: &[Fault], seed: u64, longest: Duration, end: 
         for &fault in &lane {
             let gap = longest.mul_f64(random.random_range(0.0..3.0));
             let duration = longest.mul_f64(random.random_range(0.05..1.0));
-            let (at, variant) = (random.random_range(0..NODES), random.random());
+            let (node_index, variant) = (random.random_range(0..NODES), random.random());
             if pass > 0 && Instant::now() + gap + duration > end {
                 return;
             }
@@ -125,41 +126,43 @@ pub fn inject(world: &World, lane: &[Fault], seed: u64, longest: Duration, end: 
             while !world.gate.try_begin() {
                 thread::sleep(Duration::from_millis(50));
             }
-            world.journal.note(&format!("{fault:?} on node {at} for {duration:.1?}"));
+            world.journal.note(&format!("{fault:?} on node {node_index} for {duration:.1?}"));
             world.journal.count(&format!("{fault:?}"));
-            let began = switch(world, fault, at, variant, true).and_then(|()| match fault {
-                Fault::MemoryPressure => world.cgroups[at].press(duration),
+            let started_at = switch(world, fault, node_index, variant, true).and_then(|()| match fault {
+                Fault::MemoryPressure => world.cgroups[node_index].press(duration),
                 _ => {
                     thread::sleep(duration);
                     Ok(())
                 }
             });
-            let ended = switch(world, fault, at, variant, false);
+            let ended = switch(world, fault, node_index, variant, false);
             world.gate.end();
-            if let Err(error) = began.and(ended) {
-                world.journal.fail(&format!("the test cannot inject {fault:?} on node {at}: {error}"));
+            if let Err(error) = started_at.and(ended) {
+                world
+                    .journal
+                    .fail(&format!("the test cannot inject {fault:?} on node {node_index}: {error}"));
             }
         }
     }
 }
 
 /// Begins or ends a fault. `variant` seeds its details.
-fn switch(world: &World, fault: Fault, at: usize, variant: u64, on: bool) -> io::Result<()> {
+fn switch(world: &World, fault: Fault, node_index: usize, variant: u64, on: bool) -> io::Result<()> {
     let mut random = SmallRng::seed_from_u64(variant);
     let step = if on { *CLOCK_STEPS.choose(&mut random).expect("a step") } else { 0 };
     match fault {
-        Fault::Cut => world.hub.cut(at, on)?,
-        Fault::Loss => lose_packets(world, at, on)?,
-        Fault::DiskFull if on => world.disks[at].fill(),
-        Fault::DiskFull => world.disks[at].make_room(),
-        Fault::DiskStalled => world.disks[at].freeze(on),
-        Fault::DiskFailing => refuse_writes(&world.disks[at].dir().join("store"), on)?,
-        Fault::ClockAhead => world.set_clock(at, step),
-        Fault::ClockBehind => world.set_clock(at, -step),
+        Fault::Cut => world.hub.cut(node_index, on)?,
+        Fault::Loss => lose_packets(world, node_index, on)?,
+        Fault::DiskFull if on => world.disks[node_index].fill(),
+        Fault::DiskFull => world.disks[node_index].make_room(),
+        Fault::DiskStalled => world.disks[node_index].freeze(on),
+        Fault::DiskFailing => refuse_writes(&world.disks[node_index].dir().join("store"), on)?,
+        Fault::ClockAhead => world.set_clock(node_index, step),
+        Fault::ClockBehind => world.set_clock(node_index, -step),
         Fault::MemoryPressure if on => {}
-        Fault::MemoryPressure => world.cgroups[at].release()?,
+        Fault::MemoryPressure => world.cgroups[node_index].release()?,
         Fault::Pause => {
-            let [_, velod, control] = world.processes(at);
+            let [_, velod, control] = world.processes(node_index);
             let choices = [&[velod][..], &[control], &[velod, control]];
             for &process in choices[if on { random.random_range(0..3) } else { 2 }] {
                 let process = Pid::from_raw(process).expect("a process id");
@@ -170,7 +173,7 @@ fn switch(world: &World, fault: Fault, at: usize, variant: u64, on: bool) -> io:
     Ok(())
 }
 
-pub fn lose_packets(world: &World, at: usize, on: bool) -> io::Result<()> {
+pub fn lose_packets(world: &World, node_index: usize, on: bool) -> io::Result<()> {
     let rules = if on {
         format!(
             "add table inet soak; add chain inet soak in {{ type filter hook input priority 0; }}; \
@@ -179,10 +182,11 @@ pub fn lose_packets(world: &World, at: usize, on: bool) -> io::Result<()> {
     } else {
         "delete table inet soak".to_owned()
     };
-    run(Command::new("ip").args(["netns", "exec", world.hub.ends[at].name(), "nft", &rules]))
+    run(Command::new("ip").args(["netns", "exec", world.hub.ends[node_index].name(), "nft", &rules]))
 }
 
-/// Makes the directories and databases of a store immutable. Creating, renaming and deleting files fails with EPERM, and so do commits.
+/// Makes the directories and databases of a store immutable. Creating, renaming and deleting files fails with
+/// EPERM, and so do commits.
 fn refuse_writes(store: &Path, on: bool) -> io::Result<()> {
     let mut paths: Vec<PathBuf> = ["book/data.mdb", "index/data.mdb"].map(|name| store.join(name)).into();
     paths.extend(["staging", "packs", "references"].map(|name| store.join(name)));

@@ -1,8 +1,9 @@
-//! The soak test: three nodes run a mixed workload under faults of network, disk, clock and memory, and are never restarted.
+//! The soak test: three nodes run a mixed workload under faults of network, disk, clock and memory, and are
+//! never restarted.
 //!
-//! A warm-up without faults sets the baseline. Each later round runs the workload under faults and ends with a checkpoint. A checkpoint
-//! removes all content and requires that descriptors, threads, memory and disk usage return to the baseline. A failed check does not
-//! stop the run. The test fails at its end.
+//! A warm-up without faults sets the baseline. Each later round runs the workload under faults and ends with
+//! a checkpoint. A checkpoint removes all content and requires that descriptors, threads, memory and disk
+//! usage return to the baseline. A failed check does not stop the run. The test fails at its end.
 //!
 //! | variable | meaning |
 //! |---|---|
@@ -27,10 +28,10 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_tests::{full, skip};
 
-use crate::client::Client;
-use crate::pushes::Pushes;
-use crate::usage::Usage;
-use crate::world::{NODES, World};
+use self::client::Client;
+use self::pushes::Pushes;
+use self::usage::Usage;
+use self::world::{NODES, World};
 
 /// The longest time between two checkpoints.
 const ROUND: Duration = Duration::from_secs(600);
@@ -51,7 +52,8 @@ fn guarded(world: &World, part: impl FnOnce()) {
     }
 }
 
-/// Runs the workload for `duration`, checks all content on all nodes and removes it. Without `longest_fault` there are no faults.
+/// Runs the workload for `duration`, checks all content on all nodes and removes it. Without `longest_fault`
+/// there are no faults.
 fn round(world: &World, random: &mut SmallRng, duration: Duration, longest_fault: Option<Duration>) {
     let mut clients: Vec<_> =
         (0..CLIENTS).map(|number| Client::new(world, number, random.random())).collect();
@@ -98,31 +100,31 @@ fn resources_return_to_their_baseline() {
         }
     };
     let journal = &world.journal;
-    journal.say(&format!("VELO_SEED={seed} VELO_SOAK_SECONDS={}", duration.as_secs()));
+    journal.print(&format!("VELO_SEED={seed} VELO_SOAK_SECONDS={}", duration.as_secs()));
     let mut random = SmallRng::seed_from_u64(seed);
 
     round(&world, &mut random, (duration / 10).min(Duration::from_secs(60)), None);
-    let baseline = Usage::at_rest(&world);
-    journal.say(&format!("baseline\n{}", baseline.table(&baseline)));
+    let baseline = Usage::when_idle(&world);
+    journal.print(&format!("baseline\n{}", baseline.table(&baseline)));
 
     // In long runs, faults outlast the 20 s after which a node gives up a silent session.
     let longest_fault = (duration / 10).min(Duration::from_secs(40));
     let rounds = duration.as_secs().div_ceil(ROUND.as_secs()) as u32;
-    let began = Instant::now();
+    let started_at = Instant::now();
     for number in 1..=rounds {
-        let left = (duration * number / rounds).saturating_sub(began.elapsed());
+        let left = (duration * number / rounds).saturating_sub(started_at.elapsed());
         round(&world, &mut random, left, Some(longest_fault));
         guarded(&world, || {
             let usage = Usage::returned_to(&baseline, &world);
             let (table, counts) = (usage.table(&baseline), journal.counts());
-            journal.say(&format!("checkpoint {number} of {rounds}\n{table}{counts}"));
+            journal.print(&format!("checkpoint {number} of {rounds}\n{table}{counts}"));
             usage.excesses(&baseline).iter().for_each(|excess| journal.fail(excess));
         });
     }
 
-    for (at, node) in world.nodes().iter().enumerate() {
+    for (node_index, node) in world.nodes().iter().enumerate() {
         if let Some(line) = node.log().lines().find(|line| line.contains("panicked at")) {
-            journal.fail(&format!("a daemon of node {at} panicked: {line}"));
+            journal.fail(&format!("a daemon of node {node_index} panicked: {line}"));
         }
     }
     if world.evictions() == 0 {

@@ -4,9 +4,10 @@ use std::fs;
 use std::path::PathBuf;
 
 use velo_tests::repository::{Author, assert_same_repository, git, git_command};
+use velo_tests::text;
 
-use crate::steps::{NOT_YET, eventually, remove, run, velo};
-use crate::world::{NODES, World, text};
+use super::steps::{NOT_YET, eventually, remove, run, velo};
+use super::world::{NODES, World};
 
 const NAME: &str = "soak";
 
@@ -30,8 +31,8 @@ impl<'a> Pushes<'a> {
         Self { world, author, origin }
     }
 
-    fn replica(&self, at: usize) -> PathBuf {
-        self.world.disks[at].dir().join(format!("repositories/{NAME}.git"))
+    fn replica(&self, node_index: usize) -> PathBuf {
+        self.world.disks[node_index].dir().join(format!("repositories/{NAME}.git"))
     }
 
     /// Pushes a commit, and waits until all replicas have it.
@@ -46,9 +47,10 @@ impl<'a> Pushes<'a> {
             return;
         }
         let commit = git(self.author.dir(), &["rev-parse", "main"]);
-        for at in 1..NODES {
-            eventually(world, &format!("the update of the replica on node {at}"), || {
-                let found = run(world, git_command(&self.replica(at)).args(["rev-parse", "main"]), None)?;
+        for node_index in 1..NODES {
+            eventually(world, &format!("the update of the replica on node {node_index}"), || {
+                let found =
+                    run(world, git_command(&self.replica(node_index)).args(["rev-parse", "main"]), None)?;
                 (found == commit).then_some(()).ok_or_else(|| NOT_YET.to_owned())
             });
         }
@@ -57,13 +59,13 @@ impl<'a> Pushes<'a> {
     /// Compares all objects of the replicas, and ends the replication.
     pub fn finish(mut self) {
         self.push();
-        for at in 1..NODES {
-            crate::guarded(self.world, || assert_same_repository(&self.origin, &self.replica(at)));
+        for node_index in 1..NODES {
+            super::guarded(self.world, || assert_same_repository(&self.origin, &self.replica(node_index)));
         }
         remove(self.world, 0, &["repo", "remove", NAME]);
-        for at in 1..NODES {
-            eventually(self.world, &format!("the removal of the replica on node {at}"), || {
-                (!self.replica(at).exists()).then_some(()).ok_or_else(|| NOT_YET.to_owned())
+        for node_index in 1..NODES {
+            eventually(self.world, &format!("the removal of the replica on node {node_index}"), || {
+                (!self.replica(node_index).exists()).then_some(()).ok_or_else(|| NOT_YET.to_owned())
             });
         }
     }

@@ -6,33 +6,36 @@ use std::{fs, thread};
 
 use velo_tests::PATIENCE;
 
-use crate::world::{BUFFER_BYTES, NODES, World};
+use super::world::{BUFFER_BYTES, NODES, World};
 
 /// Idle threads of tokio end after 10 s.
-const REST: Duration = Duration::from_secs(11);
+const IDLE_TIME: Duration = Duration::from_secs(11);
 /// The time that the nodes get to return to the baseline.
 const SETTLING: Duration = Duration::from_secs(2 * PATIENCE.as_secs());
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 
-/// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each arena. velo-control also
-/// keeps an hour of samples for its live page, and the directory keeps entries for 95 minutes.
+/// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each
+/// arena. velo-control also keeps an hour of samples for its live page, and the directory keeps entries for
+/// 95 minutes.
 const HEAP_KIB: u64 = 8 << 10;
-/// The allowed growth of disk usage in KiB. The files of LMDB and the directories of ext4 keep their largest size. The book also keeps
-/// the history of names and the records of removed policies.
+/// The allowed growth of disk usage in KiB. The files of LMDB and the directories of ext4 keep their largest
+/// size. The metadata database also keeps the history of names and the records of removed policies.
 const DISK_KIB: u64 = 2 << 10;
 
 /// velo-control keeps up to this many idle connections to velod.
 const POOLED_CONNECTIONS: u64 = 32;
-/// A session opens TCP streams when it first needs them, and keeps them: `net.streams_per_peer` for each other node.
+/// A session opens TCP streams when it first needs them, and keeps them: `net.streams_per_peer` for each
+/// other node.
 const TCP_STREAMS: u64 = 4 * (NODES as u64 - 1);
-/// The limit of velo-control's pool of blocking threads. Its periodic tasks keep a varying number of them alive.
+/// The limit of velo-control's pool of blocking threads. Its periodic tasks keep a varying number of them
+/// alive.
 const BLOCKING_THREADS: u64 = 32;
 
 /// The store opens one inotify instance for directories and one for destination files, each at its first use.
 const INOTIFY_INSTANCES: u64 = 2;
 
 /// One measured quantity.
-struct Figure {
+struct Measurement {
     /// A process or a disk.
     owner: String,
     resource: &'static str,
@@ -44,7 +47,7 @@ struct Figure {
 }
 
 pub struct Usage {
-    figures: Vec<Figure>,
+    measurements: Vec<Measurement>,
     processes: Vec<i32>,
     taken: Instant,
     /// The processor time of the nodes, the test and their children.
@@ -102,23 +105,23 @@ fn established_tcp_sockets(process: i32) -> u64 {
 impl Usage {
     fn now(world: &World) -> Self {
         let (mut figures, mut processes) = (Vec::new(), Vec::new());
-        for at in 0..NODES {
+        for node_index in 0..NODES {
             let mut add = |owner: &str, resource, value, tolerance, items| {
-                figures.push(Figure {
-                    owner: format!("node {at} {owner}"),
+                figures.push(Measurement {
+                    owner: format!("node {node_index} {owner}"),
                     resource,
                     value,
                     tolerance,
                     items,
                 });
             };
-            let [up, velod, control] = world.processes(at);
+            let [up, velod, control] = world.processes(node_index);
             let (pooled, streams) = (unix_sockets(control), established_tcp_sockets(velod));
             let inotify =
                 descriptors(velod).iter().filter(|name| *name == "anon_inode:inotify").count() as u64;
-            // Each pooled connection has two descriptors and one thread in velod, and one descriptor in velo-control. These and
-            // the TCP connections are subtracted, so their tolerances cannot hide another leak.
-            // The pages of velod's buffers become resident at their first use.
+            // Each pooled connection has two descriptors and one thread in velod, and one descriptor in
+            // velo-control. These and the TCP connections are subtracted, so their tolerances cannot hide
+            // another leak. The pages of velod's buffers become resident at their first use.
             for (name, process, counted_files, counted_threads, more_threads, more_kib) in [
                 ("up", up, 0, 0, 0, 0),
                 ("velod", velod, 2 * pooled + streams + inotify, pooled, 0, BUFFER_BYTES >> 10),
@@ -141,24 +144,25 @@ impl Usage {
                 processes.push(process);
             }
             add("control", "pooled", pooled, POOLED_CONNECTIONS, Vec::new());
-            add("disk", "inodes", world.disks[at].used_inodes(), 0, Vec::new());
-            add("disk", "KiB used", world.disks[at].used_bytes() >> 10, DISK_KIB, Vec::new());
+            add("disk", "inodes", world.disks[node_index].used_inodes(), 0, Vec::new());
+            add("disk", "KiB used", world.disks[node_index].used_bytes() >> 10, DISK_KIB, Vec::new());
         }
         let ticks = processes.iter().copied().chain([std::process::id() as i32]).map(ticks).sum();
-        Self { figures, processes, taken: Instant::now(), ticks }
+        Self { measurements: figures, processes, taken: Instant::now(), ticks }
     }
 
-    /// The usage of idle nodes. Each figure is the median of several samples, which excludes files that are open for a moment.
-    pub fn at_rest(world: &World) -> Self {
-        thread::sleep(REST);
+    /// The usage of idle nodes. Each figure is the median of several samples, which excludes files that are
+    /// open for a moment.
+    pub fn when_idle(world: &World) -> Self {
+        thread::sleep(IDLE_TIME);
         let sample = |_| {
             thread::sleep(SAMPLE_EVERY);
             Self::now(world)
         };
         let samples = [(); 5].map(sample);
         let mut usage = Self::now(world);
-        for (at, figure) in usage.figures.iter_mut().enumerate() {
-            let mut values = samples.each_ref().map(|sample| sample.figures[at].value);
+        for (index, figure) in usage.measurements.iter_mut().enumerate() {
+            let mut values = samples.each_ref().map(|sample| sample.measurements[index].value);
             values.sort_unstable();
             figure.value = values[values.len() / 2];
         }
@@ -167,10 +171,10 @@ impl Usage {
 
     /// The first sample within the tolerances, or the last one after [`SETTLING`].
     pub fn returned_to(baseline: &Self, world: &World) -> Self {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let usage = Self::now(world);
-            if usage.excesses(baseline).is_empty() || began.elapsed() > SETTLING {
+            if usage.excesses(baseline).is_empty() || started_at.elapsed() > SETTLING {
                 return usage;
             }
             thread::sleep(SAMPLE_EVERY);
@@ -186,8 +190,8 @@ impl Usage {
                 self.processes, baseline.processes
             ));
         }
-        for (Figure { owner, resource, value, tolerance, items }, before) in
-            self.figures.iter().zip(&baseline.figures)
+        for (Measurement { owner, resource, value, tolerance, items }, before) in
+            self.measurements.iter().zip(&baseline.measurements)
         {
             if *value > before.value + tolerance {
                 let limit = format!("the baseline is {} and the tolerance {tolerance}", before.value);
@@ -202,7 +206,7 @@ impl Usage {
 
     /// One line for each process and disk, with the differences from the baseline.
     pub fn table(&self, baseline: &Self) -> String {
-        let pairs: Vec<_> = self.figures.iter().zip(&baseline.figures).collect();
+        let pairs: Vec<_> = self.measurements.iter().zip(&baseline.measurements).collect();
         let mut table = String::new();
         for row in pairs.chunk_by(|one, other| one.0.owner == other.0.owner) {
             let _ = write!(table, "  {:15}", row[0].0.owner);

@@ -5,17 +5,18 @@ use std::{fs, io};
 
 use velo_tests::disk::Disk;
 use velo_tests::namespaces::Hub;
-use velo_tests::{Cluster, Node, Settings, skip};
+use velo_tests::{Cluster, Node, Settings, skip, text};
 
-use crate::cgroup::Cgroup;
-use crate::faults::{self, Gate};
-use crate::journal::Journal;
-use crate::usage::status_field;
+use super::cgroup::Cgroup;
+use super::faults::{self, Gate};
+use super::journal::Journal;
+use super::usage::status_field;
 
 pub const NODES: usize = 3;
 /// The value of `dataplane.memory`.
 pub const BUFFER_BYTES: u64 = 32 << 20;
-/// The value of `store.capacity`. It holds all that the clients pin at one time, but not what they leave in the cache.
+/// The value of `store.capacity`. It holds all that the clients pin at one time, but not what they leave in
+/// the cache.
 pub const CAPACITY_BYTES: u64 = 40 << 20;
 const DISK_BYTES: u64 = 512 << 20;
 
@@ -31,10 +32,6 @@ pub struct World {
     pub gate: Gate,
     pub journal: Journal,
     scratch: tempfile::TempDir,
-}
-
-pub fn text(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
 }
 
 /// The library of the Debian package `faketime`.
@@ -58,16 +55,21 @@ impl World {
         };
         faults::lose_packets(&world, 0, true)?;
         faults::lose_packets(&world, 0, false)?;
-        for at in 0..NODES {
-            world.disks.push(Disk::ext4(&world.path(&format!("node{at}/data")), DISK_BYTES)?);
-            world.set_clock(at, 0);
-            world.start_node(at, &library);
+        for node_index in 0..NODES {
+            world.disks.push(Disk::ext4(&world.path(&format!("node{node_index}/data")), DISK_BYTES)?);
+            world.set_clock(node_index, 0);
+            world.start_node(node_index, &library);
         }
         let cluster = Cluster { nodes: std::mem::take(&mut world.nodes), scratch: tempfile::tempdir()? };
         cluster.wait_for_members();
         world.nodes = cluster.nodes;
 
-        let cgroup = |at| Cgroup::of(&format!("velo-soak-{}-{at}", std::process::id()), &world.processes(at));
+        let cgroup = |node_index| {
+            Cgroup::of(
+                &format!("velo-soak-{}-{node_index}", std::process::id()),
+                &world.processes(node_index),
+            )
+        };
         match (0..NODES).map(cgroup).collect() {
             Ok(cgroups) => world.cgroups = cgroups,
             Err(error) => skip(&format!("memory pressure in the soak test: no memory cgroup: {error}")),
@@ -75,21 +77,21 @@ impl World {
         Ok(world)
     }
 
-    fn start_node(&mut self, at: usize, faketime: &str) {
+    fn start_node(&mut self, node_index: usize, faketime: &str) {
         let extra = format!(
-            "[node]\nname = \"node{at}\"\n[store]\ncapacity = \"{}MiB\"\n[dataplane]\nmemory = \"{}MiB\"\n\
+            "[node]\nname = \"node{node_index}\"\n[store]\ncapacity = \"{}MiB\"\n[dataplane]\nmemory = \"{}MiB\"\n\
              [replication]\nrepair_after_s = 10\n",
             CAPACITY_BYTES >> 20,
             BUFFER_BYTES >> 20
         );
         let settings = Settings { extra, ..Settings::default() };
-        let mut node = Node::new(&self.path(&format!("node{at}")), &settings);
-        node.move_to(&self.hub.ends[at], &settings);
+        let mut node = Node::new(&self.path(&format!("node{node_index}")), &settings);
+        node.move_to(&self.hub.ends[node_index], &settings);
         // A step of the system's clock changes neither the monotonic clock nor the times of files.
         node.wrapped(&[
             "env",
             &format!("LD_PRELOAD={faketime}"),
-            &format!("FAKETIME_TIMESTAMP_FILE={}", text(&self.clock(at))),
+            &format!("FAKETIME_TIMESTAMP_FILE={}", text(&self.clock(node_index))),
             "FAKETIME_CACHE_DURATION=1",
             "FAKETIME_DONT_FAKE_MONOTONIC=1",
             "NO_FAKE_STAT=1",
@@ -115,22 +117,22 @@ impl World {
         self.scratch.path().join(name)
     }
 
-    fn clock(&self, at: usize) -> PathBuf {
-        self.path(&format!("clock{at}"))
+    fn clock(&self, node_index: usize) -> PathBuf {
+        self.path(&format!("clock{node_index}"))
     }
 
     /// Sets the offset of a node's clock.
-    pub fn set_clock(&self, at: usize, seconds: i64) {
+    pub fn set_clock(&self, node_index: usize, seconds: i64) {
         // The node reads the file at any time, so it is replaced atomically.
-        let new = self.clock(at).with_extension("new");
+        let new = self.clock(node_index).with_extension("new");
         fs::write(&new, format!("{seconds:+}\n")).expect("the file is written");
-        fs::rename(new, self.clock(at)).expect("the file is renamed");
+        fs::rename(new, self.clock(node_index)).expect("the file is renamed");
     }
 
     /// The process ids of `velo up`, velod and velo-control.
-    pub fn processes(&self, at: usize) -> [i32; 3] {
-        let (velod, control) = (self.nodes[at].velod_pid(), self.nodes[at].control_pid());
-        [self.supervisors[at], velod, control]
+    pub fn processes(&self, node_index: usize) -> [i32; 3] {
+        let (velod, control) = (self.nodes[node_index].velod_pid(), self.nodes[node_index].control_pid());
+        [self.supervisors[node_index], velod, control]
     }
 
     /// The number of blobs that all stores have evicted.

@@ -14,17 +14,17 @@ use velo_object::{BlobId, NodeId, Outboard, OutboardBuilder, PieceSet, Pieces, c
 use velo_tests::{Cluster, Node};
 use velod::session::{PeerMessage, SessionEvent};
 
-use crate::peer::Peer;
+use super::peer::Peer;
 
-struct Lie {
+struct ForgedBlob {
     blob: BlobId,
     content: Vec<u8>,
     outboard: Vec<u8>,
 }
 
-impl Serve for Lie {
-    fn serve(&self, _: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal> {
-        let from = match what {
+impl Serve for ForgedBlob {
+    fn serve(&self, _: NodeId, blob: &BlobId, kind: What, range: Range<u64>) -> Result<Served, Refusal> {
+        let from = match kind {
             _ if *blob != self.blob => return Err(Refusal::NotHere),
             What::Blob | What::Packed => &self.content,
             What::Outboard => &self.outboard,
@@ -58,19 +58,19 @@ fn half(content: &[u8]) -> Outboard {
 }
 
 /// The provider, which serves until it is dropped.
-pub struct Liar {
+pub struct MaliciousProvider {
     pub id: NodeId,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Liar {
+impl MaliciousProvider {
     /// Connects to `victim` and offers `content`, which must have an even number of pieces.
     pub fn start(cluster: &Cluster, victim: &Node, content: Vec<u8>) -> Self {
         let mut peer = Peer::new(cluster, false);
         peer.connect(victim);
         let outboard = half(&content);
-        let lie = Lie { blob: outboard.id(), content, outboard: outboard.encode() };
+        let lie = ForgedBlob { blob: outboard.id(), content, outboard: outboard.encode() };
         let (id, stop) = (peer.id, Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || serve(&peer, lie, outboard.size_bytes(), &stopped));
@@ -78,7 +78,7 @@ impl Liar {
     }
 }
 
-impl Drop for Liar {
+impl Drop for MaliciousProvider {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -87,7 +87,7 @@ impl Drop for Liar {
     }
 }
 
-fn serve(peer: &Peer, lie: Lie, size_bytes: u64, stopped: &AtomicBool) {
+fn serve(peer: &Peer, lie: ForgedBlob, size_bytes: u64, stopped: &AtomicBool) {
     let blob = lie.blob;
     let mut fabric = Tcp::new(TcpOptions::default(), Arc::new(lie)).expect("descriptors");
     let mut completions = Vec::new();
@@ -101,13 +101,13 @@ fn serve(peer: &Peer, lie: Lie, size_bytes: u64, stopped: &AtomicBool) {
             }
             Ok(SessionEvent::Message { node, message: PeerMessage::Interest { blobs } }) => {
                 let count = Pieces::new(size_bytes).count();
-                for asked in blobs {
+                for requested in blobs {
                     let (have, holes) = (PieceSet::full(count), PieceSet::new(count));
-                    let answer = match asked == blob {
+                    let response = match requested == blob {
                         true => PeerMessage::Have { blob, size_bytes: Some(size_bytes), have, holes },
-                        false => PeerMessage::HaveNot { blob: asked },
+                        false => PeerMessage::HaveNot { blob: requested },
                     };
-                    peer.sessions.send(node, answer);
+                    peer.sessions.send(node, response);
                 }
             }
             Ok(_) => {}

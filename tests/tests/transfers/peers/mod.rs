@@ -1,6 +1,6 @@
 //! Mock peers with valid certificates, which read more concurrently than a node would, or lie.
 
-mod liar;
+mod malicious;
 mod peer;
 mod reader;
 
@@ -15,9 +15,9 @@ use velo_tests::content::{random_file, same_file};
 use velo_tests::local::{job as job_status, pull};
 use velo_tests::{Cluster, Node, Settings, full, wait_until};
 
-use liar::Liar;
+use malicious::MaliciousProvider;
 use peer::Peer;
-use reader::{Over, read_and_discard};
+use reader::{Transport, read_and_discard};
 
 fn put(node: &Node, path: &Path) -> ObjectId {
     let path = path.to_str().expect("a path in UTF-8");
@@ -29,7 +29,7 @@ fn node_id(node: &Node) -> NodeId {
 }
 
 /// Returns the sum of a process's RssAnon and HugetlbPages, in bytes.
-fn own_memory(pid: i32) -> u64 {
+fn anonymous_memory(pid: i32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("velod runs");
     let kib = |name: &str| -> u64 {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("Linux says it");
@@ -41,7 +41,7 @@ fn own_memory(pid: i32) -> u64 {
 const CLIENTS: usize = 8;
 
 /// Returns velod's peak memory while clients read `bytes` each.
-fn most_memory_while_serving(over: Over, trusted: bool, bytes: u64, bound_mib: u64) -> u64 {
+fn peak_memory_while_serving(over: Transport, trusted: bool, bytes: u64, bound_mib: u64) -> u64 {
     let settings = Settings {
         trusted,
         extra: format!("[dataplane]\nmemory = \"{bound_mib}MiB\"\n"),
@@ -55,14 +55,14 @@ fn most_memory_while_serving(over: Over, trusted: bool, bytes: u64, bound_mib: u
     fs::remove_file(source).expect("the store has it now");
     let pid = node.velod_pid();
     let done = AtomicBool::new(false);
-    let most = std::thread::scope(|scope| {
+    let peak = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| {
-            let mut most = 0;
+            let mut peak = 0;
             while !done.load(Ordering::Relaxed) {
-                most = most.max(own_memory(pid));
+                peak = peak.max(anonymous_memory(pid));
                 std::thread::sleep(Duration::from_millis(10));
             }
-            most
+            peak
         });
         let clients: Vec<_> = (0..CLIENTS)
             .map(|_| {
@@ -81,22 +81,24 @@ fn most_memory_while_serving(over: Over, trusted: bool, bytes: u64, bound_mib: u
         sampler.join().expect("velod lives")
     });
     assert_eq!(node.velod_pid(), pid, "velod died and came back");
-    most
+    peak
 }
 
 #[test]
 fn memory_of_a_serving_velod_stays_under_its_bound() {
     // The smaller limit would be exceeded by one buffer for each outstanding read.
     let (bytes, bound_mib) = if full() { (4 << 30, 512) } else { (512 << 20, 64) };
-    for (over, trusted) in [(Over::Tcp, false), (Over::Tcp, true), (Over::Udp, false), (Over::Udp, true)] {
+    for (over, trusted) in
+        [(Transport::Tcp, false), (Transport::Tcp, true), (Transport::Udp, false), (Transport::Udp, true)]
+    {
         let name = format!("{over:?}, {}", if trusted { "plain" } else { "sealed" });
-        let most = most_memory_while_serving(over, trusted, bytes, bound_mib);
-        let (most_mib, size_mib) = (most as f64 / (1 << 20) as f64, bytes >> 20);
+        let peak = peak_memory_while_serving(over, trusted, bytes, bound_mib);
+        let (peak_mib, size_mib) = (peak as f64 / (1 << 20) as f64, bytes >> 20);
         println!(
-            "{name}: {CLIENTS} clients read {size_mib} MiB each: at most {most_mib:.1} MiB of {bound_mib} MiB"
+            "{name}: {CLIENTS} clients read {size_mib} MiB each: at most {peak_mib:.1} MiB of {bound_mib} MiB"
         );
-        assert!(most > 1 << 20, "{name}: {most} bytes cannot be all of it");
-        assert!(most < bound_mib << 20, "{name}: {most_mib:.1} MiB, and the bound is {bound_mib} MiB");
+        assert!(peak > 1 << 20, "{name}: {peak} bytes cannot be all of it");
+        assert!(peak < bound_mib << 20, "{name}: {peak_mib:.1} MiB, and the bound is {bound_mib} MiB");
     }
 }
 
@@ -111,10 +113,10 @@ fn a_provider_of_half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
         random_file(&source, seed, 16 << 20);
         let content = fs::read(&source).expect("just written");
         let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&content) };
-        let liar = Liar::start(&cluster, victim, content);
+        let liar = MaliciousProvider::start(&cluster, victim, content);
         let mut socket = victim.socket();
         wait_until("the victim has a session with the liar", || {
-            let status = socket.status().expect("velod answers");
+            let status = socket.status().expect("velod responds");
             status.sessions.iter().any(|session| session.node == liar.id)
         });
         let job = if together {
@@ -135,7 +137,7 @@ fn a_provider_of_half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
         assert_eq!(status.state, JobState::Complete, "{status:?}");
         assert_eq!((status.bad_pieces, status.total_bytes), (0, 16 << 20), "{status:?}");
 
-        let status = socket.status().expect("velod answers");
+        let status = socket.status().expect("velod responds");
         let blames = |node: &NodeId| status.notes.iter().any(|note| note.contains(&node.short()));
         assert!(together || blames(&liar.id), "the liar is not named: {:?}", status.notes);
         assert!(!blames(&node_id(honest)), "an honest peer is blamed: {:?}", status.notes);

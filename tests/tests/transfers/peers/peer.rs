@@ -50,9 +50,9 @@ impl Peer {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &issuer).expect("signed");
 
-        let identity = tempfile::tempdir().expect("a folder");
+        let identity = tempfile::tempdir().expect("a directory");
         let paths = Paths::new(identity.path().to_owned());
-        fs::create_dir_all(paths.identity_dir()).expect("a folder");
+        fs::create_dir_all(paths.identity_dir()).expect("a directory");
         fs::write(paths.node_key(), key.serialize_pem()).expect("written");
         fs::write(paths.node_certificate(), certificate.pem()).expect("written");
         fs::write(paths.ca_certificate(), ca).expect("written");
@@ -145,9 +145,9 @@ impl Peer {
             EndpointOptions { stall_timeout: Duration::from_secs(60), ..EndpointOptions::default() };
         let mut fabric = Packet::new(port, Box::new(Inline::new(serve)), options).expect("descriptors");
         fabric.add_path(path).expect("a good path");
-        let (began, mut completions) = (Instant::now(), Vec::new());
+        let (started_at, mut completions) = (Instant::now(), Vec::new());
         while !completions.iter().any(|completion| matches!(completion, Completion::PathProven { path: 1 })) {
-            assert!(began.elapsed() < PATIENCE, "no packet came back: {completions:?}");
+            assert!(started_at.elapsed() < PATIENCE, "no packet came back: {completions:?}");
             if fabric.poll(Instant::now(), &mut completions) == 0 {
                 std::thread::sleep(Duration::from_micros(200));
             }

@@ -9,7 +9,7 @@ use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath};
 use velo_fabric::{Completion, Fabric, PathId, Read, Refusal, Serve, Served, What};
 use velo_object::{BlobId, Expected, NodeId, Outboard, Verified};
 
-use crate::peer::Peer;
+use super::peer::Peer;
 
 const PATHS: u64 = 4;
 const READS_PER_PATH: u64 = 4;
@@ -27,7 +27,7 @@ impl Serve for Nothing {
 
 /// The fabric of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Over {
+pub enum Transport {
     Tcp,
     Udp,
 }
@@ -41,9 +41,9 @@ struct Reader {
 }
 
 /// Reads `blob` over an existing session with `source`. Returns the number of verified bytes.
-pub fn read_and_discard(peer: &Peer, source: NodeId, blob: BlobId, over: Over) -> u64 {
+pub fn read_and_discard(peer: &Peer, source: NodeId, blob: BlobId, over: Transport) -> u64 {
     let (fabric, paths): (Box<dyn Fabric>, _) = match over {
-        Over::Tcp => {
+        Transport::Tcp => {
             let options = TcpOptions { stall_timeout: Duration::from_secs(60), ..TcpOptions::default() };
             let mut fabric = Tcp::new(options, Arc::new(Nothing)).expect("descriptors");
             for (id, stream) in (1..).zip(peer.open_streams(source, PATHS as usize)) {
@@ -52,7 +52,7 @@ pub fn read_and_discard(peer: &Peer, source: NodeId, blob: BlobId, over: Over) -
             }
             (Box::new(fabric), (1..=PATHS).collect())
         }
-        Over::Udp => (Box::new(peer.open_packets(source, Arc::new(Nothing))), vec![1]),
+        Transport::Udp => (Box::new(peer.open_packets(source, Arc::new(Nothing))), vec![1]),
     };
     let reads = PATHS * READS_PER_PATH;
     let pool = Pool::new(reads * BUFFER_BYTES as u64).expect("memory");
@@ -62,9 +62,9 @@ pub fn read_and_discard(peer: &Peer, source: NodeId, blob: BlobId, over: Over) -
 }
 
 impl Reader {
-    fn post(&mut self, path: PathId, tag: u64, what: What, offset_bytes: u64, len: u32) {
+    fn post(&mut self, path: PathId, tag: u64, kind: What, offset_bytes: u64, len: u32) {
         let buffer = self.pool.take().expect("no more reads than buffers");
-        let read = Read { tag, blob: self.blob, what, offset_bytes, len, buffer };
+        let read = Read { tag, blob: self.blob, what: kind, offset_bytes, len, buffer };
         assert!(self.fabric.post_read(path, read).is_ok(), "path {path} takes no read");
     }
 
@@ -77,7 +77,7 @@ impl Reader {
         }
         let ended = self.completions.drain(..).map(|completion| match completion {
             Completion::Read { path, tag, buffer, result } => {
-                result.unwrap_or_else(|error| panic!("read {tag} brought nothing: {error}"));
+                result.unwrap_or_else(|error| panic!("read {tag} failed: {error}"));
                 (path, tag, buffer)
             }
             Completion::PathProven { path } => panic!("path {path} was proven before"),

@@ -5,7 +5,7 @@ use super::*;
 
 const BLOCK: usize = 8 * SECTOR_BYTES;
 static DATA: [[u8; BLOCK]; 4] = [[1; BLOCK], [2; BLOCK], [3; BLOCK], [4; BLOCK]];
-const HARMLESS: Odds = Odds { drop: 0.0, tear: 0.0, reorder: 0.0 };
+const HARMLESS: Probabilities = Probabilities { drop: 0.0, tear: 0.0, reorder: 0.0 };
 
 /// A write that fills a block with a value from 1 to 4.
 fn fill(block: usize, value: usize) -> Write<'static> {
@@ -25,7 +25,7 @@ fn sectors(flushed: &[Write<'_>], landed: &[Write<'_>]) -> Vec<u8> {
 }
 
 /// The results of many cuts over two flushed blocks of ones.
-fn outcomes(unflushed: &[Write<'_>], odds: Odds) -> Vec<(Vec<u8>, Faults)> {
+fn outcomes(unflushed: &[Write<'_>], odds: Probabilities) -> Vec<(Vec<u8>, Faults)> {
     let mut random = StdRng::seed_from_u64(1);
     let cuts = (0..100).map(|_| cut_power(unflushed, odds, &mut random));
     cuts.map(|(landed, faults)| (sectors(&[fill(0, 1), fill(1, 1)], &landed), faults)).collect()
@@ -41,7 +41,7 @@ fn without_faults_the_last_write_wins() {
 #[test]
 fn any_subset_of_the_writes_is_dropped() {
     let mut seen = HashSet::new();
-    for (found, faults) in outcomes(&[fill(0, 2), fill(1, 2)], Odds { drop: 0.5, ..HARMLESS }) {
+    for (found, faults) in outcomes(&[fill(0, 2), fill(1, 2)], Probabilities { drop: 0.5, ..HARMLESS }) {
         let blocks = [found[0], found[8]];
         assert_eq!(found, blocks.map(|value| [value; 8]).concat());
         assert_eq!(faults.dropped, blocks.iter().filter(|value| **value == 1).count());
@@ -53,14 +53,14 @@ fn any_subset_of_the_writes_is_dropped() {
 
 #[test]
 fn an_earlier_write_can_overwrite_a_later_one() {
-    let found = outcomes(&[fill(0, 2), fill(0, 3)], Odds { reorder: 1.0, ..HARMLESS });
+    let found = outcomes(&[fill(0, 2), fill(0, 3)], Probabilities { reorder: 1.0, ..HARMLESS });
     let found: HashSet<_> = found.iter().map(|(found, faults)| (found[0], faults.reordered)).collect();
     assert_eq!(found, HashSet::from([(3, 0), (2, 1)]));
 }
 
 #[test]
 fn a_torn_write_has_some_whole_sectors() {
-    let found = outcomes(&[fill(0, 2)], Odds { tear: 1.0, ..HARMLESS });
+    let found = outcomes(&[fill(0, 2)], Probabilities { tear: 1.0, ..HARMLESS });
     for (found, faults) in &found {
         assert!(found[..8].contains(&1) && found[..8].contains(&2) && found[8..] == [1; 8], "{found:?}");
         assert_eq!(faults.torn, 1);

@@ -1,6 +1,8 @@
-//! The workload: real commands on a node whose data directory is on the recording disk. Each failure is a panic, as in the harness of the nodes.
+//! The workload: real commands on a node whose data directory is on the recording disk. Each failure is a
+//! panic, as in the harness of the nodes.
 //!
-//! A peer has its data in memory. On the same file system, its flushes would hide missing flushes of the tested node.
+//! A peer has its data in memory. On the same file system, its flushes would hide missing flushes of the
+//! tested node.
 
 mod push;
 mod store;
@@ -8,8 +10,8 @@ mod upgrade;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
@@ -88,7 +90,7 @@ pub fn execute(run: &Run) -> Promises {
     }
     let end = now();
     work.node.stop();
-    Promises { end, ..work.promises.into_inner().unwrap_or_else(PoisonError::into_inner) }
+    Promises { end, ..work.promises.into_inner() }
 }
 
 /// The current position in the record.
@@ -96,7 +98,8 @@ fn now() -> Position {
     fs::metadata(scratch(RECORD)).expect("a record").len()
 }
 
-/// Makes the files of the workload itself durable. Not for use after a command of the node, whose missing flushes it would hide.
+/// Makes the files of the workload itself durable. Not for use after a command of the node, whose missing
+/// flushes it would hide.
 fn flush_disk() {
     rustix::fs::syncfs(File::open(disk()).expect("the disk")).expect("the disk is flushed");
 }
@@ -109,24 +112,30 @@ struct Work<'a> {
 }
 
 impl Work<'_> {
-    fn note(&self, subject: Subject, value: Option<&str>, began: Position, acknowledged: Option<Position>) {
-        let change = Change { subject, value: value.map(str::to_owned), began, acknowledged };
-        self.promises.lock().unwrap_or_else(PoisonError::into_inner).changes.push(change);
+    fn note(
+        &self,
+        subject: Subject,
+        value: Option<&str>,
+        started_at: Position,
+        acknowledged: Option<Position>,
+    ) {
+        let change = Change { subject, value: value.map(str::to_owned), began: started_at, acknowledged };
+        self.promises.lock().changes.push(change);
     }
 
     /// Notes a change that the node has just acknowledged.
-    fn promise(&self, subject: Subject, value: Option<&str>, began: Position) {
-        self.note(subject, value, began, Some(now()));
+    fn promise(&self, subject: Subject, value: Option<&str>, started_at: Position) {
+        self.note(subject, value, started_at, Some(now()));
     }
 
     /// Notes a change that an image may have or lack.
-    fn permit(&self, subject: Subject, value: Option<&str>, began: Position) {
-        self.note(subject, value, began, None);
+    fn permit(&self, subject: Subject, value: Option<&str>, started_at: Position) {
+        self.note(subject, value, started_at, None);
     }
 
     /// Ends the preparation. Cuts lie after this point.
     fn begin_phase(&self) {
-        self.promises.lock().unwrap_or_else(PoisonError::into_inner).start = now();
+        self.promises.lock().start = now();
     }
 
     fn promise_identity(&self) {
@@ -161,12 +170,12 @@ impl Work<'_> {
 
     /// `velo put`, with or without a name. Returns the id.
     fn put(&self, source: &Path, name: Option<&str>) -> String {
-        let began = now();
+        let started_at = now();
         let id = put_on(&self.node, source, name);
-        self.promise(Subject::Content(id.clone()), Some(PRESENT), began);
-        self.promise(Subject::Pin(id.clone()), Some(PRESENT), began);
+        self.promise(Subject::Content(id.clone()), Some(PRESENT), started_at);
+        self.promise(Subject::Pin(id.clone()), Some(PRESENT), started_at);
         if let Some(name) = name {
-            self.promise(Subject::Name(name.to_owned()), Some(&id), began);
+            self.promise(Subject::Name(name.to_owned()), Some(&id), started_at);
         }
         id
     }

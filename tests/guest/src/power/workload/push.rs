@@ -21,14 +21,14 @@ pub fn push(work: &mut Work<'_>) {
     let peer = work.start_with_peer();
     work.begin_phase();
 
-    let began = now();
+    let started_at = now();
     let primary = if run.tests_primary() { &work.node } else { &peer };
     primary.ok(&["repo", "add", text(&origin), "--name", "pushed", "--ack", run.acknowledgement()]);
     let (main, first) = (Subject::GitRef("refs/heads/main".to_owned()), git(&origin, &["rev-parse", "main"]));
     if run.tests_primary() {
-        work.promise(main, Some(&first), began);
+        work.promise(main, Some(&first), started_at);
     } else {
-        work.permit(main, Some(&first), began);
+        work.permit(main, Some(&first), started_at);
     }
     for data in [data_dir(), peer.dir.join("data")] {
         wait_until("both nodes have the repository", || data.join(REPOSITORY).is_dir());
@@ -58,9 +58,9 @@ fn push_refs(work: &Work<'_>, author: &Path, origin: &Path, options: &[&str], re
     let objects: Vec<_> = refs.iter().map(|(branch, _)| object(branch)).collect();
     let specs: Vec<String> = refs.iter().map(|(branch, name)| format!("{branch}:{name}")).collect();
     let specs: Vec<&str> = specs.iter().map(String::as_str).collect();
-    let began = now();
+    let started_at = now();
     git(author, &[&["push", "--quiet"], options, &[text(origin)], &specs].concat());
     for ((_, name), object) in refs.iter().zip(objects) {
-        work.promise(Subject::GitRef((*name).to_owned()), object.as_deref(), began);
+        work.promise(Subject::GitRef((*name).to_owned()), object.as_deref(), started_at);
     }
 }

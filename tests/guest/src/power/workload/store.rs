@@ -28,28 +28,28 @@ pub fn ingest(work: &mut Work<'_>, random: &mut StdRng) {
     for (number, shape) in shapes.into_iter().enumerate() {
         let name = ["one", "two"].choose(random).copied().filter(|_| number % 2 == 0);
         ids.push(work.put(&content(shape, random), name));
-        let began = now();
+        let started_at = now();
         match number {
             2 | 6 => {
                 let id = ids.swap_remove(random.random_range(0..ids.len()));
                 work.node.ok(&["rm", &id]);
-                work.promise(Subject::Pin(id.clone()), None, began);
+                work.promise(Subject::Pin(id.clone()), None, started_at);
                 // Removed content may return as cache.
-                work.permit(Subject::Content(id), None, began);
+                work.permit(Subject::Content(id), None, started_at);
             }
             3 | 5 => {
                 let id = ids.choose(random).expect("content");
                 work.node.ok(&["ref", "set", "moved", id]);
-                work.promise(Subject::Name("moved".to_owned()), Some(id), began);
+                work.promise(Subject::Name("moved".to_owned()), Some(id), started_at);
             }
             4 => {
                 work.node.ok(&["ref", "rm", "moved"]);
-                work.promise(Subject::Name("moved".to_owned()), None, began);
+                work.promise(Subject::Name("moved".to_owned()), None, started_at);
             }
             7 => {
                 let id = ids.choose(random).expect("content");
                 work.node.ok(&["unpin", id]);
-                work.promise(Subject::Pin(id.clone()), None, began);
+                work.promise(Subject::Pin(id.clone()), None, started_at);
             }
             _ => {}
         }
@@ -62,7 +62,8 @@ pub fn ingest(work: &mut Work<'_>, random: &mut StdRng) {
     });
 }
 
-/// Fetches content from a peer: into the store, into a destination that becomes the node's copy, and by a pin.
+/// Fetches content from a peer: into the store, into a destination that becomes the node's copy, and by a
+/// pin.
 pub fn pull(work: &mut Work<'_>, random: &mut StdRng) {
     let peer = work.start_with_peer();
     let mut pulls = [
@@ -76,19 +77,19 @@ pub fn pull(work: &mut Work<'_>, random: &mut StdRng) {
         (Medium, "pin"),
     ];
     pulls.shuffle(random);
-    let pulls = pulls.map(|(shape, way)| (put_on(&peer, &content(shape, random), None), way));
+    let pulls = pulls.map(|(shape, route)| (put_on(&peer, &content(shape, random), None), route));
     work.begin_phase();
-    for (number, (id, way)) in pulls.into_iter().enumerate() {
-        let began = now();
-        match way {
+    for (number, (id, route)) in pulls.into_iter().enumerate() {
+        let started_at = now();
+        match route {
             "store" => get(work, &id),
             "destination" => _ = work.node.ok(&["get", &id, text(&disk().join(format!("got-{number}")))]),
             _ => {
                 work.node.ok(&["pin", &id]);
-                work.promise(Subject::Pin(id.clone()), Some(PRESENT), began);
+                work.promise(Subject::Pin(id.clone()), Some(PRESENT), started_at);
             }
         }
-        work.promise(Subject::Content(id), Some(PRESENT), began);
+        work.promise(Subject::Content(id), Some(PRESENT), started_at);
     }
 }
 
@@ -101,8 +102,8 @@ fn get(work: &Work<'_>, id: &str) {
 /// The file of a blob or pack in the store, if it is there.
 fn stored(id: BlobId) -> Option<PathBuf> {
     let (store, hex) = (data_dir().join("store"), id.to_hex());
-    let places = [store.join("blobs").join(&hex[..2]).join(&hex), store.join("packs").join(&hex)];
-    places.into_iter().find(|path| path.exists())
+    let paths = [store.join("blobs").join(&hex[..2]).join(&hex), store.join("packs").join(&hex)];
+    paths.into_iter().find(|path| path.exists())
 }
 
 /// The blobs and packs of content that is complete in the store.
@@ -117,16 +118,17 @@ fn parts(id: &str) -> Vec<BlobId> {
     parts
 }
 
-/// Fetches and puts more than the store holds. Pinned content, and cache that the node has not evicted, must stay.
+/// Fetches and puts more than the store holds. Pinned content, and cache that the node has not evicted, must
+/// stay.
 pub fn evict(work: &mut Work<'_>, random: &mut StdRng) {
     let peer = work.start_with_peer();
     work.put(&content(Directory, random), Some("kept"));
     let shapes = [Directory, Large, Small, Large, Directory, Large, Large, Directory, Large, Medium, Large];
     let ids = shapes.map(|shape| put_on(&peer, &content(shape, random), None));
     let (mut cached, mut evictions) = (Vec::<(String, Vec<BlobId>)>::new(), 0);
-    let mut note_evictions = |cached: &mut Vec<(String, Vec<BlobId>)>, began: Position| {
+    let mut note_evictions = |cached: &mut Vec<(String, Vec<BlobId>)>, started_at: Position| {
         for (id, _) in cached.extract_if(.., |(_, parts)| parts.iter().any(|part| stored(*part).is_none())) {
-            work.permit(Subject::Content(id), None, began);
+            work.permit(Subject::Content(id), None, started_at);
             evictions += 1;
         }
     };
@@ -134,28 +136,29 @@ pub fn evict(work: &mut Work<'_>, random: &mut StdRng) {
         if number == 4 {
             work.begin_phase();
         }
-        let began = now();
+        let started_at = now();
         get(work, &id);
-        work.promise(Subject::Content(id.clone()), Some(PRESENT), began);
-        note_evictions(&mut cached, began);
+        work.promise(Subject::Content(id.clone()), Some(PRESENT), started_at);
+        note_evictions(&mut cached, started_at);
         if number == 4 {
             work.node.ok(&["pin", &id]);
-            work.promise(Subject::Pin(id), Some(PRESENT), began);
+            work.promise(Subject::Pin(id), Some(PRESENT), started_at);
         } else {
             let parts = parts(&id);
             assert!(parts.iter().all(|part| stored(*part).is_some()), "the store has the files of {id}");
             cached.push((id, parts));
         }
         if number % 3 == 2 {
-            let began = now();
+            let started_at = now();
             work.put(&content(Directory, random), None);
-            note_evictions(&mut cached, began);
+            note_evictions(&mut cached, started_at);
         }
     }
     assert!(evictions >= 3 && work.node.counter("store_evicted_total") > 0, "only {evictions} evictions");
 }
 
-/// Damages one file after the other. `velo verify` removes each, and a put restores it. All other content must stay.
+/// Damages one file after the other. `velo verify` removes each, and a put restores it. All other content
+/// must stay.
 pub fn scrub(work: &mut Work<'_>, random: &mut StdRng) {
     work.start_alone();
     let mut sources =
@@ -165,19 +168,19 @@ pub fn scrub(work: &mut Work<'_>, random: &mut StdRng) {
     work.begin_phase();
     for (source, id) in sources.iter().zip(ids).skip(1) {
         let victim = *parts(&id).choose(random).expect("a part");
-        let began = now();
+        let started_at = now();
         let file = OpenOptions::new().read(true).write(true).open(stored(victim).expect("a file"));
         let file = file.expect("root can write to the file");
         let (at, mut byte) = (random.random_range(0..file.metadata().expect("a size").len()), [0]);
         file.read_exact_at(&mut byte, at).expect("a byte");
         file.write_all_at(&[!byte[0]], at).and_then(|()| file.sync_all()).expect("the damage is on the disk");
         drop(file);
-        work.permit(Subject::Content(id.clone()), None, began);
-        work.permit(Subject::Damage(victim.to_hex()), Some(PRESENT), began);
+        work.permit(Subject::Content(id.clone()), None, started_at);
+        work.permit(Subject::Damage(victim.to_hex()), Some(PRESENT), started_at);
 
         let verified = work.node.run(&["verify"]);
         assert_eq!(verified.status.code(), Some(DAMAGED), "{verified:?}");
-        work.promise(Subject::Damage(victim.to_hex()), None, began);
+        work.promise(Subject::Damage(victim.to_hex()), None, started_at);
         assert_eq!(work.put(source, None), id);
     }
 }

@@ -26,7 +26,8 @@ fn archives() -> Vec<PathBuf> {
     archives
 }
 
-/// Starts the node, puts content and stops the node. Everything that the earlier release had stored must stay.
+/// Starts the node, puts content and stops the node. Everything that the earlier release had stored must
+/// stay.
 pub fn upgrade(work: &mut Work<'_>, random: &mut StdRng) {
     let (archives, old) = (archives(), scratch("release"));
     fs::create_dir(&old).expect("a directory");
@@ -57,13 +58,13 @@ pub fn upgrade(work: &mut Work<'_>, random: &mut StdRng) {
     }
     work.begin_phase();
 
-    let began = now();
+    let started_at = now();
     // The start moves the pin of each delta to the version that it produces.
     for id in deltas {
-        work.permit(Subject::Pin(id), None, began);
+        work.permit(Subject::Pin(id), None, started_at);
     }
     work.node.up(&[]);
-    work.promise(Subject::Format, Some(PRESENT), began);
+    work.promise(Subject::Format, Some(PRESENT), started_at);
     if let Some(expired) = certificate {
         let path = Paths::new(data_dir()).node_certificate();
         wait_until("the node has a new certificate", || {

@@ -1,0 +1,5 @@
+//! Git repositories on real nodes.
+
+mod failures;
+mod primaries;
+mod pushes;

@@ -1,0 +1,6 @@
+//! Sources other than members: the shared cache, the origin, and URLs.
+
+mod buckets;
+mod cache;
+mod imports;
+mod origin;

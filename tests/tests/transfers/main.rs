@@ -1,0 +1,12 @@
+//! Transfers between real nodes: each fabric, failures, and hostile or unauthenticated peers.
+//!
+//! `tests/run rdma` runs the tests with `rdma` in their path again, in a guest with RDMA devices.
+
+mod authentication;
+mod dpdk;
+mod failures;
+mod fallback;
+mod fan_out;
+mod namespaces;
+mod peers;
+mod rdma;
