@@ -11,6 +11,7 @@ mod names;
 mod offline;
 mod pretrained;
 mod private;
+mod revocation;
 mod upstream;
 mod warm;
 
@@ -68,6 +69,11 @@ fn get(cluster: &Cluster, path: &str, token: &str) -> String {
 /// Stops the hub, and restarts the first node so that only its stored records remain.
 fn go_offline(upstream: &Hub, cluster: &mut Cluster) {
     upstream.down.store(true, Ordering::Relaxed);
+    restart(cluster);
+}
+
+/// Restarts the first node, which empties its memory caches.
+fn restart(cluster: &mut Cluster) {
     cluster.nodes[0].stop();
     cluster.nodes[0].up(&[]);
     cluster.wait_for_members();

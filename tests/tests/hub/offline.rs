@@ -1,6 +1,7 @@
 //! Downloads and gates while the hub cannot be reached.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 use serde_json::json;
 use velo_tests::services::python;
@@ -110,4 +111,40 @@ fn records_of_release_0_14_open_no_gate_and_the_daemon_ignores_a_stored_token() 
             );
         }
     }
+}
+
+#[test]
+fn a_percent_encoded_expand_does_not_replace_the_complete_description() {
+    let upstream = Hub::like_the_public_one();
+    upstream.set("models/org/model", sample("config", 0));
+    let mut cluster = cluster(&upstream, 1);
+    let route = "api/models/org/model/revision/main";
+    let complete = get(&cluster, route, "");
+    assert!(complete.contains("siblings"), "{complete}");
+    let partial = get(&cluster, &format!("{route}?%65xpand=downloads"), "");
+    assert!(partial.contains("downloads") && !partial.contains("siblings"), "{partial}");
+    go_offline(&upstream, &mut cluster);
+    assert_eq!(get(&cluster, route, ""), complete);
+}
+
+#[test]
+fn a_filtered_import_checks_and_grants_only_the_selected_files() {
+    let upstream = Hub::like_the_public_one();
+    upstream.set("models/org/gated", sample("secret", 50));
+    upstream.gate("models/org/gated", "first");
+    let mut cluster = cluster(&upstream, 1);
+    let config = "org/gated/resolve/main/sub/config.json";
+    assert_eq!(get(&cluster, config, "first"), "secret");
+
+    upstream.gate("models/org/gated", "second");
+    upstream.resolves.store(0, Ordering::Relaxed);
+    let destination = cluster.path("destination");
+    let mut command =
+        cluster.nodes[0].command(&["get", "hf://org/gated", text(&destination), "--include", "README.md"]);
+    succeeded(&command.env("HF_TOKEN", "second").output().expect("velo starts"));
+    assert_eq!(upstream.resolves.load(Ordering::Relaxed), 2, "one access check and one download");
+
+    go_offline(&upstream, &mut cluster);
+    assert_eq!(get(&cluster, "org/gated/resolve/main/README.md", "second"), "card");
+    assert_eq!(get(&cluster, config, "second"), "502 ");
 }

@@ -2,12 +2,15 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::Ordering;
 
 use velo_tests::services::{add_torch, python_in};
-use velo_tests::{Cluster, Settings, full, skip};
+use velo_tests::{Cluster, Settings, full, skip, wait_until};
 
 use super::upstream::{Files, Hub};
-use super::{By, XET_ONLY, cluster, hub, text, with_client};
+use super::{By, XET_ONLY, cluster, cluster_with, get, hub, succeeded, text, with_client};
+
+const PUBLIC_MODEL: &str = "sentence-transformers/all-MiniLM-L6-v2";
 
 /// Makes a model of 50 MB, as people do.
 const MAKE: &str = "
@@ -30,10 +33,10 @@ assert words == ['velo', 'moves'], words
 
 /// Loads a model of the public hub, and compares sentences with it.
 const COMPARE: &str = "
-import torch
+import sys, torch
 from transformers import AutoModel, AutoTokenizer
-name = 'sentence-transformers/all-MiniLM-L6-v2'
-tokenizer, model = AutoTokenizer.from_pretrained(name), AutoModel.from_pretrained(name)
+name, options = sys.argv[1], dict(option.split('=') for option in sys.argv[2:])
+tokenizer, model = AutoTokenizer.from_pretrained(name, **options), AutoModel.from_pretrained(name, **options)
 def meaning(sentence):
     with torch.no_grad():
         return model(**tokenizer(sentence, return_tensors='pt')).last_hidden_state.mean(1)[0]
@@ -107,10 +110,48 @@ fn a_model_of_the_public_hub_loads_on_every_node_and_is_read_there_once() {
     let mut after_first = None;
     for (number, node) in cluster.nodes.iter().enumerate() {
         let home = cluster.path(&format!("home{number}"));
-        let output = with_client(&python, &["-c", COMPARE], hub(node), &home, By::Http);
+        let output = with_client(&python, &["-c", COMPARE, PUBLIC_MODEL], hub(node), &home, By::Http);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{said}\n{}", node.log_tail());
         assert_eq!(*after_first.get_or_insert_with(read), read(), "the second node reads nothing there");
     }
     assert!(read() > 80_000_000, "its weights have 90 MB: {}", read());
+}
+
+/// Saves a model of the public hub in a folder, as a training job would.
+const SAVE: &str = "
+import sys
+from transformers import AutoModel, AutoTokenizer
+for loader in AutoModel, AutoTokenizer:
+    loader.from_pretrained(sys.argv[1]).save_pretrained(sys.argv[2])
+";
+
+#[test]
+fn a_model_that_was_put_on_another_node_loads_without_the_hub() {
+    if !full() {
+        return skip("transformers and PyTorch are only installed in the full run");
+    }
+    let Some(python) = python_in("python-2", &["huggingface_hub>=2", "transformers", "hf_xet"]) else {
+        return;
+    };
+    if !add_torch(&python) {
+        return;
+    }
+    if !is_public_hub_there(&python) {
+        return skip("huggingface.co cannot be reached");
+    }
+    let upstream = Hub::like_the_public_one();
+    upstream.down.store(true, Ordering::Relaxed);
+    let cluster = cluster_with(&upstream, 2, "names_prefix = \"velo\"\nnames_key = \"key\"\n");
+    let (folder, mut save) = (cluster.path("model"), Command::new(&python));
+    save.args(["-c", SAVE, PUBLIC_MODEL, text(&folder)]).env("HF_HOME", cluster.path("trainer"));
+    succeeded(&save.output().expect("python starts"));
+    cluster.nodes[1].ok(&["put", text(&folder), "--name", "team/model:v3"]);
+    wait_until("the name arrives", || get(&cluster, "api/models/velo.team/model/refs", "key").contains("v3"));
+
+    for (by, script) in [(By::Xet, format!("{XET_ONLY}{COMPARE}")), (By::Http, COMPARE.to_owned())] {
+        let arguments = ["-c", &script, "velo.team/model", "revision=v3", "token=key"];
+        let home = cluster.path(&format!("{by:?}"));
+        succeeded(&with_client(&python, &arguments, hub(&cluster.nodes[0]), &home, by));
+    }
 }

@@ -109,6 +109,8 @@ pub struct Hub {
     pub refusals: AtomicU64,
     /// Whether it answers nothing any more.
     pub down: AtomicBool,
+    /// Whether every request gets a 429.
+    pub rate_limited: AtomicBool,
     /// Models that have other names now.
     pub renamed: Mutex<BTreeMap<String, String>>,
 }
@@ -171,6 +173,11 @@ impl Hub {
     /// Gives other callers only the README of a repository, and a listing with masked digests.
     pub fn gate(&self, repository: &str, token: &str) {
         lock(&self.gated).insert(repository.to_owned(), token.to_owned());
+    }
+
+    /// Hides a repository from all callers but one.
+    pub fn make_private(&self, repository: &str, token: &str) {
+        lock(&self.private).insert(repository.to_owned(), token.to_owned());
     }
 
     /// Replaces the files of a repository.
@@ -278,6 +285,9 @@ impl Hub {
 
     /// Puts a request off, if there were too many lately.
     fn put_off(&self) -> Option<Answer> {
+        if self.rate_limited.load(Ordering::Relaxed) {
+            return Some(Answer::of("429 Too Many Requests", "Retry-After: 60\r\n", "too many requests"));
+        }
         let most = self.most.load(Ordering::Relaxed);
         let mut state = lock(&self.put_off);
         if state.1.is_some_and(|until| until <= Instant::now()) {
@@ -452,7 +462,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
     Some(Request {
         method: method.to_owned(),
         path: path.to_owned(),
-        query: query.to_owned(),
+        query: query.replace("%65", "e"),
         range,
         token,
         host,

@@ -16,7 +16,7 @@ use crate::http::content::{at_path, send};
 use crate::http::tables::table;
 use crate::http::{ApiError, App, xet};
 use crate::imports::hub::{
-    Found, NO_REVISION, PAGE_ENTRIES, Page, Repo, RevisionPath, form_encoded, is_commit,
+    Found, NO_REVISION, PAGE_ENTRIES, Page, Repo, RevisionPath, form_encoded, is_commit, selects_fields,
 };
 
 /// Smaller files are not worth the additional requests of Xet.
@@ -157,7 +157,7 @@ async fn answer_from(
         _ => {
             let mut about =
                 json!({"id": repo.name, "sha": commit, "private": true, "gated": false, "tags": []});
-            if !question.query().contains("expand") || question.query().contains("siblings") {
+            if !selects_fields(question.query()) || question.query().contains("siblings") {
                 let sibling = |file: Entry<'_>| {
                     Some(json!({"rfilename": str::from_utf8(file.path).ok()?, "size": file.size_bytes}))
                 };

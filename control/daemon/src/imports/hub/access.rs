@@ -1,7 +1,11 @@
 //! Records of the access that the hub gave to each caller. They decide while the hub cannot be reached.
 //!
-//! A *right* covers a repository. A *grant* covers one item, such as a file, and can hold the hub's response.
-//! The records of the anonymous caller count for everybody.
+//! A *grant* covers one item of one commit, such as a file, and can hold the hub's response. A *right* covers a
+//! repository, but applies only to public commits: other callers can add commits to the cache after this caller
+//! has lost its access. The records of the anonymous caller count for everybody.
+//!
+//! A *revocation* is the time of the caller's last refusal, and invalidates all its older grants for the
+//! repository. Times come from the clocks of the nodes that wrote the records.
 
 use std::sync::Arc;
 
@@ -9,14 +13,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_proto::readers::Key;
 
-use super::known::{FILE_MARK, Known, key};
+use super::known::{FILE_MARK, Known, REVOCATION_MARK, key};
 use super::{Repo, Upstream, View};
 use crate::now_ms;
 
 /// A permission for a repository. The names are part of stored keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Right {
-    /// The caller may see its description.
+    /// The caller may see the descriptions of public commits.
     Sees,
     /// The caller may read the commits that are described as not gated. The right alone proves nothing:
     /// releases up to 0.14 record it after any file, even the public README of a gated repository.
@@ -26,6 +30,8 @@ pub(super) enum Right {
 /// The subject of a grant, within one commit.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Item<'a> {
+    /// The description of the commit.
+    Commit,
     File(&'a str),
     /// Every file, after each was checked.
     AllFiles,
@@ -45,6 +51,7 @@ fn right_key(hub: &Upstream, repo: &Repo, right: Right) -> Key {
 
 fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
     let subject = match item {
+        Item::Commit => "commit".to_owned(),
         Item::File(path) => format!("file {path}"),
         Item::AllFiles => "all files".to_owned(),
         Item::Tree(folder) => format!("tree {folder}"),
@@ -54,6 +61,12 @@ fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
     if matches!(item, Item::File(_)) {
         key[..FILE_MARK.len()].copy_from_slice(&FILE_MARK);
     }
+    key
+}
+
+fn revocation_key(hub: &Upstream, repo: &Repo) -> Key {
+    let mut key = caller_key(hub, repo, "revoked");
+    key[..REVOCATION_MARK.len()].copy_from_slice(&REVOCATION_MARK);
     key
 }
 
@@ -82,9 +95,8 @@ impl Known {
 
     /// Ends all grants of a caller after a refusal. A gate leaves the repository visible.
     pub(super) async fn revoke(self: &Arc<Self>, hub: &Upstream, repo: &Repo, stays_visible: bool) {
-        if self.own(&right_key(hub, repo, Right::Sees)).await == Some(vec![1]) {
-            self.put(caller_key(hub, repo, "revoked"), now_ms().to_le_bytes().to_vec()).await;
-        }
+        // Also for a caller without local records: some may have been evicted, or be stored on other nodes.
+        self.put(revocation_key(hub, repo), now_ms().to_le_bytes().to_vec()).await;
         self.set_right(hub, repo, Right::Reads, false).await;
         if !stays_visible {
             self.set_right(hub, repo, Right::Sees, false).await;
@@ -101,8 +113,7 @@ impl Known {
     pub(super) async fn granted<T: DeserializeOwned>(&self, view: View<'_>, item: Item<'_>) -> Option<T> {
         for hub in &callers(view.hub) {
             let Some(record) = self.get(&grant_key(View { hub, ..view }, item)).await else { continue };
-            let revoked = self.get(&caller_key(hub, view.repo, "revoked")).await;
-            let revoked_ms = revoked.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
+            let revoked_ms = self.revoked_ms(&revocation_key(hub, view.repo)).await;
             if let Ok((granted_ms, response)) = serde_json::from_slice::<(u64, T)>(&record)
                 && granted_ms > revoked_ms
             {

@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, stream};
 
 use super::access::Item;
 use super::head::{Head, head};
-use super::{ACCESS_VALID, HubClient, HubError, HubFile, View};
+use super::{HubClient, HubError, HubFile, View};
 use crate::remote::{RemoteError, patiently, redact_urls_in};
 
 /// Access checks that an import runs at once.
@@ -32,7 +32,9 @@ impl HubClient {
             return Ok(file);
         }
         let name = view.cache_key(&format!("path {path}"));
-        if let Some(file) = self.checked.get(name, if open { Duration::MAX } else { ACCESS_VALID }) {
+        if let Some(file) =
+            self.checked.get(name, if open { Duration::MAX } else { self.max_permission_age(view) })
+        {
             return Ok(file);
         }
         let request = Box::pin(async {
@@ -52,7 +54,7 @@ impl HubClient {
             }
             None => {
                 let stored = Box::pin(self.stored_file(view, open, path));
-                self.or_stored((view.hub, view.repo), view.commit, request, stored).await?
+                self.or_stored((view.hub, view.repo), |_| true, request, stored).await?
             }
         };
         if let Some(file) = &file {

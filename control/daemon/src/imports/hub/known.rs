@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
@@ -27,6 +28,12 @@ const LOOK_EVERY: usize = 500;
 /// The first bytes of keys that concern a single file. Such records have a limit of their own, so that one
 /// large dataset does not displace the listings of all other repositories.
 pub(super) const FILE_MARK: [u8; 4] = *b"file";
+/// The first bytes of the keys of revocations, which also have their own limit. The value is a time in
+/// milliseconds, and never decreases.
+pub(super) const REVOCATION_MARK: [u8; 4] = *b"deny";
+/// File with the time of the newest evicted revocation. It counts as a revocation for all callers, so that an
+/// eviction never restores a grant.
+const WATERMARK_FILE: &str = "evicted-revocations";
 
 /// The answers of the hub.
 pub(crate) struct Known {
@@ -34,6 +41,8 @@ pub(crate) struct Known {
     cluster: Arc<Cluster>,
     peers: Peers,
     written: AtomicUsize,
+    /// Serialises writes, so that an eviction cannot miss an update of a revocation.
+    write_lock: Arc<Mutex<()>>,
 }
 
 /// Names an answer. It does not depend on who has asked.
@@ -45,7 +54,13 @@ pub(super) fn key(hub: &Upstream, repo: &Repo, what: &str) -> Key {
 impl Known {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let dir = cluster.files.hub_dir();
-        Self { dir, peers: cluster.peers(), cluster, written: AtomicUsize::new(0) }
+        Self {
+            dir,
+            peers: cluster.peers(),
+            cluster,
+            written: AtomicUsize::new(0),
+            write_lock: Arc::default(),
+        }
     }
 
     fn witnesses(&self, key: &Key) -> Vec<NodeId> {
@@ -58,17 +73,20 @@ impl Known {
     async fn keep(&self, key: &Key, value: Vec<u8>) -> bool {
         let (dir, path) = (self.dir.clone(), self.dir.join(hex::encode(key)));
         let look = self.written.load(Ordering::Relaxed).is_multiple_of(LOOK_EVERY);
+        let (write_lock, is_revocation) = (Arc::clone(&self.write_lock), key.starts_with(&REVOCATION_MARK));
         let write = move || -> std::io::Result<bool> {
-            if std::fs::read(&path).is_ok_and(|known| known == value) {
+            let _guard = write_lock.lock();
+            let is_current = |stored: Vec<u8>| {
+                stored == value || is_revocation && parse_time(&stored) > parse_time(&value)
+            };
+            if std::fs::read(&path).is_ok_and(is_current) {
                 return Ok(false);
             }
             std::fs::create_dir_all(&dir)?;
             if look {
                 forget_oldest(&dir, MOST)?;
             }
-            let mut file = tempfile::NamedTempFile::new_in(&dir)?;
-            std::io::Write::write_all(&mut file, &value)?;
-            file.persist(&path).map_err(|error| error.error)?;
+            replace_file(&dir, &path, &value)?;
             Ok(true)
         };
         let written = tokio::task::spawn_blocking(write).await.map_err(std::io::Error::other);
@@ -100,9 +118,35 @@ impl Known {
         });
     }
 
+    /// Returns a record from this node's disk.
     pub(super) async fn own(&self, key: &Key) -> Option<Vec<u8>> {
-        let path = self.dir.join(hex::encode(key));
-        tokio::task::spawn_blocking(move || std::fs::read(path).ok()).await.ok()?
+        let (path, is_revocation) = (self.dir.join(hex::encode(key)), key.starts_with(&REVOCATION_MARK));
+        let read = move || {
+            if !is_revocation {
+                return std::fs::read(path).ok();
+            }
+            // In this order, because an eviction raises the watermark before it removes the record.
+            let time_ms = read_time(&path).max(read_time(&path.with_file_name(WATERMARK_FILE)))?;
+            Some(time_ms.to_le_bytes().to_vec())
+        };
+        tokio::task::spawn_blocking(read).await.ok()?
+    }
+
+    /// Fetches a record from another member, and stores it locally.
+    async fn fetch(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {
+        let response = self.peers.ask(node, &PeerRequest::Hub(HubRequest::Known(*key)), ASK_TIMEOUT).await;
+        let Ok(PeerResponse::Hub(HubResponse::Known(Some(value)))) = response else { return None };
+        self.keep(key, value.clone()).await;
+        Some(value)
+    }
+
+    /// Returns the time of a revocation, or 0. The witnesses may know a later refusal than this node.
+    pub(super) async fn revoked_ms(&self, key: &Key) -> u64 {
+        let mut records = vec![self.own(key).await];
+        for node in self.witnesses(key) {
+            records.push(self.fetch(node, key).await);
+        }
+        records.iter().flatten().filter_map(|record| parse_time(record)).max().unwrap_or(0)
     }
 
     /// What the hub has said; also to others.
@@ -111,9 +155,7 @@ impl Known {
             return Some(value);
         }
         for node in self.witnesses(key) {
-            let answer = self.peers.ask(node, &PeerRequest::Hub(HubRequest::Known(*key)), ASK_TIMEOUT).await;
-            if let Ok(PeerResponse::Hub(HubResponse::Known(Some(value)))) = answer {
-                self.keep(key, value.clone()).await;
+            if let Some(value) = self.fetch(node, key).await {
                 return Some(value);
             }
         }
@@ -136,31 +178,63 @@ impl Known {
     }
 }
 
-/// Removes the oldest records of each class that has more than `most`.
-fn forget_oldest(dir: &Path, most: usize) -> std::io::Result<()> {
-    let (mut classes, mark) = ([Vec::new(), Vec::new()], hex::encode(FILE_MARK));
+fn parse_time(record: &[u8]) -> Option<u64> {
+    record.try_into().ok().map(u64::from_le_bytes)
+}
+
+fn read_time(path: &Path) -> Option<u64> {
+    parse_time(&std::fs::read(path).ok()?)
+}
+
+/// Replaces a file in `dir` atomically.
+fn replace_file(dir: &Path, path: &Path, value: &[u8]) -> std::io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(dir)?;
+    std::io::Write::write_all(&mut file, value)?;
+    file.persist(path).map(drop).map_err(|error| error.error)
+}
+
+/// Removes the oldest records of each class that has more than `max` records.
+fn forget_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
+    let [file_mark, revocation_mark] = [FILE_MARK, REVOCATION_MARK].map(hex::encode);
+    let (mut file_grants, mut revocations, mut others) = (Vec::new(), Vec::new(), Vec::new());
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let changed = entry.metadata().and_then(|metadata| metadata.modified());
-        let class = usize::from(entry.file_name().to_string_lossy().starts_with(&mark));
-        classes[class].push((changed.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
+        let class = match &*entry.file_name().to_string_lossy() {
+            WATERMARK_FILE => continue,
+            name if name.starts_with(&file_mark) => &mut file_grants,
+            name if name.starts_with(&revocation_mark) => &mut revocations,
+            _ => &mut others,
+        };
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        class.push((modified.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
     }
-    for mut files in classes.into_iter().filter(|files| files.len() > most) {
-        files.sort();
-        for (_, path) in &files[..files.len() - most * 3 / 4] {
-            match std::fs::remove_file(path) {
-                // Another write may clean up at the same time.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                removed => removed?,
-            }
-        }
+    for class in [&mut file_grants, &mut revocations, &mut others] {
+        let excess = if class.len() > max { class.len() - max * 3 / 4 } else { 0 };
+        class.sort();
+        class.truncate(excess);
     }
-    Ok(())
+    if let Some(newest_ms) = revocations.iter().filter_map(|(_, path)| read_time(path)).max() {
+        let path = dir.join(WATERMARK_FILE);
+        replace_file(dir, &path, &newest_ms.max(read_time(&path).unwrap_or(0)).to_le_bytes())?;
+    }
+    [file_grants, revocations, others].iter().flatten().try_for_each(|(_, path)| std::fs::remove_file(path))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_latest_revocation_of_any_witness_counts() {
+        let (nodes, _net) = crate::tests::cluster(2, None).await;
+        let [local, witness] = [0, 1].map(|index| Known::new(Arc::clone(&nodes[index].services.cluster)));
+        let key: Key = REVOCATION_MARK.repeat(8).try_into().expect("32 bytes");
+        // The last update arrives out of order.
+        for (store, time_ms) in [(&local, 10u64), (&witness, 30), (&witness, 20)] {
+            store.keep(&key, time_ms.to_le_bytes().to_vec()).await;
+        }
+        assert_eq!(local.revoked_ms(&key).await, 30);
+    }
 
     #[test]
     fn the_oldest_answers_go() {

@@ -109,7 +109,7 @@ impl HubClient {
             }
             self.known.granted(view, Item::Page(&name)).await
         });
-        let page = self.or_stored((hub, repo), commit, request, stored).await?;
+        let page = self.or_stored((hub, repo), |_| true, request, stored).await?;
         for entry in page.iter().flat_map(|page| &page.entries) {
             if let Ok(Some(file)) = HubFile::read(entry) {
                 self.remember(view, file);
@@ -163,7 +163,10 @@ impl HubClient {
         match hub.tree(repo, commit, folder, usize::MAX).await {
             Ok(listing) => self.store_tree(view, folder, listing.entries).await,
             Err(error) if error.is_silence() => self.stored_tree(view, open, folder).await.ok_or(error),
-            Err(error) => Err(error),
+            Err(error) => {
+                self.revoke_if_denied(hub, repo, &error).await;
+                Err(error)
+            }
         }
     }
 

@@ -4,7 +4,8 @@
 //! stores the responses (`known.rs`) and the callers that received them (`access.rs`) for offline use.
 //!
 //! **Architecture invariant:** a caller gets a file only if the hub gave that caller this very file, or
-//! showed it the repository and described it as not gated. Access to one file says nothing about another.
+//! described its commit as not gated. A commit that is not public must have been described to that very caller.
+//! Access to one file, or to one private commit, says nothing about another.
 
 mod access;
 mod endpoint;
@@ -32,7 +33,9 @@ pub(crate) use endpoint::leads_to;
 pub(crate) use known::Known;
 pub(crate) use listings::{ListRequest, PAGE_ENTRIES, Selection};
 pub(crate) use refusal::{HubError, NO_ENTRY, NO_REVISION, SAID};
-pub(crate) use repo::{Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, within};
+pub(crate) use repo::{
+    Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, selects_fields, within,
+};
 pub(crate) use tree::HubTree;
 pub(crate) use turns::HubTurns;
 pub(crate) use upstream::{Found, HUB, HubFile, Page, Revision, Upstream};
@@ -80,6 +83,10 @@ impl<V: Clone, const MAX: usize> Cache<V, MAX> {
         lock(&self.0).get(&key).filter(|(since, _)| since.elapsed() < max_age).map(|(_, value)| value.clone())
     }
 
+    fn age(&self, key: blake3::Hash) -> Option<Duration> {
+        lock(&self.0).get(&key).map(|(since, _)| since.elapsed())
+    }
+
     fn insert(&self, key: blake3::Hash, value: V) {
         lock(&self.0).insert(key, (Instant::now(), value));
     }
@@ -109,6 +116,8 @@ pub(crate) struct HubClient {
     seen: Cache<Arc<HubFile>, 200_000>,
     /// Results of access checks, by path. `None` is a missing file.
     checked: Cache<Option<HubFile>, 4096>,
+    /// The latest refusal of each caller, by repository.
+    denials: Cache<(), 4096>,
     /// Combines equal requests.
     requests: KeyedLock,
 }
@@ -128,6 +137,7 @@ impl HubClient {
             unlisted: Cache::new(),
             seen: Cache::new(),
             checked: Cache::new(),
+            denials: Cache::new(),
             requests: KeyedLock::default(),
         }
     }
@@ -148,23 +158,38 @@ impl HubClient {
         self.large.insert(cache_key(hub, repo, ""), ());
     }
 
-    /// Runs a request, and falls back to the stored response if the hub fails or is late. A rate limit has the
-    /// same effect, unless the request is about a branch, which may have moved.
+    /// Ends the caller's cached and stored permissions if the error is a refusal.
+    async fn revoke_if_denied(&self, hub: &Upstream, repo: &Repo, error: &HubError) {
+        if error.is_denial() {
+            self.denials.insert(cache_key(hub, repo, ""), ());
+            self.known.revoke(hub, repo, error.is_gate()).await;
+        }
+    }
+
+    /// Returns the maximum age of a cached permission, which must be newer than the caller's last refusal.
+    fn max_permission_age(&self, view: View<'_>) -> Duration {
+        self.denials.age(cache_key(view.hub, view.repo, "")).map_or(ACCESS_VALID, |age| age.min(ACCESS_VALID))
+    }
+
+    /// Runs a request, and falls back to the stored response if the hub fails or is late.
+    ///
+    /// A caller can provoke a rate limit to avoid a refusal. So after a 429, the stored response is used only if
+    /// `despite_rate_limit` accepts it.
     async fn or_stored<T>(
         &self,
         (hub, repo): (&Upstream, &Repo),
-        revision: &str,
+        despite_rate_limit: impl FnOnce(&T) -> bool,
         mut request: BoxFuture<'_, Result<T, HubError>>,
         stored: BoxFuture<'_, Option<T>>,
     ) -> Result<T, HubError> {
         let was_down = self.is_down(hub);
         let early = if was_down { None } else { tokio::time::timeout(TIMEOUT, &mut request).await.ok() };
         let result = match early {
-            Some(Err(error)) if error.is_put_off() && !is_commit(revision) => Err(error),
+            Some(Err(error)) if error.is_put_off() => {
+                return stored.await.filter(despite_rate_limit).ok_or(error);
+            }
             Some(Err(error)) if error.is_silence() => {
-                if !error.is_put_off() {
-                    self.set_down(hub);
-                }
+                self.set_down(hub);
                 return stored.await.ok_or(error);
             }
             Some(result) => result,
@@ -180,8 +205,7 @@ impl HubClient {
         };
         match &result {
             Ok(_) => _ = lock(&self.down).remove(&hub.endpoint),
-            Err(error) if error.is_denial() => self.known.revoke(hub, repo, error.is_gate()).await,
-            Err(_) => {}
+            Err(error) => self.revoke_if_denied(hub, repo, error).await,
         }
         result
     }

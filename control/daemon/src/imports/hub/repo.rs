@@ -179,6 +179,11 @@ pub(super) fn has_dot_part(path: &str) -> bool {
     path.split('/').any(|part| part == "." || part == "..")
 }
 
+/// Whether the query of a description selects fields (`expand`). The hub also decodes the names of parameters.
+pub(crate) fn selects_fields(query: &str) -> bool {
+    percent_decode_str(query).decode_utf8_lossy().contains("expand")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

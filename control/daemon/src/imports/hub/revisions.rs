@@ -1,10 +1,10 @@
 //! Resolves branches and tags to commits, and finds out whether a repository is gated.
 
-use super::access::Right;
+use super::access::{Item, Right};
 use super::known::key;
 use super::{
-    ACCESS_VALID, Found, HubClient, HubError, Repo, Revision, RevisionPath, Upstream, View, cache_key,
-    is_commit,
+    Found, HubClient, HubError, Repo, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
+    selects_fields,
 };
 use crate::remote::RemoteError;
 
@@ -22,10 +22,16 @@ fn brief_query(repo: &Repo) -> &'static str {
 
 /// The name of a stored description. One with selected fields must not replace the complete one.
 fn record(revision: &str, query: &str) -> String {
-    match percent_encoding::percent_decode_str(query).decode_utf8_lossy().contains("expand") {
+    match selects_fields(query) {
         true => format!("revision {revision}?{query}"),
         false => format!("revision {revision}"),
     }
+}
+
+/// Whether a stored description may replace a rate-limited response. A branch may have moved, and the caller
+/// may have lost its access to a private commit.
+fn is_public_commit(hub: &Upstream, revision: &str, description: &Revision) -> bool {
+    is_commit(revision) && description.private.map_or(hub.token.is_none(), |private| !private)
 }
 
 impl HubClient {
@@ -43,7 +49,9 @@ impl HubClient {
         }
         let request = Box::pin(self.fetch_revision(hub, repo, revision, query));
         let stored = Box::pin(self.stored_revision(hub, repo, revision, query));
-        let found = self.or_stored((hub, repo), revision, request, stored).await?;
+        let found = self
+            .or_stored((hub, repo), |found| is_public_commit(hub, revision, found), request, stored)
+            .await?;
         self.descriptions.insert(name, found.clone());
         Ok(found)
     }
@@ -62,7 +70,7 @@ impl HubClient {
             self.fetch_revision(hub, repo, revision, brief_query(repo)).await
         });
         let stored = Box::pin(self.stored_revision(hub, repo, revision, brief_query(repo)));
-        self.or_stored((hub, repo), revision, request, stored).await
+        self.or_stored((hub, repo), |found| is_public_commit(hub, revision, found), request, stored).await
     }
 
     async fn fetch_revision(
@@ -96,7 +104,7 @@ impl HubClient {
         if found.private == Some(true) && hub.token.is_some() {
             known.revoke(&hub.anonymous(), repo, false).await;
         }
-        known.set_right(hub, repo, Right::Sees, true).await;
+        known.grant(View { hub, repo, commit }, Item::Commit, ()).await;
         if let Some(gated) = found.gated {
             known.set_right(hub, repo, Right::Reads, !gated).await;
         }
@@ -133,12 +141,26 @@ impl HubClient {
                 if commit.is_none() {
                     known.put(key(hub, repo, &record(&found.commit, query)), found.about.to_vec()).await;
                 }
-                if commit.as_ref().is_none_or(|commit| *commit == found.commit) {
+                if commit.as_ref().is_none_or(|commit| *commit == found.commit)
+                    && self.may_see(hub, repo, &found, query).await
+                {
                     return Some(found);
                 }
             }
         }
         None
+    }
+
+    /// Whether a caller who has seen the repository may see a stored description, which any caller may have
+    /// requested with `query`.
+    async fn may_see(&self, hub: &Upstream, repo: &Repo, description: &Revision, query: &str) -> bool {
+        let is_public = match description.private {
+            Some(private) => !private,
+            // A mirror may omit the field even from a complete description.
+            None => !selects_fields(query) && self.known.has_right(&hub.anonymous(), repo, Right::Sees).await,
+        };
+        let view = View { hub, repo, commit: &description.commit };
+        is_public || self.known.granted::<()>(view, Item::Commit).await.is_some()
     }
 
     /// Resolves the first reading of a revision and path whose revision exists.
@@ -173,7 +195,7 @@ impl HubClient {
     pub(crate) async fn is_open(&self, view: View<'_>) -> Result<bool, HubError> {
         let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
         let _turn = self.requests.lock(&format!("open {name}")).await;
-        if let Some(open) = self.open.get(name, ACCESS_VALID) {
+        if let Some(open) = self.open.get(name, self.max_permission_age(view)) {
             return Ok(open);
         }
         let open = match self.brief(hub, repo, commit).await {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_proto::questions::{SourceFile, Version};
 
-use super::repo::{encoded, has_dot_part};
+use super::repo::{encoded, has_dot_part, selects_fields};
 use super::{HubError, Repo, endpoint};
 use crate::lock;
 use crate::remote::{HttpFile, RemoteError, client, patiently, redact_url, request_failed};
@@ -236,7 +236,7 @@ impl Upstream {
             url = format!("{url}?{query}");
         }
         // The hub sends only the selected fields.
-        if query.contains("expand") {
+        if selects_fields(query) {
             url.push_str("&expand=sha");
         }
         let Some((about, _)) = self.request(&url, None, max_bytes).await? else { return Ok(None) };
