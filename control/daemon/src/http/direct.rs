@@ -84,6 +84,20 @@ impl Ranges {
         Some(self.add(file, at, bytes as usize))
     }
 
+    /// Fails unless the first placeholder in a write belongs to the first pending range. If that placeholder is
+    /// absent, the other buffers may contain a copy of it, so none of them may be sent.
+    fn check_next(&self, placeholder: Option<&[u8]>) -> io::Result<()> {
+        match (lock(&self.0).ranges.front(), placeholder) {
+            (None, None) => Ok(()),
+            (Some(range), Some(bytes))
+                if range.left.as_ptr() == bytes.as_ptr() && range.left.len() >= bytes.len() =>
+            {
+                Ok(())
+            }
+            _ => Err(out_of_order()),
+        }
+    }
+
     fn add(&self, file: &Arc<File>, at: u64, bytes: usize) -> Bytes {
         let mut waiting = lock(&self.0);
         let begin = waiting.count % ADDRESSES;
@@ -92,6 +106,12 @@ impl Ranges {
         waiting.count += 1;
         Bytes::from_static(left)
     }
+}
+
+fn out_of_order() -> io::Error {
+    let message = "the placeholder of a file range was copied, dropped or written out of order";
+    tracing::error!("closing an HTTP connection: {message}");
+    io::Error::other(message)
 }
 
 fn is_in_memory(file: &File, at: u64) -> bool {
@@ -120,10 +140,7 @@ impl Socket {
             ready!(self.stream.poll_write_ready(context))?;
             let mut waiting = lock(&self.ranges.0);
             let bytes = stand_in.len();
-            let expected =
-                |range: &&mut Range| range.left.as_ptr() == stand_in.as_ptr() && range.left.len() >= bytes;
-            let range = waiting.ranges.front_mut().filter(expected);
-            let range = range.ok_or_else(|| io::Error::other("the ranges of files are out of order"))?;
+            let range = waiting.ranges.front_mut().ok_or_else(out_of_order)?;
             let sent = self.stream.try_io(Interest::WRITABLE, || {
                 Ok(sendfile(&self.stream, &range.file, Some(&mut range.at), bytes)?)
             });
@@ -181,6 +198,7 @@ impl AsyncWrite for Socket {
         all: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let plain = all.iter().position(|bytes| is_stand_in(bytes)).unwrap_or(all.len());
+        self.ranges.check_next(all.get(plain).map(|bytes| &**bytes))?;
         if all[..plain].iter().all(|bytes| bytes.is_empty())
             && let Some(bytes) = all.get(plain)
         {
@@ -281,6 +299,43 @@ mod tests {
         let mut socket = Socket { stream, ranges };
         let error = socket.write_all(&second).await.expect_err("the first one is missing");
         assert!(error.to_string().contains("out of order"), "{error}");
+        drop(socket);
+        assert_eq!(client.read(&mut [0; 1]).await.expect("closed"), 0, "nothing was sent");
+    }
+
+    /// Returns both ends of a connection, and a file to send.
+    async fn connection() -> (Socket, TcpStream, Arc<File>) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let client =
+            TcpStream::connect(listener.local_addr().expect("its address")).await.expect("connected");
+        let (stream, _) = listener.accept().await.expect("a connection");
+        let mut file = tempfile::tempfile().expect("a file");
+        file.write_all(&[7; 100]).expect("written");
+        (Socket { stream, ranges: Ranges::default() }, client, Arc::new(file))
+    }
+
+    #[tokio::test]
+    async fn a_hyper_that_copies_buffers_fails_without_sending_wrong_bytes() {
+        let (socket, mut client, file) = connection().await;
+        let ranges = socket.ranges.clone();
+        let service = hyper::service::service_fn(|_| {
+            let body = Body::from(ranges.add(&file, 0, 100));
+            std::future::ready(Ok::<_, io::Error>(hyper::Response::new(body)))
+        });
+        client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.expect("sent");
+        let mut http = hyper::server::conn::http1::Builder::new();
+        let result = http.writev(false).serve_connection(hyper_util::rt::TokioIo::new(socket), service).await;
+        assert!(format!("{result:?}").contains("was copied"), "{result:?}");
+        assert_eq!(client.read(&mut [0; 1]).await.expect("closed"), 0, "nothing was sent");
+    }
+
+    #[tokio::test]
+    async fn a_partly_copied_placeholder_is_an_error() {
+        let (mut socket, mut client, file) = connection().await;
+        let placeholder = socket.ranges.add(&file, 0, 100);
+        let copy = placeholder[..10].to_vec();
+        let buffers = [IoSlice::new(&copy), IoSlice::new(&placeholder[10..])];
+        assert!(socket.write_vectored(&buffers).await.is_err());
         drop(socket);
         assert_eq!(client.read(&mut [0; 1]).await.expect("closed"), 0, "nothing was sent");
     }

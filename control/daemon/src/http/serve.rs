@@ -30,6 +30,8 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Futu
     let going_on = GracefulShutdown::new();
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    // Otherwise hyper may copy the placeholders of file ranges.
+    http.writev(true);
     let accept = async {
         loop {
             let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
