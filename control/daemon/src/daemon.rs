@@ -24,7 +24,9 @@ use crate::cluster::authority::replace;
 use crate::cluster::finder::Duplicates;
 use crate::cluster::gossip::Gossip;
 use crate::cluster::identity::Identity;
-use crate::http::{self, Addresses, HostNames};
+use crate::endpoint::{self, HostNames};
+use crate::http::{self, Addresses};
+use crate::ports::{EndpointAddresses, open_endpoints};
 use crate::remote::Places;
 use crate::services::{Services, Setup};
 use crate::transfers::cache::Cache;
@@ -131,12 +133,11 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let setup = Setup {
         data_dir: data_dir.clone(),
         profile,
-        hub: http::hub_url(&config.hub, config.hub.listen)?,
+        hub: crate::hub::upstream_url(&config.hub, config.hub.listen)?,
         hub_config: config.hub.clone(),
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
     };
-    let (mut hub, mut s3) = (None, None);
     let services = Services::open(setup, velod, origin, cache, places).await?;
     let randomness = |error| anyhow::anyhow!("the system's randomness: {error}");
     let duplicates =
@@ -181,7 +182,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.replication).publish_loop());
     tokio::spawn(Arc::clone(&services.repositories).repositories_loop());
     tokio::spawn(Arc::clone(&services.transfers).try_origin());
-    tokio::spawn(Arc::clone(&services.imports).limit_loop());
+    tokio::spawn(Arc::clone(&services.imports.limit_share).limit_loop());
     tokio::spawn(Arc::clone(&services).tidy_loop());
     tokio::spawn(return_memory());
     if let Some(cache) = &services.transfers.cache {
@@ -189,59 +190,15 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     }
     tokio::spawn(Arc::clone(&services.live).live_loop());
 
-    if let Some(listen) = config.hub.listen {
-        let listener = TcpListener::bind(listen).await;
-        let listener = listener.with_context(|| format!("hub.listen: cannot listen on {listen}"))?;
-        let (address, mut stop) = (listener.local_addr()?, stopped.clone());
-        tracing::info!(
-            upstream = crate::remote::redact_url(&services.imports.hub),
-            "HF_ENDPOINT=http://{address} downloads through this node"
-        );
-        let router = http::hub_router(Arc::clone(&services), names.clone());
-        tokio::spawn(http::serve(listener, router, async move {
-            let _ = stop.wait_for(|&stop| stop).await;
-        }));
-        hub = Some(address);
-    }
-    if let Some(listen) = config.s3.listen {
-        let listener = TcpListener::bind(listen).await;
-        let listener = listener.with_context(|| format!("s3.listen: cannot listen on {listen}"))?;
-        let (address, mut stop) = (listener.local_addr()?, stopped.clone());
-        tracing::info!("AWS_ENDPOINT_URL=http://{address} reads S3 through this node");
-        let router = http::s3_router(Arc::clone(&services), config.s3.clone(), names.clone());
-        tokio::spawn(http::serve(listener, router, async move {
-            let _ = stop.wait_for(|&stop| stop).await;
-        }));
-        s3 = Some(address);
-    }
-    let mut git = None;
-    if let Some(listen) = config.repositories.listen {
-        let listener = TcpListener::bind(listen).await;
-        let listener = listener.with_context(|| format!("repositories.listen: cannot listen on {listen}"))?;
-        git = Some(listener.local_addr()?);
-        let mut stop = stopped.clone();
-        let router = http::git_router(Arc::clone(&services), names.clone());
-        tokio::spawn(http::serve(listener, router, async move {
-            let _ = stop.wait_for(|&stop| stop).await;
-        }));
-    }
+    let EndpointAddresses { hub, s3, git } = open_endpoints(&services, &config, &stopped).await?;
     let token = write_token(&files)?;
     let addresses = Addresses { http: http_address, gossip: gossip_address };
-    let router = http::router(Arc::clone(&services), &token, addresses, names.clone());
+    let router = http::router(Arc::clone(&services), &token, addresses, names);
     let mut stop_http = stopped.clone();
-    let serving = tokio::spawn(http::serve(listener, router, async move {
+    let serving = tokio::spawn(endpoint::serve(listener, router, async move {
         let _ = stop_http.wait_for(|&stop| stop).await;
     }));
-    if let Some(address) = config.http.metrics {
-        let listener = TcpListener::bind(address);
-        let listener =
-            listener.await.with_context(|| format!("`http.metrics`: cannot listen on {address}"))?;
-        let mut stop = stopped.clone();
-        let router = http::open_router(Arc::clone(&services), names);
-        tokio::spawn(http::serve(listener, router, async move {
-            let _ = stop.wait_for(|&stop| stop).await;
-        }));
-    }
+
     // Whoever reads that this node is ready may send another one here at once.
     let mut stop = stopped.clone();
     tokio::select! {

@@ -1,7 +1,7 @@
 //! Clones and fetches over HTTP. Git's own server code (`git http-backend`) answers, and this module speaks CGI with it. Pushes are not possible
 //! here.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use velo_git::RepositoryName;
 
-use super::ApiError;
-use crate::services::Services;
+use crate::endpoint::ApiError;
 
 /// Clones and fetches that are answered at once; each makes a pack.
 const AT_ONCE: usize = 32;
@@ -29,16 +28,22 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// A client that neither sends nor takes anything for so long has gone.
 const SILENCE: Duration = Duration::from_secs(60);
 
+/// The operations of a node that this endpoint needs.
+pub(crate) trait GitNode: Send + Sync {
+    /// Returns the directory of a repository, which exists only if this node has a copy.
+    fn repository_path(&self, name: &RepositoryName) -> PathBuf;
+}
+
 #[derive(Clone)]
 struct Serving {
-    services: Arc<Services>,
+    node: Arc<dyn GitNode>,
     turns: Arc<Semaphore>,
 }
 
 /// Answers for all repositories of this node, to everybody.
-pub(crate) fn router(services: Arc<Services>) -> Router {
+pub(crate) fn router(node: Arc<dyn GitNode>) -> Router {
     let turns = Arc::new(Semaphore::new(AT_ONCE));
-    Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(Serving { services, turns })
+    Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(Serving { node, turns })
 }
 
 /// The repository and the service in `/NAME[.git]/SERVICE`, of those that read.
@@ -80,7 +85,7 @@ async fn answer(State(serving): State<Serving>, request: Request) -> Result<Resp
     let path = request.uri().path().to_owned();
     let unknown = || ApiError::not_found(format!("no repository is served at {path}"));
     let (name, service) = parse(&path).ok_or_else(unknown)?;
-    let repository = serving.services.repositories.repository_path(&name);
+    let repository = serving.node.repository_path(&name);
     if !repository.is_dir() {
         return Err(unknown());
     }

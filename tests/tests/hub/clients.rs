@@ -95,7 +95,7 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
 
     // What the hub sends damaged is refused by its name.
     upstream.put("bad.bin", vec![7; 9 << 20]);
-    *upstream.corrupt.lock().expect("unpoisoned") = Some("bad.bin".to_owned());
+    *upstream.corrupt.lock() = Some("bad.bin".to_owned());
     upstream.commit.fetch_add(1, Ordering::Relaxed);
     let (done, _, said) = download(1, "second", By::Http);
     assert!(!done && said.contains("bad.bin") && said.contains("damaged"), "{said}");

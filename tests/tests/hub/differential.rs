@@ -23,7 +23,7 @@ fn compare(environment: &str, client: &str) {
                 upstream.set(&full, sample(&repo, if is_large { 1000 } else { 0 }));
             }
             if kind == "private" {
-                upstream.private.lock().expect("unpoisoned").insert(full, "good".to_owned());
+                upstream.private.lock().insert(full, "good".to_owned());
             } else if kind.ends_with("gated") {
                 upstream.gate(&full, "good");
             }

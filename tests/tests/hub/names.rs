@@ -62,7 +62,7 @@ fn clients_with_the_key_download_a_name_from_another_node() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("use the name `other`"), "{output:?}");
     assert_eq!(upstream.questions.load(Ordering::Relaxed), 0);
     upstream.set("models/org/private", sample("foreign", 0));
-    upstream.private.lock().expect("unpoisoned").insert("models/org/private".to_owned(), "key".to_owned());
+    upstream.private.lock().insert("models/org/private".to_owned(), "key".to_owned());
     for path in ["org/private/resolve/main/README.md", "api/models/org/private/refs"] {
         assert_eq!(get(&cluster, path, "key"), "401 reponotfound");
     }

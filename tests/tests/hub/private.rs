@@ -27,7 +27,7 @@ fn a_private_file_is_served_to_those_whom_the_hub_lets_read_it_also_while_it_is_
     let upstream = Hub::with_model(Files::new());
     upstream.put("public.txt", b"public".to_vec());
     upstream.set("models/org/private", [("secret.txt".to_owned(), b"secret".to_vec().into())].into());
-    upstream.private.lock().expect("unpoisoned").insert("models/org/private".to_owned(), "good".to_owned());
+    upstream.private.lock().insert("models/org/private".to_owned(), "good".to_owned());
     let mut cluster = cluster(&upstream, 2);
     let file = |node: usize, path: &str| format!("http://{}/{path}", hub(&cluster.nodes[node]));
     let secret = "org/private/resolve/main/secret.txt";
@@ -41,7 +41,7 @@ fn a_private_file_is_served_to_those_whom_the_hub_lets_read_it_also_while_it_is_
     }
     assert_eq!(ask(&file(0, "org/model/resolve/main/public.txt"), ""), "public");
     // Its old name leads to the same rights.
-    upstream.renamed.lock().expect("unpoisoned").insert("org/old".to_owned(), "org/private".to_owned());
+    upstream.renamed.lock().insert("org/old".to_owned(), "org/private".to_owned());
     let old = secret.replace("private", "old");
     assert_eq!(ask(&file(0, &old), "good"), "secret");
     assert_eq!(ask(&file(0, &old), "bad"), "401 reponotfound");
@@ -69,7 +69,7 @@ fn a_private_file_is_served_to_those_whom_the_hub_lets_read_it_also_while_it_is_
 fn other_questions_are_answered_by_the_hub_with_the_callers_token() {
     let upstream = Hub::with_model(Files::new());
     upstream.set("datasets/org/set", [("data/a.csv".to_owned(), b"a".to_vec().into())].into());
-    upstream.private.lock().expect("unpoisoned").insert("datasets/org/set".to_owned(), "good".to_owned());
+    upstream.private.lock().insert("datasets/org/set".to_owned(), "good".to_owned());
     let cluster = cluster(&upstream, 1);
     let api = format!("http://{}/api/datasets/org/set", hub(&cluster.nodes[0]));
     assert!(ask(&format!("{api}/refs"), "good").contains("refs/heads/main"));

@@ -8,10 +8,11 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// Files above this have a SHA-256, as those that the hub keeps apart from git.
@@ -115,10 +116,6 @@ pub struct Hub {
     pub renamed: Mutex<BTreeMap<String, String>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A request.
 struct Request {
     method: String,
@@ -172,29 +169,29 @@ impl Hub {
 
     /// Gives other callers only the README of a repository, and a listing with masked digests.
     pub fn gate(&self, repository: &str, token: &str) {
-        lock(&self.gated).insert(repository.to_owned(), token.to_owned());
+        self.gated.lock().insert(repository.to_owned(), token.to_owned());
     }
 
     /// Hides a repository from all callers but one.
     pub fn make_private(&self, repository: &str, token: &str) {
-        lock(&self.private).insert(repository.to_owned(), token.to_owned());
+        self.private.lock().insert(repository.to_owned(), token.to_owned());
     }
 
     /// Replaces the files of a repository.
     pub fn set(&self, repository: &str, files: Files) {
-        lock(&self.repositories).insert(repository.to_owned(), Arc::new(files));
+        self.repositories.lock().insert(repository.to_owned(), Arc::new(files));
     }
 
     /// Changes one file of the model.
     pub fn put(&self, path: &str, content: impl Into<Content>) {
-        let mut repositories = lock(&self.repositories);
+        let mut repositories = self.repositories.lock();
         Arc::make_mut(repositories.entry("models/org/model".to_owned()).or_default())
             .insert(path.to_owned(), content.into());
     }
 
     /// The files of a repository.
     pub fn files(&self, repository: &str) -> Files {
-        lock(&self.repositories).get(repository).map(|files| Files::clone(files)).unwrap_or_default()
+        self.repositories.lock().get(repository).map(|files| Files::clone(files)).unwrap_or_default()
     }
 
     /// Serves it for as long as the test runs.
@@ -247,7 +244,7 @@ impl Hub {
         if request.method == "HEAD" {
             return Ok(());
         }
-        let corrupt = lock(&self.corrupt).as_ref().is_some_and(|path| request.path.ends_with(path.as_str()));
+        let corrupt = self.corrupt.lock().as_ref().is_some_and(|path| request.path.ends_with(path.as_str()));
         let mut at = range.start;
         while at < range.end {
             let next = range.end.min(at + STEP);
@@ -267,7 +264,7 @@ impl Hub {
     /// What is at the address for large files.
     fn stored(&self, request: &Request) -> Answer {
         let path = request.path.trim_start_matches('/').replace("%20", " ");
-        let repositories = lock(&self.repositories);
+        let repositories = self.repositories.lock();
         let found = repositories
             .iter()
             .find_map(|(name, files)| files.get(path.strip_prefix(name)?.strip_prefix('/')?));
@@ -289,7 +286,7 @@ impl Hub {
             return Some(Answer::of("429 Too Many Requests", "Retry-After: 60\r\n", "too many requests"));
         }
         let most = self.most.load(Ordering::Relaxed);
-        let mut state = lock(&self.put_off);
+        let mut state = self.put_off.lock();
         if state.1.is_some_and(|until| until <= Instant::now()) {
             *state = (0, None);
         }
@@ -309,7 +306,7 @@ impl Hub {
         if let Some(answer) = self.put_off() {
             return answer;
         }
-        let renamed = lock(&self.renamed).clone();
+        let renamed = self.renamed.lock().clone();
         if let Some((old, new)) = renamed.iter().find(|(old, _)| request.path.contains(old.as_str())) {
             let place = request.path.replace(old, new);
             return Answer::of("307 Temporary Redirect", &format!("Location: {place}\r\n"), "");
@@ -324,8 +321,8 @@ impl Hub {
         };
         let parts: Vec<&str> = full.splitn(4, '/').collect();
         let name = parts[..parts.len().min(3)].join("/");
-        let repositories = lock(&self.repositories).clone();
-        let may = lock(&self.private).get(&name).is_none_or(|token| *token == request.token);
+        let repositories = self.repositories.lock().clone();
+        let may = self.private.lock().get(&name).is_none_or(|token| *token == request.token);
         let Some(files) = repositories.get(&name).filter(|_| may) else {
             let headers = "X-Error-Code: RepoNotFound\r\nX-Error-Message: Repository not found\r\n";
             let is_told = if self.is_public { !request.token.is_empty() } else { may };
@@ -337,7 +334,7 @@ impl Hub {
         let commit = format!("{:040x}", self.commit.load(Ordering::Relaxed));
         let is_revision = |text: &str| ["main", "refs%2Fpr%2F1", commit.as_str()].contains(&text);
         self.questions.fetch_add(u64::from(api), Ordering::Relaxed);
-        let gate = lock(&self.gated).get(&name).cloned();
+        let gate = self.gated.lock().get(&name).cloned();
         let masked = gate.as_ref().is_some_and(|token| *token != request.token);
         let (revision, path) = rest.split_once('/').unwrap_or((rest, ""));
         let path = path.replace("%20", " ");
@@ -345,7 +342,7 @@ impl Hub {
             (true, "revision") if is_revision(rest) => {
                 let id = name.split_once('/').expect("a kind").1;
                 let mut about = json!({"id": id, "modelId": id, "sha": commit, "tags": [], "downloads": 0,
-                    "likes": 0, "author": "org", "private": lock(&self.private).contains_key(&name),
+                    "likes": 0, "author": "org", "private": self.private.lock().contains_key(&name),
                     "gated": gate.map_or(json!(false), |_| json!("auto"))});
                 if request.query.contains("expand") {
                     let fields = about.as_object_mut().expect("an object");

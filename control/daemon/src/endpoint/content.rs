@@ -7,51 +7,31 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::body::{Body, Bytes};
-use axum::extract::rejection::PathRejection;
-use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::Stream;
 use velo_object::{BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES};
 
-use super::api::meaning;
-use super::direct::{self, Ranges};
+use super::ApiError;
 use super::range::{Wanted, wanted};
-use super::reading::{Opened, open};
-use super::tables::table;
-use super::{ApiError, App};
-use velo_api::{TreeEntryView, TreeView};
+use super::reader::{ContentReader, Opened};
+use super::sendfile::{self, Ranges};
 
 /// What a body is made of.
-pub(super) enum Content {
+pub(crate) enum Content {
     /// A blob in the store.
     Stored(Opened),
     /// A small content, read from its pack and checked.
     Small(BlobId, Bytes),
 }
 
-pub(super) fn as_blob(blob: BlobId) -> ObjectId {
+pub(crate) fn as_blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
 }
 
-async fn object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
-    let digits = text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let id = match digits {
-        false => meaning(app, text).await?,
-        true => meaning(app, &format!("{}:{text}", kind.as_str())).await?,
-    };
-    let id: ObjectId = id.id.parse().map_err(ApiError::invalid)?;
-    // A tree's table may be read as the blob that it is, but a blob is no tree.
-    if kind == ObjectKind::Tree && id.kind != kind {
-        return Err(ApiError::invalid(format!("{id} is a blob: ask for /v1/blobs/")));
-    }
-    Ok(id)
-}
-
 /// Sends what the headers ask for of an opened blob.
-pub(super) fn send(method: &Method, headers: &HeaderMap, content: Content) -> Response {
+pub(crate) fn send(method: &Method, headers: &HeaderMap, content: Content) -> Response {
     let (blob, size) = match &content {
         Content::Stored(opened) => (opened.blob, opened.size),
         Content::Small(blob, bytes) => (*blob, bytes.len() as u64),
@@ -108,13 +88,13 @@ fn stream(opened: Opened, bytes: Range<u64>) -> Body {
 }
 
 /// The same as chunks, for the connection that has these ranges.
-pub(super) fn chunks(
+pub(crate) fn chunks(
     opened: Opened,
     bytes: Range<u64>,
     ranges: Option<Ranges>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     // Up to the end of a piece, so that a read waits for no more than it needs.
-    let step = if opened.complete { direct::MOST_BYTES } else { PIECE_BYTES };
+    let step = if opened.complete { sendfile::MOST_BYTES } else { PIECE_BYTES };
     let opened = Arc::new(opened);
     futures_util::stream::try_unfold(bytes.start, move |at| {
         // What brings the rest is kept for as long as the stream is.
@@ -139,103 +119,60 @@ pub(super) fn chunks(
     })
 }
 
-pub(super) async fn blob(
-    State(app): State<App>,
-    method: Method,
-    headers: HeaderMap,
-    path: Result<Path<String>, PathRejection>,
-) -> Result<Response, ApiError> {
-    let Path(text) = path?;
-    let id = object(&app, &text, ObjectKind::Blob).await?;
-    let opened = open(&app, id, None).await?;
-    Ok(send(&method, &headers, Content::Stored(opened)))
-}
-
-pub(super) async fn tree(
-    State(app): State<App>,
-    path: Result<Path<String>, PathRejection>,
-) -> Result<Json<TreeView>, ApiError> {
-    let Path(text) = path?;
-    let id = object(&app, &text, ObjectKind::Tree).await?;
-    let table = table(&app, id).await?;
-    let entries = table.tree().iter().map(|entry| TreeEntryView {
-        path: printable(entry.path),
-        kind: match entry.kind {
-            EntryKind::File => "file",
-            EntryKind::Executable => "executable",
-            EntryKind::Symlink => "symlink",
-            EntryKind::Directory => "directory",
+impl ContentReader {
+    /// The file at a path in a tree.
+    pub(crate) async fn at_path(&self, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
+        let table = self.table(id).await?;
+        let there = || ApiError::not_found(format!("{id} has no file at `{}`", printable(path)));
+        let (entry, packed) = table.find(path).ok_or_else(there)?;
+        if !matches!(entry.kind, EntryKind::File | EntryKind::Executable) {
+            return Err(ApiError::invalid(format!("`{}` in {id} is not a file", printable(path))));
         }
-        .to_owned(),
-        size_bytes: entry.size_bytes,
-        id: entry.has_content().then(|| entry.blob.to_string()),
-    });
-    let entries = entries.collect();
-    Ok(Json(TreeView { id: id.to_string(), entries }))
-}
-
-pub(super) async fn tree_path(
-    State(app): State<App>,
-    method: Method,
-    headers: HeaderMap,
-    path: Result<Path<(String, String)>, PathRejection>,
-) -> Result<Response, ApiError> {
-    let Path((text, path)) = path?;
-    let id = object(&app, &text, ObjectKind::Tree).await?;
-    Ok(send(&method, &headers, at_path(&app, id, &unprintable(&path)).await?))
-}
-
-/// The file at a path in a tree.
-pub(super) async fn at_path(app: &App, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
-    let table = table(app, id).await?;
-    let there = || ApiError::not_found(format!("{id} has no file at `{}`", printable(path)));
-    let (entry, packed) = table.find(path).ok_or_else(there)?;
-    if !matches!(entry.kind, EntryKind::File | EntryKind::Executable) {
-        return Err(ApiError::invalid(format!("`{}` in {id} is not a file", printable(path))));
+        Ok(match packed {
+            Some((pack, offset_bytes)) => self.small(id, pack, offset_bytes, entry).await?,
+            None => Content::Stored(self.open(as_blob(entry.blob), Some(entry.size_bytes)).await?),
+        })
     }
-    Ok(match packed {
-        Some((pack, offset_bytes)) => small(app, id, pack, offset_bytes, entry).await?,
-        None => Content::Stored(open(app, as_blob(entry.blob), Some(entry.size_bytes)).await?),
-    })
-}
 
-/// A small content from its pack, of which no more than this needs to have come. It is checked by its own hash: a tree may name any pack.
-async fn small(
-    app: &App,
-    tree: ObjectId,
-    pack: Named,
-    at: u64,
-    entry: Entry<'_>,
-) -> Result<Content, ApiError> {
-    let opened = open(app, as_blob(pack.blob), Some(pack.size_bytes)).await?;
-    let range = at..at.saturating_add(entry.size_bytes);
-    let damaged = || {
-        ApiError::new(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "mismatch",
-            format!("{tree} refers to a pack that does not match it"),
-        )
-    };
-    if range.end > opened.size {
-        return Err(damaged());
+    /// A small content from its pack, of which no more than this needs to have come. It is checked by its own hash: a tree may name any pack.
+    async fn small(
+        &self,
+        tree: ObjectId,
+        pack: Named,
+        at: u64,
+        entry: Entry<'_>,
+    ) -> Result<Content, ApiError> {
+        let opened = self.open(as_blob(pack.blob), Some(pack.size_bytes)).await?;
+        let range = at..at.saturating_add(entry.size_bytes);
+        let damaged = || {
+            ApiError::new(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                "mismatch",
+                format!("{tree} refers to a pack that does not match it"),
+            )
+        };
+        if range.end > opened.size {
+            return Err(damaged());
+        }
+        opened.wait(range).await?;
+        let bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
+        let read = tokio::task::spawn_blocking(move || {
+            let mut content = vec![0; bytes];
+            let (file, offset) = opened.position();
+            file.read_exact_at(&mut content, offset + at).map(|()| content)
+        });
+        let content = read.await.map_err(io::Error::other).and_then(|read| read);
+        let content =
+            content.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))?;
+        if BlobId::of(&content) != entry.blob {
+            return Err(damaged());
+        }
+        Ok(Content::Small(entry.blob, content.into()))
     }
-    opened.wait(range).await?;
-    let bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
-    let read = tokio::task::spawn_blocking(move || {
-        let mut content = vec![0; bytes];
-        let (file, offset) = opened.position();
-        file.read_exact_at(&mut content, offset + at).map(|()| content)
-    });
-    let content = read.await.map_err(io::Error::other).and_then(|read| read);
-    let content = content.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))?;
-    if BlobId::of(&content) != entry.blob {
-        return Err(damaged());
-    }
-    Ok(Content::Small(entry.blob, content.into()))
 }
 
 /// Bytes as text: what is not UTF-8 stands as `\xHH`, a backslash as `\\`.
-fn printable(bytes: &[u8]) -> String {
+pub(crate) fn printable(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -246,7 +183,7 @@ fn printable(bytes: &[u8]) -> String {
 }
 
 /// The bytes that [`printable`] wrote so.
-fn unprintable(text: &str) -> Vec<u8> {
+pub(crate) fn unprintable(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('\\') {

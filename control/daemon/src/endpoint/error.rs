@@ -8,6 +8,7 @@ use velo_socket::ErrorCode;
 
 use crate::cluster::authority::AuthorityError;
 use crate::names::ChangeError;
+use crate::remote::RemoteError;
 use crate::resolve::ResolveError;
 use crate::transfers::origin::OriginError;
 use crate::velod::VelodError;
@@ -121,6 +122,13 @@ impl From<OriginError> for ApiError {
             OriginError::Mismatch(_) => (StatusCode::UNPROCESSABLE_ENTITY, "mismatch"),
             _ => (StatusCode::BAD_GATEWAY, "io"),
         };
+        Self::new(status, code, error)
+    }
+}
+
+impl From<RemoteError> for ApiError {
+    fn from(error: RemoteError) -> Self {
+        let (status, code) = code(error.code());
         Self::new(status, code, error)
     }
 }

@@ -15,17 +15,15 @@ use axum::response::{IntoResponse as _, Response};
 use prometheus::IntCounter;
 use tokio::sync::Semaphore;
 
-use super::{ApiError, App, page};
+use super::ApiError;
 
-/// Paths that need no token.
-const OPEN: [&str; 2] = ["/healthz", "/readyz"];
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The two ends of the connection of a request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ends {
-    pub(super) peer: IpAddr,
-    pub(super) own: IpAddr,
+pub(crate) struct Ends {
+    pub(crate) peer: IpAddr,
+    pub(crate) own: IpAddr,
 }
 
 impl Ends {
@@ -59,12 +57,12 @@ impl HostNames {
     }
 
     /// The same for a port on which a bucket may stand in front of each name: `BUCKET.NAME`.
-    pub(super) fn with_buckets(self) -> Self {
+    pub(crate) fn with_buckets(self) -> Self {
         Self { buckets: true, ..self }
     }
 
     /// The bucket in front of a name of this node, or of `localhost`, which always means the machine of the caller.
-    pub(super) fn bucket<'a>(&self, host: &'a str) -> Option<&'a str> {
+    pub(crate) fn bucket<'a>(&self, host: &'a str) -> Option<&'a str> {
         let host = host.split(':').next().unwrap_or_default().trim_end_matches('.');
         if !self.buckets || self.is_known(host) {
             return None;
@@ -89,19 +87,6 @@ impl HostNames {
     }
 }
 
-/// The API: see [`check`].
-pub(super) async fn guard(State(app): State<App>, request: Request, next: Next) -> Response {
-    app.services.metrics.http_requests.inc();
-    let path = request.uri().path();
-    let open = OPEN.contains(&path) || page::PATHS.contains(&path);
-    let refused = check(request.headers(), request.uri().host(), open, &app.token, &app.names);
-    if let Some(error) = refused {
-        app.services.metrics.http_refused.inc();
-        return error.into_response();
-    }
-    take_turn(State(app.requests), request, next).await
-}
-
 /// What a port without a token needs to know.
 #[derive(Clone)]
 struct OpenPort {
@@ -113,12 +98,12 @@ struct OpenPort {
 }
 
 /// Lets programs use a port that asks for no token, and no web pages.
-pub(super) fn open_port(router: Router, metrics: &crate::metrics::Metrics, names: HostNames) -> Router {
+pub(crate) fn open_port(router: Router, metrics: &crate::metrics::Metrics, names: HostNames) -> Router {
     open_port_with(router, metrics, names, ApiError::into_response)
 }
 
 /// The same for a port whose clients expect errors in another form.
-pub(super) fn open_port_with(
+pub(crate) fn open_port_with(
     router: Router,
     metrics: &crate::metrics::Metrics,
     names: HostNames,
@@ -167,7 +152,7 @@ fn of_another_origin(headers: &HeaderMap, host: &str) -> bool {
 }
 
 /// Refuses what is over the limit of requests at once.
-pub(super) async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
+pub(crate) async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
     let Ok(_turn) = turns.try_acquire() else {
         return ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "limit", "too many requests at once")
             .into_response();
@@ -176,7 +161,7 @@ pub(super) async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Requ
 }
 
 /// Why a request to the API is refused. `open` is what needs no token: health, and the files of the page, to which other pages may lead.
-fn check(
+pub(crate) fn check(
     headers: &HeaderMap,
     target: Option<&str>,
     open: bool,
@@ -208,7 +193,7 @@ fn check(
 }
 
 /// Whether `host` (with or without a port) is an address or `localhost`.
-pub(super) fn is_local(host: &str) -> bool {
+pub(crate) fn is_local(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) && !name.ends_with(':') => name,
         _ => host,

@@ -4,12 +4,11 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_object::BlobId;
-
-use crate::lock;
 
 /// velod hears at least so often that somebody reads a content. It evicts first what nobody has read for long.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -33,12 +32,12 @@ fn changed(file: &File) -> io::Result<(i64, i64)> {
 
 /// The open files of complete contents.
 #[derive(Debug, Default)]
-pub(super) struct Recent(Mutex<HashMap<BlobId, Known>>);
+pub(crate) struct Recent(Mutex<HashMap<BlobId, Known>>);
 
 impl Recent {
     /// The file, and where in it the content lies: its offset and size.
-    pub(super) fn get(&self, blob: &BlobId) -> Option<(Arc<File>, u64, u64)> {
-        let mut all = lock(&self.0);
+    pub(crate) fn get(&self, blob: &BlobId) -> Option<(Arc<File>, u64, u64)> {
+        let mut all = self.0.lock();
         let known = all.get(blob)?;
         let file = known.file.upgrade().filter(|file| {
             known.opened.elapsed() < ASK_AGAIN && changed(file).is_ok_and(|changed| changed == known.changed)
@@ -51,13 +50,13 @@ impl Recent {
     }
 
     /// velod has just opened this.
-    pub(super) fn put(&self, blob: BlobId, file: &Arc<File>, offset: u64, size: u64) {
+    pub(crate) fn put(&self, blob: BlobId, file: &Arc<File>, offset: u64, size: u64) {
         let Ok(changed) = changed(file) else { return };
         if size < LEAST_BYTES {
             return;
         }
         let known = Known { file: Arc::downgrade(file), offset, size, opened: Instant::now(), changed };
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         all.retain(|_, known| known.file.strong_count() > 0);
         all.insert(blob, known);
     }

@@ -9,14 +9,16 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::StatusCode;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
-use velo_object::{BlobId, ObjectId, ObjectKind};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use velo_object::{BlobId, Lookup, ObjectId, ObjectKind};
 use velo_socket::{ErrorCode, JobId, JobState, JobStatus, Priority, check_current};
 
-use super::recent::Recent;
-use super::{ApiError, App};
-use crate::lock;
-use crate::services::Services;
+use super::ApiError;
+use super::open_files::Recent;
+use super::tables::Tables;
+use crate::transfers::Transfers;
+use crate::transfers::origin::{MAX_TABLE_BYTES, read};
 use crate::transfers::pull::goes_on;
 use crate::velod::{Velod, VelodError};
 
@@ -25,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// How long it waits for somebody to say so.
 const NOBODY: Duration = Duration::from_secs(4);
 /// How long a read that goes on waits for its next piece.
-pub(super) const NEXT_PIECE: Duration = Duration::from_secs(60);
+const NEXT_PIECE: Duration = Duration::from_secs(60);
 /// How long of that in one question, so that many who wait take turns.
 const ONE_WAIT: Duration = Duration::from_secs(2);
 /// How long a read waits to begin, even while other content comes, behind which it may stand in the queue.
@@ -35,15 +37,20 @@ const AHEAD_BYTES: u64 = 32 << 20;
 /// The time between two looks at what has come; it grows to the second. Something small is here within a few milliseconds.
 const LOOKS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
 
+/// Maximum number of incomplete blobs that are read at once, each by any number of requests.
+pub(crate) const MAX_ARRIVING: usize = 256;
+/// The largest tree that is listed or looked into, in bytes of its table.
+const MAX_LISTED_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
+
 /// A blob that can be read, whole or in part.
-pub(super) struct Opened {
-    pub(super) blob: BlobId,
+pub(crate) struct Opened {
+    pub(crate) blob: BlobId,
     /// See [`Opened::position`].
-    position: std::sync::Mutex<(Arc<File>, u64)>,
+    position: Mutex<(Arc<File>, u64)>,
     /// The modification time of the file when it was opened.
     modified: Option<SystemTime>,
-    pub(super) size: u64,
-    pub(super) complete: bool,
+    pub(crate) size: u64,
+    pub(crate) complete: bool,
     /// What brings the rest; let go with the read.
     arriving: Option<Arc<Arriving>>,
     /// Up to here it is received before everything else.
@@ -51,37 +58,42 @@ pub(super) struct Opened {
 }
 
 /// What is read now.
-pub(super) struct Reads {
+pub(crate) struct ContentReader {
+    velod: Velod,
+    transfers: Arc<Transfers>,
+    tables: Tables,
     recent: Recent,
     places: Arc<Semaphore>,
-    arriving: std::sync::Mutex<HashMap<BlobId, Weak<Arriving>>>,
+    arriving: Mutex<HashMap<BlobId, Weak<Arriving>>>,
 }
 
 /// Something that is not all here, and all who read it: however many they are, one job brings it.
 struct Arriving {
-    services: Arc<Services>,
+    velod: Velod,
+    transfers: Arc<Transfers>,
     root: ObjectId,
     /// Where one of them began it.
-    job: Mutex<Option<Wanted>>,
+    job: tokio::sync::Mutex<Option<Wanted>>,
     _place: OwnedSemaphorePermit,
 }
 
 /// A job that readers want. It is cancelled if all go before anything could be read, and later if nothing comes.
 struct Wanted {
-    services: Arc<Services>,
+    velod: Velod,
+    transfers: Arc<Transfers>,
     job: JobId,
     opened: bool,
 }
 
 impl Wanted {
     /// Begins a job. Whenever the caller goes, the job does not stay behind.
-    async fn begin(services: &Arc<Services>, root: ObjectId, size: Option<u64>) -> Result<Self, VelodError> {
+    async fn begin(blob: &Arriving, size: Option<u64>) -> Result<Self, VelodError> {
         let (begun, receiver) = oneshot::channel();
-        let services = Arc::clone(services);
+        let (velod, transfers, root) = (blob.velod.clone(), Arc::clone(&blob.transfers), blob.root);
         tokio::spawn(async move {
-            let job = services.transfers.pull_sized(vec![(root, size)], true, Priority::Interactive).await;
+            let job = transfers.pull_sized(vec![(root, size)], true, Priority::Interactive).await;
             // Where nobody waits for it any more, it is dropped here.
-            let _ = begun.send(job.map(|job| Self { services, job, opened: false }));
+            let _ = begun.send(job.map(|job| Self { velod, transfers, job, opened: false }));
         });
         receiver.await.map_err(|error| VelodError::Down(error.to_string()))?
     }
@@ -90,12 +102,13 @@ impl Wanted {
 impl Drop for Wanted {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let (services, job, opened) = (Arc::clone(&self.services), self.job, self.opened);
+        let (velod, transfers) = (self.velod.clone(), Arc::clone(&self.transfers));
+        let (job, opened) = (self.job, self.opened);
         runtime.spawn(async move {
-            let stays = opened
-                && services.transfers.job(job).await.is_ok_and(|status| status.state != JobState::Waiting);
+            let stays =
+                opened && transfers.job(job).await.is_ok_and(|status| status.state != JobState::Waiting);
             if !stays {
-                let _ = services.velod.cancel(job).await;
+                let _ = velod.cancel(job).await;
             }
         });
     }
@@ -110,102 +123,6 @@ struct Mark {
     received_bytes: u64,
 }
 
-/// Opens a blob of which everything is here.
-pub(super) async fn open_here(app: &App, blob: BlobId) -> Option<Opened> {
-    if let Some(opened) = app.reads.known(blob) {
-        return Some(opened);
-    }
-    let velod = &app.services.velod;
-    let opened = Opened::new(blob, velod.open(blob, true).await.ok()?, None);
-    if !opened.complete {
-        // The node may have it outside its store, and be copying it. Or it is verifying it again.
-        velod.stat(vec![blob]).await.ok()?.pop()?.filter(|stat| stat.complete)?;
-        return open(app, ObjectId { kind: ObjectKind::Blob, blob }, Some(opened.size)).await.ok();
-    }
-    app.reads.note(&opened);
-    Some(opened)
-}
-
-/// Opens `root` (a blob, or the table of a tree), of this size if a tree tells so; if it is not here, pulls it and waits until
-/// it can be read in part.
-pub(super) async fn open(app: &App, root: ObjectId, size: Option<u64>) -> Result<Opened, ApiError> {
-    open_at(app, root, size, 0).await
-}
-
-/// The same for somebody who reads from this byte on.
-pub(super) async fn open_at(
-    app: &App,
-    root: ObjectId,
-    size: Option<u64>,
-    at: u64,
-) -> Result<Opened, ApiError> {
-    if let Some(opened) = app.reads.known(root.blob) {
-        return Ok(opened);
-    }
-    let services = &app.services;
-    let began = Instant::now();
-    let (mut moved, mut mark, mut pause) = (began, None, LOOKS[0]);
-    let mut arriving: Option<Arc<Arriving>> = None;
-    loop {
-        match services.velod.open(root.blob, true).await {
-            Ok(opened) => {
-                if opened.3 {
-                    arriving = None;
-                } else {
-                    let arriving = into(&mut arriving, || app.reads.join(services, root))?;
-                    arriving.opened().await?;
-                }
-                let opened = Opened::new(root.blob, opened, arriving);
-                app.reads.note(&opened);
-                return Ok(opened);
-            }
-            Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => {}
-            Err(error) => return Err(error.into()),
-        }
-        if arriving.is_none() {
-            // Said before the transfer begins: what is asked for first comes first.
-            let _ = services.velod.demand(root.blob, at..at + 1, Duration::ZERO).await;
-        }
-        let arriving = into(&mut arriving, || app.reads.join(services, root))?;
-        let id = arriving.job(size).await?;
-        let jobs = services.velod.jobs().await?;
-        let status = jobs.iter().find(|status| status.job == id);
-        match status.map(|status| &status.state) {
-            Some(JobState::Failed(error)) => return Err(VelodError::Refused(error.clone()).into()),
-            Some(JobState::Cancelled) => {
-                return Err(ApiError::new(StatusCode::CONFLICT, "cancelled", "the pull was cancelled"));
-            }
-            Some(JobState::Running | JobState::Waiting | JobState::Complete) => {}
-            // velod began again.
-            None => arriving.forget(id).await,
-        }
-        let origin_reads = services.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
-        let coming = !services.transfers.pulls.sources(id).is_empty() || origin_reads;
-        let now = Mark {
-            done_bytes: status.map_or(0, |status| status.done_bytes),
-            origin_bytes: services
-                .transfers
-                .origin
-                .as_ref()
-                .map_or(0, |origin| origin.read_bytes([&root.blob])),
-            received_bytes: if coming { jobs.iter().map(|job| job.received_bytes).sum() } else { 0 },
-        };
-        if mark.as_ref() != Some(&now) {
-            mark = Some(now);
-            moved = Instant::now();
-        }
-        let timeout = if coming { PATIENCE } else { NOBODY };
-        if moved.elapsed() > timeout || began.elapsed() > LONGEST {
-            let seconds = began.elapsed().as_secs();
-            return Err(ApiError::not_found(format!(
-                "{root}: no member and no origin delivered it within {seconds} s"
-            )));
-        }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 5 / 4).min(LOOKS[1]);
-    }
-}
-
 /// What an option holds, made where it holds nothing.
 fn into<T>(option: &mut Option<T>, make: impl FnOnce() -> Result<T, ApiError>) -> Result<&mut T, ApiError> {
     match option {
@@ -214,14 +131,135 @@ fn into<T>(option: &mut Option<T>, make: impl FnOnce() -> Result<T, ApiError>) -
     }
 }
 
-impl Reads {
-    /// So many contents may arrive for readers at once.
-    pub(super) fn new(most: usize) -> Self {
+impl ContentReader {
+    pub(crate) fn new(velod: Velod, transfers: Arc<Transfers>) -> Self {
         Self {
+            velod,
+            transfers,
+            tables: Tables::default(),
             recent: Recent::default(),
-            places: Arc::new(Semaphore::new(most)),
-            arriving: std::sync::Mutex::default(),
+            places: Arc::new(Semaphore::new(MAX_ARRIVING)),
+            arriving: Mutex::default(),
         }
+    }
+
+    /// Opens a blob of which everything is here.
+    pub(crate) async fn open_here(&self, blob: BlobId) -> Option<Opened> {
+        if let Some(opened) = self.known(blob) {
+            return Some(opened);
+        }
+        let velod = &self.velod;
+        let opened = Opened::new(blob, velod.open(blob, true).await.ok()?, None);
+        if !opened.complete {
+            // The node may have it outside its store, and be copying it. Or it is verifying it again.
+            velod.stat(vec![blob]).await.ok()?.pop()?.filter(|stat| stat.complete)?;
+            return self.open(ObjectId { kind: ObjectKind::Blob, blob }, Some(opened.size)).await.ok();
+        }
+        self.note(&opened);
+        Some(opened)
+    }
+
+    /// Opens `root` (a blob, or the table of a tree), of this size if a tree tells so; if it is not here, pulls it and waits until
+    /// it can be read in part.
+    pub(crate) async fn open(&self, root: ObjectId, size: Option<u64>) -> Result<Opened, ApiError> {
+        self.open_at(root, size, 0).await
+    }
+
+    /// The same for somebody who reads from this byte on.
+    pub(crate) async fn open_at(
+        &self,
+        root: ObjectId,
+        size: Option<u64>,
+        at: u64,
+    ) -> Result<Opened, ApiError> {
+        if let Some(opened) = self.known(root.blob) {
+            return Ok(opened);
+        }
+        let began = Instant::now();
+        let (mut moved, mut mark, mut pause) = (began, None, LOOKS[0]);
+        let mut arriving: Option<Arc<Arriving>> = None;
+        loop {
+            match self.velod.open(root.blob, true).await {
+                Ok(opened) => {
+                    if opened.3 {
+                        arriving = None;
+                    } else {
+                        let arriving = into(&mut arriving, || self.join(root))?;
+                        arriving.opened().await?;
+                    }
+                    let opened = Opened::new(root.blob, opened, arriving);
+                    self.note(&opened);
+                    return Ok(opened);
+                }
+                Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => {}
+                Err(error) => return Err(error.into()),
+            }
+            if arriving.is_none() {
+                // Said before the transfer begins: what is asked for first comes first.
+                let _ = self.velod.demand(root.blob, at..at + 1, Duration::ZERO).await;
+            }
+            let arriving = into(&mut arriving, || self.join(root))?;
+            let id = arriving.job(size).await?;
+            let jobs = self.velod.jobs().await?;
+            let status = jobs.iter().find(|status| status.job == id);
+            match status.map(|status| &status.state) {
+                Some(JobState::Failed(error)) => return Err(VelodError::Refused(error.clone()).into()),
+                Some(JobState::Cancelled) => {
+                    return Err(ApiError::new(StatusCode::CONFLICT, "cancelled", "the pull was cancelled"));
+                }
+                Some(JobState::Running | JobState::Waiting | JobState::Complete) => {}
+                // velod began again.
+                None => arriving.forget(id).await,
+            }
+            let origin_reads = self.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
+            let coming = !self.transfers.pulls.sources(id).is_empty() || origin_reads;
+            let now = Mark {
+                done_bytes: status.map_or(0, |status| status.done_bytes),
+                origin_bytes: self
+                    .transfers
+                    .origin
+                    .as_ref()
+                    .map_or(0, |origin| origin.read_bytes([&root.blob])),
+                received_bytes: if coming { jobs.iter().map(|job| job.received_bytes).sum() } else { 0 },
+            };
+            if mark.as_ref() != Some(&now) {
+                mark = Some(now);
+                moved = Instant::now();
+            }
+            let timeout = if coming { PATIENCE } else { NOBODY };
+            if moved.elapsed() > timeout || began.elapsed() > LONGEST {
+                let seconds = began.elapsed().as_secs();
+                return Err(ApiError::not_found(format!(
+                    "{root}: no member and no origin delivered it within {seconds} s"
+                )));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 5 / 4).min(LOOKS[1]);
+        }
+    }
+
+    /// The table of a tree, which is pulled if it is not here.
+    pub(crate) async fn table(&self, id: ObjectId) -> Result<Arc<Lookup>, ApiError> {
+        // Also if the table is cached: velod evicts what nobody opens.
+        let opened = self.open(id, None).await?;
+        if let Some(table) = self.tables.get(&id.blob) {
+            return Ok(table);
+        }
+        if opened.size > MAX_LISTED_BYTES {
+            return Err(ApiError::invalid(format!(
+                "the table of {id} has {} bytes: read it as a blob",
+                opened.size
+            )));
+        }
+        if !opened.complete {
+            opened.wait(0..opened.size).await?;
+            // The last piece is verified before the blob is complete as a whole.
+            let until = Instant::now() + NEXT_PIECE;
+            while !self.velod.open(id.blob, true).await?.3 && Instant::now() < until {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+        self.tables.load(id, async { Ok(read(&self.velod, id.blob, MAX_LISTED_BYTES).await?) }).await
     }
 
     /// A complete content that is being sent to somebody else, too.
@@ -238,8 +276,8 @@ impl Reads {
     }
 
     /// Joins those who read this.
-    fn join(&self, services: &Arc<Services>, root: ObjectId) -> Result<Arc<Arriving>, ApiError> {
-        let mut arriving = lock(&self.arriving);
+    fn join(&self, root: ObjectId) -> Result<Arc<Arriving>, ApiError> {
+        let mut arriving = self.arriving.lock();
         if let Some(there) = arriving.get(&root.blob).and_then(Weak::upgrade) {
             return Ok(there);
         }
@@ -249,7 +287,13 @@ impl Reads {
                 "too many objects are being read during their transfer: try again when one is complete";
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
         })?;
-        let new = Arriving { services: Arc::clone(services), root, job: Mutex::default(), _place: place };
+        let new = Arriving {
+            velod: self.velod.clone(),
+            transfers: Arc::clone(&self.transfers),
+            root,
+            job: tokio::sync::Mutex::default(),
+            _place: place,
+        };
         let new = Arc::new(new);
         arriving.insert(root.blob, Arc::downgrade(&new));
         Ok(new)
@@ -262,7 +306,7 @@ impl Arriving {
         let mut job = self.job.lock().await;
         match &*job {
             Some(wanted) => Ok(wanted.job),
-            None => Ok(job.insert(Wanted::begin(&self.services, self.root, size).await?).job),
+            None => Ok(job.insert(Wanted::begin(self, size).await?).job),
         }
     }
 
@@ -285,16 +329,16 @@ impl Arriving {
     /// Begins a job where nobody gets the blob any more.
     async fn go_on(&self) -> Result<(), VelodError> {
         let mut job = self.job.lock().await;
-        let jobs = self.services.velod.jobs().await?;
+        let jobs = self.velod.jobs().await?;
         let is_got =
             |job: &JobStatus| goes_on(job) && job.roots.iter().any(|other| other.blob == self.root.blob);
         if jobs.iter().any(is_got) {
             return Ok(());
         }
         // A blob that is only being copied or verified needs no job, which a drained node would refuse.
-        let stats = self.services.velod.stat(vec![self.root.blob]).await?;
+        let stats = self.velod.stat(vec![self.root.blob]).await?;
         if !stats.iter().flatten().any(|stat| stat.complete) {
-            let mut wanted = Wanted::begin(&self.services, self.root, None).await?;
+            let mut wanted = Wanted::begin(self, None).await?;
             wanted.opened = true;
             *job = Some(wanted);
         }
@@ -326,24 +370,24 @@ impl Opened {
     }
 
     /// The file, and the offset of the blob in it. A wait may replace a damaged file by another one.
-    pub(super) fn position(&self) -> (Arc<File>, u64) {
-        lock(&self.position).clone()
+    pub(crate) fn position(&self) -> (Arc<File>, u64) {
+        self.position.lock().clone()
     }
 
     /// Waits until a range can be read, for [`NEXT_PIECE`] at most.
-    pub(super) async fn wait(&self, range: Range<u64>) -> Result<(), VelodError> {
+    pub(crate) async fn wait(&self, range: Range<u64>) -> Result<(), VelodError> {
         let end = range.end;
         self.wait_before(range, end).await
     }
 
     /// The same for somebody who reads on until `end`.
-    pub(super) async fn wait_before(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
+    pub(crate) async fn wait_before(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
         if self.complete && modified(&self.position().0) != self.modified {
             let message = format!("the stored file of {} was modified: repeat the request", self.blob);
             return Err(VelodError::Refused(velo_socket::Error { code: ErrorCode::Conflict, message }));
         }
         let Some(arriving) = self.arriving.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
-        let velod = &arriving.services.velod;
+        let velod = &arriving.velod;
         let ahead = end.min(range.end + AHEAD_BYTES);
         // Half of it at once, so that there are few questions.
         let demanded = self.demanded.load(Ordering::Relaxed).max(range.end);
@@ -376,7 +420,7 @@ impl Opened {
     /// Switches to the file that velod uses now. Fails if the last wait was about another one.
     async fn follow(&self, velod: &Velod) -> Result<(), VelodError> {
         let (now, offset, ..) = velod.open(self.blob, true).await?;
-        let (now, mut position) = (File::from(now), lock(&self.position));
+        let (now, mut position) = (File::from(now), self.position.lock());
         let current = check_current(&position.0, now.try_clone().ok().map(Into::into), &self.blob);
         current.inspect_err(|_| *position = (Arc::new(now), offset)).map_err(VelodError::Refused)
     }

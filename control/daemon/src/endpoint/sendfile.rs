@@ -8,20 +8,19 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustix::fs::{FsWord, fstatfs, sendfile};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::lock;
-
 /// The most bytes that one stand-in has. Its memory is never touched.
-pub(super) const MOST_BYTES: u64 = 8 << 20;
+pub(crate) const MOST_BYTES: u64 = 8 << 20;
 /// The kernel is asked for one byte in so many whether it is in memory.
 const SAMPLED_BYTES: usize = 1 << 20;
 /// Less is copied: the kernel is asked two questions first.
@@ -58,22 +57,22 @@ struct Waiting {
 
 /// The same, for those who answer and for the connection.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Ranges(Arc<Mutex<Waiting>>);
+pub(crate) struct Ranges(Arc<Mutex<Waiting>>);
 
 impl Ranges {
     /// Those of the connection whose request is being answered.
-    pub(super) fn current() -> Option<Self> {
+    pub(crate) fn current() -> Option<Self> {
         CONNECTION.try_with(Self::clone).ok()
     }
 
     /// Answers a request of this connection.
-    pub(super) async fn answer<F: Future>(&self, answer: F) -> F::Output {
+    pub(crate) async fn answer<F: Future>(&self, answer: F) -> F::Output {
         CONNECTION.scope(self.clone(), answer).await
     }
 
     /// What stands for a range of a file in a body. None where it has to be read: it is short, or not in the memory of the kernel, and a connection must not
     /// wait for the disk.
-    pub(super) fn stand_in(&self, file: &Arc<File>, at: u64, bytes: u64) -> Option<Bytes> {
+    pub(crate) fn stand_in(&self, file: &Arc<File>, at: u64, bytes: u64) -> Option<Bytes> {
         if !(LEAST_BYTES..=MOST_BYTES).contains(&bytes) {
             return None;
         }
@@ -87,7 +86,7 @@ impl Ranges {
     /// Fails unless the first placeholder in a write belongs to the first pending range. If that placeholder is
     /// absent, the other buffers may contain a copy of it, so none of them may be sent.
     fn check_next(&self, placeholder: Option<&[u8]>) -> io::Result<()> {
-        match (lock(&self.0).ranges.front(), placeholder) {
+        match (self.0.lock().ranges.front(), placeholder) {
             (None, None) => Ok(()),
             (Some(range), Some(bytes))
                 if range.left.as_ptr() == bytes.as_ptr() && range.left.len() >= bytes.len() =>
@@ -99,7 +98,7 @@ impl Ranges {
     }
 
     fn add(&self, file: &Arc<File>, at: u64, bytes: usize) -> Bytes {
-        let mut waiting = lock(&self.0);
+        let mut waiting = self.0.lock();
         let begin = waiting.count % ADDRESSES;
         let left = &STAND_IN[begin..begin + bytes];
         waiting.ranges.push_back(Range { file: Arc::clone(file), at, left });
@@ -128,9 +127,9 @@ fn is_stand_in(bytes: &[u8]) -> bool {
 
 /// A connection that knows stand-ins.
 #[derive(Debug)]
-pub(super) struct Socket {
-    pub(super) stream: TcpStream,
-    pub(super) ranges: Ranges,
+pub(crate) struct Socket {
+    pub(crate) stream: TcpStream,
+    pub(crate) ranges: Ranges,
 }
 
 impl Socket {
@@ -138,7 +137,7 @@ impl Socket {
     fn poll_send(&self, context: &mut Context<'_>, stand_in: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(context))?;
-            let mut waiting = lock(&self.ranges.0);
+            let mut waiting = self.ranges.0.lock();
             let bytes = stand_in.len();
             let range = waiting.ranges.front_mut().ok_or_else(out_of_order)?;
             let sent = self.stream.try_io(Interest::WRITABLE, || {

@@ -14,8 +14,8 @@ use tokio::sync::Semaphore;
 use tower::Service as _;
 use velo_socket::set_tcp_options;
 
-use super::direct::{Ranges, Socket};
 use super::guard::Ends;
+use super::sendfile::{Ranges, Socket};
 
 /// Connections at once to one address. Another waits until one of them ends.
 const MAX_CONNECTIONS: usize = 1024;

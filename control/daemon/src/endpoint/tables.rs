@@ -2,22 +2,18 @@
 //!
 //! Checking a table takes time in proportion to its size. Without this cache, the time to read all files of a tree would grow with the square of their number.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use lru::LruCache;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, Lookup, ObjectId};
 
-use super::reading::{NEXT_PIECE, open};
-use super::{ApiError, App};
+use super::ApiError;
 use crate::keyed_lock::KeyedLock;
-use crate::lock;
-use crate::transfers::origin::{MAX_TABLE_BYTES, read};
 
-/// The largest tree that is listed or looked into, in bytes of its table.
-const MAX_LISTED_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
 /// The memory for all tables. The one that was added last stays even if it needs more.
 const MOST_BYTES: usize = 256 << 20;
 /// What a table costs besides its bytes and indexes.
@@ -27,7 +23,7 @@ const IDLE: Duration = Duration::from_secs(30);
 
 /// The cache.
 #[derive(Debug)]
-pub(super) struct Tables {
+pub(crate) struct Tables {
     kept: Arc<Mutex<Kept>>,
     loading: KeyedLock,
 }
@@ -75,15 +71,33 @@ impl Tables {
         Self { kept: Arc::new(Mutex::new(kept)), loading: KeyedLock::default() }
     }
 
-    fn get(&self, id: &BlobId) -> Option<Arc<Lookup>> {
-        let mut kept = lock(&self.kept);
+    /// Reads, verifies and caches a table. Concurrent requests for the same table read it once.
+    pub(super) async fn load(
+        &self,
+        id: ObjectId,
+        read: impl Future<Output = Result<Vec<u8>, ApiError>>,
+    ) -> Result<Arc<Lookup>, ApiError> {
+        let _turn = self.loading.lock(&id.blob.to_hex()).await;
+        if let Some(table) = self.get(&id.blob) {
+            return Ok(table);
+        }
+        let bytes = read.await?;
+        let checked = tokio::task::spawn_blocking(move || check(id, bytes)).await;
+        let table =
+            checked.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
+        self.insert(id.blob, Arc::clone(&table));
+        Ok(table)
+    }
+
+    pub(super) fn get(&self, id: &BlobId) -> Option<Arc<Lookup>> {
+        let mut kept = self.kept.lock();
         let (table, used) = kept.tables.get_mut(id)?;
         *used = Instant::now();
         Some(Arc::clone(table))
     }
 
     fn insert(&self, id: BlobId, table: Arc<Lookup>) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         // That task runs for as long as there are tables.
         if kept.tables.is_empty() {
             tokio::spawn(expire(Arc::downgrade(&self.kept)));
@@ -99,41 +113,9 @@ impl Tables {
 }
 
 async fn expire(kept: Weak<Mutex<Kept>>) {
-    while let Some(next) = kept.upgrade().and_then(|kept| lock(&kept).drop_idle()) {
+    while let Some(next) = kept.upgrade().and_then(|kept| kept.lock().drop_idle()) {
         tokio::time::sleep_until(next).await;
     }
-}
-
-/// The table of a tree, which is pulled if it is not here.
-pub(super) async fn table(app: &App, id: ObjectId) -> Result<Arc<Lookup>, ApiError> {
-    // Also if the table is cached: velod evicts what nobody opens.
-    let opened = open(app, id, None).await?;
-    if let Some(table) = app.tables.get(&id.blob) {
-        return Ok(table);
-    }
-    if opened.size > MAX_LISTED_BYTES {
-        return Err(ApiError::invalid(format!(
-            "the table of {id} has {} bytes: read it as a blob",
-            opened.size
-        )));
-    }
-    if !opened.complete {
-        opened.wait(0..opened.size).await?;
-        // The last piece is verified before the blob is complete as a whole.
-        let until = Instant::now() + NEXT_PIECE;
-        while !app.services.velod.open(id.blob, true).await?.3 && Instant::now() < until {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-    let _turn = app.tables.loading.lock(&id.blob.to_hex()).await;
-    if let Some(table) = app.tables.get(&id.blob) {
-        return Ok(table);
-    }
-    let bytes = read(&app.services.velod, id.blob, MAX_LISTED_BYTES).await?;
-    let checked = tokio::task::spawn_blocking(move || check(id, bytes)).await;
-    let table = checked.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
-    app.tables.insert(id.blob, Arc::clone(&table));
-    Ok(table)
 }
 
 fn check(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
@@ -189,7 +171,7 @@ mod tests {
             }
             assert!(tables.get(&idle).is_none());
             tokio::time::sleep(IDLE * 2).await;
-            assert_eq!(lock(&tables.kept).bytes, 0);
+            assert_eq!(tables.kept.lock().bytes, 0);
         }
     }
 

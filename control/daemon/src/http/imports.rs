@@ -10,9 +10,9 @@ use super::api::{Answer, Body};
 use super::error::code;
 use super::transfers::refuse_drained;
 use super::{ApiError, App};
-use crate::imports::hub::Upstream;
+use crate::hub::client::Upstream;
 use crate::imports::{Import, ImportError, Source};
-use crate::remote::{RemoteError, redact_url};
+use crate::remote::redact_url;
 use velo_api::{ErrorView, ImportRequest, ImportView, SnapshotView};
 
 fn view(import: &Import) -> ImportView {
@@ -92,13 +92,6 @@ pub(super) async fn give_up(
     let import = find(&app, path)?;
     app.services.imports.give_up(&import);
     Ok(Json(view(&import)))
-}
-
-impl From<RemoteError> for ApiError {
-    fn from(error: RemoteError) -> Self {
-        let (status, code) = code(error.code());
-        Self::new(status, code, error)
-    }
 }
 
 impl From<ImportError> for ApiError {

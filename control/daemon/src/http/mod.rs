@@ -6,37 +6,23 @@
 mod api;
 mod cluster;
 mod content;
-mod direct;
-mod error;
-mod git;
-mod guard;
-mod hub;
 mod imports;
 mod page;
-mod range;
-mod reading;
-mod recent;
 mod replication;
 mod repositories;
-mod s3;
-mod serve;
-mod tables;
 mod transfers;
 mod warm;
-mod xet;
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, FromRef};
+use axum::extract::{DefaultBodyLimit, FromRef, Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post, put};
 use tokio::sync::Semaphore;
 
-pub(crate) use error::ApiError;
-pub(crate) use guard::HostNames;
-pub(crate) use hub::url as hub_url;
-pub(crate) use serve::serve;
-
+use crate::endpoint::{ApiError, ContentReader, HostNames, error, guard};
 use crate::services::Services;
 
 /// The largest body of a request, in bytes.
@@ -45,8 +31,6 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 const MAX_CHANGES_BYTES: usize = 128 << 20;
 /// Streams of events that are open at once.
 const MAX_STREAMS: usize = 64;
-/// Contents that are sent at once while they still arrive, each to however many.
-const MAX_ARRIVING: usize = 256;
 /// Requests that are worked on at once.
 const MAX_REQUESTS: usize = 1024;
 /// Those of everybody.
@@ -58,8 +42,7 @@ pub(crate) struct App {
     pub(crate) services: Arc<Services>,
     token: Arc<str>,
     streams: Arc<Semaphore>,
-    reads: Arc<reading::Reads>,
-    tables: Arc<tables::Tables>,
+    content: Arc<ContentReader>,
     requests: Arc<Semaphore>,
     names: HostNames,
     pub(crate) addresses: Arc<Addresses>,
@@ -80,11 +63,11 @@ pub(crate) struct Addresses {
 
 fn app(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNames) -> App {
     App {
+        content: Arc::new(ContentReader::new(services.velod.clone(), Arc::clone(&services.transfers))),
         services,
         token: token.into(),
         streams: Arc::new(Semaphore::new(MAX_STREAMS)),
-        reads: Arc::new(reading::Reads::new(MAX_ARRIVING)),
-        tables: Arc::default(),
+
         requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
         names,
         addresses: Arc::new(addresses),
@@ -136,8 +119,21 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/readyz", get(api::ready))
         .fallback(api::unknown)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(axum::middleware::from_fn_with_state(app.clone(), guard::guard))
+        .layer(axum::middleware::from_fn_with_state(app.clone(), authenticate))
         .with_state(app)
+}
+
+/// Middleware that requires the bearer token, except for health checks and the files of the live page.
+async fn authenticate(State(app): State<App>, request: Request, next: Next) -> Response {
+    app.services.metrics.http_requests.inc();
+    let path = request.uri().path();
+    let open = ["/healthz", "/readyz"].contains(&path) || page::PATHS.contains(&path);
+    let refused = guard::check(request.headers(), request.uri().host(), open, &app.token, &app.names);
+    if let Some(error) = refused {
+        app.services.metrics.http_refused.inc();
+        return error.into_response();
+    }
+    guard::take_turn(State(app.requests), request, next).await
 }
 
 fn repository() -> MethodRouter<App> {
@@ -158,23 +154,6 @@ pub(crate) fn open_router(services: Arc<Services>, names: HostNames) -> Router {
         .layer(axum::middleware::from_fn_with_state(turns, guard::take_turn))
         .with_state(services);
     guard::open_port(router, &metrics.metrics, names)
-}
-
-/// The hub's interface, where the configuration opens a port for it (`hub.listen`).
-pub(crate) fn hub_router(services: Arc<Services>, names: HostNames) -> Router {
-    guard::open_port(hub::router(Arc::clone(&services)), &services.metrics, names)
-}
-
-/// An endpoint that speaks S3, where the configuration opens a port for it (`s3.listen`).
-pub(crate) fn s3_router(services: Arc<Services>, settings: velo_config::S3, names: HostNames) -> Router {
-    let names = names.with_buckets();
-    let router = s3::router(Arc::clone(&services), settings, names.clone());
-    guard::open_port_with(router, &services.metrics, names, s3::refusal)
-}
-
-/// Clones and fetches, where the configuration opens a port for them (`repositories.listen`).
-pub(crate) fn git_router(services: Arc<Services>, names: HostNames) -> Router {
-    guard::open_port(git::router(Arc::clone(&services)), &services.metrics, names)
 }
 
 /// Warns if the token and everything else travel unencrypted to other machines.

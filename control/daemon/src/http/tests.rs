@@ -15,7 +15,9 @@ use velo_proto::signed::Signer;
 use velo_socket::JobState;
 
 use super::*;
+use crate::endpoint::reader::MAX_ARRIVING;
 use crate::lock;
+use crate::ports::{git_router, hub_router, s3_router};
 use crate::tests::{Node, cluster, until};
 use velo_api::*;
 

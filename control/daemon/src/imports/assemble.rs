@@ -8,25 +8,28 @@
 //! a large file twice, and keeps its segments for two minutes for later readers.
 
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use velo_object::BlobId;
-use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::questions::{Fetching, SourceFile};
-use velo_proto::readers::{AHEAD, Key, in_order, segment_bytes};
+use velo_proto::questions::SourceFile;
+use velo_proto::readers::AHEAD;
 use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
-use super::mapping::Mapping;
+use super::dispatch::Dispatcher;
+use super::mapping::{Mapping, Mappings};
+use super::pull::Puller;
 use super::sealed::seal;
-use super::{ImportError, Imports, version};
-use crate::lock;
+use super::{ImportError, version};
+use crate::cluster::Cluster;
 use crate::remote::{Chunks, Pour, RemoteError};
-use crate::velod::VelodError;
+use crate::velod::{Velod, VelodError};
 
 /// Segments that a node brings at once which has nobody to share them with: what it reads at the same time. More would only stand in front of one that
 /// somebody waits for.
@@ -35,12 +38,10 @@ const AHEAD_ALONE: usize = 3;
 const TRIES: usize = 4;
 /// Bytes that are laid in one go.
 const LAID_BYTES: u64 = 1 << 20;
-/// Nodes that are told of a file that is whole, and asked for one: the first in its order.
-const WITNESSES: usize = 2;
-/// How long one of them may take.
-const ANSWER: Duration = Duration::from_secs(2);
 /// How long segments are kept for those who have not got them yet. After that they would only take the space of others.
 const KEPT: Duration = Duration::from_secs(120);
+/// Large files that are put together at once. Fewer than what can be ingested, or the segments that they wait for never could.
+const ASSEMBLED: usize = 8;
 
 /// What a file was made of.
 #[derive(Debug, Default)]
@@ -87,48 +88,31 @@ impl Content {
     }
 }
 
-/// The segments in which a file is read; none where it is read in one go.
-pub(super) fn segments(file: &SourceFile) -> Option<impl Iterator<Item = SourceFile> + Send + use<>> {
-    let size = file.size_bytes.filter(|_| file.part.is_none() && file.ranges)?;
-    let segment = segment_bytes(size);
-    if size <= 2 * segment {
-        return None;
-    }
-    let whole = file.clone();
-    let starts = (0..size).step_by(segment as usize);
-    Some(starts.map(move |start| {
-        let end = size.min(start + segment);
-        SourceFile { part: Some((start, end)), size_bytes: Some(end - start), ..whole.clone() }
-    }))
+/// Joins the segments of large files.
+pub(super) struct Assembler {
+    velod: Velod,
+    cluster: Arc<Cluster>,
+    mappings: Arc<Mappings>,
+    dispatcher: Arc<Dispatcher>,
+    puller: Arc<Puller>,
+    assembling: Semaphore,
 }
 
-impl Imports {
-    /// What those know of a large file who would have been told that it is whole somewhere.
-    pub(super) async fn witnessed(self: &Arc<Self>, key: &Key, file: &SourceFile) -> Option<Mapping> {
-        for node in self.witnesses(key) {
-            let ask = PeerRequest::Fetch { file: file.clone(), token: None };
-            if let Ok(PeerResponse::Fetching(Fetching::Done(signed))) =
-                self.peers.ask(node, &ask, ANSWER).await
-                && let Ok(mapping) = self.believed(&signed, key)
-                && self.keep_mapping(key, &signed).await.is_ok()
-            {
-                return Some(mapping);
-            }
-        }
-        None
-    }
-
-    /// Tells them what a file has.
-    pub(super) async fn tell_witnesses(&self, key: &Key, signed: Signed) {
-        for node in self.witnesses(key) {
-            let _ = self.peers.ask(node, &PeerRequest::Mapped(signed.clone()), ANSWER).await;
-        }
-    }
-
-    fn witnesses(&self, key: &Key) -> Vec<velo_object::NodeId> {
-        let mut nodes = in_order(key, self.cluster.reachable());
-        nodes.truncate(WITNESSES);
-        nodes
+impl Assembler {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        mappings: Arc<Mappings>,
+        dispatcher: Arc<Dispatcher>,
+        puller: Arc<Puller>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            velod: cluster.peers().velod,
+            cluster,
+            mappings,
+            dispatcher,
+            puller,
+            assembling: Semaphore::new(ASSEMBLED),
+        })
     }
 
     /// Brings a large file here, segment by segment, unless a member has it whole.
@@ -144,12 +128,12 @@ impl Imports {
         let named = file.url.clone();
         let segments = segments.map(move |segment| SourceFile { url: named.clone(), ..segment });
         let key = file.key();
-        if let Some((mapping, _)) = self.mapping(&key).await
-            && self.is_somewhere(&mapping).await
+        if let Some((mapping, _)) = self.mappings.mapping(&key).await
+            && self.mappings.is_somewhere(&mapping).await
         {
             return Ok(mapping);
         }
-        if let Some(mapping) = self.witnessed(&key, file).await {
+        if let Some(mapping) = self.mappings.witnessed(&key, file).await {
             return Ok(mapping);
         }
         let _turn = self.assembling.acquire().await;
@@ -161,17 +145,17 @@ impl Imports {
         let (pour, reader) = Pour::new(chunks, &file.url).map_err(pipe)?;
         let pour = pour.check(version::digest(&file.version, size_bytes));
         let (ingested, poured) = tokio::join!(self.velod.ingest_sized(size_bytes, reader), pour.run());
-        if let Some(error) = lock(&failure).take() {
+        if let Some(error) = failure.lock().take() {
             return Err(error);
         }
         poured?;
         let blob = ingested?.blob;
-        let Laid { segments, vouches } = std::mem::take(&mut *lock(&laid));
-        let (mapping, signed) = self.sign_mapping(file, blob, size_bytes, vouches);
-        self.keep_mapping(&key, &signed).await?;
+        let Laid { segments, vouches } = std::mem::take(&mut *laid.lock());
+        let (mapping, signed) = self.mappings.sign_mapping(file, blob, size_bytes, vouches);
+        self.mappings.keep_mapping(&key, &signed).await?;
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            this.tell_witnesses(&key, signed).await;
+            this.mappings.tell_witnesses(&key, signed).await;
             tokio::time::sleep(KEPT).await;
             let _ = this.velod.forget(segments).await;
         });
@@ -207,8 +191,8 @@ impl Imports {
             async move {
                 let own = AtomicU64::new(0);
                 for _ in 0..TRIES {
-                    let mapping = this.bring(&segment, token.as_deref(), &own).await?;
-                    if this.have_here(&mapping, &own).await?
+                    let mapping = this.dispatcher.bring(&segment, token.as_deref(), &own).await?;
+                    if this.puller.have_here(&mapping, &own).await?
                         && let Some(content) = this.content(&mapping).await?
                     {
                         done.fetch_add(mapping.size_bytes, Ordering::Relaxed);
@@ -220,12 +204,12 @@ impl Imports {
         });
         let ahead = if self.cluster.reachable().is_empty() { AHEAD_ALONE } else { AHEAD };
         let laying = contents.buffered(ahead).map_ok(move |(mapping, content)| {
-            lock(&laid).add(mapping);
+            laid.lock().add(mapping);
             content.chunks()
         });
         let failed = move |error: ImportError| {
             let reason = error.to_string();
-            *lock(&failure) = Some(error);
+            *failure.lock() = Some(error);
             RemoteError::Failed { url: String::new(), why: reason }
         };
         laying.try_flatten().map_err(failed).boxed()
@@ -239,6 +223,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
+    use crate::lock;
     use velo_proto::questions::Version;
 
     /// A server of `one|two|`, in ranges of four bytes. The first is held back until there is a permit.
@@ -277,8 +262,9 @@ mod tests {
             .into_iter();
         let done = Arc::new(AtomicU64::new(0));
         let (services, counted) = (Arc::clone(&node.services), Arc::clone(&done));
-        let assembling =
-            tokio::spawn(async move { services.imports.assemble(&file, segments, None, &counted).await });
+        let assembling = tokio::spawn(async move {
+            services.imports.in_flight.assembler.assemble(&file, segments, None, &counted).await
+        });
         crate::tests::until("the second is there", || done.load(Ordering::Relaxed) == 4).await;
         // As another file does that is complete and had the same segment.
         assert!(lock(&node.velod.state).blobs.remove(&BlobId::of(b"two|")).is_some());

@@ -6,42 +6,51 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use serde::{Deserialize, Serialize};
+use parking_lot::Mutex;
 use velo_object::{BlobId, Outboard, Pieces, chaining_value};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::questions::{Second, SourceFile};
-use velo_proto::readers::{Key, SIGN_OF_LIFE, in_order};
-use velo_proto::signed::{Signed, Statement};
+use velo_proto::readers::{SIGN_OF_LIFE, SecondLook, in_order};
+use velo_proto::signed::Signed;
 
-use super::{ImportError, Imports, version};
-use crate::lock;
+use super::list::Sources;
+use super::mapping::Mappings;
+use super::{ImportError, version};
+use crate::cluster::Cluster;
+use crate::metrics::Metrics;
+use crate::peers::Peers;
 use crate::remote::{RemoteError, redact_url};
+use crate::velod::Velod;
 
 /// Nodes that are asked to look, one after another.
 const ASKED: usize = 2;
 /// How long one may take.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// Signed by a node that has read pieces of a file itself and found them in this content.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Vouch {
-    /// The cluster in which this was said.
-    pub(crate) cluster: [u8; 32],
-    /// Which version of which file, or of which part of it.
-    pub(crate) key: Key,
-    /// The part.
-    pub(crate) part: Option<(u64, u64)>,
-    /// The content.
-    pub(crate) blob: BlobId,
-    /// How many pieces it has read.
-    pub(crate) pieces: u32,
+/// Requests cross-checks of this node's downloads, and performs them for other nodes.
+pub(super) struct CrossChecker {
+    velod: Velod,
+    peers: Peers,
+    metrics: Arc<Metrics>,
+    cluster: Arc<Cluster>,
+    sources: Arc<Sources>,
+    mappings: Arc<Mappings>,
+    second_look: Mutex<SecondLook>,
 }
 
-impl Statement for Vouch {
-    const DOMAIN: &'static str = "velo second look at a URL, version 1";
-}
+impl CrossChecker {
+    pub(super) fn new(cluster: Arc<Cluster>, sources: Arc<Sources>, mappings: Arc<Mappings>) -> Arc<Self> {
+        Arc::new(Self {
+            velod: cluster.peers().velod,
+            peers: cluster.peers(),
+            metrics: cluster.peers().metrics,
+            cluster,
+            sources,
+            mappings,
+            second_look: Mutex::default(),
+        })
+    }
 
-impl Imports {
     /// Lets another node look at what this one has read. Its vouch, if it has read some of it.
     pub(super) async fn second(
         &self,
@@ -98,7 +107,7 @@ impl Imports {
             let _ = getrandom::fill(&mut bytes);
             u64::from_le_bytes(bytes)
         };
-        let chosen = lock(&self.second_look).choose(pieces.count(), random);
+        let chosen = self.second_look.lock().choose(pieces.count(), random);
         for index in &chosen {
             // Whoever asked waits no longer, and this holds one of the few turns in which members are answered.
             let read = self.read_piece(file, token.clone(), pieces.range(*index));
@@ -114,14 +123,7 @@ impl Imports {
                 Err(error) => return Second::Unable(error.to_string()),
             }
         }
-        Second::Same((!chosen.is_empty()).then(|| self.vouch(file, blob, chosen.len() as u64)))
-    }
-
-    /// Says that this node has read so many pieces of a file, or of a part of it.
-    pub(super) fn vouch(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
-        let (cluster, key, part) = (self.cluster.id, file.key(), file.part);
-        let pieces = u32::try_from(pieces).unwrap_or(u32::MAX);
-        self.cluster.identity.load().signer.sign(&Vouch { cluster, key, part, blob, pieces })
+        Second::Same((!chosen.is_empty()).then(|| self.mappings.vouch(file, blob, chosen.len() as u64)))
     }
 
     async fn read_piece(
@@ -131,25 +133,13 @@ impl Imports {
         range: std::ops::Range<u64>,
     ) -> Result<Vec<u8>, RemoteError> {
         let start = file.part.map_or(0, |(start, _)| start);
-        let remote = self.remote(file, token)?;
+        let remote = self.sources.remote(file, token)?;
         let read = Arc::new(AtomicU64::new(0));
         let range = start + range.start..start + range.end;
         let chunks: Result<Vec<_>, _> =
             remote.read_part(range, version::expected(&file.version), Arc::clone(&read)).try_collect().await;
         self.metrics.origin_read_bytes.inc_by(read.load(Ordering::Relaxed));
         Ok(chunks?.concat())
-    }
-
-    /// Checks who is said to have looked at a file, or at a part of it.
-    pub(super) fn check_vouch(&self, vouch: &Signed, file: &SourceFile, blob: BlobId) -> Result<(), String> {
-        let (signer, said) = (vouch.signer, vouch.open::<Vouch>().map_err(|error| error.to_string())?);
-        self.check_signer(&signer)?;
-        let of_this = SourceFile { part: said.part, ..file.clone() }.key() == said.key;
-        let same = said.part != file.part || said.blob == blob;
-        if said.cluster == self.cluster.id && of_this && same {
-            return Ok(());
-        }
-        Err(format!("node {} confirmed different content", signer.short()))
     }
 }
 
@@ -186,20 +176,30 @@ mod tests {
         // One range in a hundred is looked at, and one of 199 surely.
         let mut vouch = None;
         for _ in 0..199 {
-            vouch = vouch.or(services.imports.second(&file, None, blob).await.expect("it is the same"));
+            vouch = vouch.or(services
+                .imports
+                .cross_checker
+                .second(&file, None, blob)
+                .await
+                .expect("it is the same"));
         }
         let vouch = vouch.expect("somebody has looked");
-        let (mapping, signed) = services.imports.sign_mapping(&file, blob, 5, vec![vouch.clone()]);
-        assert_eq!(nodes[1].services.imports.believed(&signed, &file.key()), Ok(mapping));
-        let (_, false_claim) = services.imports.sign_mapping(&file, BlobId::of(b"wrong"), 5, vec![vouch]);
-        let reason =
-            nodes[1].services.imports.believed(&false_claim, &file.key()).expect_err("another content");
+        let (mapping, signed) = services.imports.mappings.sign_mapping(&file, blob, 5, vec![vouch.clone()]);
+        assert_eq!(nodes[1].services.imports.mappings.believed(&signed, &file.key()), Ok(mapping));
+        let (_, false_claim) =
+            services.imports.mappings.sign_mapping(&file, BlobId::of(b"wrong"), 5, vec![vouch]);
+        let reason = nodes[1]
+            .services
+            .imports
+            .mappings
+            .believed(&false_claim, &file.key())
+            .expect_err("another content");
         assert!(reason.contains("confirmed different content"), "{reason}");
 
         lies.store(true, Ordering::Relaxed);
         let mut told = None;
         for _ in 0..398 {
-            told = told.or(services.imports.second(&file, None, blob).await.err());
+            told = told.or(services.imports.cross_checker.second(&file, None, blob).await.err());
         }
         assert!(matches!(told, Some(ImportError::Differs { .. })), "{told:?}");
     }
@@ -211,27 +211,31 @@ mod tests {
         let (url, version) = ("http://127.0.0.1:9/file".to_owned(), Version::Tag("\"a\"".to_owned()));
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let (key, blob) = (file.key(), BlobId::of(b"right"));
-        let vouch = out.imports.vouch(&file, blob, 1);
+        let vouch = out.imports.mappings.vouch(&file, blob, 1);
         // It has read a segment of a file that another node joined.
         let segment = SourceFile { part: Some((0, 3)), size_bytes: Some(3), ..file.clone() };
-        let segment = out.imports.vouch(&segment, BlobId::of(b"rig"), 1);
-        let (_, joined) = services.imports.sign_mapping(&file, blob, 5, vec![segment]);
-        let (mapping, read) = out.imports.sign_mapping(&file, blob, 5, vec![]);
-        let (_, looked_at) = services.imports.sign_mapping(&file, blob, 5, vec![vouch]);
+        let segment = out.imports.mappings.vouch(&segment, BlobId::of(b"rig"), 1);
+        let (_, joined) = services.imports.mappings.sign_mapping(&file, blob, 5, vec![segment]);
+        let (mapping, read) = out.imports.mappings.sign_mapping(&file, blob, 5, vec![]);
+        let (_, looked_at) = services.imports.mappings.sign_mapping(&file, blob, 5, vec![vouch]);
         let files = [("name".to_owned(), file)];
-        let listing = services.imports.listing_key(&files);
-        assert!(services.imports.believed(&looked_at, &key).is_ok());
-        assert!(services.imports.believed(&joined, &key).is_ok());
+        let listing = services.imports.mappings.listing_key(&files);
+        assert!(services.imports.mappings.believed(&looked_at, &key).is_ok());
+        assert!(services.imports.mappings.believed(&joined, &key).is_ok());
         services.imports.accept_mapping(&read).await.expect("it is a member");
-        assert_eq!(services.imports.mapping(&key).await, Some((mapping, read.clone())));
+        assert_eq!(services.imports.mappings.mapping(&key).await, Some((mapping, read.clone())));
 
         services.admission.revoke(nodes[2].id()).await.expect("revoked");
-        assert_eq!(services.imports.mapping(&key).await, None, "also what was heard before");
+        assert_eq!(services.imports.mappings.mapping(&key).await, None, "also what was heard before");
         for signed in [&read, &looked_at, &joined] {
-            let reason = services.imports.believed(signed, &key).expect_err("it is revoked");
+            let reason = services.imports.mappings.believed(signed, &key).expect_err("it is revoked");
             assert!(reason.contains("is revoked"), "{reason}");
         }
         assert!(services.imports.accept_mapping(&read).await.is_err());
-        assert_ne!(services.imports.listing_key(&files), listing, "directories are put together anew");
+        assert_ne!(
+            services.imports.mappings.listing_key(&files),
+            listing,
+            "directories are put together anew"
+        );
     }
 }

@@ -1,10 +1,11 @@
 //! Asks the node that is responsible for a file to read it. [`velo_proto::readers`] chooses that node, and decides when the next one takes over.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
@@ -12,18 +13,17 @@ use velo_proto::questions::{Fetching, SourceFile};
 use velo_proto::readers::{ANSWER, Following, Said, Step};
 use velo_socket::ErrorCode;
 
-use super::mapping::Mapping;
+use super::ImportError;
+use super::download::{Downloader, NO_CONNECTION_SENT};
+use super::mapping::{Mapping, Mappings};
 use super::sealed::{is_sealed, seal};
-use super::{ImportError, Imports};
-use crate::lock;
-use crate::peers::PeerError;
+use crate::cluster::Cluster;
+use crate::peers::{PeerError, Peers};
 use crate::remote::{NO_CONNECTION, note_waiting, redact_url, server};
 use crate::velod::VelodError;
 
 /// What a node says that may not read a file: part of the message of [`RemoteError::Denied`](crate::remote::RemoteError), which older nodes send, too.
 const REFUSED: &str = "may not be read";
-/// [`NO_CONNECTION`] between nodes. Nodes of all releases match on this text, so it must not change.
-pub(super) const NO_CONNECTION_SENT: &str = "no connection comes about";
 /// How long a node that cannot read from a place is not asked about it again. Somebody may have given it credentials, or a way there, since.
 const REMEMBERED: Duration = Duration::from_secs(120);
 /// How many of them are remembered.
@@ -35,7 +35,7 @@ pub(super) struct Refused(Mutex<HashMap<(String, NodeId), Instant>>);
 
 impl Refused {
     fn add(&self, place: &str, node: NodeId) {
-        let mut refused = lock(&self.0);
+        let mut refused = self.0.lock();
         if refused.len() >= MOST {
             refused.retain(|_, since| since.elapsed() < REMEMBERED);
         }
@@ -45,7 +45,7 @@ impl Refused {
     }
 
     fn contains(&self, place: &str, node: NodeId) -> bool {
-        lock(&self.0).get(&(place.to_owned(), node)).is_some_and(|since| since.elapsed() < REMEMBERED)
+        self.0.lock().get(&(place.to_owned(), node)).is_some_and(|since| since.elapsed() < REMEMBERED)
     }
 }
 
@@ -92,7 +92,32 @@ impl Failures {
     }
 }
 
-impl Imports {
+/// Assigns each download to a node, and fails over to the next node.
+pub(super) struct Dispatcher {
+    node: NodeId,
+    peers: Peers,
+    cluster: Arc<Cluster>,
+    mappings: Arc<Mappings>,
+    downloader: Arc<Downloader>,
+    refused: Refused,
+}
+
+impl Dispatcher {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        mappings: Arc<Mappings>,
+        downloader: Arc<Downloader>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: cluster.node,
+            peers: cluster.peers(),
+            cluster,
+            mappings,
+            downloader,
+            refused: Refused::default(),
+        })
+    }
+
     /// Has one version of a file brought into the cluster; its content is on some member then. `read` is told how much of it has been read.
     pub(crate) async fn bring(
         self: &Arc<Self>,
@@ -102,8 +127,8 @@ impl Imports {
     ) -> Result<Mapping, ImportError> {
         let (file, token) = &seal(file, token);
         let key = file.key();
-        if let Some((mapping, _)) = self.mapping(&key).await
-            && self.is_somewhere(&mapping).await
+        if let Some((mapping, _)) = self.mappings.mapping(&key).await
+            && self.mappings.is_somewhere(&mapping).await
         {
             return Ok(mapping);
         }
@@ -131,20 +156,22 @@ impl Imports {
                 if others_may { Said::Refused } else { Said::Failed }
             };
             let answer = if node == self.node {
-                Ok(PeerResponse::Fetching(self.fetching(file, token.clone(), true).await))
+                Ok(PeerResponse::Fetching(self.downloader.fetching(file, token.clone(), true).await))
             } else {
                 let ask = PeerRequest::Fetch { file: file.clone(), token: token.clone() };
                 self.peers.ask(node, &ask, ANSWER).await
             };
             let said = match answer {
-                Ok(PeerResponse::Fetching(Fetching::Done(signed))) => match self.believed(&signed, &key) {
-                    Ok(mapping) => {
-                        self.keep_mapping(&key, &signed).await?;
-                        passed_over.into_iter().for_each(|node| refused.add(&place, node));
-                        return Ok(mapping);
+                Ok(PeerResponse::Fetching(Fetching::Done(signed))) => {
+                    match self.mappings.believed(&signed, &key) {
+                        Ok(mapping) => {
+                            self.mappings.keep_mapping(&key, &signed).await?;
+                            passed_over.into_iter().for_each(|node| refused.add(&place, node));
+                            return Ok(mapping);
+                        }
+                        Err(reason) => failed(reason),
                     }
-                    Err(reason) => failed(reason),
-                },
+                }
                 Ok(PeerResponse::Fetching(Fetching::Failed(reason))) => {
                     failed(reason.replace(NO_CONNECTION_SENT, NO_CONNECTION))
                 }
@@ -193,6 +220,7 @@ mod tests {
     use axum::http::StatusCode;
 
     use super::*;
+    use crate::lock;
     use crate::remote::RemoteError;
     use velo_proto::questions::Version;
 
@@ -228,8 +256,8 @@ mod tests {
         let server = server(Arc::clone(&refusals)).await;
         let bring = async |path: &str| {
             let file = file(&server, path);
-            services.imports.bring(&file, None, &AtomicU64::new(0)).await?;
-            let (_, signed) = services.imports.mapping(&file.key()).await.expect("it is known now");
+            services.imports.dispatcher.bring(&file, None, &AtomicU64::new(0)).await?;
+            let (_, signed) = services.imports.mappings.mapping(&file.key()).await.expect("it is known now");
             Ok::<_, ImportError>(signed.signer)
         };
         let reader = bring("/first").await.expect("the third may read it");
@@ -250,7 +278,13 @@ mod tests {
         let server = server(Arc::default()).await.replace("http://", "http://user:secret1@");
         let mut file = file(&server, "/a");
         file.url += "?X-Amz-Signature=secret2";
-        nodes[0].services.imports.bring(&file, None, &AtomicU64::new(0)).await.expect("it is read");
+        nodes[0]
+            .services
+            .imports
+            .dispatcher
+            .bring(&file, None, &AtomicU64::new(0))
+            .await
+            .expect("it is read");
         for node in &nodes {
             for value in lock(&node.velod.state).book.values() {
                 let text = String::from_utf8_lossy(value);

@@ -2,29 +2,35 @@
 
 use std::collections::HashMap;
 use std::io::{Seek as _, Write as _};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use velo_object::Pieces;
 use velo_proto::questions::{Fetching, SourceFile};
-use velo_proto::readers::{Key, RANGE_BYTES, RANGES, TAKE_OVER};
+use velo_proto::readers::{Key, RANGE_BYTES, RANGES, READ_BYTES, TAKE_OVER};
 use velo_socket::Ingested;
 
-use super::mapping::Mapping;
-use super::{ImportError, Imports, caught, version};
-use crate::directory::Purpose;
-use crate::lock;
+use super::cross_check::CrossChecker;
+use super::list::Sources;
+use super::mapping::Mappings;
+use super::{ImportError, caught, version};
+use crate::cluster::Cluster;
+use crate::metrics::Metrics;
 use crate::remote::NO_CONNECTION;
 use crate::remote::{Digest, Pour, Remote, RemoteError, begun, redact_url, server, waiting_for};
-use crate::velod::VelodError;
+use crate::velod::{Velod, VelodError};
 
 /// How long it is remembered that a read failed, so that all hear it who wait.
 const REMEMBERED: Duration = Duration::from_secs(3);
 /// Files that are read for others at once.
 const MOST: usize = 64;
+/// [`NO_CONNECTION`] between nodes. Nodes of all releases match on this text, so it must not change.
+pub(super) const NO_CONNECTION_SENT: &str = "no connection comes about";
 
 /// A file that this node reads.
 #[derive(Debug, Default)]
@@ -50,7 +56,38 @@ impl Reading {
     }
 }
 
-impl Imports {
+/// Runs the downloads that this node is responsible for.
+pub(super) struct Downloader {
+    velod: Velod,
+    metrics: Arc<Metrics>,
+    cluster: Arc<Cluster>,
+    sources: Arc<Sources>,
+    mappings: Arc<Mappings>,
+    cross_checker: Arc<CrossChecker>,
+    readings: Mutex<HashMap<Key, Arc<Reading>>>,
+    /// Limits buffered data, with one permit for each KiB.
+    turns: Semaphore,
+}
+
+impl Downloader {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        sources: Arc<Sources>,
+        mappings: Arc<Mappings>,
+        cross_checker: Arc<CrossChecker>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            velod: cluster.peers().velod,
+            metrics: cluster.peers().metrics,
+            cluster,
+            sources,
+            mappings,
+            cross_checker,
+            readings: Mutex::default(),
+            turns: Semaphore::new((READ_BYTES >> 10) as usize),
+        })
+    }
+
     /// Where this node stands with a file that it is to read for all; it begins if it has not. A large file is read in one go only for this node
     /// itself (`own`), which is then by itself.
     pub(crate) async fn fetching(
@@ -60,25 +97,23 @@ impl Imports {
         own: bool,
     ) -> Fetching {
         let key = file.key();
-        let begun = lock(&self.readings).get(&key).cloned();
+        let begun = self.readings.lock().get(&key).cloned();
         if begun.is_none()
-            && let Some((mapping, signed)) = self.mapping(&key).await
-            && self.is_somewhere(&mapping).await
+            && let Some((mapping, signed)) = self.mappings.mapping(&key).await
+            && self.mappings.is_somewhere(&mapping).await
         {
             return Fetching::Done(signed);
         }
         if !own && super::segments::segments(file).is_some() {
             return Fetching::InSegments;
         }
-        let mut readings = lock(&self.readings);
+        let mut readings = self.readings.lock();
         if let Some(reading) = readings.get(&key) {
-            let failed = lock(&reading.failed).clone();
+            let failed = reading.failed.lock().clone();
             return match failed {
                 None if reading.begun.load(Ordering::Relaxed) => reading.progress(&file.url),
                 None => Fetching::Queued(self.read_by_now(&readings)),
-                Some((_, reason)) => {
-                    Fetching::Failed(reason.replace(NO_CONNECTION, super::bring::NO_CONNECTION_SENT))
-                }
+                Some((_, reason)) => Fetching::Failed(reason.replace(NO_CONNECTION, NO_CONNECTION_SENT)),
             };
         }
         if readings.len() >= MOST {
@@ -91,10 +126,10 @@ impl Imports {
         tokio::spawn(async move {
             if let Err(error) = caught(&file.url, this.read_for_all(&key, &file, token, &reading)).await {
                 tracing::warn!(%error, url = redact_url(&file.url), "cannot download a file for the cluster");
-                *lock(&reading.failed) = Some((Instant::now(), error.to_string()));
+                *reading.failed.lock() = Some((Instant::now(), error.to_string()));
                 tokio::time::sleep(REMEMBERED).await;
             }
-            lock(&this.readings).remove(&key);
+            this.readings.lock().remove(&key);
         });
         Fetching::Queued(0)
     }
@@ -113,7 +148,7 @@ impl Imports {
         reading: &Reading,
     ) -> Result<(), ImportError> {
         let since = Instant::now();
-        let remote = self.remote(file, token.clone())?;
+        let remote = self.sources.remote(file, token.clone())?;
         let most_held = RANGES as u64 * RANGE_BYTES;
         let held_kib = file.size_bytes.map_or(most_held, |size| size.min(most_held)).div_ceil(1024) as u32;
         // Those before it may be slow without an end: then it begins all the same.
@@ -127,14 +162,15 @@ impl Imports {
         self.metrics.origin_read_bytes.inc_by(reading.read_bytes.load(Ordering::Relaxed));
         let Ingested { blob, size_bytes } = ingested?;
         self.metrics.origin_needed_bytes.inc_by(size_bytes);
-        let vouch = self.second(file, token, blob).await?;
+        let vouch = self.cross_checker.second(file, token, blob).await?;
         let (url, ms) = (redact_url(&file.url), since.elapsed().as_millis() as u64);
         let vouched = vouch.as_ref().map(|vouch| vouch.signer.short());
         tracing::info!(url, %blob, bytes = size_bytes, ms, vouched, "read for the cluster");
         // Whoever joins the segments has to say who has read them.
-        let own = file.part.map(|_| self.vouch(file, blob, Pieces::new(size_bytes).count()));
-        let (_, signed) = self.sign_mapping(file, blob, size_bytes, own.into_iter().chain(vouch).collect());
-        self.keep_mapping(key, &signed).await?;
+        let own = file.part.map(|_| self.mappings.vouch(file, blob, Pieces::new(size_bytes).count()));
+        let (_, signed) =
+            self.mappings.sign_mapping(file, blob, size_bytes, own.into_iter().chain(vouch).collect());
+        self.mappings.keep_mapping(key, &signed).await?;
         Ok(())
     }
 
@@ -187,21 +223,6 @@ impl Imports {
         kept.rewind().map_err(failed)?;
         Ok(self.velod.ingest_sized(size_bytes, kept.into()).await?)
     }
-
-    /// Whether somebody has that content, this node or another one.
-    pub(super) async fn is_somewhere(self: &Arc<Self>, mapping: &Mapping) -> bool {
-        let here = self.velod.stat(vec![mapping.blob]).await.unwrap_or_default();
-        if here.iter().flatten().any(|stat| stat.complete) {
-            return true;
-        }
-        let mut answers = self.directory.search(&[mapping.blob], Purpose::Show);
-        while let Some((_, holdings)) = answers.recv().await {
-            if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
-                return true;
-            }
-        }
-        false
-    }
 }
 
 #[cfg(test)]
@@ -225,8 +246,8 @@ mod tests {
         };
         let bring = async |path: &str| {
             let file = source(path);
-            services.imports.bring(&file, None, &AtomicU64::new(0)).await?;
-            let (_, signed) = services.imports.mapping(&file.key()).await.expect("it is known now");
+            services.imports.dispatcher.bring(&file, None, &AtomicU64::new(0)).await?;
+            let (_, signed) = services.imports.mappings.mapping(&file.key()).await.expect("it is known now");
             Ok::<_, ImportError>(signed.signer)
         };
         // The first two that are asked have no way, and say so.
@@ -235,7 +256,7 @@ mod tests {
         for node in nodes.iter().filter(|node| node.id() != able) {
             let failed = Mutex::new(Some((Instant::now(), format!("{NO_CONNECTION} (refused)"))));
             let reading = Reading { failed, ..Reading::default() };
-            lock(&node.services.imports.readings).insert(key, Arc::new(reading));
+            node.services.imports.downloader.readings.lock().insert(key, Arc::new(reading));
         }
         assert_eq!(bring("/first").await.expect("the third has a way"), able);
         for path in ["/a", "/b", "/c", "/d", "/e", "/f"] {

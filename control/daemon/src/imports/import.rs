@@ -1,23 +1,20 @@
 //! Imports: somebody on this node requests a URL and waits for the id of its content.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, Named, ObjectId, ObjectKind};
 use velo_proto::questions::SourceFile;
-use velo_proto::readers::LOOK_AGAIN;
-use velo_socket::Priority;
 
 use super::list::{Directory, Listing, Source};
-use super::mapping::Mapping;
+use super::tree::build_tree;
 use super::{ImportError, Imports, caught, version};
-use crate::lock;
 use crate::remote::{Edition, Expected, redact_url, server, waiting_for};
-use crate::transfers::progress::Ended;
 use crate::velod::VelodError;
 use velo_api::{LeftOut, SnapshotView};
 
@@ -26,14 +23,12 @@ use velo_api::{LeftOut, SnapshotView};
 const AT_ONCE: usize = 8;
 /// An import about which nobody asks for so long is given up.
 const UNWANTED: Duration = Duration::from_secs(60);
-/// How long a part may wait for a member that gives it.
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Imports that are remembered after their end.
 const MOST: usize = 256;
 /// How often a file is read again that was lost before it came here.
 const TRIES: usize = 4;
-/// The time between two looks at a job.
-const LOOK: Duration = Duration::from_millis(50);
+/// Interval between checks whether an import is still wanted.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// What a node says of a file whose answers belong to several versions: part of the message of
 /// [`RemoteError::Changed`](crate::remote::RemoteError), which older nodes send, too.
 const CHANGED: &str = "was changed while it was read";
@@ -95,18 +90,18 @@ impl Import {
 
     /// It ends so, unless it has ended before.
     pub(crate) fn end(&self, how: Result<ObjectId, ImportError>) {
-        lock(&self.ended).get_or_insert(how);
+        self.ended.lock().get_or_insert(how);
     }
 
     /// Bytes that have been read or have come, each once.
     pub(crate) fn done_bytes(&self) -> u64 {
-        lock(&self.parts).iter().map(|part| part.load(Ordering::Relaxed)).sum()
+        self.parts.lock().iter().map(|part| part.load(Ordering::Relaxed)).sum()
     }
 
     /// How it ended, if it has.
     pub(crate) fn ended(&self) -> Option<Result<ObjectId, ImportError>> {
-        *lock(&self.asked) = Instant::now();
-        lock(&self.ended).clone()
+        *self.asked.lock() = Instant::now();
+        self.ended.lock().clone()
     }
 
     /// What its origin lets it wait for now, for people.
@@ -117,37 +112,37 @@ impl Import {
 
     /// What it has left out, and why.
     pub(crate) fn left_out(&self) -> Vec<LeftOut> {
-        lock(&self.left_out).clone()
+        self.left_out.lock().clone()
     }
 
     /// What people should know about how it was read.
     pub(crate) fn notes(&self) -> Vec<String> {
-        lock(&self.notes).clone()
+        self.notes.lock().clone()
     }
 
     /// What clients of the hub call its files, if they come from there and have been listed.
     pub(crate) fn snapshot(&self) -> Option<SnapshotView> {
-        lock(&self.snapshot).clone()
+        self.snapshot.lock().clone()
     }
 
     fn note_unknown_version(&self) {
         let reason = "its server reports no version or no size, so it was read in one piece";
-        lock(&self.notes).push(format!("{}: {reason}", redact_url(&self.url)));
+        self.notes.lock().push(format!("{}: {reason}", redact_url(&self.url)));
     }
 
     fn leave_out(&self, url: &str, reason: &str) {
         let name = redact_url(url);
         let reason = reason.strip_prefix(&name).unwrap_or(reason).trim_start_matches([':', ' ']).to_owned();
-        lock(&self.left_out).push(LeftOut { name, why: reason });
+        self.left_out.lock().push(LeftOut { name, why: reason });
     }
 
     fn is_unwanted(&self) -> bool {
-        lock(&self.asked).elapsed() >= UNWANTED
+        self.asked.lock().elapsed() >= UNWANTED
     }
 
     fn part(&self) -> Arc<AtomicU64> {
         let part = Arc::new(AtomicU64::new(0));
-        lock(&self.parts).push(Arc::clone(&part));
+        self.parts.lock().push(Arc::clone(&part));
         part
     }
 }
@@ -155,7 +150,7 @@ impl Import {
 impl Imports {
     /// An import by its number.
     pub(crate) fn find(&self, number: u64) -> Option<Arc<Import>> {
-        lock(&self.imports).get(&number).cloned()
+        self.imports.lock().get(&number).cloned()
     }
 
     /// Gives an import up: what has come stays.
@@ -166,12 +161,12 @@ impl Imports {
     /// Begins to bring what a URL names into the store of this node.
     pub(crate) fn import(self: &Arc<Self>, mut source: Source) -> Arc<Import> {
         source.hub.token.take_if(|token| self.hub_client.namespace.is_key(Some(token)));
-        let mut imports = lock(&self.imports);
+        let mut imports = self.imports.lock();
         let number = imports.last_key_value().map_or(1, |(last, _)| last + 1);
         let import = Arc::new(Import::new(number, &source));
         if imports.len() >= MOST {
             let ended =
-                imports.iter().find(|(_, import)| lock(&import.ended).is_some()).map(|(number, _)| *number);
+                imports.iter().find(|(_, import)| import.ended.lock().is_some()).map(|(number, _)| *number);
             ended.map(|number| imports.remove(&number));
         }
         imports.insert(number, Arc::clone(&import));
@@ -179,8 +174,8 @@ impl Imports {
         let (this, running) = (Arc::clone(self), Arc::clone(&import));
         tokio::spawn(async move {
             let given_up = async {
-                while !running.is_unwanted() && lock(&running.ended).is_none() {
-                    tokio::time::sleep(LOOK * 4).await;
+                while !running.is_unwanted() && running.ended.lock().is_none() {
+                    tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
@@ -193,8 +188,8 @@ impl Imports {
 
     async fn run_import(self: &Arc<Self>, source: &Source, import: &Import) -> Result<ObjectId, ImportError> {
         let token = source.hub.token.as_deref();
-        let (listing, snapshot) = self.list(source).await?;
-        *lock(&import.snapshot) = snapshot;
+        let (listing, snapshot) = self.sources.list(source).await?;
+        *import.snapshot.lock() = snapshot;
         let content = match listing {
             Listing::Many(directory) => return self.bring_all(directory, token, import).await,
             Listing::One(file) => {
@@ -226,15 +221,15 @@ impl Imports {
         import: &Import,
     ) -> Result<ObjectId, ImportError> {
         let Directory { mut files, left_out } = directory;
-        lock(&import.left_out).extend(left_out);
+        import.left_out.lock().extend(left_out);
         files.sort_by(|(a, _), (b, _)| a.cmp(b));
         import.files[0].store(files.len() as u64, Ordering::Relaxed);
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
         import.total_bytes.store(total, Ordering::Relaxed);
-        let listing = self.listing_key(&files);
+        let listing = self.mappings.listing_key(&files);
         // What it names may have gone since; whoever gets it finds that out, and asks for the files.
-        if let Some(tree) = self.known_tree(&listing).await
-            && self.tree_is_here(tree).await
+        if let Some(tree) = self.mappings.known_tree(&listing).await
+            && self.puller.tree_is_here(tree).await
         {
             return Ok(tree);
         }
@@ -271,16 +266,11 @@ impl Imports {
         if let Some(error) = first.filter(|_| read.is_empty()) {
             return Err(error);
         }
-        let tree = Imports::tree(&self.velod, &import.url, read).await?;
+        let tree = build_tree(&self.velod, &import.url, read).await?;
         if as_listed {
-            self.keep_tree(&listing, tree.blob).await?;
+            self.mappings.keep_tree(&listing, tree.blob).await?;
         }
         Ok(tree)
-    }
-
-    async fn tree_is_here(&self, tree: ObjectId) -> bool {
-        let holding = self.transfers.tree_holdings(&[tree.blob]).await;
-        holding.iter().flatten().any(|holding| holding.complete == holding.total)
     }
 
     /// Has one file brought into the cluster, and then here. One that changes meanwhile is begun again.
@@ -304,12 +294,12 @@ impl Imports {
             }
             if changes == MOST_CHANGES {
                 // Servers behind one name may give one file different tags. One answer is one version all the same.
-                let remote = self.remote(&file, token.map(str::to_owned))?;
+                let remote = self.sources.remote(&file, token.map(str::to_owned))?;
                 let content = remote.content().await?.ok_or(error)?;
                 break Brought { content: self.take(content).await?, as_listed: false };
             }
             // Another node may have read it, and said in its words what is wrong: the origin says best whether there is another version.
-            match self.look(&file.url, token.map(str::to_owned)).await? {
+            match self.sources.look(&file.url, token.map(str::to_owned)).await? {
                 Listing::One(now) if !seen.contains(&now.version) => {
                     seen.push(now.version.clone());
                     file = now;
@@ -343,8 +333,8 @@ impl Imports {
         done: &AtomicU64,
     ) -> Result<Named, ImportError> {
         for _ in 0..TRIES {
-            let mapping = self.obtain(file, token, done).await?;
-            if self.have_here(&mapping, done).await? {
+            let mapping = self.in_flight.obtain(file, token, done).await?;
+            if self.puller.have_here(&mapping, done).await? {
                 return Ok(Named { blob: mapping.blob, size_bytes: mapping.size_bytes });
             }
         }
@@ -355,46 +345,5 @@ impl Imports {
     async fn take(&self, content: Bytes) -> Result<Named, VelodError> {
         let ingested = self.velod.ingest_bytes(BlobId::of(&content), content.to_vec()).await?;
         Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })
-    }
-
-    /// Gets a content from the members that have it. False where nobody has all of it any more: its reader may have died.
-    pub(super) async fn have_here(
-        self: &Arc<Self>,
-        mapping: &Mapping,
-        done: &AtomicU64,
-    ) -> Result<bool, VelodError> {
-        let here = self.velod.stat(vec![mapping.blob]).await?;
-        if here.iter().flatten().any(|stat| stat.complete) {
-            return Ok(true);
-        }
-        let root = ObjectId { kind: ObjectKind::Blob, blob: mapping.blob };
-        let job = self.transfers.bring(root, Some(mapping.size_bytes), Priority::Normal).await?;
-        let mut progress = self.transfers.follow(job, LOOK).await?;
-        let (mut looked, mut misses) = (Instant::now(), 0);
-        loop {
-            match progress.goes_on().await {
-                Ok(true) => {}
-                Ok(false) => return Ok(true),
-                Err(Ended::Failed(error)) => return Err(error.into()),
-                Err(Ended::Cancelled) => return Ok(false),
-                Err(Ended::Velod(error)) => return Err(error),
-            }
-            done.fetch_max(progress.done_bytes(), Ordering::Relaxed);
-            // Those who have some of it do not help where none of them has the rest.
-            if progress.idle().min(looked.elapsed()) >= LOOK_AGAIN {
-                // Who is busy does not answer: once says nothing.
-                misses = if self.is_somewhere(mapping).await { 0 } else { misses + 1 };
-                if misses >= 2 {
-                    progress.cancel().await;
-                    return Ok(false);
-                }
-                looked = Instant::now();
-            }
-            if progress.waited() >= PATIENCE {
-                progress.cancel().await;
-                let message = format!("no member serves {} any more: try again", mapping.blob);
-                return Err(velo_socket::Error { code: velo_socket::ErrorCode::TimedOut, message }.into());
-            }
-        }
     }
 }

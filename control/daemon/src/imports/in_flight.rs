@@ -1,17 +1,21 @@
 //! Combines requests of this node for the same file: one request fetches it, and the others wait for the result.
 
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use velo_proto::questions::SourceFile;
 use velo_proto::readers::Key;
 
+use super::assemble::Assembler;
+use super::dispatch::Dispatcher;
 use super::mapping::Mapping;
-use super::{ImportError, Imports, caught};
-use crate::lock;
+use super::{ImportError, caught};
+use crate::cluster::Cluster;
 
 /// How often somebody who waits says so.
 const SAID: Duration = Duration::from_millis(200);
@@ -35,12 +39,28 @@ pub(super) struct Arrival {
 impl Arrival {
     /// Somebody wants it, or will until then.
     fn want(&self, until: Instant) {
-        let mut wanted = lock(&self.wanted);
+        let mut wanted = self.wanted.lock();
         *wanted = until.max(*wanted);
     }
 }
 
-impl Imports {
+/// The external files that callers on this node are waiting for.
+pub(crate) struct InFlight {
+    cluster: Arc<Cluster>,
+    dispatcher: Arc<Dispatcher>,
+    pub(super) assembler: Arc<Assembler>,
+    arrivals: Mutex<HashMap<Key, Arc<Arrival>>>,
+}
+
+impl InFlight {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        dispatcher: Arc<Dispatcher>,
+        assembler: Arc<Assembler>,
+    ) -> Arc<Self> {
+        Arc::new(Self { cluster, dispatcher, assembler, arrivals: Mutex::default() })
+    }
+
     /// Has a file brought into the cluster: some member has it whole then, and its id is known. `done` is told how many bytes have been read.
     pub(crate) async fn obtain(
         self: &Arc<Self>,
@@ -63,7 +83,7 @@ impl Imports {
 
     /// Whether a file that is on its way comes in segments; none where it is not on its way.
     pub(super) fn comes_in_segments(&self, key: &Key) -> Option<bool> {
-        lock(&self.arrivals).get(key).map(|arrival| arrival.in_segments)
+        self.arrivals.lock().get(key).map(|arrival| arrival.in_segments)
     }
 
     /// Has a file brought in segments, for a while.
@@ -74,7 +94,7 @@ impl Imports {
 
     fn arrival(self: &Arc<Self>, file: &SourceFile, token: Option<&str>, in_segments: bool) -> Arc<Arrival> {
         let key = file.key();
-        let mut arrivals = lock(&self.arrivals);
+        let mut arrivals = self.arrivals.lock();
         if let Some(arrival) = arrivals.get(&key) {
             return Arc::clone(arrival);
         }
@@ -91,14 +111,16 @@ impl Imports {
         let (coming, begun) = (Arc::clone(&arrival), Instant::now());
         tokio::spawn(async move {
             let unwanted = async {
-                while lock(&coming.wanted).elapsed() < UNWANTED {
+                while coming.wanted.lock().elapsed() < UNWANTED {
                     tokio::time::sleep(SAID * 5).await;
                 }
             };
             let bringing = async {
                 match segments {
-                    Some(segments) => this.assemble(&file, segments, token.clone(), &coming.done).await,
-                    None => this.bring(&file, token.as_deref(), &coming.done).await,
+                    Some(segments) => {
+                        this.assembler.assemble(&file, segments, token.clone(), &coming.done).await
+                    }
+                    None => this.dispatcher.bring(&file, token.as_deref(), &coming.done).await,
                 }
             };
             let ended = tokio::select! {
@@ -109,11 +131,11 @@ impl Imports {
                 // Clients repeat requests, and each would read a large file once more.
                 coming.ended.send_replace(Some(ended));
                 tokio::time::sleep(begun.elapsed().min(REMEMBERED)).await;
-                lock(&this.arrivals).remove(&key);
+                this.arrivals.lock().remove(&key);
                 return;
             }
             // Gone first: who comes now begins anew, and asks whether it is still so.
-            lock(&this.arrivals).remove(&key);
+            this.arrivals.lock().remove(&key);
             coming.ended.send_replace(Some(ended));
         });
         arrival
@@ -144,8 +166,12 @@ mod tests {
             ranges: true,
             part: None,
         };
-        let error = imports.obtain(&file, None, &AtomicU64::new(0)).await.expect_err("it is damaged");
+        let error =
+            imports.in_flight.obtain(&file, None, &AtomicU64::new(0)).await.expect_err("it is damaged");
         assert!(error.to_string().contains(DAMAGED), "{error}");
-        assert!(lock(&imports.arrivals).contains_key(&file.key()), "the next request would read it again");
+        assert!(
+            imports.in_flight.arrivals.lock().contains_key(&file.key()),
+            "the next request would read it again"
+        );
     }
 }

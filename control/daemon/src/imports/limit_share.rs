@@ -4,28 +4,42 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use velo_object::BlobId;
+use velo_object::{BlobId, NodeId};
 use velo_proto::directory::Key;
 use velo_proto::messages::{Named, PeerRequest, PeerResponse};
 
-use super::Imports;
-use crate::directory::EVERYBODY;
-use crate::peers::ASK_TIMEOUT;
+use crate::cluster::Cluster;
+use crate::directory::{EVERYBODY, Holders};
+use crate::peers::{ASK_TIMEOUT, Peers};
+use crate::remote::Limit;
 
 /// Stands in the directory for what all who read from outside get.
 const READING: &[u8] = b"velo: the share of the limits of origin";
 /// How often the share is determined.
 const EVERY: Duration = Duration::from_secs(2);
 
-impl Imports {
+/// Keeps this node's share of the cluster's download limits up to date.
+pub(crate) struct LimitShare {
+    node: NodeId,
+    peers: Peers,
+    cluster: Arc<Cluster>,
+    directory: Arc<dyn Holders>,
+    limit: Arc<Limit>,
+}
+
+impl LimitShare {
+    pub(super) fn new(cluster: Arc<Cluster>, directory: Arc<dyn Holders>, limit: Arc<Limit>) -> Arc<Self> {
+        Arc::new(Self { node: cluster.node, peers: cluster.peers(), cluster, directory, limit })
+    }
+
     /// Takes this node's share of the limits for as long as the node runs.
     pub(crate) async fn limit_loop(self: Arc<Self>) {
         loop {
             let members = self.cluster.reachable().len() + 1;
             // Until others have been counted, all may read.
-            let is_shared = members > 1 && self.places.limit.is_used();
+            let is_shared = members > 1 && self.limit.is_used();
             let reading = if is_shared { self.count_reading().await } else { None };
-            self.places.limit.share_among(reading.unwrap_or(members).min(members));
+            self.limit.share_among(reading.unwrap_or(members).min(members));
             tokio::time::sleep(EVERY).await;
         }
     }
@@ -68,7 +82,11 @@ mod tests {
             nodes[one].services.sync.sync_with(nodes[other].id()).await.expect("synced");
         }
         for (reader, reading) in [(0, 1), (1, 2), (0, 2), (2, 3)] {
-            assert_eq!(nodes[reader].services.imports.count_reading().await, Some(reading), "node {reader}");
+            assert_eq!(
+                nodes[reader].services.imports.limit_share.count_reading().await,
+                Some(reading),
+                "node {reader}"
+            );
         }
     }
 }

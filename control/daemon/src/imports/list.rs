@@ -9,9 +9,12 @@ use velo_object::path_order;
 use velo_object::tree::{check_path, is_under};
 use velo_proto::questions::{SourceFile, Version};
 
-use super::{Imports, version};
-use crate::imports::hub::{Found, HubFile, Repo, Upstream, View, within};
-use crate::remote::{Edition, Looked, Object, Remote, RemoteError, explained, patiently, redact_url};
+use super::{sealed, version};
+use crate::hub::client::{Found, HubClient, HubFile, Repo, Upstream, View, within};
+use crate::remote::{
+    Counting, Edition, Location, Looked, Object, Places, Remote, RemoteError, explained, patiently,
+    redact_url,
+};
 use velo_api::{LeftOut, PathFilter, SnapshotFile, SnapshotView};
 
 /// The most files that one URL may name.
@@ -52,7 +55,18 @@ fn no_match(url: &str) -> RemoteError {
     RemoteError::Url(format!("no file of {} matches the path and the patterns", redact_url(url)))
 }
 
-impl Imports {
+/// Lists and opens external files on web servers, in buckets and on the hub.
+pub(crate) struct Sources {
+    pub(crate) places: Places,
+    counting: Counting,
+    hub_client: Arc<HubClient>,
+}
+
+impl Sources {
+    pub(super) fn new(places: Places, counting: Counting, hub_client: Arc<HubClient>) -> Arc<Self> {
+        Arc::new(Self { places, counting, hub_client })
+    }
+
     /// Asks the origin what the URL names now. Of a repository of the hub also what its clients call the files.
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
         let (url, mut snapshot) = (source.url.as_str(), None);
@@ -87,13 +101,17 @@ impl Imports {
         }
     }
 
-    /// An object of S3, of which a question has told this; none where that does not say which version it is.
-    pub(crate) fn object(&self, url: String, headers: &HeaderMap) -> Option<SourceFile> {
-        let said = Edition::of(headers);
-        let edition = Edition { modified: None, ..said };
-        edition.strong()?;
-        let version = version::described(&edition);
-        Some(SourceFile { url, version, size_bytes: Some(edition.size_bytes?), ranges: true, part: None })
+    /// The way to a file elsewhere.
+    pub(super) fn remote(&self, file: &SourceFile, token: Option<String>) -> Result<Remote, RemoteError> {
+        let (url, token) = sealed::open(&file.url, token);
+        let place = match self.places.place(&url, token)? {
+            // Only the hub gives digests.
+            Location::Http(place) if file.version.tells_digest() => {
+                Location::Http(place.counted(&self.counting))
+            }
+            place => place,
+        };
+        Ok(Remote { place, limit: Arc::clone(&self.places.limit) })
     }
 
     /// Looks at one file over HTTP or in a bucket.
@@ -215,7 +233,7 @@ fn unusable(path: &str) -> Option<String> {
     check_path(path.as_bytes()).err().map(|reason| format!("the file name is not valid: {reason}"))
 }
 
-impl Imports {
+impl Sources {
     /// What a URL names in a repository of the hub, and what clients of the hub call the files.
     async fn repository(
         &self,
@@ -287,6 +305,15 @@ impl Imports {
         }
         Ok((Listing::Many(found), snapshot))
     }
+}
+
+/// An object of S3, of which a question has told this; none where that does not say which version it is.
+pub(crate) fn s3_object(url: String, headers: &HeaderMap) -> Option<SourceFile> {
+    let said = Edition::of(headers);
+    let edition = Edition { modified: None, ..said };
+    edition.strong()?;
+    let version = version::described(&edition);
+    Some(SourceFile { url, version, size_bytes: Some(edition.size_bytes?), ranges: true, part: None })
 }
 
 #[cfg(test)]

@@ -1,25 +1,36 @@
 //! Signed records of which content a URL had. The node that read the URL signs them, and every node that asked stores them.
 
-use std::sync::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
 
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use velo_object::{BlobId, Named, NodeId, ObjectId, ObjectKind};
 use velo_proto::mapping;
 pub(crate) use velo_proto::mapping::Mapping;
-use velo_proto::questions::SourceFile;
-use velo_proto::readers::Key;
-use velo_proto::signed::Signed;
+use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_proto::questions::{Fetching, SourceFile};
+use velo_proto::readers::{Key, in_order};
+use velo_proto::signed::{Signed, Statement};
 
-use super::Imports;
+use super::urls::Urls;
 use crate::bounded::Bounded;
+use crate::cluster::Cluster;
+use crate::directory::{Holders, Purpose};
+use crate::now_ms;
+use crate::peers::Peers;
 use crate::remote::redact_url;
-use crate::velod::VelodError;
-use crate::{lock, now_ms};
+use crate::velod::{Velod, VelodError};
 
 /// The book's table: key of a version → signed mapping; key of a listing → the tree's id.
 const TABLE: &str = "urls";
 
 /// So many are kept in memory.
 const MOST_READ: usize = 1000;
+/// Nodes that are told of a file that is whole, and asked for one: the first in its order.
+const WITNESSES: usize = 2;
+/// How long one of them may take.
+const ANSWER: Duration = Duration::from_secs(2);
 
 /// Mappings whose signatures were checked a while ago: a client reads a large file with hundreds of requests.
 #[derive(Debug, Default)]
@@ -27,14 +38,54 @@ pub(super) struct Checked(Mutex<Bounded<Key, (Mapping, Signed), MOST_READ>>);
 
 impl Checked {
     fn put(&self, key: &Key, found: &(Mapping, Signed)) {
-        lock(&self.0).insert(*key, found.clone());
+        self.0.lock().insert(*key, found.clone());
     }
 }
 
-impl Imports {
+/// Signed by a node that has read pieces of a file itself and found them in this content.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Vouch {
+    /// The cluster in which this was said.
+    pub(crate) cluster: [u8; 32],
+    /// Which version of which file, or of which part of it.
+    pub(crate) key: Key,
+    /// The part.
+    pub(crate) part: Option<(u64, u64)>,
+    /// The content.
+    pub(crate) blob: BlobId,
+    /// How many pieces it has read.
+    pub(crate) pieces: u32,
+}
+
+impl Statement for Vouch {
+    const DOMAIN: &'static str = "velo second look at a URL, version 1";
+}
+
+/// Signs, verifies, stores and distributes mappings.
+pub(crate) struct Mappings {
+    velod: Velod,
+    peers: Peers,
+    cluster: Arc<Cluster>,
+    directory: Arc<dyn Holders>,
+    urls: Arc<Urls>,
+    checked: Checked,
+}
+
+impl Mappings {
+    pub(super) fn new(cluster: Arc<Cluster>, directory: Arc<dyn Holders>, urls: Arc<Urls>) -> Arc<Self> {
+        Arc::new(Self {
+            velod: cluster.peers().velod,
+            peers: cluster.peers(),
+            cluster,
+            directory,
+            urls,
+            checked: Checked::default(),
+        })
+    }
+
     /// What this node knows of a version.
     pub(crate) async fn mapping(&self, key: &Key) -> Option<(Mapping, Signed)> {
-        let known = lock(&self.checked.0).get(key).cloned();
+        let known = self.checked.0.lock().get(key).cloned();
         if let Some((mapping, signed)) = known
             && [&signed]
                 .into_iter()
@@ -108,7 +159,7 @@ impl Imports {
 
     pub(super) async fn keep_mapping(&self, key: &Key, signed: &Signed) -> Result<(), VelodError> {
         self.velod.metadata_put(TABLE, key, postcard::to_stdvec(signed).ok()).await?;
-        lock(&self.checked.0).remove(key);
+        self.checked.0.lock().remove(key);
         Ok(())
     }
 
@@ -144,5 +195,81 @@ impl Imports {
         let gone = mapping::forgettable(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
         // What the book still has is forgotten the next time.
         self.velod.metadata_put_all(TABLE, gone.into_iter().map(|key| (key.to_vec(), None)).collect()).await;
+    }
+
+    /// Says that this node has read so many pieces of a file, or of a part of it.
+    pub(super) fn vouch(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
+        let (cluster, key, part) = (self.cluster.id, file.key(), file.part);
+        let pieces = u32::try_from(pieces).unwrap_or(u32::MAX);
+        self.cluster.identity.load().signer.sign(&Vouch { cluster, key, part, blob, pieces })
+    }
+
+    /// Checks who is said to have looked at a file, or at a part of it.
+    pub(super) fn check_vouch(&self, vouch: &Signed, file: &SourceFile, blob: BlobId) -> Result<(), String> {
+        let (signer, said) = (vouch.signer, vouch.open::<Vouch>().map_err(|error| error.to_string())?);
+        self.check_signer(&signer)?;
+        let of_this = SourceFile { part: said.part, ..file.clone() }.key() == said.key;
+        let same = said.part != file.part || said.blob == blob;
+        if said.cluster == self.cluster.id && of_this && same {
+            return Ok(());
+        }
+        Err(format!("node {} confirmed different content", signer.short()))
+    }
+
+    /// Whether somebody has that content, this node or another one.
+    pub(super) async fn is_somewhere(self: &Arc<Self>, mapping: &Mapping) -> bool {
+        let here = self.velod.stat(vec![mapping.blob]).await.unwrap_or_default();
+        if here.iter().flatten().any(|stat| stat.complete) {
+            return true;
+        }
+        let mut answers = self.directory.search(&[mapping.blob], Purpose::Show);
+        while let Some((_, holdings)) = answers.recv().await {
+            if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// What those know of a large file who would have been told that it is whole somewhere.
+    pub(super) async fn witnessed(self: &Arc<Self>, key: &Key, file: &SourceFile) -> Option<Mapping> {
+        for node in self.witnesses(key) {
+            let ask = PeerRequest::Fetch { file: file.clone(), token: None };
+            if let Ok(PeerResponse::Fetching(Fetching::Done(signed))) =
+                self.peers.ask(node, &ask, ANSWER).await
+                && let Ok(mapping) = self.believed(&signed, key)
+                && self.keep_mapping(key, &signed).await.is_ok()
+            {
+                return Some(mapping);
+            }
+        }
+        None
+    }
+
+    /// Tells them what a file has.
+    pub(super) async fn tell_witnesses(&self, key: &Key, signed: Signed) {
+        for node in self.witnesses(key) {
+            let _ = self.peers.ask(node, &PeerRequest::Mapped(signed.clone()), ANSWER).await;
+        }
+    }
+
+    fn witnesses(&self, key: &Key) -> Vec<velo_object::NodeId> {
+        let mut nodes = in_order(key, self.cluster.reachable());
+        nodes.truncate(WITNESSES);
+        nodes
+    }
+
+    /// Tells the cluster which content this version of a file has: it was written through this node.
+    pub(crate) async fn remember(
+        self: &Arc<Self>,
+        file: &SourceFile,
+        content: Named,
+    ) -> Result<(), VelodError> {
+        let (key, Named { blob, size_bytes }) = (file.key(), content);
+        let (_, signed) = self.sign_mapping(file, blob, size_bytes, Vec::new());
+        self.keep_mapping(&key, &signed).await?;
+        let this = Arc::clone(self);
+        tokio::spawn(async move { this.tell_witnesses(&key, signed).await });
+        Ok(())
     }
 }

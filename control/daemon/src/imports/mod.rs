@@ -12,49 +12,54 @@
 //! **Architecture invariant:** no reader sees a byte of a file before the id of the content that has it is known and matches what the server says. That
 //! content is the whole file where the server gives a digest of it, and at least a segment where it gives none (`along.rs`).
 
-mod along;
-mod arrival;
-mod bring;
-pub(crate) mod hub;
+mod assemble;
+mod cross_check;
+mod dispatch;
+mod download;
 mod import;
+mod in_flight;
+mod limit_share;
 mod list;
 mod mapping;
-mod reading;
+mod partial;
+mod pull;
 mod sealed;
-mod second;
 mod segments;
-mod sharing;
 mod tree;
 mod urls;
 mod version;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use tokio::sync::Semaphore;
-use velo_object::NodeId;
+use parking_lot::Mutex;
+use velo_object::BlobId;
 use velo_proto::hub::{HubRequest, HubResponse};
-use velo_proto::questions::SourceFile;
-use velo_proto::readers::{Key, READ_BYTES, SecondLook};
+use velo_proto::questions::{Fetching, Second, SourceFile};
+use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
-pub(crate) use along::Part;
 pub(crate) use import::Import;
-pub(crate) use list::Source;
-pub(crate) use mapping::Mapping;
+pub(crate) use list::{Source, s3_object};
+pub(crate) use partial::Part;
 pub(crate) use tree::{MakeError, TreeMaker};
 pub(crate) use urls::Urls;
 
-use self::hub::{HubClient, HubTurns, Known};
+use self::assemble::Assembler;
+use self::cross_check::CrossChecker;
+use self::dispatch::Dispatcher;
+use self::download::Downloader;
+use self::in_flight::InFlight;
+use self::limit_share::LimitShare;
+use self::list::Sources;
+use self::mapping::Mappings;
+use self::pull::Puller;
 use crate::cluster::Cluster;
 use crate::directory::Holders;
-use crate::metrics::Metrics;
-use crate::peers::Peers;
-use crate::remote::{
-    Counting, DAMAGED, Location, NO_CONNECTION, Places, Remote, RemoteError, Turns, redact_url,
-};
+use crate::hub::client::{HubClient, HubTurns, Known};
+use crate::remote::{Counting, DAMAGED, NO_CONNECTION, Places, RemoteError, redact_url};
 use crate::transfers::Jobs;
 use crate::velod::{Velod, VelodError};
 
@@ -156,37 +161,23 @@ async fn caught<T>(url: &str, work: impl Future<Output = Result<T, ImportError>>
     AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(fault)
 }
 
-/// Large files that are put together at once. Fewer than what can be ingested, or the segments that they wait for never could.
-const ASSEMBLED: usize = 8;
-
-/// The imports of this node, and what it reads for others.
+/// The import service: the imports that callers on this node have started, and the components that run them.
 pub(crate) struct Imports {
-    node: NodeId,
     velod: Velod,
-    peers: Peers,
-    metrics: Arc<Metrics>,
-    cluster: Arc<Cluster>,
-    directory: Box<dyn Holders>,
-    transfers: Box<dyn Jobs>,
-    pub(crate) places: Places,
-    /// The hub of Hugging Face, and what it has said lately.
-    pub(crate) hub: String,
-    pub(crate) hub_client: HubClient,
-    /// The budget of requests to it.
-    hub_turns: Arc<HubTurns>,
-    counting: Counting,
-    /// What this node reads for all.
-    readings: Mutex<HashMap<Key, Arc<reading::Reading>>>,
-    /// What this node has brought for its own users.
-    arrivals: Mutex<HashMap<Key, Arc<arrival::Arrival>>>,
     imports: Mutex<BTreeMap<u64, Arc<Import>>>,
-    /// A permit for each KiB.
-    turns: Semaphore,
-    assembling: Semaphore,
-    second_look: Mutex<SecondLook>,
-    refused: bring::Refused,
-    checked: mapping::Checked,
+    /// The URL of the configured Hugging Face hub.
+    pub(crate) hub: String,
+    pub(crate) hub_client: Arc<HubClient>,
+    hub_turns: Arc<HubTurns>,
     pub(crate) urls: Arc<Urls>,
+    pub(crate) sources: Arc<Sources>,
+    pub(crate) mappings: Arc<Mappings>,
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) limit_share: Arc<LimitShare>,
+    cross_checker: Arc<CrossChecker>,
+    downloader: Arc<Downloader>,
+    dispatcher: Arc<Dispatcher>,
+    puller: Arc<Puller>,
 }
 
 impl Imports {
@@ -199,32 +190,66 @@ impl Imports {
         hub: String,
         hub_config: &velo_config::Hub,
     ) -> Self {
-        let peers = cluster.peers();
-        let turns = Arc::new(HubTurns::new(Arc::clone(&cluster)));
-        let known = Known::new(Arc::clone(&cluster));
+        let (velod, directory, urls) = (cluster.peers().velod, Arc::new(directory), Arc::<Urls>::default());
+        let hub_turns = Arc::new(HubTurns::new(cluster.clone()));
+        let hub_client = Arc::new(HubClient::new(Known::new(cluster.clone()), hub_config));
+        let limit_share = LimitShare::new(cluster.clone(), directory.clone(), places.limit.clone());
+        let sources = Sources::new(places, Counting::new(hub_turns.clone()), hub_client.clone());
+        let mappings = Mappings::new(cluster.clone(), directory, urls.clone());
+        let cross_checker = CrossChecker::new(cluster.clone(), sources.clone(), mappings.clone());
+        let downloader =
+            Downloader::new(cluster.clone(), sources.clone(), mappings.clone(), cross_checker.clone());
+        let dispatcher = Dispatcher::new(cluster.clone(), mappings.clone(), downloader.clone());
+        let puller = Puller::new(velod.clone(), Box::new(transfers), mappings.clone());
+        let assembler = Assembler::new(cluster.clone(), mappings.clone(), dispatcher.clone(), puller.clone());
+        let in_flight = InFlight::new(cluster, dispatcher.clone(), assembler);
         Self {
-            node: cluster.node,
-            velod: peers.velod.clone(),
-            metrics: Arc::clone(&peers.metrics),
-            peers,
-            cluster,
-            directory: Box::new(directory),
-            transfers: Box::new(transfers),
-            places,
-            hub,
-            hub_client: HubClient::new(known, hub_config),
-            counting: Counting::new(Arc::clone(&turns) as Arc<dyn Turns>),
-            hub_turns: turns,
-            readings: Mutex::default(),
-            arrivals: Mutex::default(),
+            velod,
             imports: Mutex::default(),
-            turns: Semaphore::new((READ_BYTES >> 10) as usize),
-            assembling: Semaphore::new(ASSEMBLED),
-            second_look: Mutex::default(),
-            refused: bring::Refused::default(),
-            checked: mapping::Checked::default(),
-            urls: Arc::default(),
+            hub,
+            hub_client,
+            hub_turns,
+            urls,
+            sources,
+            mappings,
+            in_flight,
+            limit_share,
+            cross_checker,
+            downloader,
+            dispatcher,
+            puller,
         }
+    }
+
+    /// Handles a request to download a file. See [`Downloader::fetching`].
+    pub(crate) async fn fetching(
+        &self,
+        file: &SourceFile,
+        token: Option<String>,
+        is_local: bool,
+    ) -> Fetching {
+        self.downloader.fetching(file, token, is_local).await
+    }
+
+    /// Handles a member's request to cross-check its download.
+    pub(crate) async fn look_too(
+        &self,
+        file: &SourceFile,
+        token: Option<String>,
+        blob: BlobId,
+        outboard: &[u8],
+    ) -> Second {
+        self.cross_checker.look_too(file, token, blob, outboard).await
+    }
+
+    /// Verifies and stores a mapping that a member has pushed.
+    pub(crate) async fn accept_mapping(&self, signed: &Signed) -> Result<(), String> {
+        self.mappings.accept_mapping(signed).await
+    }
+
+    /// Removes untrusted and surplus mappings.
+    pub(crate) async fn forget_mappings(&self) {
+        self.mappings.forget_mappings().await;
     }
 
     /// Answers a member about the hub.
@@ -233,19 +258,6 @@ impl Imports {
             HubRequest::Known(_) | HubRequest::Keep(..) => self.hub_client.known.answer(question).await,
             HubRequest::Turn { .. } | HubRequest::Heard { .. } => self.hub_turns.answer(question),
         }
-    }
-
-    /// The way to a file elsewhere.
-    fn remote(&self, file: &SourceFile, token: Option<String>) -> Result<Remote, RemoteError> {
-        let (url, token) = sealed::open(&file.url, token);
-        let place = match self.places.place(&url, token)? {
-            // Only the hub gives digests.
-            Location::Http(place) if file.version.tells_digest() => {
-                Location::Http(place.counted(&self.counting))
-            }
-            place => place,
-        };
-        Ok(Remote { place, limit: Arc::clone(&self.places.limit) })
     }
 }
 

@@ -8,14 +8,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use velo_object::{BlobId, Named};
+use velo_object::BlobId;
 use velo_proto::questions::SourceFile;
 use velo_proto::readers::segment_bytes;
 
 use super::mapping::Mapping;
 use super::segments::segments;
 use super::{ImportError, Imports};
-use crate::velod::VelodError;
 
 /// A content that some member has, and which bytes of a file it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,8 +33,8 @@ impl Imports {
     /// The content that has the byte `at` of a file. The rest of the file is brought, too, for as long as somebody asks for parts of it.
     pub(crate) async fn part_at(self: &Arc<Self>, file: &SourceFile, at: u64) -> Result<Part, ImportError> {
         let key = file.key();
-        if let Some((mapping, _)) = self.mapping(&key).await
-            && self.is_somewhere(&mapping).await
+        if let Some((mapping, _)) = self.mappings.mapping(&key).await
+            && self.mappings.is_somewhere(&mapping).await
         {
             return Ok(Part::whole(&mapping));
         }
@@ -43,34 +42,20 @@ impl Imports {
         let parts = segments(file).filter(|_| !file.version.tells_digest());
         let segment = parts.and_then(|mut parts| parts.nth(usize::try_from(number).ok()?));
         let unread = AtomicU64::new(0);
-        let Some(segment) = segment.filter(|_| self.comes_in_segments(&key) != Some(false)) else {
-            return Ok(Part::whole(&self.obtain(file, None, &unread).await?));
+        let Some(segment) = segment.filter(|_| self.in_flight.comes_in_segments(&key) != Some(false)) else {
+            return Ok(Part::whole(&self.in_flight.obtain(file, None, &unread).await?));
         };
         // Whoever has begun to bring it has asked them.
-        if self.comes_in_segments(&key).is_none()
-            && let Some(mapping) = self.witnessed(&key, file).await
-            && self.is_somewhere(&mapping).await
+        if self.in_flight.comes_in_segments(&key).is_none()
+            && let Some(mapping) = self.mappings.witnessed(&key, file).await
+            && self.mappings.is_somewhere(&mapping).await
         {
             return Ok(Part::whole(&mapping));
         }
-        let mapping = self.bring(&segment, None, &unread).await?;
-        self.bring_behind(file);
+        let mapping = self.dispatcher.bring(&segment, None, &unread).await?;
+        self.in_flight.bring_behind(file);
         let start = segment.part.map_or(0, |(start, _)| start);
         Ok(Part { blob: mapping.blob, bytes: start..start + mapping.size_bytes })
-    }
-
-    /// Tells the cluster which content this version of a file has: it was written through this node.
-    pub(crate) async fn remember(
-        self: &Arc<Self>,
-        file: &SourceFile,
-        content: Named,
-    ) -> Result<(), VelodError> {
-        let (key, Named { blob, size_bytes }) = (file.key(), content);
-        let (_, signed) = self.sign_mapping(file, blob, size_bytes, Vec::new());
-        self.keep_mapping(&key, &signed).await?;
-        let this = Arc::clone(self);
-        tokio::spawn(async move { this.tell_witnesses(&key, signed).await });
-        Ok(())
     }
 }
 

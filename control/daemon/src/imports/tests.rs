@@ -10,7 +10,7 @@ use velo_object::ObjectId;
 use velo_proto::questions::{SourceFile, Version};
 
 use super::{Import, ImportError, Source, caught};
-use crate::imports::hub::Upstream;
+use crate::hub::client::Upstream;
 use crate::lock;
 use crate::remote::mock::{chunked, file, serve};
 use crate::tests::{Node, cluster};

@@ -5,7 +5,7 @@ use velo_object::{
     TreeBuilder, TreeError, path_order,
 };
 
-use super::{ImportError, Imports};
+use super::ImportError;
 use crate::transfers::origin;
 use crate::velod::{Velod, VelodError};
 
@@ -72,33 +72,31 @@ impl<'a> TreeMaker<'a> {
     }
 }
 
-impl Imports {
-    /// The tree of these files, which is in velod's store afterwards, as cache.
-    pub(super) async fn tree(
-        velod: &Velod,
-        url: &str,
-        mut files: Vec<(String, Named)>,
-    ) -> Result<ObjectId, ImportError> {
-        let wrong = |reason: String| ImportError::Tree { url: url.to_owned(), why: reason };
-        let failed = |error: MakeError| match error {
-            MakeError::Tree(error) => wrong(error.to_string()),
-            MakeError::Velod(error) => error.into(),
+/// The tree of these files, which is in velod's store afterwards, as cache.
+pub(super) async fn build_tree(
+    velod: &Velod,
+    url: &str,
+    mut files: Vec<(String, Named)>,
+) -> Result<ObjectId, ImportError> {
+    let wrong = |reason: String| ImportError::Tree { url: url.to_owned(), why: reason };
+    let failed = |error: MakeError| match error {
+        MakeError::Tree(error) => wrong(error.to_string()),
+        MakeError::Velod(error) => error.into(),
+    };
+    files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
+    let mut maker = TreeMaker::new(velod);
+    for (path, Named { blob, size_bytes }) in &files {
+        let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);
+        let entry = Entry { path, kind, blob: *blob, size_bytes: *size_bytes, mtime_ns: 0, readers };
+        let small = if entry.is_packed() {
+            let content = origin::read(velod, *blob, PACKED_FILE_BYTES).await;
+            content.map_err(|error| wrong(error.to_string()))?
+        } else {
+            Vec::new()
         };
-        files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
-        let mut maker = TreeMaker::new(velod);
-        for (path, Named { blob, size_bytes }) in &files {
-            let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);
-            let entry = Entry { path, kind, blob: *blob, size_bytes: *size_bytes, mtime_ns: 0, readers };
-            let small = if entry.is_packed() {
-                let content = origin::read(velod, *blob, PACKED_FILE_BYTES).await;
-                content.map_err(|error| wrong(error.to_string()))?
-            } else {
-                Vec::new()
-            };
-            maker.add(&entry, &small).await.map_err(failed)?;
-        }
-        maker.finish().await.map_err(failed)
+        maker.add(&entry, &small).await.map_err(failed)?;
     }
+    maker.finish().await.map_err(failed)
 }
 
 fn pack_step(

@@ -1,11 +1,9 @@
 //! The URLs of recently imported content. The live view shows them instead of ids.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use velo_object::BlobId;
 
 use crate::bounded::Bounded;
-use crate::lock;
 use crate::remote::redact_url;
 
 /// More than the transfers that the live view shows.
@@ -20,12 +18,12 @@ pub(crate) struct Urls(Mutex<Bounded<BlobId, String, MOST>>);
 impl Urls {
     pub(super) fn remember(&self, blob: BlobId, size_bytes: u64, url: &str) {
         if size_bytes >= LEAST_BYTES {
-            lock(&self.0).insert(blob, redact_url(url));
+            self.0.lock().insert(blob, redact_url(url));
         }
     }
 
     pub(crate) fn of(&self, blob: &BlobId) -> Option<String> {
-        lock(&self.0).get(blob).cloned()
+        self.0.lock().get(blob).cloned()
     }
 }
 

@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsAuthorizer};
 use object_store::client::{HttpRequest, HttpRequestBody};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -14,7 +15,8 @@ use reqwest::header::{
 };
 use reqwest::{Method, Response};
 
-use super::objects::no_credentials;
+use super::http::RequestSigner;
+use super::store_error::no_credentials;
 use super::xml::Element;
 use super::{HttpFile, RemoteError, explained, patiently};
 
@@ -88,7 +90,7 @@ impl Bucket {
             )));
         }
         let address = format!("{}/{}", self.base, utf8_percent_encode(key, KEY));
-        Ok(HttpFile::in_bucket(url, address, Arc::clone(self)))
+        Ok(HttpFile::in_bucket(url, address, Arc::<Self>::clone(self)))
     }
 
     /// Its name.
@@ -176,7 +178,7 @@ impl Bucket {
                 let _ = write!(address, "&continuation-token={}", utf8_percent_encode(next, QUERY));
             }
             let url = format!("s3://{}/{prefix}", self.name);
-            let page = HttpFile::in_bucket(url, address, Arc::clone(self));
+            let page = HttpFile::in_bucket(url, address, Arc::<Self>::clone(self));
             let body = patiently(|| page.text(MOST_PAGE_BYTES)).await?;
             let wrong = || {
                 RemoteError::Failed {
@@ -200,6 +202,18 @@ impl Bucket {
     }
 }
 
+#[async_trait]
+impl RequestSigner for Bucket {
+    async fn sign(
+        &self,
+        method: &Method,
+        file: &HttpFile,
+        headers: HeaderMap,
+    ) -> Result<HeaderMap, RemoteError> {
+        self.signed(method, (&file.address, file.url()), headers, None).await
+    }
+}
+
 impl Object {
     fn read(object: &Element) -> Option<Self> {
         // Some services leave out the quotes that the tag has elsewhere.
@@ -216,13 +230,11 @@ impl Object {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use axum::Router;
     use axum::http::{HeaderMap, Uri};
+    use parking_lot::Mutex;
 
     use super::*;
-    use crate::lock;
 
     fn bucket(endpoint: &str, change: impl FnOnce(AmazonS3Builder) -> AmazonS3Builder) -> Option<Bucket> {
         super::super::provide_tls();
@@ -282,7 +294,7 @@ mod tests {
                 true => ("m//b", ""),
                 false => ("m/a&amp;/", "<NextContinuationToken>x/=</NextContinuationToken>"),
             };
-            lock(&seen).push(query);
+            seen.lock().push(query);
             let object =
                 format!("<Contents><Key>{key}</Key><Size>3</Size><ETag>&quot;t&quot;</ETag></Contents>");
             std::future::ready(format!("<ListBucketResult xmlns=\"x\">{object}{more}</ListBucketResult>"))
@@ -295,6 +307,6 @@ mod tests {
         let keys: Vec<_> = objects.iter().map(|object| object.key.as_str()).collect();
         assert_eq!(keys, ["m/a&/", "m//b"]);
         assert_eq!((objects[0].size_bytes, objects[0].etag.as_deref()), (3, Some("\"t\"")));
-        assert_eq!(lock(&asked).len(), 2);
+        assert_eq!(asked.lock().len(), 2);
     }
 }

@@ -1,49 +1,25 @@
 //! Files over HTTP, including objects in S3: sends one request and interprets its answer.
 
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use reqwest::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_RANGE, HeaderMap, RANGE, RETRY_AFTER};
-use reqwest::{Client, Method, Response, StatusCode};
+use reqwest::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, RANGE, RETRY_AFTER,
+    TRANSFER_ENCODING,
+};
+use reqwest::{Method, Response, StatusCode, Version};
 
-use super::bucket::Bucket;
-use super::counted::{Counted, Counting};
-use super::look::ends_for_certain;
-use super::read::Chunks;
-use super::waiting::retry_after;
+use super::client::{client, failed};
+use super::metered::{Counted, Counting};
+use super::retry::retry_after;
 use super::xml::Reason;
-use super::{CONNECT, Edition, Expected, FIRST_BYTE, RemoteError, STALLED, provide_tls, redact_url};
+use super::{Chunks, Edition, Expected, FIRST_BYTE, RemoteError, STALLED, redact_url};
 
-/// Marks the error of a server that this node cannot connect to.
-pub(crate) const NO_CONNECTION: &str = "the connection failed";
 /// The longest answer in which a reason is looked for, in bytes.
 const MOST_REASON_BYTES: usize = 64 << 10;
-
-/// The one client of this process.
-pub(crate) fn client() -> &'static Client {
-    static CLIENT: OnceLock<Client> = OnceLock::new();
-    CLIENT.get_or_init(|| {
-        provide_tls();
-        let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
-        // Without a `Referer`: it would show the URL, and what is secret in it, to the host of a redirect.
-        let client = Client::builder().connect_timeout(CONNECT).read_timeout(FIRST_BYTE).referer(false);
-        client.user_agent(agent).build().expect("a client without certificates of its own")
-    })
-}
-
-/// The same, which follows no redirect.
-pub(crate) fn still_client() -> &'static Client {
-    static CLIENT: OnceLock<Client> = OnceLock::new();
-    CLIENT.get_or_init(|| {
-        provide_tls();
-        let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
-        let client = Client::builder().connect_timeout(CONNECT).read_timeout(FIRST_BYTE);
-        let client = client.redirect(reqwest::redirect::Policy::none()).referer(false).user_agent(agent);
-        client.build().expect("a client without certificates of its own")
-    })
-}
 
 /// The bytes of an answer.
 pub(super) struct Answer {
@@ -61,7 +37,19 @@ pub(crate) struct HttpFile {
     pub(super) address: String,
     access: Access,
     /// Where its server counts requests.
-    counted: Option<Counted>,
+    counted: Option<Arc<Counted>>,
+}
+
+/// Authenticates requests to a bucket.
+#[async_trait]
+pub(super) trait RequestSigner: Send + Sync {
+    /// Adds the signature to the headers of a request that has no body.
+    async fn sign(
+        &self,
+        method: &Method,
+        file: &HttpFile,
+        headers: HeaderMap,
+    ) -> Result<HeaderMap, RemoteError>;
 }
 
 /// With what a file is asked for.
@@ -69,7 +57,7 @@ pub(crate) struct HttpFile {
 enum Access {
     Open,
     Token(String),
-    Signed(Arc<Bucket>),
+    Signed(Arc<dyn RequestSigner>),
 }
 
 impl std::fmt::Debug for HttpFile {
@@ -87,13 +75,13 @@ impl HttpFile {
 
     /// The same file, whose server counts requests.
     pub(crate) fn counted(self, counting: &Counting) -> Self {
-        let counted = counting.of(&self.url, self.token());
-        Self { counted: Some(counted), ..self }
+        let counted = counting.of(&self.address, self.token());
+        Self { counted: Some(Arc::new(counted)), ..self }
     }
 
     /// Whether each of its ranges is a request that its server counts, and of which it allows only some.
     pub(super) fn is_rationed(&self) -> bool {
-        self.counted.as_ref().is_some_and(Counted::is_rationed)
+        self.counted.as_deref().is_some_and(Counted::is_rationed)
     }
 
     /// Its bearer token.
@@ -102,7 +90,7 @@ impl HttpFile {
     }
 
     /// Something in a bucket of S3. `address` is where the service has it.
-    pub(super) fn in_bucket(url: String, address: String, bucket: Arc<Bucket>) -> Self {
+    pub(super) fn in_bucket(url: String, address: String, bucket: Arc<dyn RequestSigner>) -> Self {
         Self { url, address, access: Access::Signed(bucket), counted: None }
     }
 
@@ -131,16 +119,14 @@ impl HttpFile {
     /// Asks for it once: the answer, whatever its status.
     pub(crate) async fn send(&self, method: Method, headers: HeaderMap) -> Result<Response, RemoteError> {
         if let Some(counted) = self.counted.as_ref().filter(|_| method == Method::GET) {
-            return self.send_counted(counted, headers).await;
+            return counted.send(headers).await;
         }
         // What travels compressed has neither its size nor its ranges.
         let request = client().request(method.clone(), &self.address).header(ACCEPT_ENCODING, "identity");
         let request = match &self.access {
             Access::Open => request.headers(headers),
             Access::Token(token) => request.headers(headers).header(AUTHORIZATION, format!("Bearer {token}")),
-            Access::Signed(bucket) => {
-                request.headers(bucket.signed(&method, (&self.address, &self.url), headers, None).await?)
-            }
+            Access::Signed(bucket) => request.headers(bucket.sign(&method, self, headers).await?),
         };
         // What a file is, is said at once.
         let timeout = if method == Method::HEAD { STALLED } else { FIRST_BYTE };
@@ -259,43 +245,28 @@ async fn reason(mut answer: Response) -> Option<Reason> {
     tokio::time::timeout(STALLED, reading).await.ok()?
 }
 
-/// What went wrong with a request, without the URL: it may have secrets.
-pub(crate) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
-    let mut innermost: &dyn std::error::Error = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    let (url, reason) = (url.to_owned(), innermost.to_string());
-    if error.is_builder() {
-        return RemoteError::Url(format!("`{url}` is not a usable URL: {reason}"));
-    }
-    if error.is_redirect() {
-        return RemoteError::Failed { url, why: reason };
-    }
-    if error.is_connect() {
-        let reason = format!("{NO_CONNECTION} ({reason}); check the host name and the network");
-        return RemoteError::Broken { url, why: reason };
-    }
-    RemoteError::Broken { url, why: reason }
+/// Whether an answer that breaks off can be told from one that is whole. Otherwise it ends where the connection does.
+pub(super) fn ends_for_certain(answer: &Response) -> bool {
+    let headers = answer.headers();
+    let is_framed = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
+    is_framed || answer.version() >= Version::HTTP_2
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use axum::http::header;
     use axum::response::IntoResponse as _;
+    use parking_lot::Mutex;
 
     use super::super::mock::{file, serve};
     use super::*;
-    use crate::lock;
 
     #[tokio::test]
     async fn a_redirect_takes_no_secret_to_another_host() {
         let seen = Arc::new(Mutex::new(Vec::new()));
         let note = Arc::clone(&seen);
         let storage = serve(move |asked| {
-            lock(&note).push(asked.headers.clone());
+            note.lock().push(asked.headers.clone());
             file(&asked, b"content", &[])
         });
         let target = format!("{}/content", storage.await);
@@ -309,7 +280,7 @@ mod tests {
             let from = HttpFile::new(format!("{url}/file?signature=secret"), token);
             assert_eq!(from.text(100).await.expect("it is read"), "content", "{url}");
         }
-        let seen = lock(&seen);
+        let seen = seen.lock();
         assert_eq!(seen.len(), 2);
         for headers in seen.iter() {
             assert!(!headers.contains_key(header::REFERER), "{headers:?}");

@@ -1,13 +1,12 @@
 //! Limits how much the cluster reads from outside. Each reading node uses its share of the limit, so it need not ask before each request.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::note_waiting;
-use crate::lock;
 
 /// What was not used for so long may be used at once.
 const BURST: Duration = Duration::from_millis(250);
@@ -65,7 +64,7 @@ impl Limit {
     /// Whether there is a limit, and this node has used some of it lately.
     pub(crate) fn is_used(&self) -> bool {
         let lately =
-            |account: &Mutex<Account>| lock(account).used.is_some_and(|used| used.elapsed() < READS_STILL);
+            |account: &Mutex<Account>| account.lock().used.is_some_and(|used| used.elapsed() < READS_STILL);
         lately(&self.bytes) || lately(&self.requests)
     }
 
@@ -87,7 +86,7 @@ impl Limit {
         loop {
             let share = of_all as f64 / self.nodes.load(Ordering::Relaxed) as f64;
             let left = {
-                let (mut account, now) = (lock(account), Instant::now());
+                let (mut account, now) = (account.lock(), Instant::now());
                 let saved = account.taken + share * BURST.as_secs_f64();
                 account.given += share * now.duration_since(account.at).as_secs_f64();
                 account.given = account.given.min(saved);

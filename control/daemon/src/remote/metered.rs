@@ -2,20 +2,20 @@
 //! for once, and all its ranges are read at that address until it is refused. The cluster shares one budget ([`velo_proto::hub`]).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode, Url};
 use velo_proto::hub::{HubLocation, HubRequest, HubResponse};
 use velo_proto::readers::Key;
 
-use super::http::{client, failed, still_client};
-use super::waiting::retry_after;
-use super::{HttpFile, RemoteError};
-use crate::lock;
+use super::RemoteError;
+use super::client::{client, failed, still_client};
+use super::retry::retry_after;
 
 /// Redirects that one question follows.
 const MOST_HOPS: usize = 10;
@@ -43,8 +43,9 @@ pub(crate) struct Counting {
 }
 
 /// A file whose requests are counted.
-#[derive(Clone)]
 pub(super) struct Counted {
+    url: String,
+    token: Option<String>,
     turns: Arc<dyn Turns>,
     account: Key,
     file: Key,
@@ -72,14 +73,22 @@ impl Counting {
     pub(super) fn of(&self, url: &str, token: Option<&str>) -> Counted {
         let account = hash(&format!("{}\n{}", super::server(url), token.unwrap_or_default()));
         let file = hash(url);
-        let mut locations = lock(&self.locations);
+        let mut locations = self.locations.lock();
         if locations.len() >= MOST {
             locations.retain(|_, location| Arc::strong_count(location) > 1);
         }
         let unknown = || Arc::new(tokio::sync::Mutex::new(HubLocation::Unknown));
         let location = Arc::clone(locations.entry((account, file)).or_insert_with(unknown));
         let (turns, limited) = (Arc::clone(&self.turns), Arc::clone(&self.limited));
-        Counted { turns, account, file, location, limited }
+        Counted {
+            url: url.to_owned(),
+            token: token.map(str::to_owned),
+            turns,
+            account,
+            file,
+            location,
+            limited,
+        }
     }
 }
 
@@ -100,16 +109,12 @@ fn allows(answer: &Response) -> Option<(u64, u64)> {
     Some((0, after.unwrap_or(PAUSE.as_millis() as u64)))
 }
 
-impl HttpFile {
+impl Counted {
     /// Asks for it where its bytes are.
-    pub(super) async fn send_counted(
-        &self,
-        counted: &Counted,
-        headers: HeaderMap,
-    ) -> Result<Response, RemoteError> {
+    pub(super) async fn send(&self, headers: HeaderMap) -> Result<Response, RemoteError> {
         let (mut refused, mut left) = (None, TRIES);
         loop {
-            let mut location = counted.location.lock().await;
+            let mut location = self.location.lock().await;
             if let HubLocation::Elsewhere(address) = &*location
                 && refused != Some(hash(address))
             {
@@ -123,8 +128,8 @@ impl HttpFile {
                 refused = Some(hash(&address));
                 continue;
             }
-            let (account, file) = (counted.account, counted.file);
-            match counted.turns.ask(HubRequest::Turn { account, file, refused }).await {
+            let (account, file) = (self.account, self.file);
+            match self.turns.ask(HubRequest::Turn { account, file, refused }).await {
                 HubResponse::At(address) => {
                     *location = HubLocation::Elsewhere(address);
                     continue;
@@ -136,12 +141,7 @@ impl HttpFile {
                 HubResponse::Later(ms) => {
                     let reason = "the hub's rate limit is reached".to_owned();
                     let after = Some(Duration::from_millis(ms));
-                    return Err(RemoteError::Busy {
-                        url: self.url().to_owned(),
-                        status: 429,
-                        why: reason,
-                        after,
-                    });
+                    return Err(RemoteError::Busy { url: self.url.clone(), status: 429, why: reason, after });
                 }
                 HubResponse::Go | HubResponse::Noted | HubResponse::Known(_) => {}
             }
@@ -158,19 +158,19 @@ impl HttpFile {
                 Err(_) => (HubLocation::Unknown, None),
             };
             if allows.is_some() {
-                counted.limited.store(true, Ordering::Relaxed);
+                self.limited.store(true, Ordering::Relaxed);
             }
             if let Some(mut location) = held {
                 location.clone_from(&found);
             }
-            counted.turns.ask(HubRequest::Heard { account, file, place: found, allows }).await;
+            self.turns.ask(HubRequest::Heard { account, file, place: found, allows }).await;
             return asked.map(|(answer, _)| answer);
         }
     }
 
     /// Asks the hub, and follows it to where the bytes are.
     async fn ask_hub(&self, headers: &HeaderMap) -> Result<(Response, HubLocation), RemoteError> {
-        let mut address = self.address.clone();
+        let mut address = self.url.clone();
         for _ in 0..MOST_HOPS {
             let answer = self.get(still_client(), &address, headers).await?;
             let next = answer.headers().get(LOCATION).and_then(|next| next.to_str().ok());
@@ -178,7 +178,7 @@ impl HttpFile {
             let Some(next) = next.and_then(|next| Url::parse(&address).ok()?.join(next).ok()) else {
                 let location = match answer.status().is_success() {
                     false => HubLocation::Unknown,
-                    true if address == self.address => HubLocation::Hub,
+                    true if address == self.url => HubLocation::Hub,
                     true => HubLocation::Elsewhere(address),
                 };
                 return Ok((answer, location));
@@ -186,7 +186,7 @@ impl HttpFile {
             address = next.into();
         }
         let reason = format!("it is redirected more than {MOST_HOPS} times");
-        Err(RemoteError::Failed { url: self.url().to_owned(), why: reason })
+        Err(RemoteError::Failed { url: self.url.clone(), why: reason })
     }
 
     /// One request. The token goes to the hub alone.
@@ -199,12 +199,12 @@ impl HttpFile {
         let mut request = client.request(Method::GET, address).headers(headers.clone());
         request = request.header(reqwest::header::ACCEPT_ENCODING, "identity");
         let origin = |url: &str| Url::parse(url).map(|url| url.origin());
-        if let (Some(token), Ok(hub), Ok(here)) = (self.token(), origin(&self.address), origin(address))
+        if let (Some(token), Ok(hub), Ok(here)) = (&self.token, origin(&self.url), origin(address))
             && hub == here
         {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        request.send().await.map_err(|error| failed(self.url(), &error))
+        request.send().await.map_err(|error| failed(&self.url, &error))
     }
 }
 
@@ -224,7 +224,7 @@ mod tests {
     use velo_proto::hub::Budget;
 
     use super::super::mock::{file, serve};
-    use super::super::{Expected, Limit, Location, Remote};
+    use super::super::{Expected, HttpFile, Limit, Location, Remote};
     use super::*;
 
     const SIZE: usize = (33 << 20) + 5;
@@ -234,7 +234,7 @@ mod tests {
 
     impl Turns for Keeper {
         fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse> {
-            std::future::ready(lock(&self.0).answer(Instant::now(), question)).boxed()
+            std::future::ready(self.0.lock().answer(Instant::now(), question)).boxed()
         }
     }
 

@@ -2,39 +2,44 @@
 //! [`Remote::read`] returns its bytes in order while it reads many ranges at once.
 
 mod bucket;
+mod client;
 mod clouds;
-mod counted;
-mod edition;
 mod http;
 mod limit;
-mod look;
+mod metered;
 #[cfg(test)]
 pub(crate) mod mock;
 mod objects;
-mod pour;
+mod pipe;
+mod probe;
 mod read;
-mod waiting;
+mod retry;
+mod store_error;
+mod validator;
 mod write;
 mod xml;
 
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use futures_util::stream::BoxStream;
 use object_store::ObjectStore;
 use object_store::path::Path;
 use velo_socket::ErrorCode;
 
 pub(crate) use bucket::{Bucket, Object};
-pub(crate) use counted::{Counting, Turns};
-pub(crate) use edition::{Edition, Expected};
-pub(crate) use http::{HttpFile, NO_CONNECTION, client, failed as request_failed, still_client};
+pub(crate) use client::{NO_CONNECTION, client, failed as request_failed, still_client};
+pub(crate) use http::HttpFile;
 pub(crate) use limit::Limit;
-pub(crate) use look::Looked;
-pub(crate) use objects::{Places, explained};
-pub(crate) use pour::{Digest, Pour};
-pub(crate) use read::{Chunks, begun};
+pub(crate) use metered::{Counting, Turns};
+pub(crate) use objects::Places;
+pub(crate) use pipe::{Digest, Pour};
+pub(crate) use probe::Looked;
+pub(crate) use read::begun;
+pub(crate) use retry::{note_waiting, patiently, server, waiting_for};
+pub(crate) use store_error::explained;
+pub(crate) use validator::{Edition, Expected};
 pub(crate) use velo_api::{redact_url, redact_urls_in};
-pub(crate) use waiting::{note_waiting, patiently, server, waiting_for};
 pub(crate) use write::Content;
 pub(crate) use xml::Element;
 
@@ -47,6 +52,9 @@ pub(crate) const STALLED: Duration = Duration::from_secs(10);
 
 /// How an error says that an origin gives a damaged file. Members tell each other errors as text.
 pub(crate) const DAMAGED: &str = "is damaged where it comes from";
+
+/// The bytes of a file, in order.
+pub(crate) type Chunks = BoxStream<'static, Result<bytes::Bytes, RemoteError>>;
 
 /// Why something outside of the cluster was not read. Messages show URLs without their secrets.
 #[derive(Debug, Clone, thiserror::Error)]

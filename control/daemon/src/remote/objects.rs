@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -11,12 +11,13 @@ use object_store::client::CredentialProvider;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, Error, ObjectStore, RetryConfig};
+use parking_lot::Mutex;
 
 use super::bucket::Bucket;
 use super::clouds::{self, Cloud};
+use super::store_error::all_of;
 use super::{CONNECT, HttpFile, Limit, Location, RemoteError, provide_tls};
 use crate::bounded::Bounded;
-use crate::lock;
 
 /// How long one request to S3 may take, with all that comes of it.
 const REQUEST: Duration = Duration::from_secs(120);
@@ -85,13 +86,13 @@ impl Places {
             return Err(bad("it names no bucket or container".to_owned()));
         }
         let key = (cloud, name.to_owned());
-        if let Some(store) = lock(&self.clouds).get(&key) {
+        if let Some(store) = self.clouds.lock().get(&key) {
             return Ok(Arc::clone(store));
         }
         provide_tls();
         let opened = cloud.open(name, client_options(), retries());
         let opened = opened.map_err(|error| bad(format!("{}; {}", all_of(&error), cloud.remedy())))?;
-        lock(&self.clouds).insert(key, Arc::clone(&opened));
+        self.clouds.lock().insert(key, Arc::clone(&opened));
         Ok(opened)
     }
 
@@ -121,14 +122,14 @@ impl Places {
         if name.is_empty() {
             return Err(bad("write s3://BUCKET/PREFIX".to_owned()));
         }
-        if let Some(open) = lock(&self.open).get(name) {
+        if let Some(open) = self.open.lock().get(name) {
             return Ok((open.clone(), key));
         }
         let settings = self.settings(name);
         let store = Arc::new(settings.clone().build().map_err(|error| bad(error.to_string()))?);
         let bucket = Bucket::new(&settings, name, &store).map(Arc::new);
         let opened = Open { store, bucket };
-        lock(&self.open).insert(name.to_owned(), opened.clone());
+        self.open.lock().insert(name.to_owned(), opened.clone());
         Ok((opened, key))
     }
 
@@ -213,71 +214,6 @@ fn in_host(endpoint: &str, bucket: &str) -> Option<String> {
         host.parse::<SocketAddr>().is_ok() || host.parse::<Ipv4Addr>().is_ok() || host.starts_with('[');
     let is_there = host.strip_prefix(bucket).is_some_and(|rest| rest.starts_with('.'));
     (!is_address).then(|| if is_there { endpoint.to_owned() } else { format!("{scheme}://{bucket}.{rest}") })
-}
-
-/// All that an error says: what matters (no such host, an answer of S3) is at the end of its chain.
-fn all_of(error: &Error) -> String {
-    let mut reason = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(inner) = source {
-        let inner_why = inner.to_string();
-        if !reason.contains(&inner_why) {
-            reason = format!("{reason}: {inner_why}");
-        }
-        source = inner.source();
-    }
-    reason.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-/// Why this node gets no credentials. Whatever the reason is, other nodes may have some.
-pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
-    match explained(url, error) {
-        denied @ RemoteError::Denied { .. } => denied,
-        _ => {
-            let reason = format!("this node gets no credentials for S3: {}", all_of(error));
-            RemoteError::Denied { url: url.to_owned(), why: reason }
-        }
-    }
-}
-
-/// An error of `object_store` in our words.
-pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
-    let (url, reason) = (url.to_owned(), all_of(error));
-    if reason.contains("NoSuchBucket") {
-        return RemoteError::Failed {
-            url,
-            why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
-        };
-    }
-    // Where the environment has no credentials, the machine's own are asked for at an address that only clouds have.
-    if reason.contains("/latest/api/token") || reason.contains("/latest/meta-data") {
-        let reason = "this node has no credentials for S3: start its daemon with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-        return RemoteError::Denied { url, why: reason.to_owned() };
-    }
-    let cloud = clouds::parts(&url).map(|(cloud, ..)| cloud);
-    if let Some(cloud) =
-        cloud.filter(|_| reason.contains("computeMetadata") || reason.contains("/metadata/identity"))
-    {
-        let reason = format!("this node has no credentials for it: {}", cloud.remedy());
-        return RemoteError::Denied { url, why: reason };
-    }
-    match error {
-        Error::NotFound { .. } => RemoteError::Absent(url),
-        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
-            if let Some(cloud) = cloud {
-                return RemoteError::Denied { url, why: format!("access is denied; {}", cloud.remedy()) };
-            }
-            let reason = if reason.contains("SignatureDoesNotMatch") {
-                "the secret key is wrong"
-            } else {
-                "access is denied; check the credentials in the environment of velo-control"
-            };
-            RemoteError::Denied { url, why: reason.to_owned() }
-        }
-        Error::Precondition { .. } => RemoteError::Changed(url),
-        Error::NotSupported { .. } => RemoteError::NoRange(url),
-        _ => RemoteError::Broken { url, why: reason },
-    }
 }
 
 #[cfg(test)]

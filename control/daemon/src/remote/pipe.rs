@@ -8,8 +8,7 @@ use futures_util::TryStreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
 
-use super::RemoteError;
-use super::read::Chunks;
+use super::{Chunks, RemoteError};
 
 /// What the pipe holds, where the system allows it.
 const PIPE_BYTES: usize = 1 << 20;

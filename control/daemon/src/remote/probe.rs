@@ -4,11 +4,12 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
-use reqwest::header::{CONTENT_LENGTH, DATE, HeaderMap, RANGE, TRANSFER_ENCODING};
-use reqwest::{Method, Response, StatusCode, Version};
+use reqwest::header::{CONTENT_LENGTH, DATE, HeaderMap, RANGE};
+use reqwest::{Method, Response, StatusCode};
 use velo_proto::readers::RANGE_BYTES;
 
-use super::http::{begins_at, failed};
+use super::client::failed;
+use super::http::{begins_at, ends_for_certain};
 use super::{Edition, HttpFile, RemoteError};
 use crate::now_ms;
 
@@ -156,13 +157,6 @@ fn digits(mut number: u64, base: u32) -> String {
 
 fn length(answer: &Response) -> Option<u64> {
     answer.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
-}
-
-/// Whether an answer that breaks off can be told from one that is whole. Otherwise it ends where the connection does.
-pub(super) fn ends_for_certain(answer: &Response) -> bool {
-    let headers = answer.headers();
-    let is_framed = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
-    is_framed || answer.version() >= Version::HTTP_2
 }
 
 #[cfg(test)]

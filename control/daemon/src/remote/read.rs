@@ -5,17 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::{GetOptions, GetRange};
 use velo_proto::readers::{RANGE_BYTES, RANGES};
 
 use super::http::Answer;
-use super::waiting::Patience;
-use super::{Edition, Expected, FIRST_BYTE, Location, Remote, RemoteError, STALLED, explained};
-
-/// Bytes in order.
-pub(crate) type Chunks = BoxStream<'static, Result<Bytes, RemoteError>>;
+use super::retry::Patience;
+use super::{Chunks, Edition, Expected, FIRST_BYTE, Location, Remote, RemoteError, STALLED, explained};
 
 impl Remote {
     /// Reads all of it, which has `size_bytes` if that is known. `read` counts the bytes that come, also those that come twice. What its server

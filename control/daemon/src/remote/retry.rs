@@ -1,14 +1,14 @@
 //! Retries requests that a server postpones (408, 429, 5xx, `Retry-After`) and connections that break, and tells the user why it waits.
 
 use std::collections::HashMap;
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_proto::backoff::Backoff;
 
 use super::RemoteError;
-use crate::lock;
 
 /// How long a request is tried that its server puts off. Services that count requests do so over some minutes.
 const PUT_OFF: Duration = Duration::from_secs(600);
@@ -105,14 +105,14 @@ pub(crate) fn server(url: &str) -> String {
 /// Something at this URL is tried again after this pause; `reason` not before.
 pub(crate) fn note_waiting(url: &str, reason: &str, pause: Duration) {
     let now = Instant::now();
-    let mut waiting = lock(&WAITING);
+    let mut waiting = WAITING.lock();
     waiting.retain(|_, (until, _)| *until > now);
     waiting.insert(server(url), (now + pause, super::redact_urls_in(reason)));
 }
 
 /// Why a server is waited for, and how long still, if it is.
 pub(crate) fn waiting_for(server: &str) -> Option<(String, Duration)> {
-    let (until, reason) = lock(&WAITING).get(server).cloned()?;
+    let (until, reason) = WAITING.lock().get(server).cloned()?;
     let left = until.saturating_duration_since(Instant::now());
     (!left.is_zero()).then_some((reason, left))
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Response};
 
-use super::http::failed;
+use super::client::failed;
 use super::{Bucket, CONNECT, FIRST_BYTE, RemoteError, provide_tls};
 
 /// The slowest upload that is not given up, in bytes for each second.

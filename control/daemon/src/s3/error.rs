@@ -4,7 +4,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quick_xml::escape::escape;
 
-use super::super::ApiError;
+use crate::endpoint::ApiError;
 
 /// A code of S3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,16 +14,16 @@
 mod conditions;
 mod error;
 mod listing;
+mod multipart;
 mod names;
+mod node;
 mod object;
-mod parts;
 mod payload;
 mod presigned;
 mod publish;
 mod signature;
 mod write;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -34,16 +34,16 @@ use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 use quick_xml::escape::escape;
 
+pub(crate) use node::S3Node;
+
 use self::error::{Code, S3Error, XML};
+use self::multipart::Uploads;
 use self::object::Heads;
-use self::parts::Uploads;
 use self::publish::Publisher;
 use self::signature::{Credentials, Proof};
-use super::guard::HostNames;
-use super::{Addresses, ApiError, App, app};
+use crate::endpoint::{ApiError, HostNames};
 use crate::now_ms;
 use crate::remote::{Bucket, RemoteError};
-use crate::services::Services;
 
 /// The bucket of the cluster's names.
 const NAMES: &str = "velo";
@@ -79,7 +79,7 @@ const MOST_HEAD_BYTES: usize = 32 << 10;
 /// What every request needs.
 #[derive(Clone)]
 struct Endpoint {
-    app: App,
+    node: Arc<dyn S3Node>,
     settings: Arc<velo_config::S3>,
     hosts: HostNames,
     heads: Arc<Heads>,
@@ -117,11 +117,9 @@ impl Asked {
 }
 
 /// The routes, for a port of their own.
-pub(crate) fn router(services: Arc<Services>, settings: velo_config::S3, hosts: HostNames) -> Router {
-    let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let app = app(services, "", Addresses { http: nowhere, gossip: nowhere }, HostNames::default());
+pub(crate) fn router(node: Arc<dyn S3Node>, settings: velo_config::S3, hosts: HostNames) -> Router {
     let state = Endpoint {
-        app,
+        node,
         settings: Arc::new(settings),
         hosts,
         heads: Arc::default(),
@@ -231,10 +229,10 @@ impl Endpoint {
                 Ok(([(header::CONTENT_TYPE, "application/xml")], place).into_response())
             }
             (NAMES, "") => {
-                let page = names::list(&self.app, listing::Query::read(&asked.parameters)?).await?;
+                let page = names::list(&*self.node, listing::Query::read(&asked.parameters)?).await?;
                 Ok(([(header::CONTENT_TYPE, "application/xml")], page.xml(NAMES)).into_response())
             }
-            (NAMES, _) => names::get(&self.app, asked).await,
+            (NAMES, _) => names::get(&*self.node, asked).await,
             (bucket, key) => {
                 let bucket = self.bucket(bucket)?;
                 if key.is_empty() || asked.parameter("versionId").is_some() {
@@ -270,7 +268,7 @@ impl Endpoint {
                 format!("`s3.buckets` of this node does not name {name}"),
             ));
         }
-        let (bucket, _) = self.app.services.imports.places.bucket(&format!("s3://{name}/"))?;
+        let bucket = self.node.bucket(name)?;
         bucket.ok_or_else(|| not_implemented("support customer-provided keys (SSE-C) or S3 Express"))
     }
 }

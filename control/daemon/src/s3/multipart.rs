@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -13,16 +13,17 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use quick_xml::escape::escape;
 use tokio::sync::OnceCell;
 use velo_object::Named;
 
-use super::super::{ApiError, App};
 use super::error::{Code, S3Error, XML};
+use super::node::S3Node;
 use super::payload::{Received, announced, receive, scratch};
 use super::publish::{Publisher, UploadTarget};
 use super::signature::Proof;
-use crate::lock;
+use crate::endpoint::ApiError;
 use crate::remote::{Element, Pour, RemoteError};
 use crate::velod::VelodError;
 
@@ -72,17 +73,22 @@ fn unknown() -> S3Error {
 
 impl Uploads {
     /// Begins one.
-    pub(super) fn begin(&self, app: &App, target: UploadTarget, key: &str) -> Result<Response, S3Error> {
+    pub(super) fn begin(
+        &self,
+        node: &Arc<dyn S3Node>,
+        target: UploadTarget,
+        key: &str,
+    ) -> Result<Response, S3Error> {
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(|error| S3Error::new(Code::InternalError, error))?;
         let id = hex::encode(random);
-        let file = scratch(app.services.cluster.files.data_dir())?;
+        let file = scratch(node.temporary_dir())?;
         let parts = Mutex::new(Some(Parts { file, end: 0, parts: HashMap::new() }));
         let upload = Upload { target, used: Mutex::new(Instant::now()), parts, done: OnceCell::new() };
-        let mut uploads = lock(&self.0);
-        uploads.retain(|_, old| lock(&old.used).elapsed() < IDLE);
+        let mut uploads = self.0.lock();
+        uploads.retain(|_, old| old.used.lock().elapsed() < IDLE);
         if uploads.len() >= MOST {
-            uploads.retain(|_, old| lock(&old.parts).is_some());
+            uploads.retain(|_, old| old.parts.lock().is_some());
         }
         if uploads.len() >= MOST {
             return Err(S3Error::new(Code::SlowDown, format!("{MOST} uploads are open on this node")));
@@ -95,9 +101,9 @@ impl Uploads {
     }
 
     fn find(&self, id: &str, target: &UploadTarget) -> Result<Arc<Upload>, S3Error> {
-        let upload = lock(&self.0).get(id).filter(|upload| upload.target == *target).cloned();
+        let upload = self.0.lock().get(id).filter(|upload| upload.target == *target).cloned();
         let upload = upload.ok_or_else(unknown)?;
-        *lock(&upload.used) = Instant::now();
+        *upload.used.lock() = Instant::now();
         Ok(upload)
     }
 
@@ -116,7 +122,7 @@ impl Uploads {
         let upload = self.find(id, target)?;
         let size_bytes = announced(headers, &proof)?;
         let (file, at) = {
-            let mut parts = lock(&upload.parts);
+            let mut parts = upload.parts.lock();
             let parts = parts.as_mut().ok_or_else(unknown)?;
             let at = parts.end;
             parts.end += size_bytes;
@@ -124,7 +130,7 @@ impl Uploads {
         };
         let Received { sha256, checksum, .. } = receive((&file, at), headers, proof, body).await?;
         let etag = hex::encode(sha256);
-        if let Some(parts) = &mut *lock(&upload.parts) {
+        if let Some(parts) = &mut *upload.parts.lock() {
             parts.parts.insert(number, Part { at, size_bytes, etag: etag.clone() });
         }
         Ok(tagged(&etag, checksum))
@@ -133,23 +139,23 @@ impl Uploads {
     /// Forgets an upload and its parts.
     pub(super) fn abort(&self, id: &str, target: &UploadTarget) -> Result<Response, S3Error> {
         self.find(id, target)?;
-        lock(&self.0).remove(id);
+        self.0.lock().remove(id);
         Ok(axum::http::StatusCode::NO_CONTENT.into_response())
     }
 
     /// Makes the object of the parts that the client names.
     pub(super) async fn complete(
         &self,
-        app: &App,
+        node: &Arc<dyn S3Node>,
         publisher: &Arc<Publisher>,
         (id, key): (&str, &str),
         target: &UploadTarget,
         list: &str,
     ) -> Result<Response, S3Error> {
         let (upload, list) = (self.find(id, target)?, named(list)?);
-        let (app, publisher, key) = (app.clone(), Arc::clone(publisher), key.to_owned());
+        let (node, publisher, key) = (node.clone(), Arc::clone(publisher), key.to_owned());
         let mut work = tokio::spawn(async move {
-            let made = upload.done.get_or_try_init(|| upload.make(&app, &publisher, &list)).await?;
+            let made = upload.done.get_or_try_init(|| upload.make(&node, &publisher, &list)).await?;
             Ok::<_, S3Error>(format!(
                 "<CompleteMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{}</Key><ETag>&quot;{made}&quot;</ETag></CompleteMultipartUploadResult>",
                 escape(&key)
@@ -178,12 +184,12 @@ impl Uploads {
 impl Upload {
     async fn make(
         &self,
-        app: &App,
+        node: &Arc<dyn S3Node>,
         publisher: &Publisher,
         list: &[(u32, String)],
     ) -> Result<String, S3Error> {
         let (file, chosen) = {
-            let parts = lock(&self.parts);
+            let parts = self.parts.lock();
             let parts = parts.as_ref().ok_or_else(unknown)?;
             let chosen = list.iter().map(|(number, etag)| {
                 let part = parts.parts.get(number).filter(|part| part.etag == *etag);
@@ -215,12 +221,11 @@ impl Upload {
         let failed = |error: ApiError| S3Error::from(error);
         let pipe = |error: std::io::Error| failed(VelodError::Down(error.to_string()).into());
         let (pour, reader) = Pour::new(chunks.boxed(), "").map_err(pipe)?;
-        let (ingested, poured) =
-            tokio::join!(app.services.velod.ingest_sized(size_bytes, reader), pour.run());
+        let (ingested, poured) = tokio::join!(node.velod().ingest_sized(size_bytes, reader), pour.run());
         poured.map_err(|error| failed(error.into()))?;
         let blob = ingested.map_err(|error| failed(error.into()))?.blob;
-        publisher.put(app, self.target.clone(), Named { blob, size_bytes }).await?;
-        lock(&self.parts).take();
+        publisher.put(node, self.target.clone(), Named { blob, size_bytes }).await?;
+        self.parts.lock().take();
         Ok(blob.to_hex())
     }
 }

@@ -7,15 +7,14 @@ use axum::response::{IntoResponse as _, Response};
 use velo_object::{ObjectId, ObjectKind};
 use velo_proto::refs::{RefName, is_internal};
 
-use super::super::App;
-use super::super::content::{Content, as_blob, at_path, send};
-use super::super::range::{Wanted, wanted};
-use super::super::reading::open;
-use super::super::tables::table;
 use super::Asked;
 use super::conditions::{Outcome, outcome};
 use super::error::{Code, S3Error};
 use super::listing::{Object, Page, Query};
+use super::node::S3Node;
+use crate::endpoint::ApiError;
+use crate::endpoint::content::{Content, as_blob, send};
+use crate::endpoint::range::{Wanted, wanted};
 
 /// A name, and where its objects stand.
 struct Named {
@@ -43,8 +42,8 @@ fn listed(ms: u64) -> String {
 }
 
 /// The names that people have given and that a page may show, in the order of their objects.
-fn names(app: &App, query: &Query) -> Vec<Named> {
-    let refs = app.services.names.refs();
+fn names(node: &dyn S3Node, query: &Query) -> Vec<Named> {
+    let refs = node.names();
     let held = refs.iter_live().filter_map(|held| {
         let name = held.current.record.name.as_str();
         let value = held.current.value();
@@ -59,8 +58,8 @@ fn names(app: &App, query: &Query) -> Vec<Named> {
 }
 
 /// A page of objects. Only trees are opened of which it shows a part.
-pub(super) async fn list(app: &App, query: Query) -> Result<Page, S3Error> {
-    let (names, mut page) = (names(app, &query), Page::new(query.clone()));
+pub(super) async fn list(node: &dyn S3Node, query: Query) -> Result<Page, S3Error> {
+    let (names, mut page) = (names(node, &query), Page::new(query.clone()));
     let mut rest = names.as_slice();
     while let [first, ..] = rest {
         // Names may stand within the tree of another: their objects are put in order together.
@@ -76,7 +75,7 @@ pub(super) async fn list(app: &App, query: Query) -> Result<Page, S3Error> {
         }
         let mut objects = Vec::new();
         for name in group {
-            objects.extend(objects_of(app, name, &query).await?);
+            objects.extend(objects_of(node, name, &query).await?);
         }
         objects.sort_by(|a, b| a.key.cmp(&b.key));
         objects.dedup_by(|a, b| a.key == b.key);
@@ -86,37 +85,36 @@ pub(super) async fn list(app: &App, query: Query) -> Result<Page, S3Error> {
 }
 
 /// The objects of a name that a page may need.
-async fn objects_of(app: &App, name: &Named, query: &Query) -> Result<Vec<Object>, S3Error> {
+async fn objects_of(node: &dyn S3Node, name: &Named, query: &Query) -> Result<Vec<Object>, S3Error> {
     let modified = listed(name.written_ms);
     if name.id.kind == ObjectKind::Blob {
-        let stats =
-            app.services.velod.stat(vec![name.id.blob]).await.map_err(super::super::ApiError::from)?;
+        let stats = node.velod().stat(vec![name.id.blob]).await.map_err(ApiError::from)?;
         let known = stats.into_iter().flatten().next().and_then(|stat| stat.size_bytes);
         let size_bytes = match known {
             Some(size) => size,
-            None => open(app, name.id, None).await?.size,
+            None => node.content().open(name.id, None).await?.size,
         };
         let etag = name.id.blob.to_hex();
         return Ok(vec![Object { key: name.begins.clone(), size_bytes, etag, modified }]);
     }
-    let table = table(app, name.id).await?;
+    let table = node.content().table(name.id).await?;
     Ok(query.candidates(&name.begins, &table, &modified))
 }
 
 /// An object, or a range of it.
-pub(super) async fn get(app: &App, asked: &Asked) -> Result<Response, S3Error> {
+pub(super) async fn get(node: &dyn S3Node, asked: &Asked) -> Result<Response, S3Error> {
     let key = asked.key.as_str();
     let ends = key.match_indices('/').map(|(at, _)| at).chain([key.len()]);
     let found = ends.filter_map(|end| {
         let name: RefName = key[..end].parse().ok()?;
-        let refs = app.services.names.refs();
+        let refs = node.names();
         let held = refs.live(&name).filter(|_| !is_internal(name.as_str()))?;
         Some((held.current.id()?, held.current.value().written_ms, key.get(end + 1..)))
     });
     for (id, written_ms, path) in found.collect::<Vec<_>>() {
         let content = match (id.kind, path) {
-            (ObjectKind::Blob, None) => Content::Stored(open(app, as_blob(id.blob), None).await?),
-            (ObjectKind::Tree, Some(path)) => match at_path(app, id, path.as_bytes()).await {
+            (ObjectKind::Blob, None) => Content::Stored(node.content().open(as_blob(id.blob), None).await?),
+            (ObjectKind::Tree, Some(path)) => match node.content().at_path(id, path.as_bytes()).await {
                 Err(error) if error.status == StatusCode::NOT_FOUND => continue,
                 content => content?,
             },

@@ -6,27 +6,28 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryStreamExt as _;
+use parking_lot::Mutex;
 use velo_proto::questions::SourceFile;
 
-use super::super::content::{as_blob, chunks};
-use super::super::direct::Ranges;
-use super::super::range::{Wanted, wanted};
-use super::super::reading::{Opened, open, open_here};
-use super::super::{ApiError, App};
 use super::conditions::{Outcome, outcome};
 use super::error::{Code, S3Error};
+use super::node::S3Node;
 use super::{Asked, Endpoint, passed_on};
-use crate::imports::{ImportError, Part};
+use crate::endpoint::ApiError;
+use crate::endpoint::content::{as_blob, chunks};
+use crate::endpoint::range::{Wanted, wanted};
+use crate::endpoint::reader::Opened;
+use crate::endpoint::sendfile::Ranges;
+use crate::imports::{ImportError, Part, s3_object};
 use crate::keyed_lock::KeyedLock;
-use crate::lock;
 use crate::remote::{Bucket, RemoteError};
 
 /// How long a request waits for the first bytes of an object that is being read from its bucket. Clients give up after 60 s, and ask again after an
@@ -63,7 +64,7 @@ pub(super) struct Heads {
 
 impl Heads {
     fn get(&self, place: &str, is_current: impl Fn(Instant) -> bool) -> Option<Arc<HeaderMap>> {
-        let heads = lock(&self.known);
+        let heads = self.known.lock();
         heads.get(place).filter(|(asked, _)| is_current(*asked)).map(|(_, head)| Arc::clone(head))
     }
 
@@ -84,7 +85,7 @@ impl Heads {
         let (asked, forgotten) = (Instant::now(), self.forgotten.load(Ordering::Acquire));
         Ok(ask().await?.map(|said| {
             let said = Arc::new(said);
-            let mut known = lock(&self.known);
+            let mut known = self.known.lock();
             if self.forgotten.load(Ordering::Acquire) == forgotten {
                 if known.len() >= MOST_HEADS {
                     known.pop_first();
@@ -97,14 +98,14 @@ impl Heads {
 
     /// The object is another one now.
     pub(super) fn forget(&self, place: &str) {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         self.forgotten.fetch_add(1, Ordering::AcqRel);
         known.remove(place);
     }
 
     /// All objects whose places begin so may be others now.
     pub(super) fn forget_all(&self, beginning: &str) {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         self.forgotten.fetch_add(1, Ordering::AcqRel);
         known.retain(|place, _| !place.starts_with(beginning));
     }
@@ -135,17 +136,17 @@ struct Piece {
 }
 
 /// The content that has the byte `at` of an object.
-async fn piece(app: &App, source: &SourceFile, at: u64) -> Result<Piece, PieceError> {
-    if let Some((mapping, _)) = app.services.imports.mapping(&source.key()).await
-        && let Some(opened) = open_here(app, mapping.blob).await
+async fn piece(node: &Arc<dyn S3Node>, source: &SourceFile, at: u64) -> Result<Piece, PieceError> {
+    if let Some(content) = node.imported(source).await
+        && let Some(opened) = node.content().open_here(content.blob).await
     {
-        return Ok(Piece { opened, part: Part::whole(&mapping) });
+        return Ok(Piece { opened, part: Part { blob: content.blob, bytes: 0..content.size_bytes } });
     }
     let mut left = TRIES;
     loop {
-        let part = app.services.imports.part_at(source, at).await?;
+        let part = node.import_part(source, at).await?;
         let size = part.bytes.end - part.bytes.start;
-        match open(app, as_blob(part.blob), Some(size)).await {
+        match node.content().open(as_blob(part.blob), Some(size)).await {
             Ok(opened) => return Ok(Piece { opened, part }),
             // Whoever had it has gone, or has deleted a segment because the whole is there now.
             Err(error) if error.status == StatusCode::NOT_FOUND && left > 0 => left -= 1,
@@ -206,7 +207,7 @@ impl Endpoint {
                 Err(refused) => return Ok(refused),
             };
             let url = format!("s3://{}/{key}", bucket.name());
-            let Some(source) = self.app.services.imports.object(url, &head) else {
+            let Some(source) = s3_object(url, &head) else {
                 // Without a version or a size nothing shows whether what is here is still the same.
                 return Ok(passed_on(
                     bucket.ask(&asked.method, key, &asked.parameters, &asked.headers).await?,
@@ -291,7 +292,7 @@ impl Endpoint {
         let body = if asked.method == Method::HEAD || bytes.is_empty() {
             Body::empty()
         } else {
-            let first = tokio::time::timeout(ROUND, piece(&self.app, &source, bytes.start)).await;
+            let first = tokio::time::timeout(ROUND, piece(&self.node, &source, bytes.start)).await;
             let first = first.map_err(|_| {
                 let reason = "the object is still being read from its bucket: ask again";
                 Some(S3Error::new(Code::SlowDown, reason))
@@ -320,11 +321,11 @@ impl Endpoint {
 
     /// The bytes of a range, from one content after the other.
     fn body(&self, bucket: &Arc<Bucket>, source: SourceFile, first: Piece, range: Range<u64>) -> Body {
-        let (app, heads) = (self.app.clone(), Arc::clone(&self.heads));
+        let (node, heads) = (self.node.clone(), Arc::clone(&self.heads));
         let place = format!("{}/{}", bucket.name(), source.url.splitn(4, '/').last().unwrap_or_default());
         let (source, ranges) = (Arc::new(source), Ranges::current());
         let pieces = futures_util::stream::try_unfold((range.start, Some(first)), move |(at, opened)| {
-            let (app, heads, source) = (app.clone(), Arc::clone(&heads), Arc::clone(&source));
+            let (node, heads, source) = (node.clone(), Arc::clone(&heads), Arc::clone(&source));
             let (place, ranges) = (place.clone(), ranges.clone());
             async move {
                 if at >= range.end {
@@ -332,7 +333,7 @@ impl Endpoint {
                 }
                 let Piece { opened, part } = match opened {
                     Some(opened) => opened,
-                    None => piece(&app, &source, at).await.map_err(|error| match error {
+                    None => piece(&node, &source, at).await.map_err(|error| match error {
                         PieceError::Changed => {
                             heads.forget(&place);
                             io::Error::other("the object was replaced while it was read")

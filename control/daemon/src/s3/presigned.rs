@@ -9,14 +9,13 @@ use base64::prelude::BASE64_STANDARD;
 
 use super::OVERRIDES;
 use super::error::{Code, S3Error};
-use super::signature::Credentials;
 
 /// Parameters that are signed as a part of the resource, besides those that choose headers of the answer.
 const SIGNED: [&str; 6] = ["delete", "location", "partNumber", "uploadId", "uploads", "versionId"];
 
 /// Refuses a URL that these credentials have not signed, or that has expired. `resource` is the path as it was sent, with the bucket in front.
 pub(super) fn check(
-    credentials: &Credentials,
+    secret_key: &str,
     (method, resource): (&Method, &str),
     parameters: &[(String, String)],
     headers: &HeaderMap,
@@ -42,7 +41,7 @@ pub(super) fn check(
     signed.sort();
     let question = if signed.is_empty() { "" } else { "?" };
     text += &format!("{resource}{question}{}", signed.join("&"));
-    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, credentials.secret_key.as_bytes());
+    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret_key.as_bytes());
     let said = BASE64_STANDARD.decode(parameter("Signature").unwrap_or_default()).unwrap_or_default();
     hmac::verify(&key, text.as_bytes(), &said).map_err(|_| {
         S3Error::new(Code::SignatureDoesNotMatch, "the signature was made with another secret key")
@@ -57,14 +56,13 @@ mod tests {
     #[test]
     fn the_example_of_the_reference_is_right_until_it_expires() {
         let secret_key = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned();
-        let credentials =
-            Credentials { access_key: "AKIAIOSFODNN7EXAMPLE".to_owned(), secret_key, may_write: false };
+
         let query = parameters(
             "AWSAccessKeyId=AKIAIOSFODNN7EXAMPLE&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D&Expires=1175139620",
         );
         let ask = |path, seconds: u64| {
             let asked = (&Method::GET, path);
-            check(&credentials, asked, &query, &HeaderMap::new(), seconds * 1000).map_err(|error| error.code)
+            check(&secret_key, asked, &query, &HeaderMap::new(), seconds * 1000).map_err(|error| error.code)
         };
         assert_eq!(ask("/johnsmith/photos/puppy.jpg", 1_175_139_620), Ok(()));
         assert_eq!(ask("/johnsmith/photos/puppy.jpg", 1_175_139_621), Err(Code::AccessDenied));

@@ -5,8 +5,9 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use velo_object::{
     BlobId, Entry, EntryKind, Lookup, Named, ObjectId, ObjectKind, PACKED_FILE_BYTES, Readers, Tree,
@@ -14,13 +15,11 @@ use velo_object::{
 };
 use velo_proto::refs::{Change, RefError, RefName, is_internal};
 
-use super::super::content::as_blob;
-use super::super::reading::open;
-use super::super::tables::table;
-use super::super::{ApiError, App};
 use super::error::{Code, S3Error};
+use super::node::S3Node;
+use crate::endpoint::ApiError;
+use crate::endpoint::content::as_blob;
 use crate::imports::{MakeError, TreeMaker};
-use crate::lock;
 use crate::names::ChangeError;
 use crate::transfers::origin::read;
 
@@ -87,28 +86,33 @@ fn failed(error: impl Into<ApiError>) -> S3Error {
 
 impl Publisher {
     /// Makes a content that is in the store the object at this target.
-    pub(super) async fn put(&self, app: &App, target: UploadTarget, content: Named) -> Result<(), S3Error> {
+    pub(super) async fn put(
+        &self,
+        node: &Arc<dyn S3Node>,
+        target: UploadTarget,
+        content: Named,
+    ) -> Result<(), S3Error> {
         let UploadTarget { name, path } = target;
-        let own = Arc::clone(lock(&self.0).entry(name.clone()).or_default());
+        let own = Arc::clone(self.0.lock().entry(name.clone()).or_default());
         let Some(path) = path else {
             let _turn = own.turn.lock().await;
-            return publish(app, &own, &name, as_blob(content.blob), None).await.map_err(failed);
+            return publish(node, &own, &name, as_blob(content.blob), None).await.map_err(failed);
         };
         let (done, ended) = oneshot::channel();
-        lock(&own.waiting).push(New { path, content, done });
-        let app = app.clone();
+        own.waiting.lock().push(New { path, content, done });
+        let node = node.clone();
         // Others may wait for this, so it goes on if the client leaves.
         tokio::spawn(async move {
             let _turn = own.turn.lock().await;
-            let new = std::mem::take(&mut *lock(&own.waiting));
+            let new = std::mem::take(&mut *own.waiting.lock());
             if new.is_empty() {
                 return;
             }
-            let together = commit(&app, &own, &name, &new).await;
+            let together = commit(&node, &own, &name, &new).await;
             for one in new {
                 // One that fits nowhere must not stop the others.
                 let said = match &together {
-                    Err(_) => commit(&app, &own, &name, std::slice::from_ref(&one)).await,
+                    Err(_) => commit(&node, &own, &name, std::slice::from_ref(&one)).await,
                     Ok(()) => Ok(()),
                 };
                 let _ = one.done.send(said);
@@ -120,19 +124,18 @@ impl Publisher {
 
 /// Gives a name this meaning, and keeps it here.
 async fn publish(
-    app: &App,
+    node: &Arc<dyn S3Node>,
     own: &Name,
     name: &RefName,
     id: ObjectId,
     expect: Option<u64>,
 ) -> Result<(), ChangeError> {
-    let services = &app.services;
-    let is_pinned = services.velod.pins().await?.contains(&id);
-    services.velod.pin(id, true).await?;
-    let changed = services.names.change_ref(Change { name: name.clone(), id: Some(id), expect }).await;
+    let is_pinned = node.velod().pins().await?.contains(&id);
+    node.velod().pin(id, true).await?;
+    let changed = node.update_name(Change { name: name.clone(), id: Some(id), expect }).await;
     let unneeded = match &changed {
         Ok(_) => {
-            let mut pinned = lock(&own.pinned);
+            let mut pinned = own.pinned.lock();
             // What somebody else has pinned stays so.
             let new = if is_pinned && *pinned != Some(id) { None } else { Some(id) };
             std::mem::replace(&mut *pinned, new).filter(|old| *old != id)
@@ -140,18 +143,22 @@ async fn publish(
         Err(_) => Some(id).filter(|_| !is_pinned),
     };
     if let Some(old) = unneeded {
-        services.velod.pin(old, false).await?;
+        node.velod().pin(old, false).await?;
     }
-    changed.map(drop)
+    changed
 }
 
 /// Makes the next version of a name, with these files.
-async fn commit(app: &App, own: &Name, name: &RefName, new: &[New]) -> Result<(), S3Error> {
+async fn commit(node: &Arc<dyn S3Node>, own: &Name, name: &RefName, new: &[New]) -> Result<(), S3Error> {
     let mut left = TRIES;
     loop {
-        let (before, version) = app.services.names.resolve_name(name).unzip();
+        let current = node
+            .names()
+            .live(name)
+            .and_then(|entry| Some((entry.current.id()?, entry.current.value().version)));
+        let (before, version) = current.unzip();
         let tree = match before {
-            Some(id) if id.kind == ObjectKind::Tree => Some(table(app, id).await?),
+            Some(id) if id.kind == ObjectKind::Tree => Some(node.content().table(id).await?),
             Some(_) => {
                 let reason =
                     format!("`{name}` refers to a single file: upload to another tag, or to `{name}` itself");
@@ -159,8 +166,8 @@ async fn commit(app: &App, own: &Name, name: &RefName, new: &[New]) -> Result<()
             }
             None => None,
         };
-        let id = merge(app, tree.as_deref().map(Lookup::tree), new).await?;
-        match publish(app, own, name, id, Some(version.unwrap_or(0))).await {
+        let id = merge(node, tree.as_deref().map(Lookup::tree), new).await?;
+        match publish(node, own, name, id, Some(version.unwrap_or(0))).await {
             Err(ChangeError::Ref(RefError::Conflict { .. })) if left > 0 => left -= 1,
             done => return done.map_err(failed),
         }
@@ -176,8 +183,12 @@ enum Small {
 }
 
 /// The tree with these files in place of those that had their paths.
-async fn merge(app: &App, tree: Option<&Tree<Vec<u8>>>, new: &[New]) -> Result<ObjectId, S3Error> {
-    let velod = &app.services.velod;
+async fn merge(
+    node: &Arc<dyn S3Node>,
+    tree: Option<&Tree<Vec<u8>>>,
+    new: &[New],
+) -> Result<ObjectId, S3Error> {
+    let velod = node.velod();
     let mut added: HashMap<&[u8], Named> = HashMap::new();
     added.extend(new.iter().map(|new| (new.path.as_bytes(), new.content)));
     let mut smalls: HashMap<BlobId, Small> =
@@ -185,7 +196,7 @@ async fn merge(app: &App, tree: Option<&Tree<Vec<u8>>>, new: &[New]) -> Result<O
     if let Some(tree) = tree {
         let mut packs = Vec::new();
         for pack in tree.packs() {
-            let opened = open(app, as_blob(pack.blob), Some(pack.size_bytes)).await?;
+            let opened = node.content().open(as_blob(pack.blob), Some(pack.size_bytes)).await?;
             opened.wait(0..opened.size).await.map_err(failed)?;
             packs.push(opened.position());
         }

@@ -125,7 +125,7 @@ pub(super) fn check(
     if let Some((_, key)) = parameters.iter().find(|(name, _)| name == OLDER) {
         let credentials = known.iter().find(|known| known.access_key == *key).ok_or_else(stranger)?;
         let resource = bucket.map_or_else(|| path.to_owned(), |bucket| format!("/{bucket}{path}"));
-        presigned::check(credentials, (method, &resource), &parameters, headers, now_ms)?;
+        presigned::check(&credentials.secret_key, (method, &resource), &parameters, headers, now_ms)?;
         return Ok(Proof { may_write: credentials.may_write, payload: UNSIGNED.to_owned(), chain: None });
     }
     let claim = claim(&parameters, headers)?;

@@ -10,11 +10,12 @@ use axum::response::Response;
 use velo_object::Named;
 
 use super::error::{Code, S3Error};
-use super::parts::tagged;
+use super::multipart::tagged;
 use super::payload::{announced, receive, scratch};
 use super::publish::UploadTarget;
 use super::signature::Proof;
 use super::{ApiError, Asked, Endpoint, NAMES, not_implemented, passed_on};
+use crate::imports::s3_object;
 use crate::remote::{Bucket, Content};
 
 /// The longest list of parts or of objects to delete, in bytes.
@@ -110,20 +111,20 @@ impl Endpoint {
         }
         let (target, key) = (UploadTarget::of(&asked.key)?, asked.key.as_str());
         match change {
-            Change::BeginParts => self.uploads.begin(&self.app, target, key),
+            Change::BeginParts => self.uploads.begin(&self.node, target, key),
             Change::Part(id, number) => {
                 self.uploads.take((&id, &number), &target, &asked.headers, proof, body).await
             }
             Change::AbortParts(id) => self.uploads.abort(&id, &target),
             Change::CompleteParts(id) => {
                 let list = self.list(&asked.headers, proof, body).await?;
-                self.uploads.complete(&self.app, &self.publisher, (&id, key), &target, &list).await
+                self.uploads.complete(&self.node, &self.publisher, (&id, key), &target, &list).await
             }
             Change::Put | Change::Delete | Change::DeleteMany => {
-                let file = scratch(self.app.services.cluster.files.data_dir())?;
+                let file = scratch(self.node.temporary_dir())?;
                 let received = receive((&file, 0), &asked.headers, proof, body).await?;
                 let content = self.keep(&file, received.size_bytes).await?;
-                self.publisher.put(&self.app, target, content).await?;
+                self.publisher.put(&self.node, target, content).await?;
                 Ok(tagged(&content.blob.to_hex(), received.checksum))
             }
         }
@@ -135,7 +136,7 @@ impl Endpoint {
         if announced(headers, &proof)? > MOST_LIST_BYTES {
             return Err(S3Error::new(Code::EntityTooLarge, "the list is too long"));
         }
-        let file = scratch(self.app.services.cluster.files.data_dir())?;
+        let file = scratch(self.node.temporary_dir())?;
         let received = receive((&file, 0), headers, proof, body).await?;
         let mut list = vec![0; usize::try_from(received.size_bytes).unwrap_or(0)];
         // It was written a moment ago, so this does not wait for the disk.
@@ -146,7 +147,7 @@ impl Endpoint {
     /// Has the store take a file.
     async fn keep(&self, file: &std::fs::File, size_bytes: u64) -> Result<Named, S3Error> {
         let file = file.try_clone().map_err(|error| S3Error::new(Code::InternalError, error))?;
-        let ingested = self.app.services.velod.adopt(size_bytes, file.into()).await;
+        let ingested = self.node.velod().adopt(size_bytes, file.into()).await;
         let ingested = ingested.map_err(|error| S3Error::from(ApiError::from(error)))?;
         Ok(Named { blob: ingested.blob, size_bytes })
     }
@@ -172,7 +173,7 @@ impl Endpoint {
         let has_body = asked.method == Method::PUT || asked.headers.contains_key(header::CONTENT_LENGTH);
         let (mut content, mut file) = (None, None);
         if has_body {
-            let scratch = scratch(self.app.services.cluster.files.data_dir())?;
+            let scratch = scratch(self.node.temporary_dir())?;
             let received = receive((&scratch, 0), &asked.headers, proof, body).await?;
             if let Some((name, value)) = received.checksum
                 && let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
@@ -198,16 +199,12 @@ impl Endpoint {
         {
             let mut said = answer.headers().clone();
             said.insert(header::CONTENT_LENGTH, size_bytes.into());
-            if let Some(source) = self.app.services.imports.object(format!("s3://{place}"), &said) {
+            if let Some(source) = s3_object(format!("s3://{place}"), &said) {
                 let kept = self.keep(&file, size_bytes).await;
                 let known = match kept {
-                    Ok(content) => self
-                        .app
-                        .services
-                        .imports
-                        .remember(&source, content)
-                        .await
-                        .map_err(|error| error.to_string()),
+                    Ok(content) => {
+                        self.node.record_upload(&source, content).await.map_err(|error| error.to_string())
+                    }
                     Err(error) => Err(error.message),
                 };
                 if let Err(error) = known {

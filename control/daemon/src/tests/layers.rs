@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 /// From the lowest to the highest.
-const LAYERS: [&str; 24] = [
+const LAYERS: [&str; 29] = [
     "lib",
     "bounded",
     "keyed_lock",
@@ -17,7 +17,11 @@ const LAYERS: [&str; 24] = [
     "directory",
     "resolve",
     "transfers",
+    "endpoint",
+    "hub",
     "imports",
+    "s3",
+    "git_http",
     "replication",
     "warming",
     "sync",
@@ -26,6 +30,7 @@ const LAYERS: [&str; 24] = [
     "services",
     "peer_requests",
     "http",
+    "ports",
     "daemon",
     "main",
 ];

@@ -10,7 +10,7 @@ use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_socket::{ErrorCode, JobId, JobState, Priority};
 
 use super::Warming;
-use crate::imports::hub::Upstream;
+use crate::hub::client::Upstream;
 use crate::imports::{Import, Source};
 use crate::lock;
 use crate::remote::redact_url;

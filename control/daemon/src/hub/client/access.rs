@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_proto::readers::Key;
 
-use super::known::{FILE_MARK, Known, REVOCATION_MARK, key};
+use super::records::{FILE_MARK, Known, REVOCATION_MARK, key};
 use super::{Repo, Upstream, View};
 use crate::now_ms;
 

@@ -1,17 +1,16 @@
 //! Asks the member that keeps the account of requests to the hub, and keeps the accounts that fall to this node.
 
-use std::sync::Mutex;
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_proto::hub::{Budget, HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::readers::{Key, in_order};
 
 use crate::cluster::Cluster;
-use crate::lock;
 use crate::peers::{ASK_TIMEOUT, Peers};
 use crate::remote::Turns;
 
@@ -29,7 +28,7 @@ impl HubTurns {
 
     /// Answers for the accounts of this node.
     pub(crate) fn answer(&self, question: HubRequest) -> HubResponse {
-        lock(&self.budget).answer(Instant::now(), question)
+        self.budget.lock().answer(Instant::now(), question)
     }
 
     fn keeper(&self, account: &Key) -> NodeId {

@@ -5,7 +5,7 @@ use reqwest::{Method, Response, StatusCode};
 
 use super::repo::has_dot_part;
 use super::upstream::is_hex;
-use super::{HubError, HubFile, Upstream, View, endpoint};
+use super::{HubError, HubFile, Upstream, View, urls};
 use crate::remote::{HttpFile, RemoteError, request_failed, still_client};
 
 /// Redirects within the hub that are followed, for example to the new name of a repository.
@@ -59,7 +59,7 @@ async fn follow(hub: &Upstream, url: &str) -> Result<Response, RemoteError> {
         let response = request.send().await.map_err(|error| request_failed(url, &error))?;
         let moved = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
         let moved = moved.and_then(|to| response.url().join(to.to_str().ok()?).ok());
-        match moved.filter(|to| !is_link(&response) && endpoint::is_at(&hub.endpoint, to.as_str())) {
+        match moved.filter(|to| !is_link(&response) && urls::is_at(&hub.endpoint, to.as_str())) {
             Some(to) => target = to.into(),
             None => return Ok(response),
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::access::Item;
-use super::known::key;
+use super::records::key;
 use super::{ACCESS_VALID, HubClient, HubError, HubFile, HubTree, Page, View, form_encoded};
 use crate::remote::RemoteError;
 

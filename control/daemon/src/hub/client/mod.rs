@@ -8,42 +8,42 @@
 //! Access to one file, or to one private commit, says nothing about another.
 
 mod access;
-mod endpoint;
+mod budget;
+mod error;
 mod files;
 mod head;
-mod known;
 mod listings;
 mod namespace;
-mod refusal;
+mod records;
 mod repo;
 mod revisions;
 #[cfg(test)]
 mod tests;
 mod tree;
-mod turns;
 mod upstream;
+mod urls;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 
-pub(crate) use endpoint::leads_to;
-pub(crate) use known::Known;
+pub(crate) use budget::HubTurns;
+pub(crate) use error::{HubError, NO_ENTRY, NO_REVISION, SAID};
 pub(crate) use listings::{ListRequest, PAGE_ENTRIES, Selection};
-pub(crate) use refusal::{HubError, NO_ENTRY, NO_REVISION, SAID};
+pub(crate) use records::Known;
 pub(crate) use repo::{
     Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, selects_fields, within,
 };
 pub(crate) use tree::HubTree;
-pub(crate) use turns::HubTurns;
 pub(crate) use upstream::{Found, HUB, HubFile, Page, Revision, Upstream};
+pub(crate) use urls::leads_to;
 
 use self::namespace::Namespace;
 use crate::bounded::Bounded;
 use crate::keyed_lock::KeyedLock;
-use crate::lock;
 
 /// Time for which stored responses are preferred after the hub has failed.
 const DOWN: Duration = Duration::from_secs(15);
@@ -68,7 +68,7 @@ impl View<'_> {
 }
 
 fn cache_key(hub: &Upstream, repo: &Repo, item: &str) -> blake3::Hash {
-    known::key(hub, repo, &format!("{} {item}", hub.caller())).into()
+    records::key(hub, repo, &format!("{} {item}", hub.caller())).into()
 }
 
 /// A memory cache that knows the age of its entries.
@@ -80,15 +80,15 @@ impl<V: Clone, const MAX: usize> Cache<V, MAX> {
     }
 
     fn get(&self, key: blake3::Hash, max_age: Duration) -> Option<V> {
-        lock(&self.0).get(&key).filter(|(since, _)| since.elapsed() < max_age).map(|(_, value)| value.clone())
+        self.0.lock().get(&key).filter(|(since, _)| since.elapsed() < max_age).map(|(_, value)| value.clone())
     }
 
     fn age(&self, key: blake3::Hash) -> Option<Duration> {
-        lock(&self.0).get(&key).map(|(since, _)| since.elapsed())
+        self.0.lock().get(&key).map(|(since, _)| since.elapsed())
     }
 
     fn insert(&self, key: blake3::Hash, value: V) {
-        lock(&self.0).insert(key, (Instant::now(), value));
+        self.0.lock().insert(key, (Instant::now(), value));
     }
 }
 
@@ -143,11 +143,11 @@ impl HubClient {
     }
 
     fn is_down(&self, hub: &Upstream) -> bool {
-        lock(&self.down).get(&hub.endpoint).is_some_and(|since| since.elapsed() < DOWN)
+        self.down.lock().get(&hub.endpoint).is_some_and(|since| since.elapsed() < DOWN)
     }
 
     fn set_down(&self, hub: &Upstream) {
-        lock(&self.down).insert(hub.endpoint.clone(), Instant::now());
+        self.down.lock().insert(hub.endpoint.clone(), Instant::now());
     }
 
     fn is_large(&self, hub: &Upstream, repo: &Repo) -> bool {
@@ -204,7 +204,7 @@ impl HubClient {
             },
         };
         match &result {
-            Ok(_) => _ = lock(&self.down).remove(&hub.endpoint),
+            Ok(_) => _ = self.down.lock().remove(&hub.endpoint),
             Err(error) => self.revoke_if_denied(hub, repo, error).await,
         }
         result

@@ -1,7 +1,7 @@
 //! Resolves branches and tags to commits, and finds out whether a repository is gated.
 
 use super::access::{Item, Right};
-use super::known::key;
+use super::records::key;
 use super::{
     Found, HubClient, HubError, Repo, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
     selects_fields,

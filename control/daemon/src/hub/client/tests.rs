@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::{Repo, Upstream};
-use crate::http::HostNames;
+use crate::endpoint::HostNames;
 use crate::remote::client;
 
 const COMMIT: &str = "cccccccccccccccccccccccccccccccccccccccc";
@@ -54,7 +54,7 @@ async fn serve(router: Router) -> String {
 async fn revisions_have_slashes_and_refusals_are_passed_on() {
     let upstream = serve(Router::new().fallback(hub)).await;
     let (nodes, _net) = crate::tests::cluster_of(1, |_| None, |setup| setup.hub.clone_from(&upstream)).await;
-    let node = serve(crate::http::hub_router(Arc::clone(&nodes[0].services), HostNames::default())).await;
+    let node = serve(crate::ports::hub_router(Arc::clone(&nodes[0].services), HostNames::default())).await;
     for (path, expected) in [
         ("/org/model/resolve/main/a/config.json", "200 "),
         ("/org/model/resolve/feature/x/a/config.json", "200 "),

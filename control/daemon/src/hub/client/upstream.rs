@@ -1,16 +1,14 @@
 //! Requests to the hub: the commit of a revision, and its files.
 
-use std::sync::Mutex;
-
 use bytes::Bytes;
+use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, LINK};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_proto::questions::{SourceFile, Version};
 
 use super::repo::{encoded, has_dot_part, selects_fields};
-use super::{HubError, Repo, endpoint};
-use crate::lock;
+use super::{HubError, Repo, urls};
 use crate::remote::{HttpFile, RemoteError, client, patiently, redact_url, request_failed};
 
 /// The hub, unless somebody says otherwise.
@@ -148,7 +146,7 @@ impl Upstream {
         own: Option<String>,
     ) -> Self {
         let endpoint = named.unwrap_or(configured).trim_end_matches('/').to_owned();
-        let own = own.filter(|_| url.starts_with("hf://") && endpoint::is_same(&endpoint, configured));
+        let own = own.filter(|_| url.starts_with("hf://") && urls::is_same(&endpoint, configured));
         Self { token: token.or(own).filter(|token| !token.is_empty()), endpoint }
     }
 
@@ -253,7 +251,7 @@ impl Upstream {
             .map_err(|error| failed(url, format!("the answer is not a list of files: {error}")))?;
         let link = headers.get(LINK).and_then(|link| link.to_str().ok()).unwrap_or_default();
         let away = |next: String| failed(url, format!("its next page is at another place: {next}"));
-        let next = endpoint::next_page(&self.endpoint, url, link).map_err(away)?;
+        let next = urls::next_page(&self.endpoint, url, link).map_err(away)?;
         let query = |next: String| next.split_once('?').map(|(_, query)| query.to_owned()).ok_or(next);
         Ok(Page { entries, next: next.map(query).transpose().map_err(away)? })
     }
@@ -263,11 +261,11 @@ impl Upstream {
         let refused = Mutex::new(None);
         let page = patiently(async || {
             self.page(url, None).await.map_err(|HubError { refusal, error }| {
-                *lock(&refused) = refusal;
+                *refused.lock() = refusal;
                 error
             })
         });
-        page.await.map_err(|error| HubError { refusal: lock(&refused).take(), error })
+        page.await.map_err(|error| HubError { refusal: refused.lock().take(), error })
     }
 
     /// Joins the pages of a folder's recursive listing until it ends or has `enough` entries. The first page is

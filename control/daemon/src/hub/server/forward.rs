@@ -6,7 +6,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, he
 use axum::response::{IntoResponse as _, Response};
 
 use super::refused;
-use crate::http::{ApiError, xet};
+use crate::endpoint::ApiError;
+use crate::hub::xet;
 use crate::remote::still_client;
 
 /// The headers of a question that are passed on.

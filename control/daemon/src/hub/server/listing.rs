@@ -8,10 +8,11 @@ use reqwest::Url;
 use serde_json::Value;
 
 use super::{Question, missing_entry, refused, with};
-use crate::http::{ApiError, App, xet};
-use crate::imports::hub::{
+use crate::endpoint::ApiError;
+use crate::hub::client::{
     Found, HubError, HubFile, ListRequest, Page, Repo, RevisionPath, Selection, Upstream, View,
 };
+use crate::hub::{Endpoint, xet};
 
 /// Files of a listing that are looked up at once.
 const AT_ONCE: usize = 32;
@@ -29,47 +30,49 @@ pub(super) fn wants(form: &str, flag: &str) -> bool {
 
 /// The files and folders in a folder; with `recursive=true` also those below.
 pub(super) async fn tree(
-    app: &App,
+    endpoint: &Endpoint,
     hub: &Upstream,
     repo: &Repo,
     place: &RevisionPath,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let (found, query) = (app.services.imports.hub_client.find(hub, repo, place).await?, question.query());
+    let (found, query) = (endpoint.client.find(hub, repo, place).await?, question.query());
     let selection = Selection::Folder { path: &found.path, recursive: wants(query, "recursive"), query };
-    list(app, hub, repo, &found, ListRequest { selection, expand: wants(query, "expand") }, question).await
+    list(endpoint, hub, repo, &found, ListRequest { selection, expand: wants(query, "expand") }, question)
+        .await
 }
 
 /// The entries at the paths that the body of a request names.
 pub(super) async fn paths(
-    app: &App,
+    endpoint: &Endpoint,
     hub: &Upstream,
     repo: &Repo,
     revision: &str,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let found = app.services.imports.hub_client.find(hub, repo, &RevisionPath::whole(revision)).await?;
+    let found = endpoint.client.find(hub, repo, &RevisionPath::whole(revision)).await?;
     let (paths, expand) = match paths_of(question) {
         Ok(body) => body,
         Err(error) => return Ok(refused(error, "")),
     };
-    list(app, hub, repo, &found, ListRequest { selection: Selection::Paths(&paths), expand }, question).await
+    list(endpoint, hub, repo, &found, ListRequest { selection: Selection::Paths(&paths), expand }, question)
+        .await
 }
 
 async fn list(
-    app: &App,
+    endpoint: &Endpoint,
     hub: &Upstream,
     repo: &Repo,
     found: &Found,
     request: ListRequest<'_>,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let (client, view) = (&app.services.imports.hub_client, View { hub, repo, commit: &found.commit });
+    let (client, view) = (&endpoint.client, View { hub, repo, commit: &found.commit });
     let Some(Page { entries, next }) = client.page(view, request).await? else {
         return Ok(missing_entry(repo, found));
     };
     let open = client.is_open(view).await?;
-    let entries = stream::iter(entries).map(|entry: Value| with_xet_hash(app, view, open, entry));
+    let entries = stream::iter(entries).map(|entry: Value| with_xet_hash(endpoint, view, open, entry));
     let entries = entries.buffered(AT_ONCE).collect().await;
     Ok(respond(question, repo, found, Page { entries, next }))
 }
@@ -107,10 +110,10 @@ fn named(is_json: bool, body: &[u8]) -> Option<(Vec<String>, bool)> {
 
 /// Gives an entry a Xet hash only if the client can use it at once. Without one the client sends HEAD first, and
 /// so gets a gate's refusal as the proper error. Masked entries stay as they are: clients do not cache them.
-async fn with_xet_hash(app: &App, view: View<'_>, open: bool, mut entry: Value) -> Value {
+async fn with_xet_hash(endpoint: &Endpoint, view: View<'_>, open: bool, mut entry: Value) -> Value {
     if let (Ok(Some(file)), Some(fields)) = (HubFile::read(&entry), entry.as_object_mut()) {
         let source = view.hub.source(view.repo, view.commit, &file);
-        if open && xet::is_offered(&app.services, &source, file.xet_hash()).await {
+        if open && xet::is_offered(endpoint, &source, file.xet_hash()).await {
             fields.insert("xetHash".to_owned(), file.xet_hash().into());
         } else {
             fields.remove("xetHash");

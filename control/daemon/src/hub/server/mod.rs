@@ -18,14 +18,13 @@
 //!
 //! A file that is not here yet takes longer than clients wait for a first byte. They are sent round: each time to the same place, until it is here.
 
-mod asked;
 mod forward;
 mod listing;
 mod names;
+mod route;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -35,17 +34,15 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-use self::asked::{Asked, asked};
-use super::content::{Content, as_blob, send};
-use super::guard::HostNames;
-use super::range::{Wanted, wanted};
-use super::reading::open_at;
-use super::{Addresses, ApiError, App, app, xet};
-use crate::imports::hub::{
+use self::route::{Asked, asked};
+use crate::endpoint::ApiError;
+use crate::endpoint::content::{Content, as_blob, send};
+use crate::endpoint::range::{Wanted, wanted};
+use crate::hub::client::{
     Found, HUB, HubError, NO_ENTRY, NO_REVISION, Repo, RevisionPath, SAID, Upstream, View, leads_to,
 };
+use crate::hub::{Endpoint, xet};
 use crate::remote::{RemoteError, redact_url};
-use crate::services::Services;
 
 /// How long a request is kept before it is sent round; clients give up after 10 s.
 const ROUND: Duration = Duration::from_secs(7);
@@ -59,7 +56,7 @@ const ROUNDS: u32 = 16;
 const AGAIN_S: &str = "2";
 
 /// The hub behind this one, which must not be this one.
-pub(crate) fn url(config: &velo_config::Hub, own: Option<SocketAddr>) -> anyhow::Result<String> {
+pub(crate) fn upstream_url(config: &velo_config::Hub, own: Option<SocketAddr>) -> anyhow::Result<String> {
     let said = std::env::var("HF_ENDPOINT").ok().filter(|url| !url.is_empty());
     let configured = Some(config.upstream.clone()).filter(|url| !url.is_empty());
     let url = configured.or(said).unwrap_or_else(|| HUB.to_owned()).trim_end_matches('/').to_owned();
@@ -72,11 +69,9 @@ pub(crate) fn url(config: &velo_config::Hub, own: Option<SocketAddr>) -> anyhow:
     Ok(url)
 }
 
-/// All that the hub is asked.
-pub(crate) fn router(services: Arc<Services>) -> Router {
-    let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let app = app(services, "", Addresses { http: nowhere, gossip: nowhere }, HostNames::default());
-    Router::new().fallback(answer).with_state(app)
+/// Returns the routes of the endpoint.
+pub(crate) fn router(endpoint: Endpoint) -> Router {
+    Router::new().fallback(answer).with_state(endpoint)
 }
 
 /// A question of a client.
@@ -100,13 +95,13 @@ impl Question {
 }
 
 async fn answer(
-    State(app): State<App>,
+    State(endpoint): State<Endpoint>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    if let Some(answered) = xet::answer(&app, &method, uri.path(), &headers).await {
+    if let Some(answered) = xet::answer(&endpoint, &method, uri.path(), &headers).await {
         return answered.unwrap_or_else(refused_there);
     }
     let is_read = method == Method::GET || method == Method::HEAD;
@@ -120,11 +115,11 @@ async fn answer(
         return refused(ApiError::invalid("the body is too long, or was not received"), "");
     };
     let mut question = Question { method, uri, headers, body, begun: Instant::now() };
-    let namespace = &app.services.imports.hub_client.namespace;
+    let namespace = &endpoint.client.namespace;
     if let Some(repo) = asked.repo()
         && let Some(name) = namespace.name(repo)
     {
-        return names::answer(&app, repo, &name, &asked, &question).await;
+        return names::answer(&endpoint, repo, &name, &asked, &question).await;
     }
     if namespace.is_key(bearer(&question.headers)) {
         question.headers.remove(header::AUTHORIZATION);
@@ -132,9 +127,9 @@ async fn answer(
     let lent =
         || std::env::var("HF_TOKEN").ok().filter(|token| !token.is_empty() && !namespace.is_key(Some(token)));
     let token = bearer(&question.headers).map(str::to_owned).or_else(lent);
-    let upstream = Upstream { endpoint: app.services.imports.hub.clone(), token };
+    let upstream = Upstream { endpoint: endpoint.upstream_url.clone(), token };
     loop {
-        let answered = ask(&app, &upstream, &asked, &question).await;
+        let answered = ask(&endpoint, &upstream, &asked, &question).await;
         // Clients end where the hub puts off a question; a short pause is better.
         let pause = match &answered {
             Err(HubError { error: RemoteError::Busy { status: 429, after, .. }, .. }) => {
@@ -150,27 +145,27 @@ async fn answer(
 }
 
 async fn ask(
-    app: &App,
+    endpoint: &Endpoint,
     upstream: &Upstream,
     asked: &Asked,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let client = &app.services.imports.hub_client;
+    let client = &endpoint.client;
     match asked {
         Asked::Revision(repo, revision) => {
             let revision = client.revision(upstream, repo, revision, question.query()).await?;
             Ok(([(header::CONTENT_TYPE, "application/json")], revision.about).into_response())
         }
-        Asked::Tree(repo, place) => listing::tree(app, upstream, repo, place, question).await,
-        Asked::Paths(repo, revision) => listing::paths(app, upstream, repo, revision, question).await,
+        Asked::Tree(repo, place) => listing::tree(endpoint, upstream, repo, place, question).await,
+        Asked::Paths(repo, revision) => listing::paths(endpoint, upstream, repo, revision, question).await,
         Asked::Token(repo, revision) => {
             let Found { commit, .. } = client.find(upstream, repo, &RevisionPath::whole(revision)).await?;
             // This refuses a hidden repository. Each file is checked when the token is used.
             client.is_open(View { hub: upstream, repo, commit: &commit }).await?;
-            let token = xet::token(app, upstream.token.clone(), repo, commit, &question.headers);
+            let token = xet::token(endpoint, upstream.token.clone(), repo, commit, &question.headers);
             Ok(token.unwrap_or_else(IntoResponse::into_response))
         }
-        Asked::File(repo, place) => file(app, upstream, repo, place, question).await,
+        Asked::File(repo, place) => file(endpoint, upstream, repo, place, question).await,
         Asked::Detail(..) | Asked::Other => {
             Ok(forward::forward(&upstream.endpoint, &question.method, &question.uri, &question.headers).await)
         }
@@ -237,21 +232,18 @@ fn refused_there(error: HubError) -> Response {
 }
 
 async fn file(
-    app: &App,
+    endpoint: &Endpoint,
     upstream: &Upstream,
     repo: &Repo,
     place: &RevisionPath,
     question: &Question,
 ) -> Result<Response, HubError> {
-    let services = &app.services;
-    let found = services.imports.hub_client.find(upstream, repo, place).await?;
+    let found = endpoint.client.find(upstream, repo, place).await?;
     // A mirror without digests in its headers must be listed. That goes on if the client gives up.
     let lookup = tokio::spawn({
-        let (imports, hub, repo, found) =
-            (Arc::clone(&services.imports), upstream.clone(), repo.clone(), found.clone());
-        async move {
-            imports.hub_client.file(View { hub: &hub, repo: &repo, commit: &found.commit }, &found.path).await
-        }
+        let (client, hub, repo, found) =
+            (Arc::clone(&endpoint.client), upstream.clone(), repo.clone(), found.clone());
+        async move { client.file(View { hub: &hub, repo: &repo, commit: &found.commit }, &found.path).await }
     });
     let ended = |error: tokio::task::JoinError| RemoteError::Failed {
         url: upstream.endpoint.clone(),
@@ -262,18 +254,17 @@ async fn file(
     let mut about = file_headers(commit, &file.tag, file.size_bytes);
     let source = upstream.source(repo, commit, &file);
     if let Some(hash) = file.xet_hash()
-        && xet::is_offered(services, &source, Some(hash)).await
+        && xet::is_offered(endpoint, &source, Some(hash)).await
     {
         about.extend(xet::announced(&question.headers, repo, commit, hash));
     }
     if question.method == Method::HEAD {
         return Ok(with(head_response(repo, &found, file.size_bytes), about));
     }
-    let read = AtomicU64::new(0);
-    let bringing = services.imports.obtain(&source, upstream.token.as_deref(), &read);
+    let bringing = endpoint.node.import(&source, upstream.token.as_deref());
     let mapping = match tokio::time::timeout(question.left(), bringing).await {
         Err(_) => return Ok(round(&repo.file_path(commit, &file.path), question.query())),
-        Ok(Err(error)) => return Ok(refused(error.into(), NO_ENTRY)),
+        Ok(Err(failure)) => return Ok(refused(failure.error, NO_ENTRY)),
         Ok(Ok(mapping)) => mapping,
     };
     // The tags in these are the hub's, and not those that our contents have.
@@ -286,10 +277,11 @@ async fn file(
         Wanted::Part(bytes) => bytes.start,
         Wanted::Whole | Wanted::Unsatisfiable => 0,
     };
-    let opened = match open_at(app, as_blob(mapping.blob), Some(mapping.size_bytes), at).await {
-        Err(error) => return Ok(refused(error, "")),
-        Ok(opened) => opened,
-    };
+    let opened =
+        match endpoint.node.content().open_at(as_blob(mapping.blob), Some(mapping.size_bytes), at).await {
+            Err(error) => return Ok(refused(error, "")),
+            Ok(opened) => opened,
+        };
     Ok(with(send(&question.method, &headers, Content::Stored(opened)), about))
 }
 

@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use velo_object::{Entry, EntryKind, Lookup, ObjectId, ObjectKind};
 use velo_proto::refs::{Held, is_internal};
 
-use super::asked::Asked;
+use super::route::Asked;
 use super::{Question, file_headers, head_response, listing, missing_entry, refused, with};
-use crate::http::content::{at_path, send};
-use crate::http::tables::table;
-use crate::http::{ApiError, App, xet};
-use crate::imports::hub::{
+use crate::endpoint::ApiError;
+use crate::endpoint::content::send;
+use crate::hub::client::{
     Found, NO_REVISION, PAGE_ENTRIES, Page, Repo, RevisionPath, form_encoded, is_commit, selects_fields,
 };
+use crate::hub::{Endpoint, xet};
 
 /// Smaller files are not worth the additional requests of Xet.
 const MIN_XET_BYTES: u64 = 8 << 20;
@@ -34,8 +34,8 @@ fn commit(tree: &ObjectId) -> String {
     tree.blob.to_hex()[..40].to_owned()
 }
 
-fn branches(app: &App, name: &str) -> Vec<Branch> {
-    let (refs, tagged) = (app.services.names.refs(), format!("{name}:"));
+fn branches(endpoint: &Endpoint, name: &str) -> Vec<Branch> {
+    let (refs, tagged) = (endpoint.node.names(), format!("{name}:"));
     let untagged = name.parse().ok().and_then(|name| refs.live(&name));
     let is_tree = |id: &ObjectId| id.kind == ObjectKind::Tree;
     let branch = |held: &Held| {
@@ -62,17 +62,17 @@ fn resolve(branches: &[Branch], revision: &str) -> Option<ObjectId> {
 
 /// Answers a request about the repository that stands for `name`.
 pub(super) async fn answer(
-    app: &App,
+    endpoint: &Endpoint,
     repo: &Repo,
     name: &str,
     asked: &Asked,
     question: &Question,
 ) -> Response {
-    if !app.services.imports.hub_client.namespace.admits(super::bearer(&question.headers)) {
+    if !endpoint.client.namespace.admits(super::bearer(&question.headers)) {
         let reason = "names of the cluster need a key: use `hub.names_key` of the node as the token";
         return refused(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason), "");
     }
-    let branches = branches(app, name);
+    let branches = branches(endpoint, name);
     if branches.is_empty() {
         let reason = format!("the cluster has no directory with the name {name}: see `velo ls`");
         return refused(ApiError::not_found(reason), "RepoNotFound");
@@ -99,7 +99,7 @@ pub(super) async fn answer(
         return refused(ApiError::not_found(reason), NO_REVISION);
     };
     let found = Found { revision: revision.to_owned(), commit: commit(&tree), path: path.to_owned() };
-    let response = answer_from(app, repo, tree, &found, asked, question).await;
+    let response = answer_from(endpoint, repo, tree, &found, asked, question).await;
     response.unwrap_or_else(|error| refused(xet::retryable(error), ""))
 }
 
@@ -110,16 +110,16 @@ fn refs(branches: &[Branch]) -> Response {
 }
 
 async fn answer_from(
-    app: &App,
+    endpoint: &Endpoint,
     repo: &Repo,
     tree: ObjectId,
     found: &Found,
     asked: &Asked,
     question: &Question,
 ) -> Result<Response, ApiError> {
-    let (table, Found { commit, path, .. }) = (table(app, tree).await?, found);
+    let (table, Found { commit, path, .. }) = (endpoint.node.content().table(tree).await?, found);
     Ok(match asked {
-        Asked::Token(..) => xet::token(app, None, repo, tree.to_string(), &question.headers)?,
+        Asked::Token(..) => xet::token(endpoint, None, repo, tree.to_string(), &question.headers)?,
         Asked::Paths(..) => {
             let (paths, _) = listing::paths_of(question)?;
             let entry = |path: &String| {
@@ -150,7 +150,11 @@ async fn answer_from(
             // A tag can move.
             headers.push((header::CACHE_CONTROL, "private, no-cache".to_owned()));
             with(
-                send(&question.method, &question.headers, at_path(app, tree, path.as_bytes()).await?),
+                send(
+                    &question.method,
+                    &question.headers,
+                    endpoint.node.content().at_path(tree, path.as_bytes()).await?,
+                ),
                 headers,
             )
         }

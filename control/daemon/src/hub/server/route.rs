@@ -1,6 +1,6 @@
 //! What the path of a request to the hub asks for.
 
-use crate::imports::hub::{Repo, RevisionPath, decoded, is_revision, kind};
+use crate::hub::client::{Repo, RevisionPath, decoded, is_revision, kind};
 
 /// What a path asks for.
 #[derive(Debug, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use axum::body::{Body, Bytes};
 use velo_object::PIECE_BYTES;
 
 use super::layout::{Layout, Part};
-use crate::http::direct::Ranges;
-use crate::http::reading::Opened;
+use crate::endpoint::reader::Opened;
+use crate::endpoint::sendfile::Ranges;
 
 /// A xorb that is being sent.
 struct Sending {

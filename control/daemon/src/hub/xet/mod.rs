@@ -16,7 +16,6 @@ mod sealed;
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use axum::Json;
@@ -32,15 +31,12 @@ use velo_proto::questions::SourceFile;
 use self::body::body;
 use self::layout::Layout;
 use self::sealed::Seal;
-use super::content::as_blob;
-use super::range::{Wanted, wanted};
-use super::reading::open_at;
-use super::tables::table;
-use super::{ApiError, App};
-use crate::imports::hub::{HubError, Repo, Upstream, View};
-use crate::imports::{ImportError, Imports, Mapping};
+use super::Endpoint;
+use crate::endpoint::content::as_blob;
+use crate::endpoint::range::{Wanted, wanted};
+use crate::endpoint::{ApiError, ImportFailure, Node};
+use crate::hub::client::{HubError, Repo, Upstream, View};
 use crate::now_ms;
-use crate::services::Services;
 
 /// How long a token or an address is good. Clients renew tokens themselves.
 const VALID_MS: u64 = 3600 * 1000;
@@ -75,16 +71,16 @@ struct Address {
     until_ms: u64,
 }
 
-fn seal(services: &Services, purpose: &str) -> Seal {
-    Seal::new(&services.cluster.identity.load().signer, purpose)
+fn seal(endpoint: &Endpoint, purpose: &str) -> Seal {
+    Seal::new(&endpoint.node.secret(purpose))
 }
 
-fn passes(services: &Services) -> Seal {
-    seal(services, "token of a Xet client")
+fn passes(endpoint: &Endpoint) -> Seal {
+    seal(endpoint, "token of a Xet client")
 }
 
-fn addresses(services: &Services) -> Seal {
-    seal(services, "address of a xorb")
+fn addresses(endpoint: &Endpoint) -> Seal {
+    seal(endpoint, "address of a xorb")
 }
 
 fn closed(seal: &Seal, value: &impl Serialize) -> Result<String, ApiError> {
@@ -100,10 +96,10 @@ pub(super) fn base(headers: &HeaderMap) -> String {
 
 /// Whether a file is offered by Xet: it can be sent at once, or plain HTTP cannot carry it. An error of Xet names no file to the user, so a file that
 /// is yet to be read, and may turn out to be damaged, comes by plain HTTP.
-pub(super) async fn is_offered(services: &Services, source: &SourceFile, hash: Option<&str>) -> bool {
+pub(super) async fn is_offered(endpoint: &Endpoint, source: &SourceFile, hash: Option<&str>) -> bool {
     hash.is_some()
         && (source.size_bytes.is_some_and(|size| size > MOST_HTTP_BYTES)
-            || services.imports.mapping(&source.key()).await.is_some())
+            || endpoint.node.imported(source).await.is_some())
 }
 
 /// The headers by which a client learns that it can fetch a file this way.
@@ -122,7 +118,7 @@ pub(super) fn announced(
 
 /// A token for the files of a commit. The client library reads the headers; when it renews the token, it reads the body.
 pub(super) fn token(
-    app: &App,
+    endpoint: &Endpoint,
     hub_token: Option<String>,
     repo: &Repo,
     commit: String,
@@ -130,7 +126,7 @@ pub(super) fn token(
 ) -> Result<Response, ApiError> {
     let until_ms = now_ms() + VALID_MS;
     let pass = Pass { repo: format!("{}/{}", repo.kind, repo.name), commit, token: hub_token, until_ms };
-    let (token, url, until_s) = (closed(&passes(&app.services), &pass)?, base(headers), until_ms / 1000);
+    let (token, url, until_s) = (closed(&passes(endpoint), &pass)?, base(headers), until_ms / 1000);
     let told = [
         (HeaderName::from_static("x-xet-cas-url"), url.clone()),
         (HeaderName::from_static("x-xet-access-token"), token.clone()),
@@ -141,7 +137,7 @@ pub(super) fn token(
 
 /// Answers what is no question about a repository; none where it is one.
 pub(super) async fn answer(
-    app: &App,
+    endpoint: &Endpoint,
     method: &Method,
     path: &str,
     headers: &HeaderMap,
@@ -153,7 +149,7 @@ pub(super) async fn answer(
         return None;
     }
     if let Some(address) = path.strip_prefix("/xet/") {
-        return Some(Ok(xorb(app, address, headers).await.unwrap_or_else(IntoResponse::into_response)));
+        return Some(Ok(xorb(endpoint, address, headers).await.unwrap_or_else(IntoResponse::into_response)));
     }
     let route = path.trim_start_matches('/');
     let (newest, route) = match route.split_once('/') {
@@ -162,20 +158,19 @@ pub(super) async fn answer(
         _ => (false, route),
     };
     let hash = route.strip_prefix("reconstructions/").or_else(|| route.strip_prefix("reconstruction/"))?;
-    Some(reconstruction(app, hash, newest, headers).await)
+    Some(reconstruction(endpoint, hash, newest, headers).await)
 }
 
 /// Which xorbs make up a range of a file.
 async fn reconstruction(
-    app: &App,
+    endpoint: &Endpoint,
     hash: &str,
     newest: bool,
     headers: &HeaderMap,
 ) -> Result<Response, HubError> {
-    let services = &app.services;
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let token = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-    let pass = token.and_then(|token| passes(services).open::<Pass>(token));
+    let pass = token.and_then(|token| passes(endpoint).open::<Pass>(token));
     let refused = |status, code, reason: &str| Ok(ApiError::new(status, code, reason).into_response());
     let Some(pass) = pass.filter(|pass| pass.until_ms > now_ms()) else {
         return refused(
@@ -198,36 +193,33 @@ async fn reconstruction(
     };
     // So a client learns that the file ends before.
     let past_end = || Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
-    let client = &services.imports.hub_client;
+    let client = &endpoint.client;
     if client.namespace.name(&repo).is_some() {
-        let file = match file_of_tree(app, &pass.commit, hash).await {
+        let file = match file_of_tree(endpoint, &pass.commit, hash).await {
             Ok(Some(file)) => file,
             Ok(None) => return missing(),
             Err(error) => return Ok(retryable(error).into_response()),
         };
         let Some(range) = range(file.size_bytes) else { return past_end() };
-        return Ok(reconstructed(services, &base(headers), file, range, newest).map(Json).into_response());
+        return Ok(reconstructed(endpoint, &base(headers), file, range, newest).map(Json).into_response());
     }
-    let upstream = Upstream { endpoint: services.imports.hub.clone(), token: pass.token };
+    let upstream = Upstream { endpoint: endpoint.upstream_url.clone(), token: pass.token };
     let view = View { hub: &upstream, repo: &repo, commit: &pass.commit };
     let Some(found) = client.xet_file(view, hash).await? else { return missing() };
     let Some(range) = range(found.size_bytes) else { return past_end() };
     let source = upstream.source(&repo, &pass.commit, &found);
-    let mut reading = Box::pin(obtain(Arc::clone(&services.imports), source, upstream.token));
+    let mut reading = Box::pin(obtain(Arc::clone(&endpoint.node), source, upstream.token));
     let answer = {
-        let (services, base) = (Arc::clone(services), base(headers));
-        move |Mapping { blob, size_bytes, .. }| {
-            reconstructed(&services, &base, Named { blob, size_bytes }, range.clone(), newest)
-        }
+        let (endpoint, base) = (endpoint.clone(), base(headers));
+        move |file| reconstructed(&endpoint, &base, file, range.clone(), newest)
     };
     Ok(match tokio::time::timeout(ROUND, &mut reading).await {
         Ok(Ok(file)) => {
             answer(file).map_or_else(IntoResponse::into_response, |said| Json(said).into_response())
         }
-        Ok(Err(error)) => {
+        Ok(Err(ImportFailure { error, is_transient })) => {
             // Clients repeat what fails with 5xx for minutes, and give up at once on 404.
-            let (is_passing, error) = (error.is_passing(), ApiError::from(error));
-            let status = if is_passing { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::NOT_FOUND };
+            let status = if is_transient { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::NOT_FOUND };
             ApiError { status, ..error }.into_response()
         }
         Err(_) => {
@@ -239,7 +231,7 @@ async fn reconstruction(
                     let Ok(read) = tokio::time::timeout(BLANK_EVERY, &mut reading).await else {
                         return Ok(Some((Bytes::from_static(b" "), Some(reading))));
                     };
-                    let file = read.map_err(io::Error::other)?;
+                    let file = read.map_err(|failure| io::Error::other(failure.error.message))?;
                     let said = answer(file).map_err(|error| io::Error::other(error.message))?;
                     Ok::<_, io::Error>(Some((Bytes::from(said.to_string()), None)))
                 }
@@ -250,11 +242,11 @@ async fn reconstruction(
 }
 
 /// The large file of a tree whose id is this hash.
-async fn file_of_tree(app: &App, tree: &str, hash: &str) -> Result<Option<Named>, ApiError> {
+async fn file_of_tree(endpoint: &Endpoint, tree: &str, hash: &str) -> Result<Option<Named>, ApiError> {
     let (Ok(tree), Ok(id)) = (tree.parse(), format!("blob:{hash}").parse::<ObjectId>()) else {
         return Ok(None);
     };
-    let table = table(app, tree).await?;
+    let table = endpoint.node.content().table(tree).await?;
     let file = table
         .files_from(&|_| false)
         .find(|file| file.blob == id.blob && file.size_bytes > 0 && !file.is_packed());
@@ -269,15 +261,14 @@ pub(super) fn retryable(error: ApiError) -> ApiError {
 
 /// Has a file read from the hub, for as long as somebody waits and a while longer.
 async fn obtain(
-    imports: Arc<Imports>,
+    node: Arc<dyn Node>,
     source: SourceFile,
     token: Option<String>,
-) -> Result<Mapping, ImportError> {
+) -> Result<Named, ImportFailure> {
     loop {
-        let (imports, source, token) = (Arc::clone(&imports), source.clone(), token.clone());
+        let (node, source, token) = (Arc::clone(&node), source.clone(), token.clone());
         let reading = tokio::spawn(async move {
-            let read = AtomicU64::new(0);
-            tokio::time::timeout(LINGER, imports.obtain(&source, token.as_deref(), &read)).await
+            tokio::time::timeout(LINGER, node.import(&source, token.as_deref())).await
         });
         match reading.await {
             Ok(Ok(read)) => return read,
@@ -294,28 +285,28 @@ async fn obtain(
 
 /// The answer of a reconstruction: which xorbs make up a range of a file that the cluster has.
 fn reconstructed(
-    services: &Services,
+    endpoint: &Endpoint,
     base: &str,
     file: Named,
     range: std::ops::Range<u64>,
     newest: bool,
 ) -> Result<Value, ApiError> {
     let skipped = Layout::skipped(range.start);
-    let (terms, objects) = terms(services, base, file.blob, file.size_bytes, range, newest)?;
+    let (terms, objects) = terms(endpoint, base, file.blob, file.size_bytes, range, newest)?;
     let objects_named = if newest { "xorbs" } else { "fetch_info" };
     Ok(json!({"offset_into_first_range": skipped, "terms": terms, objects_named: objects}))
 }
 
 /// The terms of a range, and where each of their xorbs is fetched.
 fn terms(
-    services: &Services,
+    endpoint: &Endpoint,
     base: &str,
     blob: BlobId,
     size_bytes: u64,
     range: std::ops::Range<u64>,
     newest: bool,
 ) -> Result<(Vec<Value>, serde_json::Map<String, Value>), ApiError> {
-    let (seal, until_ms) = (addresses(services), now_ms() + VALID_MS);
+    let (seal, until_ms) = (addresses(endpoint), now_ms() + VALID_MS);
     let (mut terms, mut objects) = (Vec::new(), serde_json::Map::new());
     for term in Layout(size_bytes).terms(range) {
         // Clients keep chunks by this hash, so it names the content and its place in it.
@@ -337,8 +328,8 @@ fn terms(
 }
 
 /// The bytes of a xorb.
-async fn xorb(app: &App, address: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
-    let address = addresses(&app.services).open::<Address>(address);
+async fn xorb(endpoint: &Endpoint, address: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
+    let address = addresses(endpoint).open::<Address>(address);
     // A client that is refused so asks for the reconstruction again.
     let ended = || {
         ApiError::new(
@@ -358,7 +349,8 @@ async fn xorb(app: &App, address: &str, headers: &HeaderMap) -> Result<Response,
         Wanted::Unsatisfiable => return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response()),
     };
     let at = layout.position(xorb, range.start);
-    let opened = open_at(app, as_blob(blob), Some(size_bytes), at).await.map_err(retryable)?;
+    let opened =
+        endpoint.node.content().open_at(as_blob(blob), Some(size_bytes), at).await.map_err(retryable)?;
     let about = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, (range.end - range.start).to_string()),

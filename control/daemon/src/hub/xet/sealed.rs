@@ -7,16 +7,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use velo_proto::signed::Signer;
 
 /// The key of one kind of sealed text.
 pub(super) struct Seal(LessSafeKey);
 
 impl Seal {
-    /// The key for this purpose, which follows from the key of the node.
-    pub(super) fn new(signer: &Signer, purpose: &str) -> Self {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, &signer.secret(purpose));
-        Self(LessSafeKey::new(key.expect("32 bytes")))
+    pub(super) fn new(secret: &[u8; 32]) -> Self {
+        Self(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, secret).expect("32 bytes")))
     }
 
     /// A value as text that may stand in a URL.
@@ -51,11 +48,11 @@ mod tests {
     #[test]
     fn only_this_node_makes_and_reads_it_and_only_for_its_purpose() {
         let (own, other) = (signer(), signer());
-        let seal = Seal::new(&own, "a");
+        let seal = Seal::new(&own.secret("a"));
         let text = seal.close(&(7u8, "token")).expect("randomness");
         assert_eq!(seal.open::<(u8, String)>(&text), Some((7, "token".to_owned())));
         assert!(!text.contains(['/', '+', '=']));
-        for stranger in [Seal::new(&own, "b"), Seal::new(&other, "a")] {
+        for stranger in [Seal::new(&own.secret("b")), Seal::new(&other.secret("a"))] {
             assert_eq!(stranger.open::<(u8, String)>(&text), None);
         }
         for wrong in ["", "x", "////", &text[1..], &text[..text.len() - 2]] {

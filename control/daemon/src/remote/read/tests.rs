@@ -1,16 +1,15 @@
 //! What is read from servers that change, break off, put off and say little.
 
-use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
 
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse as _;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::super::mock::{self, file};
 use super::super::{HttpFile, Limit, Looked};
 use super::*;
-use crate::lock;
 
 const SIZE: usize = (9 << 20) + 5;
 const DAY: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
@@ -57,7 +56,7 @@ async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() 
     let conditions = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&conditions);
     let url = mock::serve(move |asked| {
-        lock(&seen).push(format!(
+        seen.lock().push(format!(
             "{}{}",
             asked.header(header::IF_MATCH),
             asked.header(header::IF_UNMODIFIED_SINCE)
@@ -75,7 +74,7 @@ async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() 
         let got: Result<Vec<Bytes>, _> = part.try_collect().await;
         assert!(matches!(got, Err(RemoteError::Changed(_))), "{path}: {got:?}");
     }
-    assert_eq!(*lock(&conditions), ["\"a\"", DAY]);
+    assert_eq!(*conditions.lock(), ["\"a\"", DAY]);
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ use crate::cluster::Cluster;
 use crate::cluster::admission::Admission;
 use crate::cluster::authority::{self, Authority, Tokens};
 use crate::directory::{DirectoryService, Purpose};
-use crate::imports::hub::Upstream;
+use crate::hub::client::Upstream;
 use crate::imports::{Imports, Source};
 use crate::metrics::Metrics;
 use crate::names::Names;

@@ -1,0 +1,54 @@
+//! Building blocks for HTTP endpoints: the server, access control, errors, and response bodies with ranges.
+//!
+//! An *endpoint* serves a foreign protocol on its own port: `hub/`, `s3/` and `git_http.rs`. It sees the node
+//! only through a trait, usually [`Node`]. `ports.rs` implements these traits, and explains how to add an
+//! endpoint. The node's own API (`http/`) uses the same building blocks.
+
+pub(crate) mod content;
+pub(crate) mod error;
+pub(crate) mod guard;
+mod open_files;
+pub(crate) mod range;
+pub(crate) mod reader;
+pub(crate) mod sendfile;
+mod serve;
+mod tables;
+
+use std::ops::Deref;
+
+use async_trait::async_trait;
+use velo_object::Named;
+use velo_proto::questions::SourceFile;
+use velo_proto::refs::Refs;
+
+pub(crate) use error::ApiError;
+pub(crate) use guard::HostNames;
+pub(crate) use reader::ContentReader;
+pub(crate) use serve::serve;
+
+/// The operations of a node that a caching endpoint needs. None of them checks the caller's permissions.
+#[async_trait]
+pub(crate) trait Node: Send + Sync {
+    /// Returns the reader for blobs and trees.
+    fn content(&self) -> &ContentReader;
+
+    /// Locks the names of the cluster for reading.
+    fn names(&self) -> Box<dyn Deref<Target = Refs> + '_>;
+
+    /// Derives a secret from the node's key. It stays the same after a restart.
+    fn secret(&self, purpose: &str) -> [u8; 32];
+
+    /// Returns the content of an external file, if this node knows that it has been imported.
+    async fn imported(&self, file: &SourceFile) -> Option<Named>;
+
+    /// Downloads an external file once for the whole cluster. `token` is the bearer token for its server.
+    async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<Named, ImportFailure>;
+}
+
+/// The error of [`Node::import`].
+#[derive(Debug)]
+pub(crate) struct ImportFailure {
+    pub(crate) error: ApiError,
+    /// Whether the server was unreachable or busy, so that a retry may succeed.
+    pub(crate) is_transient: bool,
+}

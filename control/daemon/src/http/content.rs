@@ -1,0 +1,73 @@
+//! Handlers for blobs, trees and the files in trees.
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, Method};
+use axum::response::Response;
+use velo_api::{TreeEntryView, TreeView};
+use velo_object::{EntryKind, ObjectId, ObjectKind};
+
+use super::api::meaning;
+use super::{ApiError, App};
+use crate::endpoint::content::{Content, printable, send, unprintable};
+
+async fn object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
+    let digits = text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let id = match digits {
+        false => meaning(app, text).await?,
+        true => meaning(app, &format!("{}:{text}", kind.as_str())).await?,
+    };
+    let id: ObjectId = id.id.parse().map_err(ApiError::invalid)?;
+    // A tree's table may be read as the blob that it is, but a blob is no tree.
+    if kind == ObjectKind::Tree && id.kind != kind {
+        return Err(ApiError::invalid(format!("{id} is a blob: ask for /v1/blobs/")));
+    }
+    Ok(id)
+}
+
+pub(super) async fn blob(
+    State(app): State<App>,
+    method: Method,
+    headers: HeaderMap,
+    path: Result<Path<String>, PathRejection>,
+) -> Result<Response, ApiError> {
+    let Path(text) = path?;
+    let id = object(&app, &text, ObjectKind::Blob).await?;
+    let opened = app.content.open(id, None).await?;
+    Ok(send(&method, &headers, Content::Stored(opened)))
+}
+
+pub(super) async fn tree(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> Result<Json<TreeView>, ApiError> {
+    let Path(text) = path?;
+    let id = object(&app, &text, ObjectKind::Tree).await?;
+    let table = app.content.table(id).await?;
+    let entries = table.tree().iter().map(|entry| TreeEntryView {
+        path: printable(entry.path),
+        kind: match entry.kind {
+            EntryKind::File => "file",
+            EntryKind::Executable => "executable",
+            EntryKind::Symlink => "symlink",
+            EntryKind::Directory => "directory",
+        }
+        .to_owned(),
+        size_bytes: entry.size_bytes,
+        id: entry.has_content().then(|| entry.blob.to_string()),
+    });
+    let entries = entries.collect();
+    Ok(Json(TreeView { id: id.to_string(), entries }))
+}
+
+pub(super) async fn tree_path(
+    State(app): State<App>,
+    method: Method,
+    headers: HeaderMap,
+    path: Result<Path<(String, String)>, PathRejection>,
+) -> Result<Response, ApiError> {
+    let Path((text, path)) = path?;
+    let id = object(&app, &text, ObjectKind::Tree).await?;
+    Ok(send(&method, &headers, app.content.at_path(id, &unprintable(&path)).await?))
+}

@@ -1,0 +1,79 @@
+//! Copies imported content from the members that have it to this node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use velo_object::{ObjectId, ObjectKind};
+use velo_proto::readers::LOOK_AGAIN;
+use velo_socket::Priority;
+
+use super::mapping::{Mapping, Mappings};
+use crate::transfers::Jobs;
+use crate::transfers::progress::Ended;
+use crate::velod::{Velod, VelodError};
+
+/// How long a part may wait for a member that gives it.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The time between two looks at a job.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// Runs the transfers of imported content to this node.
+pub(super) struct Puller {
+    velod: Velod,
+    transfers: Box<dyn Jobs>,
+    mappings: Arc<Mappings>,
+}
+
+impl Puller {
+    pub(super) fn new(velod: Velod, transfers: Box<dyn Jobs>, mappings: Arc<Mappings>) -> Arc<Self> {
+        Arc::new(Self { velod, transfers, mappings })
+    }
+
+    /// Gets a content from the members that have it. False where nobody has all of it any more: its reader may have died.
+    pub(super) async fn have_here(
+        self: &Arc<Self>,
+        mapping: &Mapping,
+        done: &AtomicU64,
+    ) -> Result<bool, VelodError> {
+        let here = self.velod.stat(vec![mapping.blob]).await?;
+        if here.iter().flatten().any(|stat| stat.complete) {
+            return Ok(true);
+        }
+        let root = ObjectId { kind: ObjectKind::Blob, blob: mapping.blob };
+        let job = self.transfers.bring(root, Some(mapping.size_bytes), Priority::Normal).await?;
+        let mut progress = self.transfers.follow(job, LOOK).await?;
+        let (mut looked, mut misses) = (Instant::now(), 0);
+        loop {
+            match progress.goes_on().await {
+                Ok(true) => {}
+                Ok(false) => return Ok(true),
+                Err(Ended::Failed(error)) => return Err(error.into()),
+                Err(Ended::Cancelled) => return Ok(false),
+                Err(Ended::Velod(error)) => return Err(error),
+            }
+            done.fetch_max(progress.done_bytes(), Ordering::Relaxed);
+            // Those who have some of it do not help where none of them has the rest.
+            if progress.idle().min(looked.elapsed()) >= LOOK_AGAIN {
+                // Who is busy does not answer: once says nothing.
+                misses = if self.mappings.is_somewhere(mapping).await { 0 } else { misses + 1 };
+                if misses >= 2 {
+                    progress.cancel().await;
+                    return Ok(false);
+                }
+                looked = Instant::now();
+            }
+            if progress.waited() >= PATIENCE {
+                progress.cancel().await;
+                let message = format!("no member serves {} any more: try again", mapping.blob);
+                return Err(velo_socket::Error { code: velo_socket::ErrorCode::TimedOut, message }.into());
+            }
+        }
+    }
+
+    pub(super) async fn tree_is_here(&self, tree: ObjectId) -> bool {
+        let holding = self.transfers.tree_holdings(&[tree.blob]).await;
+        holding.iter().flatten().any(|holding| holding.complete == holding.total)
+    }
+}

@@ -1,0 +1,172 @@
+//! Connects the endpoints to the node's services, and opens their ports.
+//!
+//! To add an endpoint:
+//!
+//! 1. Create a folder beside `hub/` and `s3/` with a function `router` that takes an `Arc<dyn Node>`. If the
+//!    endpoint needs more than [`Node`], define a trait in that folder and implement it for [`LocalNode`].
+//! 2. Add its `listen` setting to `velo-config`.
+//! 3. Wrap the router with [`guard::open_port`] as [`hub_router`] does, and add it to [`open_endpoints`].
+
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use anyhow::Context as _;
+use async_trait::async_trait;
+use axum::Router;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use velo_config::Config;
+use velo_git::RepositoryName;
+use velo_object::Named;
+use velo_proto::questions::SourceFile;
+use velo_proto::refs::{Change, Refs};
+
+use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, guard, serve};
+use crate::git_http::{self, GitNode};
+use crate::imports::{ImportError, Part};
+use crate::names::ChangeError;
+use crate::remote::{Bucket, RemoteError, redact_url};
+use crate::s3::{self, S3Node};
+use crate::services::Services;
+use crate::velod::{Velod, VelodError};
+use crate::{http, hub};
+
+/// The bound addresses of the endpoints that are enabled.
+pub(crate) struct EndpointAddresses {
+    pub(crate) hub: Option<SocketAddr>,
+    pub(crate) s3: Option<SocketAddr>,
+    pub(crate) git: Option<SocketAddr>,
+}
+
+/// Opens the optional ports that the configuration enables, and serves them until `stop` becomes true.
+pub(crate) async fn open_endpoints(
+    services: &Arc<Services>,
+    config: &Config,
+    stop: &watch::Receiver<bool>,
+) -> anyhow::Result<EndpointAddresses> {
+    let open = async |setting: &str,
+                      listen: Option<SocketAddr>,
+                      router: &dyn Fn(Arc<Services>, HostNames) -> Router| {
+        let Some(listen) = listen else { return anyhow::Ok(None) };
+        let listener = TcpListener::bind(listen).await;
+        let listener = listener.with_context(|| format!("{setting}: cannot listen on {listen}"))?;
+        let (address, mut stop) = (listener.local_addr()?, stop.clone());
+        let router = router(Arc::clone(services), HostNames::new(config));
+        tokio::spawn(serve(listener, router, async move {
+            let _ = stop.wait_for(|&stop| stop).await;
+        }));
+        Ok(Some(address))
+    };
+    let s3_router = |services, names| s3_router(services, config.s3.clone(), names);
+    let hub = open("hub.listen", config.hub.listen, &hub_router).await?;
+    let s3 = open("s3.listen", config.s3.listen, &s3_router).await?;
+    let git = open("repositories.listen", config.repositories.listen, &git_router).await?;
+    open("`http.metrics`", config.http.metrics, &http::open_router).await?;
+
+    if let Some(address) = hub {
+        let upstream = redact_url(&services.imports.hub);
+        tracing::info!(upstream, "HF_ENDPOINT=http://{address} downloads through this node");
+    }
+    if let Some(address) = s3 {
+        tracing::info!("AWS_ENDPOINT_URL=http://{address} reads S3 through this node");
+    }
+    Ok(EndpointAddresses { hub, s3, git })
+}
+
+/// Returns the routes for `hub.listen`.
+pub(crate) fn hub_router(services: Arc<Services>, names: HostNames) -> Router {
+    let endpoint = hub::Endpoint {
+        node: LocalNode::new(&services),
+        client: Arc::clone(&services.imports.hub_client),
+        upstream_url: services.imports.hub.clone(),
+    };
+    guard::open_port(hub::router(endpoint), &services.metrics, names)
+}
+
+/// Returns the routes for `s3.listen`.
+pub(crate) fn s3_router(services: Arc<Services>, settings: velo_config::S3, names: HostNames) -> Router {
+    let names = names.with_buckets();
+    let router = s3::router(LocalNode::new(&services), settings, names.clone());
+    guard::open_port_with(router, &services.metrics, names, s3::refusal)
+}
+
+/// Returns the routes for `repositories.listen`.
+pub(crate) fn git_router(services: Arc<Services>, names: HostNames) -> Router {
+    guard::open_port(git_http::router(LocalNode::new(&services)), &services.metrics, names)
+}
+
+/// This node as one endpoint sees it. Each endpoint has its own reader, and so its own limits and caches.
+struct LocalNode {
+    services: Arc<Services>,
+    content: ContentReader,
+}
+
+impl LocalNode {
+    fn new(services: &Arc<Services>) -> Arc<Self> {
+        let content = ContentReader::new(services.velod.clone(), Arc::clone(&services.transfers));
+        Arc::new(Self { services: Arc::clone(services), content })
+    }
+}
+
+#[async_trait]
+impl Node for LocalNode {
+    fn content(&self) -> &ContentReader {
+        &self.content
+    }
+
+    fn names(&self) -> Box<dyn Deref<Target = Refs> + '_> {
+        Box::new(self.services.names.refs())
+    }
+
+    fn secret(&self, purpose: &str) -> [u8; 32] {
+        self.services.cluster.identity.load().signer.secret(purpose)
+    }
+
+    async fn imported(&self, file: &SourceFile) -> Option<Named> {
+        let (mapping, _) = self.services.imports.mappings.mapping(&file.key()).await?;
+        Some(Named { blob: mapping.blob, size_bytes: mapping.size_bytes })
+    }
+
+    async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<Named, ImportFailure> {
+        match self.services.imports.in_flight.obtain(file, token, &AtomicU64::new(0)).await {
+            Ok(mapping) => Ok(Named { blob: mapping.blob, size_bytes: mapping.size_bytes }),
+            Err(error) => Err(ImportFailure { is_transient: error.is_passing(), error: error.into() }),
+        }
+    }
+}
+
+#[async_trait]
+impl S3Node for LocalNode {
+    fn velod(&self) -> &Velod {
+        &self.services.velod
+    }
+
+    fn temporary_dir(&self) -> &Path {
+        self.services.cluster.files.data_dir()
+    }
+
+    fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError> {
+        Ok(self.services.imports.sources.places.bucket(&format!("s3://{name}/"))?.0)
+    }
+
+    async fn import_part(&self, object: &SourceFile, offset: u64) -> Result<Part, ImportError> {
+        self.services.imports.part_at(object, offset).await
+    }
+
+    async fn record_upload(&self, object: &SourceFile, content: Named) -> Result<(), VelodError> {
+        self.services.imports.mappings.remember(object, content).await
+    }
+
+    async fn update_name(&self, change: Change) -> Result<(), ChangeError> {
+        self.services.names.change_ref(change).await.map(drop)
+    }
+}
+
+impl GitNode for LocalNode {
+    fn repository_path(&self, name: &RepositoryName) -> PathBuf {
+        self.services.repositories.repository_path(name)
+    }
+}

@@ -1,0 +1,54 @@
+//! The shared HTTP clients for downloads, and the translation of their errors.
+
+use std::sync::OnceLock;
+
+use reqwest::Client;
+
+use super::{CONNECT, FIRST_BYTE, RemoteError, provide_tls};
+
+/// Marks the error of a server that this node cannot connect to.
+pub(crate) const NO_CONNECTION: &str = "the connection failed";
+
+/// The one client of this process.
+pub(crate) fn client() -> &'static Client {
+    static CLIENT: OnceLock<Client> = OnceLock::new();
+    CLIENT.get_or_init(|| {
+        provide_tls();
+        let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
+        // Without a `Referer`: it would show the URL, and what is secret in it, to the host of a redirect.
+        let client = Client::builder().connect_timeout(CONNECT).read_timeout(FIRST_BYTE).referer(false);
+        client.user_agent(agent).build().expect("a client without certificates of its own")
+    })
+}
+
+/// The same, which follows no redirect.
+pub(crate) fn still_client() -> &'static Client {
+    static CLIENT: OnceLock<Client> = OnceLock::new();
+    CLIENT.get_or_init(|| {
+        provide_tls();
+        let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
+        let client = Client::builder().connect_timeout(CONNECT).read_timeout(FIRST_BYTE);
+        let client = client.redirect(reqwest::redirect::Policy::none()).referer(false).user_agent(agent);
+        client.build().expect("a client without certificates of its own")
+    })
+}
+
+/// What went wrong with a request, without the URL: it may have secrets.
+pub(crate) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
+    let mut innermost: &dyn std::error::Error = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    let (url, reason) = (url.to_owned(), innermost.to_string());
+    if error.is_builder() {
+        return RemoteError::Url(format!("`{url}` is not a usable URL: {reason}"));
+    }
+    if error.is_redirect() {
+        return RemoteError::Failed { url, why: reason };
+    }
+    if error.is_connect() {
+        let reason = format!("{NO_CONNECTION} ({reason}); check the host name and the network");
+        return RemoteError::Broken { url, why: reason };
+    }
+    RemoteError::Broken { url, why: reason }
+}

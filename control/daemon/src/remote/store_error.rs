@@ -1,0 +1,70 @@
+//! Translates errors of `object_store` into messages that name the remedy.
+
+use object_store::Error;
+
+use super::{RemoteError, clouds};
+
+/// All that an error says: what matters (no such host, an answer of S3) is at the end of its chain.
+pub(super) fn all_of(error: &Error) -> String {
+    let mut reason = error.to_string();
+    let mut source = std::error::Error::source(error);
+    while let Some(inner) = source {
+        let inner_why = inner.to_string();
+        if !reason.contains(&inner_why) {
+            reason = format!("{reason}: {inner_why}");
+        }
+        source = inner.source();
+    }
+    reason.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Why this node gets no credentials. Whatever the reason is, other nodes may have some.
+pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
+    match explained(url, error) {
+        denied @ RemoteError::Denied { .. } => denied,
+        _ => {
+            let reason = format!("this node gets no credentials for S3: {}", all_of(error));
+            RemoteError::Denied { url: url.to_owned(), why: reason }
+        }
+    }
+}
+
+/// An error of `object_store` in our words.
+pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
+    let (url, reason) = (url.to_owned(), all_of(error));
+    if reason.contains("NoSuchBucket") {
+        return RemoteError::Failed {
+            url,
+            why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
+        };
+    }
+    // Where the environment has no credentials, the machine's own are asked for at an address that only clouds have.
+    if reason.contains("/latest/api/token") || reason.contains("/latest/meta-data") {
+        let reason = "this node has no credentials for S3: start its daemon with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+        return RemoteError::Denied { url, why: reason.to_owned() };
+    }
+    let cloud = clouds::parts(&url).map(|(cloud, ..)| cloud);
+    if let Some(cloud) =
+        cloud.filter(|_| reason.contains("computeMetadata") || reason.contains("/metadata/identity"))
+    {
+        let reason = format!("this node has no credentials for it: {}", cloud.remedy());
+        return RemoteError::Denied { url, why: reason };
+    }
+    match error {
+        Error::NotFound { .. } => RemoteError::Absent(url),
+        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
+            if let Some(cloud) = cloud {
+                return RemoteError::Denied { url, why: format!("access is denied; {}", cloud.remedy()) };
+            }
+            let reason = if reason.contains("SignatureDoesNotMatch") {
+                "the secret key is wrong"
+            } else {
+                "access is denied; check the credentials in the environment of velo-control"
+            };
+            RemoteError::Denied { url, why: reason.to_owned() }
+        }
+        Error::Precondition { .. } => RemoteError::Changed(url),
+        Error::NotSupported { .. } => RemoteError::NoRange(url),
+        _ => RemoteError::Broken { url, why: reason },
+    }
+}

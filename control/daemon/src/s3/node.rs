@@ -1,0 +1,37 @@
+//! The interface between the S3 endpoint and the node.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use velo_object::Named;
+use velo_proto::questions::SourceFile;
+use velo_proto::refs::Change;
+
+use crate::endpoint::Node;
+use crate::imports::{ImportError, Part};
+use crate::names::ChangeError;
+use crate::remote::{Bucket, RemoteError};
+use crate::velod::{Velod, VelodError};
+
+/// The operations for buckets and uploads that the S3 endpoint needs in addition to [`Node`].
+#[async_trait]
+pub(crate) trait S3Node: Node {
+    /// Returns the client that stores and pins uploads.
+    fn velod(&self) -> &Velod;
+
+    /// Returns the directory for the temporary files of uploads.
+    fn temporary_dir(&self) -> &Path;
+
+    /// Opens a bucket with the node's credentials. Returns `None` if it needs SSE-C or S3 Express.
+    fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError>;
+
+    /// Imports the part of an object that contains `offset`. The rest follows in the background.
+    async fn import_part(&self, object: &SourceFile, offset: u64) -> Result<Part, ImportError>;
+
+    /// Records the content of an object that was written through this node, so that it need not be downloaded.
+    async fn record_upload(&self, object: &SourceFile, content: Named) -> Result<(), VelodError>;
+
+    /// Updates a name of the cluster.
+    async fn update_name(&self, change: Change) -> Result<(), ChangeError>;
+}
