@@ -1,4 +1,7 @@
 //! The daemon: waits for velod, opens the services, starts their tasks and listeners, and stops them cleanly.
+//!
+//! On a clean stop the node publishes a member record that marks it as having left, and stops gossiping.
+//! After a crash its record stays unchanged, and gossip reports it as down.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -34,22 +37,22 @@ use crate::transfers::origin::Origin;
 use crate::velod::{Socket, Velod, VelodError};
 use velo_api::ControlJson;
 
-/// velod starts at the same time; its absence is worth a word only after this.
+/// Delay before a missing velod is logged. Both daemons start at the same time.
 const QUIET: Duration = Duration::from_secs(3);
-/// In `run/`: why velo-control does not run, for `velo status`.
+/// File in `run/` with the error that ended velo-control, for `velo status`.
 const ENDED: &str = "control.error";
-/// How long open requests may go on after a signal to stop.
+/// Time that open requests get to finish after a stop signal.
 const GRACE: Duration = Duration::from_secs(2);
-/// What gossip tells of content that many ask for, and that waits to be looked at.
+/// Capacity of the queue for gossip messages about popular content.
 const HINTS: usize = 1024;
 
-/// The threads that run tasks.
+/// Worker threads of the Tokio runtime.
 const WORKERS: usize = 2;
 
 /// Runs velo-control until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// Where it cannot start: no identity, another process on its ports, a configuration that makes no sense.
+/// The node has no identity, a port is in use, or the configuration is invalid.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
     velo_files::memory::keep_little(WORKERS);
@@ -82,7 +85,7 @@ async fn daemon(config: Config) -> anyhow::Result<()> {
     let mut stopping = stopped.clone();
     tokio::select! {
         done = serve(config, stopped) => done,
-        // Before there is anything to stop.
+        // Startup does not watch the stop signal at every step.
         () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(GRACE * 3).await } => Ok(()),
     }
 }
@@ -199,7 +202,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         let _ = stop_http.wait_for(|&stop| stop).await;
     }));
 
-    // Whoever reads that this node is ready may send another one here at once.
+    // Other nodes may connect as soon as readiness is reported, so peer requests must be served first.
     let mut stop = stopped.clone();
     tokio::select! {
         _ = serves_nodes => {}
@@ -216,7 +219,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::select! {
         _ = stop.wait_for(|&stop| stop) => {}
         () = feed_watchdog(&services) => {}
-        // Without taking leave: the other one stays.
+        // Do not announce a departure: the other process with this identity keeps running.
         doubled = services.cluster.displaced() => {
             let _ = std::fs::remove_file(paths.control_ready());
             return Err(doubled.into());
@@ -231,7 +234,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         gossip.leave().await;
     };
     let _ = tokio::time::timeout(GRACE, leaving).await;
-    // Streams of events and long reads do not keep the daemon.
+    // Event streams and long downloads must not delay the exit.
     let _ = tokio::time::timeout(GRACE, serving).await;
     Ok(())
 }
@@ -257,7 +260,7 @@ fn alone(files: &Paths) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// Waits until velod answers, and gives the addresses that it listens on.
+/// Waits until velod responds, and returns its listen addresses.
 async fn wait_for_velod(socket: &Socket, ready: &Path, own: NodeId) -> anyhow::Result<Vec<SocketAddr>> {
     let (mut said, began) = (false, Instant::now());
     loop {
@@ -281,7 +284,7 @@ async fn wait_for_velod(socket: &Socket, ready: &Path, own: NodeId) -> anyhow::R
     }
 }
 
-/// Tells systemd, where it waits for that, that this process still works: its tasks run, and its members can be looked up. Never ends.
+/// Notifies systemd's watchdog, if enabled, while tasks run and the main locks can be taken. Never returns.
 async fn feed_watchdog(services: &Services) {
     let Some(timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
@@ -292,7 +295,7 @@ async fn feed_watchdog(services: &Services) {
     }
 }
 
-/// The members that the join told of.
+/// Reads the member list that this node received when it joined.
 fn seeds(files: &Paths) -> Vec<Member> {
     let path = files.identity_dir().join(SEEDS_FILE);
     let Ok(bytes) = std::fs::read(&path) else { return Vec::new() };
@@ -302,7 +305,7 @@ fn seeds(files: &Paths) -> Vec<Member> {
     })
 }
 
-/// A new token for HTTP at every start, in `run/token`.
+/// Generates the API token for this run, and writes it to `run/token`.
 fn write_token(files: &Paths) -> anyhow::Result<String> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("the system's randomness: {error}"))?;
@@ -311,7 +314,7 @@ fn write_token(files: &Paths) -> anyhow::Result<String> {
     Ok(token)
 }
 
-/// Returns free memory to the system from time to time. The allocator would keep the most that each thread has ever used.
+/// Periodically returns free memory to the system. The allocator would keep each thread's peak usage.
 async fn return_memory() {
     loop {
         tokio::time::sleep(Duration::from_secs(20)).await;

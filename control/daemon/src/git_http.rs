@@ -1,5 +1,5 @@
-//! Clones and fetches over HTTP. Git's own server code (`git http-backend`) answers, and this module speaks CGI with it. Pushes are not possible
-//! here.
+//! The read-only Git endpoint (`repositories.listen`). It serves clones and fetches by running
+//! `git http-backend` as a CGI program.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,12 +20,12 @@ use velo_git::RepositoryName;
 
 use crate::endpoint::ApiError;
 
-/// Clones and fetches that are answered at once; each makes a pack.
+/// Maximum number of concurrent clones and fetches. Each builds a pack.
 const AT_ONCE: usize = 32;
-/// The longest list of headers of an answer, in bytes.
+/// Maximum size of the CGI response headers.
 const MAX_HEADERS_BYTES: u64 = 16 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
-/// A client that neither sends nor takes anything for so long has gone.
+/// Time after which a client that neither sends nor receives is dropped.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// The operations of a node that this endpoint needs.
@@ -40,13 +40,13 @@ struct Serving {
     turns: Arc<Semaphore>,
 }
 
-/// Answers for all repositories of this node, to everybody.
+/// Returns the routes for all repositories of this node. They need no authentication.
 pub(crate) fn router(node: Arc<dyn GitNode>) -> Router {
     let turns = Arc::new(Semaphore::new(AT_ONCE));
     Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(Serving { node, turns })
 }
 
-/// The repository and the service in `/NAME[.git]/SERVICE`, of those that read.
+/// Parses `/NAME[.git]/SERVICE`. Only read-only services are accepted.
 fn parse(path: &str) -> Option<(RepositoryName, &'static str)> {
     let path = path.strip_prefix('/')?;
     let (name, service) = ["info/refs", "git-upload-pack"]
@@ -55,7 +55,7 @@ fn parse(path: &str) -> Option<(RepositoryName, &'static str)> {
     Some((name.strip_suffix(".git").unwrap_or(name).parse().ok()?, service))
 }
 
-/// The command that answers a request, as CGI has it.
+/// Builds the CGI command for a request.
 fn http_backend(request: &Request, repository: &Path, service: &str) -> Command {
     let text = |name: HeaderName| {
         request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
@@ -98,7 +98,7 @@ async fn answer(State(serving): State<Serving>, request: Request) -> Result<Resp
     let mut body = request.into_body().into_data_stream();
     tokio::spawn(async move {
         let Some(mut stdin) = stdin else { return };
-        // Where git stops to read, its answer says why.
+        // If Git stops reading, its response gives the reason.
         while let Ok(Some(Ok(chunk))) = timeout(SILENCE, body.next()).await {
             if stdin.write_all(&chunk).await.is_err() {
                 return;
@@ -128,7 +128,7 @@ async fn answer(State(serving): State<Serving>, request: Request) -> Result<Resp
     Ok(response)
 }
 
-/// Hands on what git says, for as long as somebody takes it; then git ends, and the turn is free.
+/// Forwards Git's output while the client receives it. Returning kills Git and releases the permit.
 async fn pass_on(
     mut output: BufReader<ChildStdout>,
     chunks: mpsc::Sender<std::io::Result<Bytes>>,

@@ -1,4 +1,4 @@
-//! `velo get hf://… --hf-cache`: the client finds a model where it keeps its own downloads.
+//! `velo get hf://… --hf-cache` places a model in the client's own cache.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -20,7 +20,7 @@ assert hf_hub_download('org/model', 'config.json', revision='refs/pr/1') == path
 print(path)
 ";
 
-/// Space on the disk, of a file with several names once.
+/// Returns the disk usage of directories. Hard links count once.
 fn disk_bytes(dirs: &[&Path]) -> u64 {
     let (mut seen, mut open) = (BTreeMap::new(), Vec::from_iter(dirs.iter().map(|dir| (*dir).to_owned())));
     while let Some(dir) = open.pop() {
@@ -56,7 +56,7 @@ fn a_model_is_placed_in_the_cache_of_the_client_and_is_on_the_disk_once() {
     let used = disk_bytes(&[&store, &home]) - before;
     assert!(used * 100 <= all * 102, "{used} bytes on the disk for {all}");
     assert_eq!((first["entries"].as_u64(), first["unchanged_entries"].as_u64()), (Some(4), Some(0)));
-    // The same again, by another name of the commit.
+    // Another revision with the same commit.
     let second = get("hf://org/model@refs/pr/1");
     assert_eq!((&first["path"], second["unchanged_entries"].as_u64()), (&second["path"], Some(4)));
     assert_has(&files, Path::new(first["path"].as_str().expect("a path")));

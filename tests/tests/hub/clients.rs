@@ -10,7 +10,7 @@ use super::compressed::Compressed;
 use super::upstream::{Content, Files, Hub};
 use super::{By, assert_has, cluster, cut, hub, model, text, with_client};
 
-/// Downloads a model, reads its weights and prints where it lies.
+/// Downloads a model, reads its weights and prints its path.
 const DOWNLOAD: &str = "
 from huggingface_hub import snapshot_download
 from safetensors.numpy import load_file
@@ -20,13 +20,13 @@ assert weight[-1] == len(weight) - 1
 print(path)
 ";
 
-/// Lets plain HTTP fetch nothing above 10 MB: what comes all the same came by Xet.
+/// Limits plain HTTP to 10 MB, so that larger files can only arrive by Xet.
 pub const XET_ONLY: &str = "
 from huggingface_hub import constants
 constants.MAX_HTTP_DOWNLOAD_SIZE = 10_000_000
 ";
 
-/// Reads a dataset whose files lie in a folder, and looks at them as a file system.
+/// Loads a dataset with a subfolder, and browses it with `HfFileSystem`.
 const DATASET: &str = "
 from datasets import load_dataset
 rows = load_dataset('org/set')
@@ -72,7 +72,7 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
     assert_has(&files(), Path::new(&path));
     assert_eq!(sent(), all);
 
-    // The command line of the client, over a connection that breaks: it goes on where it was.
+    // The client's command line resumes after a broken connection.
     let hf = python.with_file_name("hf");
     let (cutting, cut) = cut::cutting(hub(&cluster.nodes[1]));
     let output = with_client(&hf, &["download", "org/model"], cutting, &cluster.path("third"), By::Http);
@@ -85,7 +85,7 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
     assert!(status == 206 && rest == more.read(1_000_000..more.size), "{head}");
     assert!(head.to_ascii_lowercase().contains("x-xet-hash"), "{head}");
 
-    // A new revision is noticed, and only what is new is read.
+    // Only the changed file of a new commit is downloaded.
     upstream.put("config.json", b"{\"model_type\": \"gpt2\"}".to_vec());
     upstream.commit.fetch_add(1, Ordering::Relaxed);
     let (done, path, said) = download(0, "first", By::Http);
@@ -93,7 +93,7 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
     assert_has(&files(), Path::new(&path));
     assert_eq!(sent(), all + 22);
 
-    // What the hub sends damaged is refused by its name.
+    // The error for a corrupt download names the file.
     upstream.put("bad.bin", vec![7; 9 << 20]);
     *upstream.corrupt.lock() = Some("bad.bin".to_owned());
     upstream.commit.fetch_add(1, Ordering::Relaxed);
@@ -119,7 +119,7 @@ fn velo_get_brings_a_model_by_its_url() {
     assert_eq!(output.status.code(), Some(3), "{output:?}");
 }
 
-/// A dataset with the usual layout, and more in it than one page of a listing.
+/// Adds a dataset with the usual layout, whose listing has several pages.
 fn dataset(upstream: &Hub) {
     let csv = |numbers: std::ops::Range<u32>| {
         let lines: String = numbers.map(|number| format!("{number},{}\n", number * 2)).collect();
@@ -149,7 +149,7 @@ fn two_major_versions_of_the_client_download_models_and_datasets() {
             let home = cluster.path(&format!("home{number}"));
             let node = &cluster.nodes[number];
             if by == By::Xet {
-                // A node offers Xet for what it knows already.
+                // A node offers Xet for files that have been imported.
                 node.ok(&["get", "hf://org/model", text(&cluster.path("known"))]);
             }
             let script = if by == By::Xet { format!("{XET_ONLY}{DOWNLOAD}") } else { DOWNLOAD.to_owned() };
@@ -169,7 +169,7 @@ fn two_major_versions_of_the_client_download_models_and_datasets() {
     }
 }
 
-/// Downloads a large file and compares what is in it without reading its zeros.
+/// Downloads a large file, checks its size and prints its path.
 const SPARSE: &str = "
 import os, sys
 from huggingface_hub import hf_hub_download
@@ -201,7 +201,7 @@ fn a_sparse_file_of_60_gb_comes_by_xet() {
     // 200 MB in eight places.
     let part = |number: u64| (number * (size / 8) + 12_345, vec![number as u8 + 1; 25_000_000]);
     let content = Content::sparse(size, (0..8).map(part).collect());
-    // Known before anybody asks, as on the public hub.
+    // Hash in advance, so that the listing does not time out.
     content.digest();
     upstream.put("sparse.bin", content);
     let home = compressed.as_ref().map_or(cluster.path("home"), |folder| folder.path.join("home"));

@@ -1,15 +1,15 @@
-//! A folder in which zeros take no space: the client writes those of a sparse file.
+//! A folder in which zeros take no space. The client writes out the holes of a sparse file.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A file system of its own in a sparse file (btrfs, compressed). It is unmounted with the value.
+/// A compressed btrfs file system in a sparse file. It is unmounted on drop.
 pub struct Compressed {
     pub path: PathBuf,
 }
 
 impl Compressed {
-    /// Makes it in `scratch`, with room for so many bytes. None where that needs rights or programs that are not here.
+    /// Creates and mounts the file system. Returns `None` without root or btrfs-progs.
     pub fn new(scratch: &Path, bytes: u64) -> Option<Self> {
         let (image, path) = (scratch.join("compressed.img"), scratch.join("compressed"));
         std::fs::File::create(&image).and_then(|file| file.set_len(bytes)).expect("a sparse file");

@@ -5,10 +5,10 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Answers that are longer than this are cut, once.
+/// The first connection that exceeds this many response bytes is closed.
 const CUT_BYTES: usize = 3 << 20;
 
-/// Passes connections on to `to`; whether one was cut is told by the flag.
+/// Starts a TCP proxy. Returns its address, and a flag that is set once it has cut a connection.
 pub fn cutting(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("bound");

@@ -1,4 +1,4 @@
-//! The hub counts requests: a large file needs few of them, and a hub that puts them off ends no download.
+//! Rate limits of the hub: a large file needs few requests, and a 429 fails no download.
 
 use std::sync::atomic::Ordering;
 
@@ -19,7 +19,7 @@ fn a_cold_cluster_asks_the_hub_for_a_large_file_a_few_times() {
     upstream.serve_storage();
     let size = if full() { 10_000_000_000 } else { 300_000_000 };
     let content = sparse(size);
-    // Known before anybody asks, as on the public hub.
+    // Hash in advance, so that the listing does not time out.
     content.digest();
     upstream.put("large.bin", content);
     let cluster = cluster(&upstream, 4);
@@ -38,7 +38,7 @@ fn a_cold_cluster_asks_the_hub_for_a_large_file_a_few_times() {
 
 #[test]
 fn a_hub_that_puts_requests_off_ends_no_download() {
-    // Whether it sends large files itself, as a mirror may, or elsewhere.
+    // A mirror may serve large files itself instead of redirecting.
     for itself in [false, true] {
         let upstream = Hub::with_model(Files::new());
         if !itself {

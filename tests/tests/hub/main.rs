@@ -1,4 +1,4 @@
-//! Models come through Velo to the hub's own client, and by `velo get hf://…`, from a hub that the test serves.
+//! Downloads from a mock hub through Velo, with the hub's own clients and with `velo get hf://…`.
 
 mod cache;
 mod clients;
@@ -27,7 +27,7 @@ use velo_tests::{Cluster, Node, Settings, full};
 use clients::XET_ONLY;
 use upstream::{Files, Hub};
 
-/// Makes a file of weights as programs write it.
+/// Writes a safetensors file.
 const MAKE: &str = "
 import sys, numpy
 from safetensors.numpy import save_file
@@ -38,12 +38,12 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path in UTF-8")
 }
 
-/// Nodes that answer like a hub, in front of this one.
+/// Starts nodes with a hub endpoint for this mock hub.
 fn cluster(upstream: &Arc<Hub>, nodes: usize) -> Cluster {
     cluster_with(upstream, nodes, "")
 }
 
-/// The same, with more lines in the section `[hub]`.
+/// Like [`cluster`], with more lines in the section `[hub]`.
 fn cluster_with(upstream: &Arc<Hub>, nodes: usize, more: &str) -> Cluster {
     let hub = upstream.serve();
     let extra =
@@ -86,7 +86,7 @@ fn succeeded(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// A hub with a model, and a cluster that knows it.
+/// Starts a mock hub with one model, and a cluster that uses it.
 fn model(python: &Path, nodes: usize) -> (Arc<Hub>, Cluster) {
     let upstream = Hub::with_model(Files::new());
     let cluster = cluster(&upstream, nodes);
@@ -111,7 +111,7 @@ fn hub(node: &Node) -> SocketAddr {
     node.hub().expect("it answers like a hub")
 }
 
-/// Whether a client fetches large files by Xet, as it does by itself, or by plain HTTP.
+/// The protocol with which a client downloads large files.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum By {
     Xet,
@@ -125,7 +125,7 @@ fn with_client(program: &Path, arguments: &[&str], hub: SocketAddr, home: &Path,
         By::Http => command.env("HF_HUB_DISABLE_XET", "1"),
     };
     command.args(arguments).env("HF_ENDPOINT", format!("http://{hub}")).env("HF_HOME", home);
-    // Whatever else they ask the public hub or PyPI.
+    // Prevent requests to the public hub and PyPI.
     for (name, value) in [
         ("HF_HUB_DISABLE_TELEMETRY", "1"),
         ("HF_HUB_DISABLE_UPDATE_CHECK", "1"),

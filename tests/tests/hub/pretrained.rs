@@ -12,7 +12,7 @@ use super::{By, XET_ONLY, cluster, cluster_with, get, hub, succeeded, text, with
 
 const PUBLIC_MODEL: &str = "sentence-transformers/all-MiniLM-L6-v2";
 
-/// Makes a model of 50 MB, as people do.
+/// Saves a random model of 50 MB.
 const MAKE: &str = "
 import sys, torch
 from transformers import BertConfig, BertModel
@@ -21,7 +21,7 @@ config = BertConfig(vocab_size=7, hidden_size=512, num_hidden_layers=4, num_atte
 BertModel(config).save_pretrained(sys.argv[1])
 ";
 
-/// Loads it, and compares each weight.
+/// Loads that model through a node, and compares each weight.
 const LOAD: &str = "
 import sys, torch
 from transformers import AutoModel, AutoTokenizer
@@ -31,7 +31,7 @@ words = AutoTokenizer.from_pretrained('org/model').tokenize('Velo moves')
 assert words == ['velo', 'moves'], words
 ";
 
-/// Loads a model of the public hub, and compares sentences with it.
+/// Loads an embedding model, and checks that similar sentences get similar vectors.
 const COMPARE: &str = "
 import sys, torch
 from transformers import AutoModel, AutoTokenizer
@@ -69,7 +69,7 @@ fn weights_load_with_two_major_versions_of_the_client() {
         upstream.set("models/org/model", files);
         for (node, by) in cluster.nodes.iter().zip([By::Http, By::Xet]) {
             if by == By::Xet {
-                // A node offers Xet for what it knows already.
+                // A node offers Xet for files that have been imported.
                 node.ok(&["get", "hf://org/model", text(&cluster.path("known"))]);
             }
             let script = if by == By::Xet { format!("{XET_ONLY}{LOAD}") } else { LOAD.to_owned() };
@@ -81,7 +81,7 @@ fn weights_load_with_two_major_versions_of_the_client() {
     }
 }
 
-/// Whether the public hub, or a copy of it, answers.
+/// Whether the public hub or a mirror is reachable.
 fn is_public_hub_there(python: &Path) -> bool {
     const ASK: &str = "
 from urllib.request import urlopen

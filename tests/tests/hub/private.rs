@@ -1,4 +1,4 @@
-//! Who may read what, as the hub says it or has said it before.
+//! Access to private repositories, online and offline.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use velo_tests::services::http;
 use super::upstream::{Files, Hub};
 use super::{cluster, hub, text};
 
-/// The status and `X-Error-Code` of an answer, or its body where there is no error.
+/// Sends a GET. Returns the body, or the status and `X-Error-Code` of an error.
 pub fn ask(url: &str, token: &str) -> String {
     let bearer = format!("Bearer {token}");
     let headers = [("Authorization", bearer.as_str())];
@@ -35,18 +35,18 @@ fn a_private_file_is_served_to_those_whom_the_hub_lets_read_it_also_while_it_is_
         assert_eq!(ask(&file(node, secret), "good"), "secret");
         assert_eq!(ask(&file(node, secret), ""), "401 reponotfound", "though it is in the store");
         assert_eq!(ask(&file(node, secret), "bad"), "401 reponotfound");
-        // The commit is no secret.
+        // Knowing the commit gives no access.
         let by_commit = secret.replace("main", &"0".repeat(40));
         assert_eq!(ask(&file(node, &by_commit), "bad"), "401 reponotfound");
     }
     assert_eq!(ask(&file(0, "org/model/resolve/main/public.txt"), ""), "public");
-    // Its old name leads to the same rights.
+    // The old name of a renamed repository has the same permissions.
     upstream.renamed.lock().insert("org/old".to_owned(), "org/private".to_owned());
     let old = secret.replace("private", "old");
     assert_eq!(ask(&file(0, &old), "good"), "secret");
     assert_eq!(ask(&file(0, &old), "bad"), "401 reponotfound");
 
-    // The hub goes, and the node begins anew.
+    // The hub goes down, and the node restarts.
     upstream.down.store(true, Ordering::Relaxed);
     cluster.nodes[0].stop();
     cluster.nodes[0].up(&[]);
@@ -60,7 +60,7 @@ fn a_private_file_is_served_to_those_whom_the_hub_lets_read_it_also_while_it_is_
     }
     let (to, again) = (cluster.path("to"), cluster.path("again"));
     cluster.nodes[0].ok(&["get", "hf://org/model", text(&to)]);
-    // Another node has not asked for this one, and hears of it from the members.
+    // The second node never requested this repository, and uses the records of the first.
     cluster.nodes[1].ok(&["get", "hf://org/model", text(&again)]);
     assert_eq!(std::fs::read(again.join("public.txt")).expect("it is there"), b"public");
 }
@@ -74,9 +74,9 @@ fn other_questions_are_answered_by_the_hub_with_the_callers_token() {
     let api = format!("http://{}/api/datasets/org/set", hub(&cluster.nodes[0]));
     assert!(ask(&format!("{api}/refs"), "good").contains("refs/heads/main"));
     assert_eq!(ask(&format!("{api}/refs"), ""), "401 reponotfound");
-    // An answer with chosen fields, from which the node has to learn the commit.
+    // The node needs the commit even if the client selects other fields.
     assert!(ask(&format!("{api}/revision/main?expand=downloads"), "good").contains("downloads"));
-    // Clients read a file where HEAD says, so that all its ranges are of one commit.
+    // HEAD redirects to the commit, so that all ranges come from one version.
     let file = format!("http://{}/datasets/org/set/resolve/main/data/a.csv", hub(&cluster.nodes[0]));
     let (_, head, _) = http("HEAD", &file, &[("Authorization", "Bearer good")], b"");
     let place = format!("location: /datasets/org/set/resolve/{}/data/a.csv", "0".repeat(40));

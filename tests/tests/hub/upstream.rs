@@ -1,4 +1,4 @@
-//! A hub of Hugging Face that serves repositories from memory, as far as downloads need it, and counts what it is asked and what it sends.
+//! A mock of the Hugging Face hub. It serves downloads from memory, and counts requests and bytes.
 //!
 //! Statuses and headers follow the source of huggingface_hub: `hf_raise_for_status`, `get_hf_file_metadata` and
 //! `_tree_cache.py`. By default it is a simple mirror, with short pages and no digests in its headers.
@@ -15,16 +15,16 @@ use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// Files above this have a SHA-256, as those that the hub keeps apart from git.
+/// Larger files are LFS files, with a SHA-256.
 const LARGE: u64 = 100_000;
-/// What is sent and hashed at once.
+/// Bytes that are sent or hashed at once.
 const STEP: u64 = 1 << 20;
 
-/// The content of a file: zeros, and in them some bytes.
+/// The content of a sparse file.
 #[derive(Clone)]
 pub struct Content {
     pub size: u64,
-    /// Where they begin, and what they are; in order.
+    /// The offsets and bytes of the data extents, in order.
     parts: Arc<Vec<(u64, Vec<u8>)>>,
     digest: Arc<OnceLock<String>>,
 }
@@ -36,12 +36,11 @@ impl From<Vec<u8>> for Content {
 }
 
 impl Content {
-    /// So many bytes, of which all but these are zeros.
+    /// Creates content that is zero outside `parts`.
     pub fn sparse(size: u64, parts: Vec<(u64, Vec<u8>)>) -> Self {
         Self { size, parts: Arc::new(parts), digest: Arc::default() }
     }
 
-    /// A range of it.
     pub fn read(&self, range: Range<u64>) -> Vec<u8> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         for (start, part) in &*self.parts {
@@ -55,13 +54,13 @@ impl Content {
         bytes
     }
 
-    /// All of it, piece by piece.
+    /// Returns all chunks with their offsets.
     pub fn pieces(&self) -> impl Iterator<Item = (u64, Vec<u8>)> + '_ {
         let pieces = (0..self.size).step_by(STEP as usize);
         pieces.map(|start| (start, self.read(start..self.size.min(start + STEP))))
     }
 
-    /// The SHA-256 of a large one, git's SHA-1 of a small one.
+    /// Returns the SHA-256 of an LFS file, or else Git's SHA-1.
     pub fn digest(&self) -> &str {
         self.digest.get_or_init(|| {
             let mut context =
@@ -78,12 +77,12 @@ impl Content {
 /// A repository: path → content.
 pub type Files = BTreeMap<String, Content>;
 
-/// What it serves and what it has been asked.
+/// The repositories, injected faults and counters of the mock.
 #[derive(Default)]
 pub struct Hub {
     /// `models/ORG/NAME` → its files.
     repositories: Mutex<BTreeMap<String, Arc<Files>>>,
-    /// Repositories that one token alone may read.
+    /// Private repositories, and the only token that may read each.
     pub private: Mutex<BTreeMap<String, String>>,
     /// Gated repositories, and the token that has accepted their terms.
     gated: Mutex<BTreeMap<String, String>>,
@@ -91,32 +90,31 @@ pub struct Hub {
     is_public: bool,
     /// Entries sent in listings.
     pub listed_entries: AtomicU64,
-    /// The file whose bytes are sent with a mistake.
+    /// The file that is sent with a flipped bit.
     pub corrupt: Mutex<Option<String>>,
-    /// Rises with every commit.
+    /// The number of the current commit of all repositories.
     pub commit: AtomicU64,
     /// Bytes of files sent.
     pub sent_bytes: AtomicU64,
-    /// Questions about repositories answered.
+    /// API requests for visible repositories.
     pub questions: AtomicU64,
-    /// Requests for files, which the hub counts, whatever the answer.
+    /// Requests for files, with any result.
     pub resolves: AtomicU64,
-    /// Large files lie at this address, for which no requests are counted.
+    /// The storage server for large files, which has no rate limit.
     pub storage: OnceLock<SocketAddr>,
-    /// After so many requests, it puts all off for two seconds. 0: never.
+    /// Number of requests after which all get a 429 for two seconds. 0 means unlimited.
     pub most: AtomicU64,
     put_off: Mutex<(u64, Option<Instant>)>,
-    /// How often it has put a request off.
+    /// Number of requests that exceeded this limit.
     pub refusals: AtomicU64,
-    /// Whether it answers nothing any more.
+    /// Whether connections are closed without a response.
     pub down: AtomicBool,
     /// Whether every request gets a 429.
     pub rate_limited: AtomicBool,
-    /// Models that have other names now.
+    /// Renamed repositories: old name → new name.
     pub renamed: Mutex<BTreeMap<String, String>>,
 }
 
-/// A request.
 struct Request {
     method: String,
     path: String,
@@ -127,7 +125,6 @@ struct Request {
     body: String,
 }
 
-/// An answer.
 struct Answer {
     status: &'static str,
     headers: String,
@@ -194,12 +191,12 @@ impl Hub {
         self.repositories.lock().get(repository).map(|files| Files::clone(files)).unwrap_or_default()
     }
 
-    /// Serves it for as long as the test runs.
+    /// Serves the hub on a new port until the test program ends.
     pub fn serve(self: &Arc<Self>) -> SocketAddr {
         self.listen(false)
     }
 
-    /// Has large files sent from an address of their own, as the public hub does.
+    /// Redirects large files to a separate storage server, as the public hub does.
     pub fn serve_storage(self: &Arc<Self>) {
         let address = self.listen(true);
         self.storage.set(address).expect("served once");
@@ -261,7 +258,7 @@ impl Hub {
         Ok(())
     }
 
-    /// What is at the address for large files.
+    /// Handles a request to the storage server.
     fn stored(&self, request: &Request) -> Answer {
         let path = request.path.trim_start_matches('/').replace("%20", " ");
         let repositories = self.repositories.lock();
@@ -280,7 +277,7 @@ impl Hub {
         }
     }
 
-    /// Puts a request off, if there were too many lately.
+    /// Returns a 429 if the rate limit is exceeded.
     fn put_off(&self) -> Option<Answer> {
         if self.rate_limited.load(Ordering::Relaxed) {
             return Some(Answer::of("429 Too Many Requests", "Retry-After: 60\r\n", "too many requests"));
@@ -383,7 +380,7 @@ impl Hub {
         let if_public = |headers: String| if self.is_public { headers } else { String::new() };
         if let Some(storage) = self.storage.get().filter(|_| size > LARGE) {
             let linked = if_public(format!("X-Linked-Etag: \"{tag}\"\r\nX-Linked-Size: {size}\r\n"));
-            // Clients tell the storage from the hub by the name of its host.
+            // Clients distinguish the storage server from the hub by its host name.
             let place = format!("http://localhost:{}/{path}?signature=good", storage.port());
             return Answer::of("302 Found", &format!("Location: {place}\r\n{linked}"), "");
         }

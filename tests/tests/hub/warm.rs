@@ -1,4 +1,4 @@
-//! `velo warm` brings content to nodes before it is needed.
+//! `velo warm` fetches content to nodes before it is needed.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use velo_tests::{Cluster, Node, wait_until};
 use super::upstream::{Files, Hub};
 use super::{cluster, text};
 
-/// Whether each node has all of this, as it says itself.
+/// Returns for each node whether it reports a complete copy.
 fn have(cluster: &Cluster, id: &str) -> Vec<bool> {
     let has = |node: &Node| {
         let url = format!("http://{}/v1/where?id={id}", node.http().expect("it runs"));
@@ -34,7 +34,7 @@ fn all_nodes_have_it_when_the_command_ends_well() {
     assert_eq!(have(&cluster, nodes[0]["id"].as_str().expect("an id")), [true; 3]);
     assert_eq!(upstream.sent_bytes.load(Ordering::Relaxed), (9 << 20) + 2, "it is read once");
 
-    // Content of the cluster, to one node more than has it.
+    // Warming a name of the cluster adds one holder.
     let file = cluster.path("file");
     velo_tests::content::random_file(&file, 5, 3 << 20);
     let put = cluster.nodes[0].json(&["put", text(&file), "--name", "one"]);
@@ -58,7 +58,7 @@ fn an_interrupt_ends_it_on_all_nodes() {
     let upstream = Hub::with_model(Files::new());
     upstream.put("weights.bin", vec![7; 9 << 20]);
     let cluster = cluster(&upstream, 2);
-    // The hub lets them wait.
+    // The rate limit keeps the imports waiting.
     upstream.most.store(2, Ordering::Relaxed);
     let mut command = cluster.nodes[0].command(&["warm", "hf://org/model", "--nodes", "all"]);
     let mut child = command.stderr(std::process::Stdio::null()).spawn().expect("velo starts");

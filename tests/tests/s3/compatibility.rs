@@ -1,4 +1,5 @@
-//! Ceph's s3-tests, a public suite for servers of S3: its tests about reading must say the same of a node as of the server whose buckets the node reads.
+//! Runs the read tests of Ceph's s3-tests against an S3 server, directly and through a node, and compares the
+//! results.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,9 +12,9 @@ use velo_tests::{Cluster, skip};
 
 use super::text;
 
-/// Where the suite lies: `tests/full s3` sets this.
+/// Environment variable with the suite's directory. `tests/full s3` sets it.
 const SUITE: &str = "S3_TESTS";
-/// The tests about reading and listing, as pytest selects them by name. One of those left out deletes a bucket that is not empty, which takes minutes.
+/// The pytest expression for the read and list tests. It excludes one that takes minutes to delete a bucket.
 const SELECTED: &str = "(bucket_list or bucket_head or bucket_notexist or bucketv2_notexist or get_location or get_object_if or get_part \
     or object_head or object_raw or object_read or object_set_get or object_write or metadata_replaced or multipart_upload_contents \
     or ranged or atomic_read or special) and not copy and not not_skip_special and not versioning and not tenant";
@@ -26,19 +27,19 @@ const UNSIGNED: [&str; 6] = [
     "test_object_raw_get_bucket_gone",
     "test_object_raw_get_object_gone",
 ];
-/// So many tests must at least be compared: otherwise the suite, or the server, has become another one.
+/// Minimum number of compared tests. Fewer indicate that the suite or the server has changed.
 const LEAST: usize = 80;
 
-/// How a test of the suite ended.
+/// The result of one test of the suite.
 #[derive(Debug, Deserialize)]
 struct Outcome {
     passed: bool,
-    /// What it asked that a node can answer.
+    /// The test's read requests that a node supports.
     reads: Vec<String>,
     why: String,
 }
 
-/// The suite, and where it finds the server and its keys.
+/// The suite and its configuration.
 struct Suite {
     dir: PathBuf,
     python: PathBuf,

@@ -38,7 +38,7 @@ impl SlowBucket {
     }
 }
 
-/// A client that downloads the object through a node.
+/// Starts a client that downloads the object through a node.
 fn download(cluster: &Cluster, python: &Path, at: usize) -> (Child, PathBuf) {
     let dest = cluster.path(&format!("dest-{at}"));
     let mut client = script(cluster, python, "download.py", &[&endpoint(cluster, at), text(&dest)]);

@@ -1,4 +1,5 @@
-//! Programs that speak S3 read buckets and names through any node, and write where they may. A bucket is read once.
+//! S3 clients read and write buckets and names through any node. Each object is downloaded from its bucket
+//! once.
 
 mod compatibility;
 mod failures;
@@ -25,18 +26,18 @@ fn endpoint(cluster: &Cluster, at: usize) -> String {
 fn script(cluster: &Cluster, python: &Path, name: &str, arguments: &[&str]) -> Command {
     let nothing = "/dev/null";
     let mut command = Command::new(python);
-    // Without a cache of compiled code beside the sources.
+    // `-B` keeps `__pycache__` out of the source tree.
     command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/s3").join(name)).args(arguments);
     command.env("HOME", cluster.scratch.path());
     command.envs([("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_REGION", "us-east-1")]);
     command.envs([("AWS_ACCESS_KEY_ID", "reader"), ("AWS_SECRET_ACCESS_KEY", "its secret")]);
     command.envs([("AWS_CONFIG_FILE", nothing), ("AWS_SHARED_CREDENTIALS_FILE", nothing)]);
-    // rclone takes no bundle from there.
+    // rclone does not support this variable.
     command.env_remove("AWS_CA_BUNDLE");
     command
 }
 
-/// Runs a script to its end; what it printed.
+/// Runs a script, and returns its output.
 fn run(cluster: &Cluster, python: &Path, name: &str, arguments: &[&str]) -> String {
     let output = script(cluster, python, name, arguments).output().expect("python starts");
     let said = String::from_utf8_lossy(&output.stderr);
@@ -45,12 +46,12 @@ fn run(cluster: &Cluster, python: &Path, name: &str, arguments: &[&str]) -> Stri
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The most that may be read for so much content. Besides, a second node reads one piece in a hundred at random: of little content that may be a few.
+/// Returns the maximum bytes for one download of the content, with a margin for the random 1 % cross-check.
 fn once(content: u64) -> u64 {
     content + content / 50 + (3 << 20)
 }
 
-/// What all nodes have read from buckets.
+/// Returns the bytes that all nodes have downloaded from buckets.
 fn read_bytes(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| node.metric("velo_control_origin_read_bytes_total")).sum()
 }

@@ -18,11 +18,11 @@ use super::range::{Wanted, wanted};
 use super::reader::{ContentReader, Opened};
 use super::sendfile::{self, Ranges};
 
-/// What a body is made of.
+/// The source of a response body.
 pub(crate) enum Content {
     /// A blob in the store.
     Stored(Opened),
-    /// A small content, read from its pack and checked.
+    /// A small file, read from its pack and verified.
     Small(BlobId, Bytes),
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn as_blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
 }
 
-/// Sends what the headers ask for of an opened blob.
+/// Builds the response for a blob, honouring `Range` and conditional headers.
 pub(crate) fn send(method: &Method, headers: &HeaderMap, content: Content) -> Response {
     let (blob, size) = match &content {
         Content::Stored(opened) => (opened.blob, opened.size),
@@ -44,14 +44,14 @@ pub(crate) fn send(method: &Method, headers: &HeaderMap, content: Content) -> Re
     let base = [
         (header::ETAG, etag.clone()),
         (header::ACCEPT_RANGES, "bytes".to_owned()),
-        // What an id names never changes.
+        // The content of an id never changes.
         (header::CACHE_CONTROL, "private, max-age=31536000, immutable".to_owned()),
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
     ];
     if text(header::IF_NONE_MATCH).is_some_and(same) {
         return (StatusCode::NOT_MODIFIED, base).into_response();
     }
-    // A range of another version of the content is no range of this one.
+    // `If-Range` with another ETag requests the complete content.
     let range = text(header::RANGE).filter(|_| text(header::IF_RANGE).is_none_or(|tag| tag.trim() == etag));
     let (status, bytes) = match wanted(range, size) {
         Wanted::Whole => (StatusCode::OK, 0..size),
@@ -76,28 +76,28 @@ pub(crate) fn send(method: &Method, headers: &HeaderMap, content: Content) -> Re
     }
     *response.body_mut() = match content {
         Content::Stored(opened) => stream(opened, bytes),
-        // Both ends are at most the size of a small content.
+        // The casts are lossless, because the content is in memory.
         Content::Small(_, content) => Body::from(content.slice(bytes.start as usize..bytes.end as usize)),
     };
     response
 }
 
-/// A range of a stored blob, piece by piece as they are there.
+/// Streams a range of a blob as its pieces arrive.
 fn stream(opened: Opened, bytes: Range<u64>) -> Body {
     Body::from_stream(chunks(opened, bytes, Ranges::current()))
 }
 
-/// The same as chunks, for the connection that has these ranges.
+/// Streams a range of a blob in chunks. With the connection's queue, cached chunks are sent by `sendfile`.
 pub(crate) fn chunks(
     opened: Opened,
     bytes: Range<u64>,
     ranges: Option<Ranges>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
-    // Up to the end of a piece, so that a read waits for no more than it needs.
+    // While the blob arrives, a chunk ends with its piece, so that a read waits no longer than necessary.
     let step = if opened.complete { sendfile::MOST_BYTES } else { PIECE_BYTES };
     let opened = Arc::new(opened);
     futures_util::stream::try_unfold(bytes.start, move |at| {
-        // What brings the rest is kept for as long as the stream is.
+        // Holding the open blob keeps its transfer running.
         let (opened, end, ranges) = (Arc::clone(&opened), bytes.end, ranges.clone());
         async move {
             if at >= end {
@@ -120,7 +120,7 @@ pub(crate) fn chunks(
 }
 
 impl ContentReader {
-    /// The file at a path in a tree.
+    /// Opens the file at a path in a tree.
     pub(crate) async fn at_path(&self, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
         let table = self.table(id).await?;
         let there = || ApiError::not_found(format!("{id} has no file at `{}`", printable(path)));
@@ -134,7 +134,8 @@ impl ContentReader {
         })
     }
 
-    /// A small content from its pack, of which no more than this needs to have come. It is checked by its own hash: a tree may name any pack.
+    /// Reads a small file from its pack, which may be incomplete. The file's own hash is verified, because a
+    /// tree can refer to any pack.
     async fn small(
         &self,
         tree: ObjectId,
@@ -171,7 +172,7 @@ impl ContentReader {
     }
 }
 
-/// Bytes as text: what is not UTF-8 stands as `\xHH`, a backslash as `\\`.
+/// Escapes a path: a byte that is not UTF-8 becomes `\xHH`, and a backslash `\\`.
 pub(crate) fn printable(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(bytes.len());
@@ -182,7 +183,7 @@ pub(crate) fn printable(bytes: &[u8]) -> String {
     text
 }
 
-/// The bytes that [`printable`] wrote so.
+/// Reverses [`printable`].
 pub(crate) fn unprintable(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;

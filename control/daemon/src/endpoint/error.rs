@@ -1,4 +1,4 @@
-//! Error answers: an HTTP status, a code for programs, and a message for people.
+//! Error responses: an HTTP status, a machine-readable code, and a message.
 
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -14,7 +14,7 @@ use crate::transfers::origin::OriginError;
 use crate::velod::VelodError;
 use velo_api::{ErrorBody, ErrorView};
 
-/// An error on its way to the caller.
+/// An error that is sent to the caller as JSON.
 #[derive(Debug)]
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
@@ -47,7 +47,7 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// The status and the text for a code of velod.
+/// Maps an error code of velod to an HTTP status and an API error code.
 pub(crate) fn code(code: ErrorCode) -> (StatusCode, &'static str) {
     match code {
         ErrorCode::NotFound => (StatusCode::NOT_FOUND, "not_found"),

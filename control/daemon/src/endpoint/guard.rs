@@ -19,7 +19,7 @@ use super::ApiError;
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The two ends of the connection of a request.
+/// The remote and local addresses of a request's connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ends {
     pub(crate) peer: IpAddr,
@@ -36,14 +36,14 @@ impl Ends {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HostNames {
     known: Arc<[String]>,
-    /// Whether the configuration lists them: then there are no others.
+    /// Whether `http.names` is set. If so, remote clients must use a known name too.
     listed: bool,
-    /// Whether a bucket may stand in front of them.
+    /// Whether virtual-hosted bucket names (`BUCKET.NAME`) are accepted.
     buckets: bool,
 }
 
 impl HostNames {
-    /// The names in `http.names`, the host's own name with and without its domain, and the node's.
+    /// Collects `http.names`, the host name with and without its domain, and the node's name.
     pub(crate) fn new(config: &velo_config::Config) -> Self {
         let host = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
         let short = host.split('.').next().unwrap_or_default().to_owned();
@@ -56,12 +56,12 @@ impl HostNames {
         }
     }
 
-    /// The same for a port on which a bucket may stand in front of each name: `BUCKET.NAME`.
+    /// Also accepts virtual-hosted bucket names: `BUCKET.NAME`.
     pub(crate) fn with_buckets(self) -> Self {
         Self { buckets: true, ..self }
     }
 
-    /// The bucket in front of a name of this node, or of `localhost`, which always means the machine of the caller.
+    /// Returns the bucket in `BUCKET.NAME`, where `NAME` is a name of this node or `localhost`.
     pub(crate) fn bucket<'a>(&self, host: &'a str) -> Option<&'a str> {
         let host = host.split(':').next().unwrap_or_default().trim_end_matches('.');
         if !self.buckets || self.is_known(host) {
@@ -75,7 +75,7 @@ impl HostNames {
         buckets.filter(|bucket| !bucket.is_empty()).min_by_key(|bucket| bucket.len())
     }
 
-    /// Whether `host`, with or without a port, cannot be bound to this machine behind the caller's back.
+    /// Whether `host`, with or without a port, is safe from DNS rebinding.
     fn has(&self, host: &str) -> bool {
         is_local(host)
             || self.is_known(host.split(':').next().unwrap_or_default().trim_end_matches('.'))
@@ -87,22 +87,22 @@ impl HostNames {
     }
 }
 
-/// What a port without a token needs to know.
+/// Middleware state for a port without a token.
 #[derive(Clone)]
 struct OpenPort {
     names: HostNames,
     requests: IntCounter,
     refused: IntCounter,
-    /// How a refusal is written.
+    /// Formats a rejection.
     refusal: fn(ApiError) -> Response,
 }
 
-/// Lets programs use a port that asks for no token, and no web pages.
+/// Protects a port without a token against requests from web pages.
 pub(crate) fn open_port(router: Router, metrics: &crate::metrics::Metrics, names: HostNames) -> Router {
     open_port_with(router, metrics, names, ApiError::into_response)
 }
 
-/// The same for a port whose clients expect errors in another form.
+/// Like [`open_port`], for clients that expect another error format.
 pub(crate) fn open_port_with(
     router: Router,
     metrics: &crate::metrics::Metrics,
@@ -118,7 +118,7 @@ async fn guard_open_port(State(port): State<OpenPort>, request: Request, next: N
     port.requests.inc();
     let headers = request.headers();
     let host = text(headers, header::HOST).or(request.uri().host()).unwrap_or("");
-    // From another machine any name leads here that the operator has given this node; from this one only a page uses a strange name.
+    // Remote clients may know this node by any DNS name. Locally, an unknown name indicates DNS rebinding.
     let here = request.extensions().get::<Ends>().is_none_or(|ends| ends.same_machine());
     let strange = (here || port.names.listed) && !port.names.has(host);
     let reason = if strange { Some(STRANGE_HOST) } else { of_a_page(headers, host) };
@@ -135,11 +135,11 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or(""))
 }
 
-/// Why a request is refused that a page of another origin has caused. Programs send none of these headers.
+/// Returns the reason to reject a cross-origin browser request. Other programs send none of these headers.
 fn of_a_page(headers: &HeaderMap, host: &str) -> Option<&'static str> {
     const PAGE: &str = "requests from web pages of another origin are refused";
     let site = text(headers, FETCH_SITE).is_some_and(|site| !matches!(site, "same-origin" | "none"));
-    // Older browsers name the page only here.
+    // Older browsers send only `Referer`.
     let referer = text(headers, header::REFERER).is_some_and(|page| {
         let place = page.split_once("://").map_or("", |(_, place)| place);
         place.split(['/', '?', '#']).next() != Some(host)
@@ -151,7 +151,7 @@ fn of_another_origin(headers: &HeaderMap, host: &str) -> bool {
     text(headers, header::ORIGIN).is_some_and(|origin| origin.strip_prefix("http://") != Some(host))
 }
 
-/// Refuses what is over the limit of requests at once.
+/// Middleware that rejects requests above the concurrency limit.
 pub(crate) async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
     let Ok(_turn) = turns.try_acquire() else {
         return ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "limit", "too many requests at once")
@@ -160,7 +160,8 @@ pub(crate) async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Requ
     next.run(request).await
 }
 
-/// Why a request to the API is refused. `open` is what needs no token: health, and the files of the page, to which other pages may lead.
+/// Returns the reason to reject an API request, if any. An `open` path needs no token, and other web pages
+/// may link to it.
 pub(crate) fn check(
     headers: &HeaderMap,
     target: Option<&str>,
@@ -184,7 +185,7 @@ pub(crate) fn check(
     }
     let given =
         text(headers, header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")).unwrap_or("");
-    // Hashes are compared, so that the time that it takes tells nothing about the token.
+    // Hashes are compared, so that the timing reveals nothing about the token.
     if blake3::hash(given.trim().as_bytes()) != blake3::hash(token.as_bytes()) {
         let reason = "send `Authorization: Bearer` and the token in run/token of the data directory";
         return Some(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason));
@@ -270,7 +271,7 @@ mod tests {
         }
     }
 
-    /// What a port without a token answers to a caller at an address.
+    /// Returns the status that a port without a token sends to a caller at `peer`.
     async fn open(listed: bool, peer: [u8; 4], pairs: &[(&'static str, &str)]) -> u16 {
         use tower::ServiceExt as _;
         let names = HostNames { known: ["node1".to_owned()].into(), listed, buckets: false };
@@ -289,7 +290,7 @@ mod tests {
         for host in ["127.0.0.1:7445", "localhost", "node1:7445", "Node1."] {
             assert_eq!(open(false, HERE, &[("host", host)]).await, 200, "{host}");
         }
-        // A name that somebody has bound to this machine.
+        // DNS rebinding.
         assert_eq!(open(false, HERE, &[("host", "pages.example:7445")]).await, 403);
         assert_eq!(open(false, [192, 0, 2, 1], &[("host", "pages.example:7445")]).await, 403);
         assert_eq!(open(false, HERE, &[]).await, 403, "no Host");

@@ -1,4 +1,5 @@
-//! Large files that are being sent. Whoever asks for another range of one meanwhile gets the open file, without a question to velod.
+//! A cache of the large files that are being sent. Concurrent range requests share the open file, which saves
+//! a request to velod.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -10,12 +11,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use velo_object::BlobId;
 
-/// velod hears at least so often that somebody reads a content. It evicts first what nobody has read for long.
+/// Maximum age of an entry. velod evicts the least recently opened content, so it must see regular opens.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// Clients read smaller files with one request.
 const LEAST_BYTES: u64 = 8 << 20;
 
-/// An open file. Nothing here keeps it open: its space is free as soon as it is deleted and no longer sent.
+/// A weak reference to an open file, so that the cache never retains the disk space of a deleted file.
 #[derive(Debug)]
 struct Known {
     file: Weak<File>,
@@ -25,17 +26,17 @@ struct Known {
     changed: (i64, i64),
 }
 
-/// When the file was changed, moved or deleted last. velod moves damaged files away.
+/// Returns the ctime, which also changes when velod quarantines a damaged file.
 fn changed(file: &File) -> io::Result<(i64, i64)> {
     file.metadata().map(|about| (about.ctime(), about.ctime_nsec()))
 }
 
-/// The open files of complete contents.
+/// The open files of complete blobs.
 #[derive(Debug, Default)]
 pub(crate) struct Recent(Mutex<HashMap<BlobId, Known>>);
 
 impl Recent {
-    /// The file, and where in it the content lies: its offset and size.
+    /// Returns the file, and the offset and size of the blob in it.
     pub(crate) fn get(&self, blob: &BlobId) -> Option<(Arc<File>, u64, u64)> {
         let mut all = self.0.lock();
         let known = all.get(blob)?;
@@ -49,7 +50,7 @@ impl Recent {
         found
     }
 
-    /// velod has just opened this.
+    /// Adds a file that velod has just opened.
     pub(crate) fn put(&self, blob: BlobId, file: &Arc<File>, offset: u64, size: u64) {
         let Ok(changed) = changed(file) else { return };
         if size < LEAST_BYTES {
@@ -86,7 +87,7 @@ mod tests {
 
         let file = create();
         put(&file);
-        // The clock of the file system may stand still for some milliseconds.
+        // File times have a resolution of several milliseconds.
         std::thread::sleep(Duration::from_millis(20));
         std::fs::rename(&path, folder.path().join("damaged")).expect("moved");
         assert!(recent.get(&blob).is_none(), "it was moved away");

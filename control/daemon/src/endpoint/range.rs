@@ -1,21 +1,19 @@
-//! `Range: bytes=…`: one range, or the last bytes.
+//! Parses `Range: bytes=…` with a single range or a suffix length.
 //!
 //! Source: RFC 9110, section 14. An invalid header, or one with several ranges, is ignored, as the RFC allows.
 
 use std::ops::Range;
 
-/// What a request wants of a content.
+/// The bytes that a request selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// All of it.
     Whole,
-    /// These bytes.
     Part(Range<u64>),
-    /// Nothing that there is.
+    /// The range is empty or starts past the end.
     Unsatisfiable,
 }
 
-/// Reads the header for a content of `size` bytes.
+/// Parses the header for content of `size` bytes.
 pub(crate) fn wanted(header: Option<&str>, size: u64) -> Wanted {
     let Some(spec) = header.and_then(|value| value.trim().strip_prefix("bytes=")) else {
         return Wanted::Whole;
@@ -23,7 +21,7 @@ pub(crate) fn wanted(header: Option<&str>, size: u64) -> Wanted {
     let Some((first, last)) = spec.trim().split_once('-') else { return Wanted::Whole };
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        // More digits than a number holds is more than any content has.
+        // A number that overflows is past the end of any content.
         digits.then(|| text.parse().unwrap_or(u64::MAX))
     };
     let range = match (number(first), number(last)) {

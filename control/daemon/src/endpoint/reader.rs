@@ -1,4 +1,5 @@
-//! Opens content for a request. Missing content is fetched as long as somebody waits for it.
+//! Opens blobs and trees for requests. Missing content is fetched while a request waits for it, and can be
+//! read before it is complete.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -22,27 +23,27 @@ use crate::transfers::origin::{MAX_TABLE_BYTES, read};
 use crate::transfers::pull::goes_on;
 use crate::velod::{Velod, VelodError};
 
-/// How long a read waits while nothing comes, from somebody who said that he has it.
+/// Maximum wait without progress when a source is known.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long it waits for somebody to say so.
+/// Maximum wait without progress when no source is known.
 const NOBODY: Duration = Duration::from_secs(4);
-/// How long a read that goes on waits for its next piece.
+/// Maximum wait for the next piece of an open blob.
 const NEXT_PIECE: Duration = Duration::from_secs(60);
-/// How long of that in one question, so that many who wait take turns.
+/// Timeout of one wait request to velod. It is short, so that many waiting readers all get served.
 const ONE_WAIT: Duration = Duration::from_secs(2);
-/// How long a read waits to begin, even while other content comes, behind which it may stand in the queue.
+/// Maximum total wait to open a blob, even if other jobs ahead of it make progress.
 const LONGEST: Duration = Duration::from_secs(300);
-/// So much of what a reader wants next is received before everything else.
+/// Bytes ahead of a reader that are fetched with priority.
 const AHEAD_BYTES: u64 = 32 << 20;
-/// The time between two looks at what has come; it grows to the second. Something small is here within a few milliseconds.
+/// Initial and maximum polling interval while opening. Small blobs arrive within milliseconds.
 const LOOKS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
 
 /// Maximum number of incomplete blobs that are read at once, each by any number of requests.
 pub(crate) const MAX_ARRIVING: usize = 256;
-/// The largest tree that is listed or looked into, in bytes of its table.
+/// Maximum size of a table that is loaded into memory.
 const MAX_LISTED_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
 
-/// A blob that can be read, whole or in part.
+/// An open blob, which may be incomplete.
 pub(crate) struct Opened {
     pub(crate) blob: BlobId,
     /// See [`Opened::position`].
@@ -51,13 +52,13 @@ pub(crate) struct Opened {
     modified: Option<SystemTime>,
     pub(crate) size: u64,
     pub(crate) complete: bool,
-    /// What brings the rest; let go with the read.
+    /// Keeps the transfer of an incomplete blob running.
     arriving: Option<Arc<Arriving>>,
-    /// Up to here it is received before everything else.
+    /// End of the range that has been prioritised.
     demanded: AtomicU64,
 }
 
-/// What is read now.
+/// Opens content for the requests of one port.
 pub(crate) struct ContentReader {
     velod: Velod,
     transfers: Arc<Transfers>,
@@ -67,17 +68,18 @@ pub(crate) struct ContentReader {
     arriving: Mutex<HashMap<BlobId, Weak<Arriving>>>,
 }
 
-/// Something that is not all here, and all who read it: however many they are, one job brings it.
+/// An incomplete blob that is being read. All its readers share one job.
 struct Arriving {
     velod: Velod,
     transfers: Arc<Transfers>,
     root: ObjectId,
-    /// Where one of them began it.
+    /// The job, if a reader started it.
     job: tokio::sync::Mutex<Option<Wanted>>,
     _place: OwnedSemaphorePermit,
 }
 
-/// A job that readers want. It is cancelled if all go before anything could be read, and later if nothing comes.
+/// A job that was started for readers. Dropping the guard cancels the job, unless the blob has been opened
+/// and the job is no longer waiting.
 struct Wanted {
     velod: Velod,
     transfers: Arc<Transfers>,
@@ -86,13 +88,13 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// Begins a job. Whenever the caller goes, the job does not stay behind.
+    /// Starts a job. It is cleaned up even if this future is dropped.
     async fn begin(blob: &Arriving, size: Option<u64>) -> Result<Self, VelodError> {
         let (begun, receiver) = oneshot::channel();
         let (velod, transfers, root) = (blob.velod.clone(), Arc::clone(&blob.transfers), blob.root);
         tokio::spawn(async move {
             let job = transfers.pull_sized(vec![(root, size)], true, Priority::Interactive).await;
-            // Where nobody waits for it any more, it is dropped here.
+            // If the caller is gone, the guard is dropped here and cancels the job.
             let _ = begun.send(job.map(|job| Self { velod, transfers, job, opened: false }));
         });
         receiver.await.map_err(|error| VelodError::Down(error.to_string()))?
@@ -114,16 +116,16 @@ impl Drop for Wanted {
     }
 }
 
-/// What shows that something comes.
+/// Counters whose change indicates progress.
 #[derive(Debug, PartialEq, Eq)]
 struct Mark {
     done_bytes: u64,
     origin_bytes: u64,
-    /// What all jobs have received: behind some of them this one may stand in the queue.
+    /// Bytes received by all jobs, because this job may be queued behind others.
     received_bytes: u64,
 }
 
-/// What an option holds, made where it holds nothing.
+/// A fallible version of [`Option::get_or_insert_with`].
 fn into<T>(option: &mut Option<T>, make: impl FnOnce() -> Result<T, ApiError>) -> Result<&mut T, ApiError> {
     match option {
         Some(there) => Ok(there),
@@ -143,7 +145,7 @@ impl ContentReader {
         }
     }
 
-    /// Opens a blob of which everything is here.
+    /// Opens a blob only if this node has all of it.
     pub(crate) async fn open_here(&self, blob: BlobId) -> Option<Opened> {
         if let Some(opened) = self.known(blob) {
             return Some(opened);
@@ -151,7 +153,7 @@ impl ContentReader {
         let velod = &self.velod;
         let opened = Opened::new(blob, velod.open(blob, true).await.ok()?, None);
         if !opened.complete {
-            // The node may have it outside its store, and be copying it. Or it is verifying it again.
+            // The node may be copying the blob from outside its store, or verifying it again.
             velod.stat(vec![blob]).await.ok()?.pop()?.filter(|stat| stat.complete)?;
             return self.open(ObjectId { kind: ObjectKind::Blob, blob }, Some(opened.size)).await.ok();
         }
@@ -159,13 +161,13 @@ impl ContentReader {
         Some(opened)
     }
 
-    /// Opens `root` (a blob, or the table of a tree), of this size if a tree tells so; if it is not here, pulls it and waits until
-    /// it can be read in part.
+    /// Opens a blob or the table of a tree. If it is missing, starts a transfer and waits until a part can be
+    /// read. `size` is the expected size, if known.
     pub(crate) async fn open(&self, root: ObjectId, size: Option<u64>) -> Result<Opened, ApiError> {
         self.open_at(root, size, 0).await
     }
 
-    /// The same for somebody who reads from this byte on.
+    /// Like [`Self::open`], but fetches the piece at the given offset first.
     pub(crate) async fn open_at(
         &self,
         root: ObjectId,
@@ -195,7 +197,7 @@ impl ContentReader {
                 Err(error) => return Err(error.into()),
             }
             if arriving.is_none() {
-                // Said before the transfer begins: what is asked for first comes first.
+                // Set the priority before the transfer starts, so that this piece is requested first.
                 let _ = self.velod.demand(root.blob, at..at + 1, Duration::ZERO).await;
             }
             let arriving = into(&mut arriving, || self.join(root))?;
@@ -208,7 +210,7 @@ impl ContentReader {
                     return Err(ApiError::new(StatusCode::CONFLICT, "cancelled", "the pull was cancelled"));
                 }
                 Some(JobState::Running | JobState::Waiting | JobState::Complete) => {}
-                // velod began again.
+                // velod has restarted and lost the job.
                 None => arriving.forget(id).await,
             }
             let origin_reads = self.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
@@ -238,9 +240,9 @@ impl ContentReader {
         }
     }
 
-    /// The table of a tree, which is pulled if it is not here.
+    /// Returns the table of a tree, and fetches it if necessary.
     pub(crate) async fn table(&self, id: ObjectId) -> Result<Arc<Lookup>, ApiError> {
-        // Also if the table is cached: velod evicts what nobody opens.
+        // Open the blob even if its table is cached, because velod evicts blobs that are not opened.
         let opened = self.open(id, None).await?;
         if let Some(table) = self.tables.get(&id.blob) {
             return Ok(table);
@@ -253,7 +255,7 @@ impl ContentReader {
         }
         if !opened.complete {
             opened.wait(0..opened.size).await?;
-            // The last piece is verified before the blob is complete as a whole.
+            // The blob becomes complete shortly after its last piece is verified.
             let until = Instant::now() + NEXT_PIECE;
             while !self.velod.open(id.blob, true).await?.3 && Instant::now() < until {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -262,7 +264,7 @@ impl ContentReader {
         self.tables.load(id, async { Ok(read(&self.velod, id.blob, MAX_LISTED_BYTES).await?) }).await
     }
 
-    /// A complete content that is being sent to somebody else, too.
+    /// Reuses the file of a complete blob that another request is sending.
     fn known(&self, blob: BlobId) -> Option<Opened> {
         let (file, offset, size) = self.recent.get(&blob)?;
         Some(Opened::of_file(blob, (file, offset, size, true), None))
@@ -275,7 +277,7 @@ impl ContentReader {
         }
     }
 
-    /// Joins those who read this.
+    /// Returns the state that all readers of an incomplete blob share.
     fn join(&self, root: ObjectId) -> Result<Arc<Arriving>, ApiError> {
         let mut arriving = self.arriving.lock();
         if let Some(there) = arriving.get(&root.blob).and_then(Weak::upgrade) {
@@ -301,7 +303,7 @@ impl ContentReader {
 }
 
 impl Arriving {
-    /// The job that brings it, of this size if a tree tells so.
+    /// Returns the job that fetches the blob, and starts it if necessary.
     async fn job(&self, size: Option<u64>) -> Result<JobId, VelodError> {
         let mut job = self.job.lock().await;
         match &*job {
@@ -310,7 +312,7 @@ impl Arriving {
         }
     }
 
-    /// That job is no more.
+    /// Discards a job that velod no longer knows.
     async fn forget(&self, id: JobId) {
         let mut job = self.job.lock().await;
         if job.as_ref().is_some_and(|wanted| wanted.job == id) {
@@ -318,7 +320,7 @@ impl Arriving {
         }
     }
 
-    /// A part of it can be read.
+    /// Records that the blob has been opened, and makes sure that the rest is fetched.
     async fn opened(&self) -> Result<(), VelodError> {
         if let Some(job) = &mut *self.job.lock().await {
             job.opened = true;
@@ -326,7 +328,7 @@ impl Arriving {
         self.go_on().await
     }
 
-    /// Begins a job where nobody gets the blob any more.
+    /// Starts a job unless one is already fetching the blob.
     async fn go_on(&self) -> Result<(), VelodError> {
         let mut job = self.job.lock().await;
         let jobs = self.velod.jobs().await?;
@@ -351,7 +353,7 @@ fn modified(file: &File) -> Option<SystemTime> {
 }
 
 impl Opened {
-    /// Of what velod answers.
+    /// Wraps the result of [`Velod::open`].
     fn new(
         blob: BlobId,
         (file, offset, size, complete): (OwnedFd, u64, u64, bool),
@@ -380,7 +382,7 @@ impl Opened {
         self.wait_before(range, end).await
     }
 
-    /// The same for somebody who reads on until `end`.
+    /// Like [`Self::wait`], with read-ahead towards `end`.
     pub(crate) async fn wait_before(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
         if self.complete && modified(&self.position().0) != self.modified {
             let message = format!("the stored file of {} was modified: repeat the request", self.blob);
@@ -389,11 +391,11 @@ impl Opened {
         let Some(arriving) = self.arriving.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
         let velod = &arriving.velod;
         let ahead = end.min(range.end + AHEAD_BYTES);
-        // Half of it at once, so that there are few questions.
+        // Extend the read-ahead by half a window at a time, to save requests.
         let demanded = self.demanded.load(Ordering::Relaxed).max(range.end);
         if demanded < ahead && (ahead == end || ahead - demanded >= AHEAD_BYTES / 2) {
             self.demanded.store(ahead, Ordering::Relaxed);
-            // It only says so, and does not wait.
+            // A zero timeout only sets the priority.
             let _ = velod.demand(self.blob, range.start..ahead, Duration::ZERO).await;
         }
         let began = Instant::now();
@@ -412,12 +414,13 @@ impl Opened {
                     result => return result,
                 },
             }
-            // The job may have been another reader's, who has gone.
+            // The job may have belonged to another reader that has disconnected.
             arriving.go_on().await?;
         }
     }
 
-    /// Switches to the file that velod uses now. Fails if the last wait was about another one.
+    /// Switches to the file that velod uses now. Fails if the file has changed, so that the caller waits
+    /// again.
     async fn follow(&self, velod: &Velod) -> Result<(), VelodError> {
         let (now, offset, ..) = velod.open(self.blob, true).await?;
         let (now, mut position) = (File::from(now), self.position.lock());

@@ -1,8 +1,13 @@
 //! Sends ranges of files to connections without reading them into this process (`sendfile`).
 //!
-//! hyper writes to a connection what a body gives it. Instead of the bytes of a file, a body can give it a stand-in: a slice of a static buffer, as long as the
-//! range. hyper hands the slice on without copying it, so [`Socket`] knows it by its address, and has the kernel send the range in its place. Neighbours have
-//! other addresses: if hyper ever left one out, the connection would end and no other range would be sent for it.
+//! hyper has no interface for this. So a body yields a *placeholder* instead of the file's bytes: a slice of
+//! a static buffer, as long as the range. hyper passes the slice on without copying it. [`Socket`] recognises
+//! it by its address, and makes the kernel send the range instead.
+//!
+//! hyper does not promise that behaviour, so it is checked. While a range is pending, every write must
+//! contain the placeholder of that range. If hyper copies, drops or reorders a placeholder, the connection
+//! fails before a wrong byte is sent. A body must therefore yield each placeholder as soon as it has created
+//! it.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -19,17 +24,17 @@ use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The most bytes that one stand-in has. Its memory is never touched.
+/// Maximum length of a placeholder. Its memory is never touched.
 pub(crate) const MOST_BYTES: u64 = 8 << 20;
-/// The kernel is asked for one byte in so many whether it is in memory.
+/// Distance between the bytes that are probed for being in the page cache.
 const SAMPLED_BYTES: usize = 1 << 20;
-/// Less is copied: the kernel is asked two questions first.
+/// Shorter ranges are copied, because probing the page cache costs two system calls.
 const LEAST_BYTES: u64 = 64 << 10;
 
-/// What the kernel calls the type of tmpfs.
+/// `TMPFS_MAGIC` of `statfs(2)`.
 const TMPFS: FsWord = 0x0102_1994;
 
-/// So many stand-ins in a row begin at different addresses, a byte apart.
+/// Number of consecutive placeholders that start at different addresses, so that a dropped one is noticed.
 const ADDRESSES: usize = 4096;
 
 static STAND_IN: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; MOST_BYTES as usize + ADDRESSES]);
@@ -38,40 +43,40 @@ tokio::task_local! {
     static CONNECTION: Ranges;
 }
 
-/// A range of a file that stands in the answers of a connection.
+/// A file range that is waiting to be sent.
 #[derive(Debug)]
 struct Range {
     file: Arc<File>,
     at: u64,
-    /// What of its stand-in has not been written yet.
+    /// The unwritten part of its placeholder.
     left: &'static [u8],
 }
 
-/// The ranges that a connection has yet to send, in their order.
+/// The pending ranges of a connection, in order.
 #[derive(Debug, Default)]
 struct Waiting {
     ranges: VecDeque<Range>,
-    /// How many there have been.
+    /// Number of ranges ever queued.
     count: usize,
 }
 
-/// The same, for those who answer and for the connection.
+/// A connection's queue of pending ranges, shared by its socket and its response bodies.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ranges(Arc<Mutex<Waiting>>);
 
 impl Ranges {
-    /// Those of the connection whose request is being answered.
+    /// Returns the queue of the connection whose request is being handled.
     pub(crate) fn current() -> Option<Self> {
         CONNECTION.try_with(Self::clone).ok()
     }
 
-    /// Answers a request of this connection.
+    /// Runs a request handler with this queue as the current one.
     pub(crate) async fn answer<F: Future>(&self, answer: F) -> F::Output {
         CONNECTION.scope(self.clone(), answer).await
     }
 
-    /// What stands for a range of a file in a body. None where it has to be read: it is short, or not in the memory of the kernel, and a connection must not
-    /// wait for the disk.
+    /// Queues a file range and returns its placeholder. Returns `None` if the caller must read the range
+    /// itself: its length is out of bounds, or it is not in the page cache, so that `sendfile` would block.
     pub(crate) fn stand_in(&self, file: &Arc<File>, at: u64, bytes: u64) -> Option<Bytes> {
         if !(LEAST_BYTES..=MOST_BYTES).contains(&bytes) {
             return None;
@@ -115,7 +120,7 @@ fn out_of_order() -> io::Error {
 
 fn is_in_memory(file: &File, at: u64) -> bool {
     match preadv2(file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT) {
-        // tmpfs knows no such question, and has everything in memory.
+        // tmpfs does not support `RWF_NOWAIT`, and keeps its files in memory.
         Err(Errno::OPNOTSUPP) => fstatfs(file).is_ok_and(|about| about.f_type == TMPFS),
         read => read == Ok(1),
     }
@@ -125,7 +130,7 @@ fn is_stand_in(bytes: &[u8]) -> bool {
     !bytes.is_empty() && STAND_IN.as_ptr_range().contains(&bytes.as_ptr())
 }
 
-/// A connection that knows stand-ins.
+/// A TCP stream that replaces placeholders with file ranges.
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
@@ -133,7 +138,7 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Sends what the first range has in place of its stand-in.
+    /// Sends the first pending range in place of its placeholder.
     fn poll_send(&self, context: &mut Context<'_>, stand_in: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(context))?;
@@ -160,7 +165,7 @@ impl Socket {
 }
 
 impl Socket {
-    /// Sends bytes that a range of a file follows: the kernel puts them into one packet.
+    /// Sends the bytes before a file range with `MSG_MORE`, so that both can share a packet.
     fn poll_send_before(&self, context: &mut Context<'_>, bytes: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(context))?;
@@ -209,7 +214,7 @@ impl AsyncWrite for Socket {
         Pin::new(&mut self.stream).poll_write_vectored(context, &all[..plain])
     }
 
-    /// Without this hyper would copy what it writes, stand-ins too.
+    /// Vectored writes let hyper pass buffers on without copying them.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -241,7 +246,7 @@ mod tests {
         let mut file = File::create_new(folder.path().join("content")).expect("a file");
         file.write_all(&content).expect("written");
         let file = Arc::new(File::open(folder.path().join("content")).expect("there"));
-        // Whatever the file system says: it was written a moment ago.
+        // The test skips the page cache probe, whose result depends on the file system.
         let spans = [(5, MOST_BYTES), (0, LEAST_BYTES), (4_000_001, 3_000_000), (8_000_000, LEAST_BYTES + 1)];
         let mut expected = Vec::new();
         for (at, bytes) in spans {
@@ -264,7 +269,7 @@ mod tests {
         let router = Router::new().fallback(answer);
         let serving = tokio::spawn(super::super::serve(listener, router, std::future::pending()));
         let mut client = TcpStream::connect(address).await.expect("a connection");
-        // Twice over one connection: the second answer begins where the first has ended.
+        // The second response reuses the connection.
         for _ in 0..2 {
             client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("asked");
             let mut came = Vec::new();

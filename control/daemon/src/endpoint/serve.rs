@@ -1,4 +1,4 @@
-//! HTTP connections: how many there may be, and how long one may take to send a request. The limits also protect against clients without a token.
+//! The HTTP server of all ports. Its connection limit and header timeout apply before authentication.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use velo_socket::set_tcp_options;
 use super::guard::Ends;
 use super::sendfile::{Ranges, Socket};
 
-/// Connections at once to one address. Another waits until one of them ends.
+/// Maximum number of connections to one port. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 1024;
-/// How long a connection may take from one answer, or its beginning, to the end of the next request's head.
+/// Maximum wait for complete request headers, from the start of the connection or the previous response.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause after a connection could not be taken: there are no descriptors, which lasts a while.
+/// Delay after a failed `accept`. The usual cause, a lack of file descriptors, lasts a while.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves until `stop` ends, then until what goes on has ended.
+/// Accepts connections until `stop` completes, then waits for the open requests.
 pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Future<Output = ()> + Send) {
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let going_on = GracefulShutdown::new();
@@ -57,7 +57,7 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Futu
             });
             let connection = going_on.watch(http.serve_connection(TokioIo::new(socket), service));
             tokio::spawn(async move {
-                // Whoever breaks off is no concern of the node.
+                // Clients may disconnect at any time.
                 let _ = connection.await;
                 drop(place);
             });
@@ -94,7 +94,7 @@ mod tests {
         let mut answer = String::new();
         asking.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("here"), "{answer}");
-        // The clock stands still but where everybody waits for it.
+        // A paused clock jumps to the header timeout when all tasks are idle.
         tokio::time::pause();
         assert_eq!(silent.read(&mut [0; 1]).await.unwrap_or(0), 0, "the connection is closed");
         stop.send(()).unwrap();

@@ -1,4 +1,4 @@
-//! The checked tables of the trees that clients are reading.
+//! A cache of verified and indexed tree tables. A request for one file or one page must not scan its tree.
 //!
 //! Checking a table takes time in proportion to its size. Without this cache, the time to read all files of a tree would grow with the square of their number.
 
@@ -14,14 +14,14 @@ use velo_object::{BlobId, Lookup, ObjectId};
 use super::ApiError;
 use crate::keyed_lock::KeyedLock;
 
-/// The memory for all tables. The one that was added last stays even if it needs more.
+/// Memory budget of the cache. The newest table stays even if it is larger.
 const MOST_BYTES: usize = 256 << 20;
-/// What a table costs besides its bytes and indexes.
+/// Estimated memory of an entry, besides the table and its indexes.
 const OVERHEAD_BYTES: usize = 512;
-/// A table that nobody uses is dropped after this time.
+/// Time after which an unused table is dropped.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// The cache.
+/// An LRU cache of tables.
 #[derive(Debug)]
 pub(crate) struct Tables {
     kept: Arc<Mutex<Kept>>,
@@ -30,7 +30,7 @@ pub(crate) struct Tables {
 
 #[derive(Debug)]
 struct Kept {
-    /// Each with the time of its last use.
+    /// Each table with the time of its last use.
     tables: LruCache<BlobId, (Arc<Lookup>, Instant)>,
     bytes: usize,
     most_bytes: usize,
@@ -43,7 +43,7 @@ impl Kept {
         }
     }
 
-    /// Returns when the next table becomes idle.
+    /// Drops idle tables, and returns the time at which the next one expires.
     fn drop_idle(&mut self) -> Option<Instant> {
         loop {
             let idle = self.tables.peek_lru()?.1.1 + IDLE;
@@ -98,7 +98,7 @@ impl Tables {
 
     fn insert(&self, id: BlobId, table: Arc<Lookup>) {
         let mut kept = self.kept.lock();
-        // That task runs for as long as there are tables.
+        // The expiry task ends when the cache is empty.
         if kept.tables.is_empty() {
             tokio::spawn(expire(Arc::downgrade(&self.kept)));
         }

@@ -21,7 +21,7 @@ use crate::observe::problems;
 use crate::services::Services;
 use velo_api::*;
 
-/// A body, with our own words where it is wrong.
+/// Extractor for a JSON body that rejects with an [`ApiError`].
 pub(super) struct Body<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
@@ -31,7 +31,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     }
 }
 
-/// A query, likewise.
+/// Extractor for a query that rejects with an [`ApiError`].
 pub(super) struct Query<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
@@ -151,7 +151,7 @@ pub(super) async fn status(State(app): State<App>) -> Answer<StatusView> {
 pub(super) async fn drain(State(app): State<App>, Body(request): Body<Drain>) -> Json<Drain> {
     tracing::info!(drained = request.drained, "drain");
     app.services.cluster.drained.store(request.drained, Ordering::Relaxed);
-    // The others put no copies here meanwhile.
+    // Other members place no replicas on a drained node.
     app.services.cluster.publish(false, true).await;
     Json(request)
 }
@@ -215,7 +215,7 @@ fn ref_view(services: &Services, held: &Held, history: bool) -> Option<RefView> 
     let past = record.values.iter().filter(|_| history).filter_map(|value| {
         Some(RefPast { id: value.id?.to_string(), version: value.version, updated_ms: value.written_ms })
     });
-    // Of a name that was deleted, what it meant last.
+    // For a deleted name, this is its last id.
     let id = record.values.iter().find_map(|value| value.id)?;
     let writer = held.current.writer();
     Some(RefView {
@@ -238,7 +238,7 @@ fn name(text: &str) -> Result<RefName, ApiError> {
     text.parse().map_err(ApiError::invalid)
 }
 
-/// A name that people may change: where others begin, each means something to whoever writes it.
+/// Parses a name that users may change. Repository logs are reserved.
 fn own_name(text: &str) -> Result<RefName, ApiError> {
     if text.starts_with(REPOSITORIES) {
         return Err(ApiError::invalid(format!(
@@ -307,7 +307,7 @@ pub(super) async fn delete_ref(
     ref_view(&app.services, &held, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 
-/// What a person means: a name, a whole id, or the beginning of one.
+/// Resolves a name, a complete id or an id prefix.
 pub(super) async fn meaning(app: &App, what: &str) -> Result<Resolved, ApiError> {
     let as_name = what.parse::<RefName>();
     let named = |name: &RefName| {
@@ -344,7 +344,7 @@ pub(super) async fn resolve(State(app): State<App>, Query(query): Query<What>) -
     meaning(&app, &query.what).await.map(Json)
 }
 
-/// The member that a person means: by its name, its id, or the beginning of it.
+/// Finds a member by its name, its id or an id prefix.
 pub(super) fn member(services: &Services, text: &str) -> Result<NodeId, ApiError> {
     let found = services.cluster.roster().find(text);
     match (found.as_slice(), NodeId::from_hex(text)) {

@@ -19,7 +19,7 @@ async fn object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, Api
         true => meaning(app, &format!("{}:{text}", kind.as_str())).await?,
     };
     let id: ObjectId = id.id.parse().map_err(ApiError::invalid)?;
-    // A tree's table may be read as the blob that it is, but a blob is no tree.
+    // A tree's table can be read as a blob, but a blob cannot be read as a tree.
     if kind == ObjectKind::Tree && id.kind != kind {
         return Err(ApiError::invalid(format!("{id} is a blob: ask for /v1/blobs/")));
     }

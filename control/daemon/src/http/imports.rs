@@ -16,7 +16,7 @@ use crate::remote::redact_url;
 use velo_api::{ErrorView, ImportRequest, ImportView, SnapshotView};
 
 fn view(import: &Import) -> ImportView {
-    // Both lists may be long, so they are sent once.
+    // Both lists can be long, so only the final state includes them.
     let (mut left_out, mut notes) = Default::default();
     let (state, id, error) = match import.ended() {
         None => ("running", None, None),
@@ -55,7 +55,7 @@ pub(super) async fn begin(State(app): State<App>, Body(request): Body<ImportRequ
     Ok(Json(view(&app.services.imports.import(Source { url: request.url, hub, filter: request.filter }))))
 }
 
-/// The hub that a request means, and the token for it.
+/// Selects the hub and the token for an import request.
 fn hub(request: &ImportRequest, configured: &str, own: Option<String>) -> Upstream {
     Upstream::meant(&request.url, request.hub.as_deref(), request.token.clone(), configured, own)
 }

@@ -1,7 +1,10 @@
 //! The HTTP interface of a node: the API, content with ranges, health and metrics.
 //!
-//! It listens on loopback. Everything but health needs a bearer token (from `run/token`, a file that only the node's user and group read).
-//! The other ports of velo-control ask for none. All of them refuse what a web page of another origin asks for (`guard.rs`).
+//! It listens on loopback by default. All routes except health checks and the page's static files need the
+//! bearer token from `run/token`, which only the node's user and group can read. Cross-origin browser
+//! requests are rejected (`endpoint/guard.rs`).
+//!
+//! `docs/development.md` explains how to add a route.
 
 mod api;
 mod cluster;
@@ -25,18 +28,18 @@ use tokio::sync::Semaphore;
 use crate::endpoint::{ApiError, ContentReader, HostNames, error, guard};
 use crate::services::Services;
 
-/// The largest body of a request, in bytes.
+/// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 1 << 20;
-/// The largest list of refs that one change of a repository touches, in bytes.
+/// Maximum size of the ref updates in one repository transaction.
 const MAX_CHANGES_BYTES: usize = 128 << 20;
-/// Streams of events that are open at once.
+/// Maximum number of open event streams.
 const MAX_STREAMS: usize = 64;
-/// Requests that are worked on at once.
+/// Maximum number of concurrent API requests.
 const MAX_REQUESTS: usize = 1024;
-/// Those of everybody.
+/// Maximum number of concurrent requests on the metrics port.
 const MAX_OPEN_REQUESTS: usize = 16;
 
-/// What every handler has.
+/// The state that all handlers share.
 #[derive(Clone)]
 pub(crate) struct App {
     pub(crate) services: Arc<Services>,
@@ -54,7 +57,7 @@ impl FromRef<App> for Arc<Services> {
     }
 }
 
-/// Where the daemon listens.
+/// The listen addresses of the daemon.
 #[derive(Debug)]
 pub(crate) struct Addresses {
     pub(crate) http: std::net::SocketAddr,
@@ -74,7 +77,7 @@ fn app(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNa
     }
 }
 
-/// All routes.
+/// Returns the routes of the API.
 pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNames) -> Router {
     let app = app(services, token, addresses, names);
     Router::new()
@@ -142,7 +145,7 @@ fn repository() -> MethodRouter<App> {
     look.merge(post(repositories::act).layer(DefaultBodyLimit::max(MAX_CHANGES_BYTES)))
 }
 
-/// What anybody may ask, where the configuration opens a port for it (`http.metrics`).
+/// Returns the routes for `http.metrics`, which need no token.
 pub(crate) fn open_router(services: Arc<Services>, names: HostNames) -> Router {
     let turns = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
     let metrics = Arc::clone(&services);
@@ -163,7 +166,7 @@ pub(crate) fn warn_of_exposure(listen: std::net::SocketAddr) {
     }
 }
 
-/// What the operator must know about an API that listens at this address. None for loopback, which no other machine can reach.
+/// Returns a warning if other machines can reach an API at this address.
 fn exposure(listen: std::net::SocketAddr) -> Option<&'static str> {
     (!listen.ip().to_canonical().is_loopback()).then_some(
         "the API can be reached from other machines (`http.listen`), and its token is sent unencrypted: anyone who intercepts it gets full access; use 127.0.0.1 with SSH port forwarding, or a TLS proxy",

@@ -19,11 +19,11 @@ use super::{ApiError, App};
 use crate::services::Services;
 use velo_api::{MemberNow, Moment};
 
-/// Nothing is loaded from elsewhere, and nobody may frame the page.
+/// Content security policy: no external resources and no framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
-/// Where the files are.
+/// URL paths of the page's files.
 pub(super) const PATHS: [&str; 3] = ["/", "/page.css", "/page.js"];
 
 fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
@@ -49,7 +49,7 @@ pub(super) async fn script() -> impl IntoResponse {
     file("text/javascript; charset=utf-8", include_str!("page/page.js"))
 }
 
-/// One who looks.
+/// The state of one client's event stream.
 struct Follower {
     services: Arc<Services>,
     moments: watch::Receiver<Arc<Moment>>,

@@ -1,4 +1,4 @@
-//! The handlers for policies.
+//! Handlers for replication policies.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;

@@ -1,4 +1,4 @@
-//! The interface as a caller sees it.
+//! Tests of the HTTP API against a fake velod.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -186,7 +186,7 @@ async fn a_name_that_this_node_has_not_heard_of_is_asked_for() {
     let (nodes, net) = cluster(2, None).await;
     let id = format!("blob:{}", BlobId::of(b"x").to_hex());
     let put = format!("{{\"id\":\"{id}\"}}");
-    // The news of it does not arrive.
+    // The second node misses the update.
     net.cut(nodes[1].id(), true);
     let answer = Caller::new(&nodes[0]).ask("PUT", "/v1/refs/models/new", &put).await;
     assert_eq!(answer.status, StatusCode::OK, "{}", answer.text());
@@ -212,7 +212,7 @@ async fn blobs_and_files_of_trees_with_ranges() {
         packs.push(BlobId::of(b"tiny"), b"tiny", &mut write).expect("room");
         packs.push(small, b"small", &mut write).expect("room");
         packs.finish(&mut write).expect("closed");
-        // The pack alone is in the store, as it is when it came from elsewhere and is not indexed.
+        // Only the pack is stored, as after a transfer that has not indexed it yet.
         let packs = [Named { blob: state.store(&pack), size_bytes: pack.len() as u64 }];
         let mut builder = TreeBuilder::new();
         let mut file = |path: &[u8], blob, size_bytes| {
@@ -304,7 +304,7 @@ async fn a_reader_that_goes_leaves_no_job_behind() {
         () = until("it has a job", || !state().is_empty()) => {}
     }
     until("its job is cancelled", || state() == [JobState::Cancelled]).await;
-    // Also one that goes before the job has begun.
+    // A reader that disconnects before its job has started.
     let gone = tokio::time::timeout(Duration::from_micros(1), caller.get(&path)).await;
     assert!(gone.is_err());
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -374,7 +374,7 @@ async fn an_origin_that_fails_hides_no_members() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
     let blob = lock(&nodes[0].velod.state).store(b"here");
-    // A name in a circle cannot be looked at.
+    // A symlink loop makes the origin fail.
     let way = folder.path().join("velo-1");
     std::os::unix::fs::symlink(&way, &way).expect("a link to itself");
     assert!(nodes[0].services.transfers.origin.as_ref().expect("an origin").has(&blob).await.is_err());

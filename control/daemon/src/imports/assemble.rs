@@ -1,4 +1,4 @@
-//! Large files are read in segments. Each segment is content of its own, and has its own reader.
+//! Assembles a large file from segments. Each segment is a blob, and is downloaded by its own node.
 //!
 //! So all nodes read a file together, segments spread while the rest is still being read, and the failure of a node costs little. Every node that
 //! wants the file joins the segments in order as they arrive. At the end its id is known, and its digest must match the one that the server gives.
@@ -31,23 +31,24 @@ use crate::cluster::Cluster;
 use crate::remote::{Chunks, Pour, RemoteError};
 use crate::velod::{Velod, VelodError};
 
-/// Segments that a node brings at once which has nobody to share them with: what it reads at the same time. More would only stand in front of one that
-/// somebody waits for.
+/// Number of segments that a single node fetches ahead. It matches the node's concurrent downloads: more
+/// would only delay a segment that a reader is waiting for.
 const AHEAD_ALONE: usize = 3;
-/// How often a segment is read again that was lost before it came here.
+/// Maximum number of downloads of a segment whose holders disappear before it reaches this node.
 const TRIES: usize = 4;
-/// Bytes that are laid in one go.
+/// Size of one read from a segment.
 const LAID_BYTES: u64 = 1 << 20;
-/// How long segments are kept for those who have not got them yet. After that they would only take the space of others.
+/// Time for which segments stay available to other nodes after assembly.
 const KEPT: Duration = Duration::from_secs(120);
-/// Large files that are put together at once. Fewer than what can be ingested, or the segments that they wait for never could.
+/// Maximum number of files that are assembled at once. It must be below the limit of concurrent ingests, or
+/// their segments could never be ingested.
 const ASSEMBLED: usize = 8;
 
-/// What a file was made of.
+/// The segments of a file that have been joined so far.
 #[derive(Debug, Default)]
 struct Laid {
     segments: Vec<BlobId>,
-    /// One of each node that has read some of it: where one is revoked, the file is read again.
+    /// One attestation of each node involved. If any is revoked, the file is downloaded again.
     vouches: Vec<Signed>,
 }
 
@@ -62,8 +63,8 @@ impl Laid {
     }
 }
 
-/// A segment that is here. It is opened as soon as it has come: another file may have the same segment and delete it before this one's turn, and
-/// what is open can still be read.
+/// A local segment. It is opened as soon as it arrives, because the import of another file with the same
+/// segment may delete it.
 struct Content {
     file: Arc<std::fs::File>,
     offset_bytes: u64,
@@ -71,7 +72,6 @@ struct Content {
 }
 
 impl Content {
-    /// Its bytes in order.
     fn chunks(self) -> impl Stream<Item = Result<Bytes, ImportError>> + Send {
         let Self { file, offset_bytes, size_bytes } = self;
         futures_util::stream::iter((0..size_bytes).step_by(LAID_BYTES as usize)).then(move |start| {
@@ -115,7 +115,7 @@ impl Assembler {
         })
     }
 
-    /// Brings a large file here, segment by segment, unless a member has it whole.
+    /// Fetches and joins the segments of a large file, unless a member already has the file.
     pub(super) async fn assemble(
         self: &Arc<Self>,
         file: &SourceFile,
@@ -124,7 +124,8 @@ impl Assembler {
         done: &Arc<AtomicU64>,
     ) -> Result<Mapping, ImportError> {
         let (file, token) = &seal(file, token.as_deref());
-        // The segments go by the same name: `bring` does not seal what comes with such a token.
+        // Segments need the sealed URL too: the dispatcher does not seal a file whose token is already
+        // sealed.
         let named = file.url.clone();
         let segments = segments.map(move |segment| SourceFile { url: named.clone(), ..segment });
         let key = file.key();
@@ -162,7 +163,7 @@ impl Assembler {
         Ok(mapping)
     }
 
-    /// Opens a content that has come. None if it has been deleted since.
+    /// Opens a fetched segment. Returns `None` if it has been deleted since.
     async fn content(&self, mapping: &Mapping) -> Result<Option<Content>, VelodError> {
         match self.velod.open(mapping.blob, false).await {
             Ok((file, offset_bytes, size_bytes, true)) => {
@@ -174,7 +175,7 @@ impl Assembler {
         }
     }
 
-    /// The bytes of segments in order, while later ones are on their way. What goes wrong stands in `failure`.
+    /// Streams the segments in order while later ones are fetched. `failure` receives the original error.
     fn laid_in_order(
         self: &Arc<Self>,
         segments: impl Iterator<Item = SourceFile> + Send + 'static,
@@ -266,9 +267,9 @@ mod tests {
             services.imports.in_flight.assembler.assemble(&file, segments, None, &counted).await
         });
         crate::tests::until("the second is there", || done.load(Ordering::Relaxed) == 4).await;
-        // As another file does that is complete and had the same segment.
+        // The import of another file with the same segment would delete it like this.
         assert!(lock(&node.velod.state).blobs.remove(&BlobId::of(b"two|")).is_some());
-        // Each time that it is asked for, should that be more than once.
+        // Enough permits for retries.
         first.add_permits(100);
         let mapping = assembling.await.expect("no panic").expect("both are laid");
         assert_eq!(mapping.blob, BlobId::of(b"one|two|"));

@@ -1,5 +1,6 @@
-//! A second node reads some ranges of a file whose server gives no digest. It uses another network path and other memory, so it detects errors of
-//! the first reader.
+//! Cross-checks downloads whose server reports no digest, as with S3 and plain HTTP. A second node downloads
+//! a random 1 % of the pieces. It uses another network path and other memory, so it detects errors of the
+//! first node. Its signed attestation becomes part of the mapping.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,9 +23,9 @@ use crate::peers::Peers;
 use crate::remote::{RemoteError, redact_url};
 use crate::velod::Velod;
 
-/// Nodes that are asked to look, one after another.
+/// Maximum number of nodes that are tried for a cross-check.
 const ASKED: usize = 2;
-/// How long one may take.
+/// Timeout of one cross-check.
 const LOOK: Duration = Duration::from_secs(30);
 
 /// Requests cross-checks of this node's downloads, and performs them for other nodes.
@@ -51,7 +52,7 @@ impl CrossChecker {
         })
     }
 
-    /// Lets another node look at what this one has read. Its vouch, if it has read some of it.
+    /// Requests a cross-check from another node. Returns its attestation if it sampled any piece.
     pub(super) async fn second(
         &self,
         file: &SourceFile,
@@ -87,7 +88,7 @@ impl CrossChecker {
         Ok(None)
     }
 
-    /// Looks at some of what another node has read.
+    /// Downloads a sample of a file's pieces, and compares it with another node's blob.
     pub(crate) async fn look_too(
         self: &Arc<Self>,
         file: &SourceFile,
@@ -103,13 +104,13 @@ impl CrossChecker {
         }
         let random = || {
             let mut bytes = [0; 8];
-            // Without randomness it is the next one.
+            // Without randomness the sample is predictable, but still valid.
             let _ = getrandom::fill(&mut bytes);
             u64::from_le_bytes(bytes)
         };
         let chosen = self.second_look.lock().choose(pieces.count(), random);
         for index in &chosen {
-            // Whoever asked waits no longer, and this holds one of the few turns in which members are answered.
+            // The requester times out too, and this handler occupies one of the few slots for peer requests.
             let read = self.read_piece(file, token.clone(), pieces.range(*index));
             let read = tokio::time::timeout(LOOK, read).await;
             let read = read.unwrap_or_else(|_| Err(RemoteError::Silent(file.url.clone())));
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
     use velo_proto::questions::Version;
 
-    /// A server whose file has five bytes, and others when it is told to.
+    /// Starts a server whose file has other bytes while the flag is set.
     async fn server(lies: Arc<AtomicBool>) -> String {
         let answer = move || {
             let content: &[u8] = if lies.load(Ordering::Relaxed) { b"wrong" } else { b"right" };
@@ -173,7 +174,7 @@ mod tests {
         let (url, version) = (server(Arc::clone(&lies)).await, Version::Tag("\"a\"".to_owned()));
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let blob = BlobId::of(b"right");
-        // One range in a hundred is looked at, and one of 199 surely.
+        // One piece in a hundred is sampled, so 199 attempts include at least one.
         let mut vouch = None;
         for _ in 0..199 {
             vouch = vouch.or(services
@@ -212,7 +213,7 @@ mod tests {
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let (key, blob) = (file.key(), BlobId::of(b"right"));
         let vouch = out.imports.mappings.vouch(&file, blob, 1);
-        // It has read a segment of a file that another node joined.
+        // The revoked node downloaded a segment of a file that another node assembled.
         let segment = SourceFile { part: Some((0, 3)), size_bytes: Some(3), ..file.clone() };
         let segment = out.imports.mappings.vouch(&segment, BlobId::of(b"rig"), 1);
         let (_, joined) = services.imports.mappings.sign_mapping(&file, blob, 5, vec![segment]);

@@ -1,4 +1,9 @@
-//! Asks the node that is responsible for a file to read it. [`velo_proto::readers`] chooses that node, and decides when the next one takes over.
+//! Requests a download from the node that is responsible for the file. [`velo_proto::readers`] chooses that
+//! node, and decides when the next one takes over. `tests/src/sim/cold/` simulates these rules for hundreds
+//! of nodes.
+//!
+//! A node that lacks credentials or a route to the server passes the file on, finally to the requesting node.
+//! It is then skipped for that server for two minutes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,14 +27,15 @@ use crate::peers::{PeerError, Peers};
 use crate::remote::{NO_CONNECTION, note_waiting, redact_url, server};
 use crate::velod::VelodError;
 
-/// What a node says that may not read a file: part of the message of [`RemoteError::Denied`](crate::remote::RemoteError), which older nodes send, too.
+/// Identifies [`RemoteError::Denied`](crate::remote::RemoteError) in the error text from another node of any
+/// release.
 const REFUSED: &str = "may not be read";
-/// How long a node that cannot read from a place is not asked about it again. Somebody may have given it credentials, or a way there, since.
+/// Time for which a node without access to a server is skipped. It may get credentials or a route later.
 const REMEMBERED: Duration = Duration::from_secs(120);
-/// How many of them are remembered.
+/// Maximum number of skipped pairs of server and node.
 const MOST: usize = 4096;
 
-/// Nodes that lately were refused at a bucket or server, or had no way there, where another node could read.
+/// Nodes that recently could not access a server that another node could access.
 #[derive(Debug, Default)]
 pub(super) struct Refused(Mutex<HashMap<(String, NodeId), Instant>>);
 
@@ -50,23 +56,23 @@ impl Refused {
 }
 
 impl ImportError {
-    /// Whether nobody who was asked may read it.
+    /// Whether the server denied access to the nodes that tried.
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(self, Self::Elsewhere { why, .. } if is_refusal(why))
     }
 }
 
-/// Whether a failure is that of a node that may not read something which others may.
+/// Whether an error text reports denied access.
 fn is_refusal(reason: &str) -> bool {
     reason.contains(REFUSED)
 }
 
-/// Whether a failure is that of the node, and not of the source: others may be able to read it.
+/// Whether a failure is specific to one node, so that another node may succeed.
 fn is_of_the_node(reason: &str) -> bool {
     is_refusal(reason) || reason.contains(NO_CONNECTION)
 }
 
-/// What was said by those who could not read it.
+/// The nodes that failed to download a file, and the reason.
 #[derive(Debug, Default)]
 struct Failures {
     nodes: Vec<String>,
@@ -74,7 +80,7 @@ struct Failures {
 }
 
 impl Failures {
-    /// The first reason stands; whoever gives the same kind is named, too.
+    /// Keeps the first reason, and lists all nodes with the same kind of failure.
     fn add(&mut self, node: String, reason: String) {
         if self.nodes.is_empty() {
             self.why = reason;
@@ -118,7 +124,8 @@ impl Dispatcher {
         })
     }
 
-    /// Has one version of a file brought into the cluster; its content is on some member then. `read` is told how much of it has been read.
+    /// Waits until a member has downloaded one version of a file or segment. `read` receives the progress in
+    /// bytes.
     pub(crate) async fn bring(
         self: &Arc<Self>,
         file: &SourceFile,
@@ -150,7 +157,7 @@ impl Dispatcher {
                 if is_of_the_node(&reason) {
                     passed_over.push(node);
                 }
-                // Nodes of 0.1.0 cannot read what is sealed.
+                // Nodes of 0.1.0 do not understand sealed URLs.
                 let others_may = is_of_the_node(&reason) || is_sealed(token.as_deref()) && node != self.node;
                 failures.add(self.name_and_id(&node), reason);
                 if others_may { Said::Refused } else { Said::Failed }
@@ -204,7 +211,7 @@ impl Dispatcher {
         }
     }
 
-    /// A node as people know it.
+    /// Formats a node for error messages.
     fn name_and_id(&self, node: &NodeId) -> String {
         match self.cluster.name_of(node) {
             name if name.is_empty() => node.short(),
@@ -224,7 +231,7 @@ mod tests {
     use crate::remote::RemoteError;
     use velo_proto::questions::Version;
 
-    /// A server that refuses so many requests and then gives its path to everybody.
+    /// Starts a server that denies the given number of requests, and then responds with the request path.
     async fn server(refusals: Arc<AtomicU64>) -> String {
         let answer = move |uri: axum::http::Uri| {
             let left =

@@ -1,4 +1,4 @@
-//! Reads a file for the whole cluster, on the node that is responsible for it.
+//! Downloads a file for the whole cluster, on the node that is responsible for it.
 
 use std::collections::HashMap;
 use std::io::{Seek as _, Write as _};
@@ -25,25 +25,26 @@ use crate::remote::NO_CONNECTION;
 use crate::remote::{Digest, Pour, Remote, RemoteError, begun, redact_url, server, waiting_for};
 use crate::velod::{Velod, VelodError};
 
-/// How long it is remembered that a read failed, so that all hear it who wait.
+/// Time for which a failure is kept, so that all polling nodes receive it.
 const REMEMBERED: Duration = Duration::from_secs(3);
-/// Files that are read for others at once.
+/// Maximum number of running and queued downloads.
 const MOST: usize = 64;
 /// [`NO_CONNECTION`] between nodes. Nodes of all releases match on this text, so it must not change.
 pub(super) const NO_CONNECTION_SENT: &str = "no connection comes about";
 
-/// A file that this node reads.
+/// The state of one download.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
     begun: AtomicBool,
     read_bytes: Arc<AtomicU64>,
-    /// How many bytes had come when somebody asked last.
+    /// The progress at the previous poll.
     told_bytes: AtomicU64,
     failed: Mutex<Option<(Instant, String)>>,
 }
 
 impl Reading {
-    /// How far it is, and what it waits for if nothing has come since somebody asked last.
+    /// Reports the progress, with the reason for a retry delay if nothing has arrived since the previous
+    /// poll.
     fn progress(&self, url: &str) -> Fetching {
         let read_bytes = self.read_bytes.load(Ordering::Relaxed);
         let stands = self.told_bytes.swap(read_bytes, Ordering::Relaxed) == read_bytes;
@@ -88,8 +89,8 @@ impl Downloader {
         })
     }
 
-    /// Where this node stands with a file that it is to read for all; it begins if it has not. A large file is read in one go only for this node
-    /// itself (`own`), which is then by itself.
+    /// Returns the state of a download, and starts it if necessary. A large file is downloaded without
+    /// segments only for a local request (`own`), which happens on a single node.
     pub(crate) async fn fetching(
         self: &Arc<Self>,
         file: &SourceFile,
@@ -134,7 +135,7 @@ impl Downloader {
         Fetching::Queued(0)
     }
 
-    /// Bytes that this node has read, in all and of what it reads now.
+    /// Returns the bytes of all finished and running downloads.
     fn read_by_now(&self, readings: &HashMap<Key, Arc<Reading>>) -> u64 {
         let now: u64 = readings.values().map(|reading| reading.read_bytes.load(Ordering::Relaxed)).sum();
         self.metrics.origin_read_bytes.get() + now
@@ -151,7 +152,7 @@ impl Downloader {
         let remote = self.sources.remote(file, token.clone())?;
         let most_held = RANGES as u64 * RANGE_BYTES;
         let held_kib = file.size_bytes.map_or(most_held, |size| size.min(most_held)).div_ceil(1024) as u32;
-        // Those before it may be slow without an end: then it begins all the same.
+        // Start without a permit after the timeout, because earlier downloads can be arbitrarily slow.
         let turn = tokio::time::timeout(TAKE_OVER, self.turns.acquire_many(held_kib)).await;
         reading.begun.store(true, Ordering::Relaxed);
         let ingested = match file.size_bytes {
@@ -166,7 +167,7 @@ impl Downloader {
         let (url, ms) = (redact_url(&file.url), since.elapsed().as_millis() as u64);
         let vouched = vouch.as_ref().map(|vouch| vouch.signer.short());
         tracing::info!(url, %blob, bytes = size_bytes, ms, vouched, "read for the cluster");
-        // Whoever joins the segments has to say who has read them.
+        // The mapping of the assembled file must name the nodes that downloaded its segments.
         let own = file.part.map(|_| self.mappings.vouch(file, blob, Pieces::new(size_bytes).count()));
         let (_, signed) =
             self.mappings.sign_mapping(file, blob, size_bytes, own.into_iter().chain(vouch).collect());
@@ -187,7 +188,7 @@ impl Downloader {
                 (begun(remote.read_part(start..end, expected, read_bytes)).await?, Digest::none())
             }
             None => {
-                // A server that gives no parts may refuse a question for one.
+                // A server without range support may reject a range request.
                 let in_parts = Some(size_bytes).filter(|_| file.ranges);
                 let chunks = remote.read(in_parts, expected, read_bytes).await?;
                 (chunks, version::digest(&file.version, size_bytes))
@@ -201,7 +202,7 @@ impl Downloader {
         Ok(ingested?)
     }
 
-    /// Reads a file whose server does not say how long it is. velod must know that before, so it goes to the disk first.
+    /// Downloads a file of unknown size into a temporary file, because velod needs the size in advance.
     async fn read_unsized(
         &self,
         file: &SourceFile,
@@ -250,7 +251,7 @@ mod tests {
             let (_, signed) = services.imports.mappings.mapping(&file.key()).await.expect("it is known now");
             Ok::<_, ImportError>(signed.signer)
         };
-        // The first two that are asked have no way, and say so.
+        // The first two candidates report that they cannot connect.
         let key = source("/first").key();
         let able = in_order(&key, nodes.iter().map(Node::id).collect())[2];
         for node in nodes.iter().filter(|node| node.id() != able) {

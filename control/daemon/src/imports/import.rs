@@ -1,4 +1,5 @@
-//! Imports: somebody on this node requests a URL and waits for the id of its content.
+//! Runs an import for a caller on this node: lists a URL, fetches its files, and reports the progress and the
+//! resulting id.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,48 +19,47 @@ use crate::remote::{Edition, Expected, redact_url, server, waiting_for};
 use crate::velod::VelodError;
 use velo_api::{LeftOut, SnapshotView};
 
-/// Files of one import that are read or fetched at once. All who import the same do so in one order, so that what has been read is
-/// spread while the next is read.
+/// Number of files that one import fetches concurrently. All nodes use the same order, so that finished files
+/// spread while the next ones are downloaded.
 const AT_ONCE: usize = 8;
-/// An import about which nobody asks for so long is given up.
+/// Time without a status request after which an import is cancelled.
 const UNWANTED: Duration = Duration::from_secs(60);
-/// Imports that are remembered after their end.
+/// Number of imports above which finished ones are dropped.
 const MOST: usize = 256;
-/// How often a file is read again that was lost before it came here.
+/// Maximum number of downloads of a file whose holders disappear before it reaches this node.
 const TRIES: usize = 4;
 /// Interval between checks whether an import is still wanted.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// What a node says of a file whose answers belong to several versions: part of the message of
-/// [`RemoteError::Changed`](crate::remote::RemoteError), which older nodes send, too.
+/// Identifies [`RemoteError::Changed`](crate::remote::RemoteError) in the error text from another node of any
+/// release.
 const CHANGED: &str = "was changed while it was read";
-/// How often a file is begun again that changes while it is read.
+/// Maximum number of restarts for a file that changes during its download.
 const MOST_CHANGES: u32 = 4;
-/// How long whoever writes to it is given the first time; then twice as long each time.
+/// Delay before the first restart, so that the writer can finish. It doubles each time.
 const CHANGE_PAUSE: Duration = Duration::from_millis(250);
-/// So many files in a row whose server does not answer stand for all that follow.
+/// Number of consecutive failures after which an unresponsive server fails the import.
 const MOST_UNANSWERED: usize = 8;
-/// So many at the beginning that may not be read, likewise.
+/// Number of failures without any success after which the import fails.
 const MOST_REFUSED: usize = 64;
 
-/// A file that was brought here.
+/// A file that has reached this node's store.
 struct Brought {
     content: Named,
     /// Whether it is the version that was listed.
     as_listed: bool,
 }
 
-/// One of them.
+/// The state of one import.
 #[derive(Debug)]
 pub(crate) struct Import {
-    /// Its number.
+    /// The id in the HTTP API.
     pub(crate) number: u64,
-    /// What it brings.
     pub(crate) url: String,
-    /// Files in all, and of them those that are here.
+    /// The total and the finished number of files.
     pub(crate) files: [AtomicU64; 2],
     /// Bytes of all files.
     pub(crate) total_bytes: AtomicU64,
-    /// Whose answers it waits for.
+    /// The server whose retry status is shown.
     server: String,
     left_out: Mutex<Vec<LeftOut>>,
     notes: Mutex<Vec<String>>,
@@ -70,7 +70,6 @@ pub(crate) struct Import {
 }
 
 impl Import {
-    /// One that has brought nothing yet.
     pub(crate) fn new(number: u64, source: &Source) -> Self {
         let of_the_hub = source.url.starts_with("hf://");
         Self {
@@ -88,39 +87,39 @@ impl Import {
         }
     }
 
-    /// It ends so, unless it has ended before.
+    /// Sets the result, unless the import already has one.
     pub(crate) fn end(&self, how: Result<ObjectId, ImportError>) {
         self.ended.lock().get_or_insert(how);
     }
 
-    /// Bytes that have been read or have come, each once.
+    /// Returns the progress. Bytes that are downloaded and then transferred count once.
     pub(crate) fn done_bytes(&self) -> u64 {
         self.parts.lock().iter().map(|part| part.load(Ordering::Relaxed)).sum()
     }
 
-    /// How it ended, if it has.
+    /// Returns the result, if any. Each call keeps a running import alive.
     pub(crate) fn ended(&self) -> Option<Result<ObjectId, ImportError>> {
         *self.asked.lock() = Instant::now();
         self.ended.lock().clone()
     }
 
-    /// What its origin lets it wait for now, for people.
+    /// Describes the current retry delay of the server, for the user.
     pub(crate) fn waiting(&self) -> Option<String> {
         let (reason, left) = waiting_for(&self.server)?;
         Some(format!("waiting for {}: {reason}; next try in {} s", self.server, left.as_secs() + 1))
     }
 
-    /// What it has left out, and why.
+    /// Returns the skipped files, with the reasons.
     pub(crate) fn left_out(&self) -> Vec<LeftOut> {
         self.left_out.lock().clone()
     }
 
-    /// What people should know about how it was read.
+    /// Returns remarks for the user about the download.
     pub(crate) fn notes(&self) -> Vec<String> {
         self.notes.lock().clone()
     }
 
-    /// What clients of the hub call its files, if they come from there and have been listed.
+    /// Returns the commit and ETags of a hub repository, once it has been listed.
     pub(crate) fn snapshot(&self) -> Option<SnapshotView> {
         self.snapshot.lock().clone()
     }
@@ -148,17 +147,16 @@ impl Import {
 }
 
 impl Imports {
-    /// An import by its number.
     pub(crate) fn find(&self, number: u64) -> Option<Arc<Import>> {
         self.imports.lock().get(&number).cloned()
     }
 
-    /// Gives an import up: what has come stays.
+    /// Cancels an import. Finished files stay in the store.
     pub(crate) fn give_up(&self, import: &Import) {
         import.end(Err(ImportError::Unwanted(import.url.clone())));
     }
 
-    /// Begins to bring what a URL names into the store of this node.
+    /// Starts importing a URL into this node's store.
     pub(crate) fn import(self: &Arc<Self>, mut source: Source) -> Arc<Import> {
         source.hub.token.take_if(|token| self.hub_client.namespace.is_key(Some(token)));
         let mut imports = self.imports.lock();
@@ -213,7 +211,7 @@ impl Imports {
         Ok(ObjectId { kind: ObjectKind::Blob, blob: content.blob })
     }
 
-    /// Brings all files of a directory that can be read, and makes their tree.
+    /// Fetches all readable files of a directory, and builds their tree.
     async fn bring_all(
         self: &Arc<Self>,
         directory: Directory,
@@ -227,7 +225,7 @@ impl Imports {
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
         import.total_bytes.store(total, Ordering::Relaxed);
         let listing = self.mappings.listing_key(&files);
-        // What it names may have gone since; whoever gets it finds that out, and asks for the files.
+        // Reuse the tree of an earlier import only if all its files are still here.
         if let Some(tree) = self.mappings.known_tree(&listing).await
             && self.puller.tree_is_here(tree).await
         {
@@ -273,7 +271,7 @@ impl Imports {
         Ok(tree)
     }
 
-    /// Has one file brought into the cluster, and then here. One that changes meanwhile is begun again.
+    /// Fetches one file to this node. Restarts if the file changes meanwhile.
     async fn part(
         self: &Arc<Self>,
         file: &SourceFile,
@@ -293,18 +291,20 @@ impl Imports {
                 return Err(error);
             }
             if changes == MOST_CHANGES {
-                // Servers behind one name may give one file different tags. One answer is one version all the same.
+                // Load-balanced servers can report different ETags for one file. A single response is still
+                // consistent.
                 let remote = self.sources.remote(&file, token.map(str::to_owned))?;
                 let content = remote.content().await?.ok_or(error)?;
                 break Brought { content: self.take(content).await?, as_listed: false };
             }
-            // Another node may have read it, and said in its words what is wrong: the origin says best whether there is another version.
+            // Errors of other nodes arrive only as text, so probe the server for a new version.
             match self.sources.look(&file.url, token.map(str::to_owned)).await? {
                 Listing::One(now) if !seen.contains(&now.version) => {
                     seen.push(now.version.clone());
                     file = now;
                 }
-                // A version that comes back is that of another server behind the same name. One answer comes from one of them.
+                // A version that reappears indicates load-balanced servers. Use a single response from one of
+                // them.
                 Listing::One(now) if error.to_string().contains(CHANGED) => {
                     file =
                         SourceFile { version: version::described(&Edition::default()), ranges: false, ..now };
@@ -341,7 +341,7 @@ impl Imports {
         Err(ImportError::Lost(file.url.clone()))
     }
 
-    /// Stores a small file that came with the look at it.
+    /// Stores a small file that is already in memory.
     async fn take(&self, content: Bytes) -> Result<Named, VelodError> {
         let ingested = self.velod.ingest_bytes(BlobId::of(&content), content.to_vec()).await?;
         Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })

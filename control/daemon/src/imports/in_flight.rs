@@ -17,17 +17,17 @@ use super::mapping::Mapping;
 use super::{ImportError, caught};
 use crate::cluster::Cluster;
 
-/// How often somebody who waits says so.
+/// Interval at which a waiting caller renews its interest and reads the progress.
 const SAID: Duration = Duration::from_millis(200);
-/// A file for which nobody has waited for so long is given up; what has come of it stays for a while.
+/// Time without a waiting caller after which a fetch is abandoned. Finished segments stay cached.
 const UNWANTED: Duration = Duration::from_secs(30);
-/// The same for a file of which somebody has read a part: a reader may pause.
+/// Time that a fetch continues after a part was requested, because a reader may pause.
 const LINGER: Duration = Duration::from_secs(120);
 
-/// That a file is damaged is remembered for as long as it took to read it, and no longer than this.
+/// Maximum time for which a digest mismatch is cached. It is never cached for longer than the download took.
 const REMEMBERED: Duration = Duration::from_secs(300);
 
-/// A file on its way.
+/// A file that is being fetched.
 #[derive(Debug)]
 pub(super) struct Arrival {
     in_segments: bool,
@@ -37,7 +37,7 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    /// Somebody wants it, or will until then.
+    /// Extends the callers' interest in the file.
     fn want(&self, until: Instant) {
         let mut wanted = self.wanted.lock();
         *wanted = until.max(*wanted);
@@ -61,14 +61,15 @@ impl InFlight {
         Arc::new(Self { cluster, dispatcher, assembler, arrivals: Mutex::default() })
     }
 
-    /// Has a file brought into the cluster: some member has it whole then, and its id is known. `done` is told how many bytes have been read.
+    /// Waits until a member has the complete file, and returns its mapping. `done` receives the progress in
+    /// bytes.
     pub(crate) async fn obtain(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<&str>,
         done: &AtomicU64,
     ) -> Result<Mapping, ImportError> {
-        // A node by itself has nobody to share the work with.
+        // Segments divide the work among nodes, so a single node does not need them.
         let arrival = self.arrival(file, token, !self.cluster.reachable().is_empty());
         let mut ended = arrival.ended.subscribe();
         loop {
@@ -81,12 +82,12 @@ impl InFlight {
         }
     }
 
-    /// Whether a file that is on its way comes in segments; none where it is not on its way.
+    /// Whether a file is being fetched in segments. Returns `None` if it is not being fetched.
     pub(super) fn comes_in_segments(&self, key: &Key) -> Option<bool> {
         self.arrivals.lock().get(key).map(|arrival| arrival.in_segments)
     }
 
-    /// Has a file brought in segments, for a while.
+    /// Fetches a file in segments in the background, for [`LINGER`] from now.
     pub(super) fn bring_behind(self: &Arc<Self>, file: &SourceFile) {
         let arrival = self.arrival(file, None, true);
         arrival.want(Instant::now() + (LINGER - UNWANTED));
@@ -128,13 +129,13 @@ impl InFlight {
                 () = unwanted => Err(ImportError::Unwanted(file.url.clone())),
             };
             if ended.as_ref().is_err_and(ImportError::is_damage) {
-                // Clients repeat requests, and each would read a large file once more.
+                // Cache the error, or every retry of a client would download a large file again.
                 coming.ended.send_replace(Some(ended));
                 tokio::time::sleep(begun.elapsed().min(REMEMBERED)).await;
                 this.arrivals.lock().remove(&key);
                 return;
             }
-            // Gone first: who comes now begins anew, and asks whether it is still so.
+            // Remove the entry first, so that a later caller checks again whether the content is available.
             this.arrivals.lock().remove(&key);
             coming.ended.send_replace(Some(ended));
         });
@@ -155,7 +156,7 @@ mod tests {
         let (nodes, _net) = crate::tests::cluster(1, None).await;
         let imports = &nodes[0].services.imports;
         let server = mock::serve(|question| {
-            // It is remembered for so long.
+            // The error is cached for as long as the download took.
             std::thread::sleep(Duration::from_secs(1));
             mock::file(&question, b"damaged", &[])
         });

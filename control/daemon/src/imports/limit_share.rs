@@ -13,9 +13,9 @@ use crate::directory::{EVERYBODY, Holders};
 use crate::peers::{ASK_TIMEOUT, Peers};
 use crate::remote::Limit;
 
-/// Stands in the directory for what all who read from outside get.
+/// Content of a pseudo blob. Downloading nodes register in the directory as fetching it.
 const READING: &[u8] = b"velo: the share of the limits of origin";
-/// How often the share is determined.
+/// Interval between updates of the share.
 const EVERY: Duration = Duration::from_secs(2);
 
 /// Keeps this node's share of the cluster's download limits up to date.
@@ -32,11 +32,11 @@ impl LimitShare {
         Arc::new(Self { node: cluster.node, peers: cluster.peers(), cluster, directory, limit })
     }
 
-    /// Takes this node's share of the limits for as long as the node runs.
+    /// Updates this node's share periodically. Never returns.
     pub(crate) async fn limit_loop(self: Arc<Self>) {
         loop {
             let members = self.cluster.reachable().len() + 1;
-            // Until others have been counted, all may read.
+            // Without a count, assume that all members are downloading.
             let is_shared = members > 1 && self.limit.is_used();
             let reading = if is_shared { self.count_reading().await } else { None };
             self.limit.share_among(reading.unwrap_or(members).min(members));
@@ -44,10 +44,10 @@ impl LimitShare {
         }
     }
 
-    /// How many nodes read from outside, this one among them. None where no index holder answers.
+    /// Counts the downloading nodes, including this one. Returns `None` if no index holder responds, or if
+    /// its list may be truncated.
     ///
-    /// Whoever reads tells the index holders of one key that he gets it, and hears from them who else does. So releases that know nothing of this
-    /// answer, too.
+    /// This is an ordinary directory lookup, so index holders of earlier releases support it too.
     async fn count_reading(&self) -> Option<usize> {
         let keys = vec![Key::of(&BlobId::of(READING))];
         let indexers = self.directory.indexers(keys[0]);
@@ -75,7 +75,7 @@ mod tests {
     #[tokio::test]
     async fn only_those_who_read_share_the_limits() {
         let (nodes, _net) = cluster(5, None).await;
-        // All know all, so that all name the same index holders.
+        // Synchronise the member lists, so that all nodes choose the same index holders.
         for (one, other) in
             (0..5).flat_map(|one| (0..5).map(move |other| (one, other))).filter(|(a, b)| a != b)
         {

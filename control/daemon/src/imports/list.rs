@@ -1,4 +1,4 @@
-//! Finds out what a URL names without reading it: one file, or the files of a directory, each with its version.
+//! Resolves a URL to one file or to the files of a directory, each with its version.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use crate::remote::{
 };
 use velo_api::{LeftOut, PathFilter, SnapshotFile, SnapshotView};
 
-/// The most files that one URL may name.
+/// Maximum number of files in one import.
 const MOST_FILES: usize = 100_000;
 
-/// A URL, and with what it is read.
+/// A URL to import, with its credentials and filter.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     /// `s3://BUCKET/KEY`, `gs://BUCKET/KEY`, `az://CONTAINER/KEY`, `http(s)://…`, `hf://ORG/MODEL[@REVISION][/PATH]`.
@@ -34,20 +34,19 @@ pub(crate) struct Source {
 /// The files that a URL names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Listing {
-    /// It is one file.
+    /// A single file.
     One(SourceFile),
-    /// It is one small file, which had to be read to know what it is.
+    /// The content of a small file whose server reports no version or no size.
     Content(Bytes),
-    /// It is a directory.
     Many(Directory),
 }
 
-/// The files of a directory elsewhere.
+/// The listing of an external directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Directory {
-    /// By their paths in it, in no order.
+    /// The files with their relative paths, in no particular order.
     pub(crate) files: Vec<(String, SourceFile)>,
-    /// What cannot be a file in it.
+    /// Entries that cannot be imported.
     pub(crate) left_out: Vec<LeftOut>,
 }
 
@@ -67,7 +66,7 @@ impl Sources {
         Arc::new(Self { places, counting, hub_client })
     }
 
-    /// Asks the origin what the URL names now. Of a repository of the hub also what its clients call the files.
+    /// Lists the current files of a URL. For a hub repository, also returns its commit and ETags.
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
         let (url, mut snapshot) = (source.url.as_str(), None);
         let mut listing = match url.split_once("://") {
@@ -101,11 +100,11 @@ impl Sources {
         }
     }
 
-    /// The way to a file elsewhere.
+    /// Returns a reader for an external file.
     pub(super) fn remote(&self, file: &SourceFile, token: Option<String>) -> Result<Remote, RemoteError> {
         let (url, token) = sealed::open(&file.url, token);
         let place = match self.places.place(&url, token)? {
-            // Only the hub gives digests.
+            // Only hub files have digests, and requests for them count against its rate limit.
             Location::Http(place) if file.version.tells_digest() => {
                 Location::Http(place.counted(&self.counting))
             }
@@ -114,7 +113,7 @@ impl Sources {
         Ok(Remote { place, limit: Arc::clone(&self.places.limit) })
     }
 
-    /// Looks at one file over HTTP or in a bucket.
+    /// Finds the current version of one file on a web server or in a bucket.
     pub(super) async fn look(&self, url: &str, token: Option<String>) -> Result<Listing, RemoteError> {
         let remote = Remote { place: self.places.place(url, token)?, limit: Arc::clone(&self.places.limit) };
         Ok(match patiently(|| remote.look()).await? {
@@ -172,8 +171,8 @@ impl Sources {
     }
 }
 
-/// The directory that objects under a prefix make. What cannot be a file in it is left out by name, so that it does not stand in the way of the
-/// others.
+/// Converts the objects under a prefix into a directory. Keys that are not valid file paths are reported and
+/// skipped, so that they do not fail the import.
 fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     let mut found = Directory::default();
     let mut leave_out = |key: &str, reason: String| {
@@ -193,7 +192,7 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     }
     named.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
     for (at, (path, object)) in named.iter().enumerate() {
-        // What lies under a name follows it at once.
+        // In this order, the entries below a path follow it directly.
         if named.get(at + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
             // Other programs mark a folder by an empty object without the slash.
             if object.size_bytes > 0 {
@@ -215,7 +214,7 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
                 url: format!("{bucket}/{}", object.key),
                 version,
                 size_bytes: Some(object.size_bytes),
-                // Where no tag holds the parts together, it comes in one answer.
+                // Without an ETag, ranges could mix versions.
                 ranges: object.etag.is_some(),
                 part: None,
             },
@@ -228,13 +227,13 @@ fn too_many_files(url: &str) -> RemoteError {
     RemoteError::Url(format!("{url} has more than {MOST_FILES} files: name a part of it"))
 }
 
-/// Why no file of a directory can have this path, if that is so.
+/// Returns the reason why a path is not allowed in a tree, if any.
 fn unusable(path: &str) -> Option<String> {
     check_path(path.as_bytes()).err().map(|reason| format!("the file name is not valid: {reason}"))
 }
 
 impl Sources {
-    /// What a URL names in a repository of the hub, and what clients of the hub call the files.
+    /// Lists the selected files of a hub repository, and checks the caller's access to them.
     async fn repository(
         &self,
         upstream: &Upstream,
@@ -247,7 +246,7 @@ impl Sources {
         };
         let (repo, place) = Repo::parse(rest).ok_or_else(bad)?;
         let client = &self.hub_client;
-        // The real hub may have a stranger's repository with the same id.
+        // The real hub may have an unrelated repository with the same id.
         if let Some(name) = client.namespace.name(&repo) {
             let reason = format!(
                 "`{url}` is under hub.names_prefix: use the name `{name}` with its tag instead of a URL"
@@ -307,7 +306,7 @@ impl Sources {
     }
 }
 
-/// An object of S3, of which a question has told this; none where that does not say which version it is.
+/// Describes an S3 object by its response headers. Returns `None` without a strong ETag and a size.
 pub(crate) fn s3_object(url: String, headers: &HeaderMap) -> Option<SourceFile> {
     let said = Edition::of(headers);
     let edition = Edition { modified: None, ..said };

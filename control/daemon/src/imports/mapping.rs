@@ -1,4 +1,8 @@
-//! Signed records of which content a URL had. The node that read the URL signs them, and every node that asked stores them.
+//! Mappings: signed records of the blob that one version of a URL contained.
+//!
+//! The downloading node signs a mapping, and every requesting node stores it in its metadata database.
+//! Mappings of large files also go to two *witnesses*, which are chosen by rendezvous hashing. Signatures of
+//! revoked nodes are not trusted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +26,17 @@ use crate::peers::Peers;
 use crate::remote::redact_url;
 use crate::velod::{Velod, VelodError};
 
-/// The book's table: key of a version → signed mapping; key of a listing → the tree's id.
+/// Table in the metadata database: file key → signed mapping, and listing key → tree id.
 const TABLE: &str = "urls";
 
-/// So many are kept in memory.
+/// Maximum number of mappings in memory.
 const MOST_READ: usize = 1000;
-/// Nodes that are told of a file that is whole, and asked for one: the first in its order.
+/// Number of other members that store the mapping of a large file.
 const WITNESSES: usize = 2;
-/// How long one of them may take.
+/// Timeout of a request to a witness.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// Mappings whose signatures were checked a while ago: a client reads a large file with hundreds of requests.
+/// A cache of mappings with verified signatures. A client reads a large file with hundreds of requests.
 #[derive(Debug, Default)]
 pub(super) struct Checked(Mutex<Bounded<Key, (Mapping, Signed), MOST_READ>>);
 
@@ -42,18 +46,16 @@ impl Checked {
     }
 }
 
-/// Signed by a node that has read pieces of a file itself and found them in this content.
+/// A node's signed statement that it downloaded pieces of a file, and that they match a blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Vouch {
-    /// The cluster in which this was said.
     pub(crate) cluster: [u8; 32],
-    /// Which version of which file, or of which part of it.
+    /// The key of the file version or segment.
     pub(crate) key: Key,
-    /// The part.
+    /// The byte range of a segment.
     pub(crate) part: Option<(u64, u64)>,
-    /// The content.
     pub(crate) blob: BlobId,
-    /// How many pieces it has read.
+    /// Number of pieces that the node downloaded.
     pub(crate) pieces: u32,
 }
 
@@ -83,7 +85,7 @@ impl Mappings {
         })
     }
 
-    /// What this node knows of a version.
+    /// Returns the locally stored mapping of a file version, if it is still trusted.
     pub(crate) async fn mapping(&self, key: &Key) -> Option<(Mapping, Signed)> {
         let known = self.checked.0.lock().get(key).cloned();
         if let Some((mapping, signed)) = known
@@ -101,7 +103,7 @@ impl Mappings {
         Some(found)
     }
 
-    /// Reads a mapping that a member signed for this version.
+    /// Verifies that a mapping is for `key` and has only trusted signatures.
     pub(super) fn believed(&self, signed: &Signed, key: &Key) -> Result<Mapping, String> {
         let mapping: Mapping = signed.open().map_err(|error| error.to_string())?;
         let (signer, file) = (signed.signer, &mapping.file);
@@ -121,7 +123,7 @@ impl Mappings {
         Ok(mapping)
     }
 
-    /// Whether a node may tell others what a URL has: it is or was a member, and is not revoked.
+    /// Checks that a signer is or was a member, and is not revoked.
     pub(super) fn check_signer(&self, signer: &NodeId) -> Result<(), String> {
         if self.cluster.revoked(signer) {
             return Err(format!(
@@ -135,7 +137,7 @@ impl Mappings {
         Ok(())
     }
 
-    /// Says which content a version has.
+    /// Creates a mapping with this node's signature.
     pub(super) fn sign_mapping(
         &self,
         file: &SourceFile,
@@ -150,7 +152,7 @@ impl Mappings {
         (mapping, signed)
     }
 
-    /// Takes over what another member signed, of its own accord.
+    /// Verifies and stores a mapping that a member has pushed.
     pub(crate) async fn accept_mapping(&self, signed: &Signed) -> Result<(), String> {
         let key = signed.open::<Mapping>().map_err(|error| error.to_string())?.file.key();
         self.believed(signed, &key)?;
@@ -163,8 +165,8 @@ impl Mappings {
         Ok(())
     }
 
-    /// Names the files of a directory, in order, with their versions. Each list of revocations changes it, so that a tree is made anew whose files a
-    /// revoked node may have read.
+    /// Hashes the ordered paths and versions of a directory. Every revocation changes the key, so that a tree
+    /// with downloads of the revoked node is built again.
     pub(super) fn listing_key(&self, files: &[(String, SourceFile)]) -> Key {
         let mut listing = blake3::Hasher::new_derive_key("velo 2026 a directory elsewhere");
         for (path, file) in files {
@@ -177,7 +179,7 @@ impl Mappings {
         *listing.finalize().as_bytes()
     }
 
-    /// The tree that files with these versions made.
+    /// Returns the tree that was built from a listing earlier.
     pub(super) async fn known_tree(&self, listing: &Key) -> Option<ObjectId> {
         let value = self.velod.metadata_get(TABLE, listing).await.ok()??;
         let blob = BlobId::from_bytes(value.try_into().ok()?);
@@ -188,23 +190,23 @@ impl Mappings {
         self.velod.metadata_put(TABLE, listing, Some(tree.as_bytes().to_vec())).await
     }
 
-    /// Forgets mappings that are no longer believed, and the oldest where there are too many.
+    /// Removes untrusted mappings, and the oldest ones if there are too many.
     pub(crate) async fn forget_mappings(&self) {
         let Ok(entries) = self.velod.metadata_scan(TABLE).await else { return };
         let entries = entries.iter().map(|(key, value)| (&key[..], &value[..]));
         let gone = mapping::forgettable(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
-        // What the book still has is forgotten the next time.
+        // Failed deletions are repeated in the next pass.
         self.velod.metadata_put_all(TABLE, gone.into_iter().map(|key| (key.to_vec(), None)).collect()).await;
     }
 
-    /// Says that this node has read so many pieces of a file, or of a part of it.
+    /// Signs an attestation for a file or segment.
     pub(super) fn vouch(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
         let (cluster, key, part) = (self.cluster.id, file.key(), file.part);
         let pieces = u32::try_from(pieces).unwrap_or(u32::MAX);
         self.cluster.identity.load().signer.sign(&Vouch { cluster, key, part, blob, pieces })
     }
 
-    /// Checks who is said to have looked at a file, or at a part of it.
+    /// Verifies an attestation for a file or one of its segments.
     pub(super) fn check_vouch(&self, vouch: &Signed, file: &SourceFile, blob: BlobId) -> Result<(), String> {
         let (signer, said) = (vouch.signer, vouch.open::<Vouch>().map_err(|error| error.to_string())?);
         self.check_signer(&signer)?;
@@ -216,7 +218,7 @@ impl Mappings {
         Err(format!("node {} confirmed different content", signer.short()))
     }
 
-    /// Whether somebody has that content, this node or another one.
+    /// Whether this node or another member has the complete blob.
     pub(super) async fn is_somewhere(self: &Arc<Self>, mapping: &Mapping) -> bool {
         let here = self.velod.stat(vec![mapping.blob]).await.unwrap_or_default();
         if here.iter().flatten().any(|stat| stat.complete) {
@@ -231,7 +233,7 @@ impl Mappings {
         false
     }
 
-    /// What those know of a large file who would have been told that it is whole somewhere.
+    /// Fetches the mapping of a large file from its witnesses.
     pub(super) async fn witnessed(self: &Arc<Self>, key: &Key, file: &SourceFile) -> Option<Mapping> {
         for node in self.witnesses(key) {
             let ask = PeerRequest::Fetch { file: file.clone(), token: None };
@@ -246,7 +248,7 @@ impl Mappings {
         None
     }
 
-    /// Tells them what a file has.
+    /// Sends a mapping to its witnesses.
     pub(super) async fn tell_witnesses(&self, key: &Key, signed: Signed) {
         for node in self.witnesses(key) {
             let _ = self.peers.ask(node, &PeerRequest::Mapped(signed.clone()), ANSWER).await;
@@ -259,7 +261,7 @@ impl Mappings {
         nodes
     }
 
-    /// Tells the cluster which content this version of a file has: it was written through this node.
+    /// Signs and distributes the mapping of a file that was uploaded through this node.
     pub(crate) async fn remember(
         self: &Arc<Self>,
         file: &SourceFile,

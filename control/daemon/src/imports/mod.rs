@@ -1,16 +1,18 @@
 //! Imports of content by URL. The id of such content is unknown until it has been read.
 //!
-//! 1. Rendezvous hashing chooses one node for each file, and for each segment of a large file (`segments.rs`). That node reads it for the whole
-//!    cluster (`bring.rs`). If it fails, the next node takes over.
-//! 2. The reader checks the digest, size and tag that the server gives. If there is no digest, a second node checks some of the data
-//!    (`second.rs`).
-//! 3. The reader signs which content the URL had ([`Mapping`](mapping::Mapping)). From then on other nodes get the content from the members that
-//!    have it.
+//! 1. `list.rs` resolves the URL to files and versions. `in_flight.rs` combines requests for the same file.
+//! 2. Rendezvous hashing chooses one node for each file, and for each segment (32 to 128 MiB) of a large
+//!    file. If that node fails or stalls, the next one takes over (`dispatch.rs`).
+//! 3. The node downloads the data and checks the digest, size and ETag that the server reports
+//!    (`download.rs`). Without a digest, a second node checks a sample (`cross_check.rs`).
+//! 4. It signs which blob the URL contained (`mapping.rs`).
+//! 5. Other nodes fetch the blob from its holders (`pull.rs`), and join the segments (`assemble.rs`).
 //!
 //! A directory becomes the tree of its files, and every node makes the same tree.
 //!
-//! **Architecture invariant:** no reader sees a byte of a file before the id of the content that has it is known and matches what the server says. That
-//! content is the whole file where the server gives a digest of it, and at least a segment where it gives none (`along.rs`).
+//! **Architecture invariant:** no reader sees a byte of a file before the blob with that byte has a known id
+//! and matches the server's metadata. That blob is the complete file if the server reports a digest, and
+//! otherwise at least a segment (`partial.rs`).
 
 mod assemble;
 mod cross_check;
@@ -63,62 +65,57 @@ use crate::remote::{Counting, DAMAGED, NO_CONNECTION, Places, RemoteError, redac
 use crate::transfers::Jobs;
 use crate::velod::{Velod, VelodError};
 
-/// Why content of somebody else is not here.
+/// The reason why an import failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ImportError {
-    /// It cannot be read there.
+    /// A request to the server failed.
     #[error(transparent)]
     Remote(#[from] RemoteError),
-    /// The node that was to read it could not.
+    /// The nodes that were assigned the download reported a failure.
     #[error("{why} (reported by node {node})")]
     Elsewhere {
-        /// Who.
         node: String,
-        /// What it said.
         why: String,
     },
-    /// It is not the same for all who read it.
+    /// The cross-check found different bytes.
     #[error(
         "{} sent different bytes to node {node} and to this node: the file is changing, or is altered in transit; try again",
         redact_url(url)
     )]
     Differs {
-        /// What.
         url: String,
-        /// Who has looked, too.
+        /// The node that performed the cross-check.
         node: String,
     },
-    /// It was read, and those who had it are gone.
+    /// All holders disappeared after the download.
     #[error("{} was downloaded, but no reachable node has it any more: try again", redact_url(.0))]
     Lost(String),
-    /// No member reads it.
+    /// No member accepted the download.
     #[error("no reachable node can download {}", redact_url(.0))]
     Nobody(String),
     /// velod failed.
     #[error(transparent)]
     Velod(#[from] VelodError),
-    /// The files make no tree.
+    /// The files do not form a valid tree.
     #[error("the files of {} do not form a valid directory: {why}", redact_url(url))]
     Tree {
-        /// Where they are.
         url: String,
-        /// Why.
         why: String,
     },
-    /// It was stopped.
+    /// The import was cancelled or abandoned.
     #[error("stopped: no client is waiting for {} any more", redact_url(.0))]
     Unwanted(String),
 }
 
 impl ImportError {
-    /// Whether it says nothing about the other files of its origin.
+    /// Whether the error concerns only one file, and not its server.
     fn is_about_one_file(&self) -> bool {
         use RemoteError::{Absent, Archived, Changed, Damaged, Url};
         let Self::Remote(error) = self else { return matches!(self, Self::Differs { .. }) };
         matches!(error, Absent(_) | Archived { .. } | Changed(_) | Damaged(_) | Url(_))
     }
 
-    /// Whether its origin gives a damaged file, to this node or to another.
+    /// Whether a download on any node did not match its digest.
     fn is_damage(&self) -> bool {
         match self {
             Self::Remote(error) => matches!(error, RemoteError::Damaged(_)),
@@ -127,7 +124,6 @@ impl ImportError {
         }
     }
 
-    /// For programs.
     pub(crate) fn code(&self) -> ErrorCode {
         match self {
             Self::Remote(error) => error.code(),
@@ -140,19 +136,18 @@ impl ImportError {
         }
     }
 
-    /// Whether its origin gave no answer, for as long as anybody waits.
+    /// Whether the server stayed unreachable or busy through all retries.
     pub(crate) fn is_passing(&self) -> bool {
         use RemoteError::{Broken, Busy, Silent, Stalled};
         match self {
             Self::Remote(error) => matches!(error, Broken { .. } | Busy { .. } | Silent(_) | Stalled(_)),
-            // Nobody who was asked has a way there.
             Self::Elsewhere { why: reason, .. } => reason.contains(NO_CONNECTION),
             _ => false,
         }
     }
 }
 
-/// Does something for whose end others wait: a panic is an error to them, or they would wait for ever.
+/// Converts a panic into an error, so that callers who wait for the result do not hang.
 async fn caught<T>(url: &str, work: impl Future<Output = Result<T, ImportError>>) -> Result<T, ImportError> {
     let fault = |_| {
         let reason = "velo-control had an internal error: see its log".to_owned();
@@ -181,7 +176,6 @@ pub(crate) struct Imports {
 }
 
 impl Imports {
-    /// With this way to S3, and this hub.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
@@ -252,7 +246,7 @@ impl Imports {
         self.mappings.forget_mappings().await;
     }
 
-    /// Answers a member about the hub.
+    /// Handles a member's request about hub records or the hub's rate limit.
     pub(crate) async fn answer_hub(&self, question: HubRequest) -> HubResponse {
         match question {
             HubRequest::Known(_) | HubRequest::Keep(..) => self.hub_client.known.answer(question).await,

@@ -1,8 +1,9 @@
-//! Reads a file while it is still being brought: the content that has a byte of it, as soon as that content is known.
+//! Gives access to segments of a file whose import is still running.
 //!
-//! Whole files wait for their last byte because only then can the digest that the origin gives be checked. Where the origin gives none, a segment is
-//! known as well as the whole: each of its answers belonged to one version, a second node may have looked at it, and its id is signed. So it can be read
-//! by itself. A segment that is asked for is read at once, before those that come first in the file.
+//! If the server reports a digest, readers must wait until the complete file has been verified. Without a
+//! digest, a segment is as trustworthy as the complete file: all its responses had the same version, a second
+//! node may have cross-checked it, and its id is signed. A requested segment is downloaded at once, ahead of
+//! earlier ones. If the file is replaced meanwhile, the reader gets an error, never bytes of two versions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use super::mapping::Mapping;
 use super::segments::segments;
 use super::{ImportError, Imports};
 
-/// A content that some member has, and which bytes of a file it is.
+/// A blob in the cluster, and the range of a file that it holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) blob: BlobId,
@@ -30,7 +31,8 @@ impl Part {
 }
 
 impl Imports {
-    /// The content that has the byte `at` of a file. The rest of the file is brought, too, for as long as somebody asks for parts of it.
+    /// Returns the blob that holds the byte `at` of a file. The rest of the file is imported in the
+    /// background while parts of it are requested.
     pub(crate) async fn part_at(self: &Arc<Self>, file: &SourceFile, at: u64) -> Result<Part, ImportError> {
         let key = file.key();
         if let Some((mapping, _)) = self.mappings.mapping(&key).await
@@ -45,7 +47,7 @@ impl Imports {
         let Some(segment) = segment.filter(|_| self.in_flight.comes_in_segments(&key) != Some(false)) else {
             return Ok(Part::whole(&self.in_flight.obtain(file, None, &unread).await?));
         };
-        // Whoever has begun to bring it has asked them.
+        // A running import has already queried the witnesses.
         if self.in_flight.comes_in_segments(&key).is_none()
             && let Some(mapping) = self.mappings.witnessed(&key, file).await
             && self.mappings.is_somewhere(&mapping).await
@@ -83,7 +85,7 @@ mod tests {
             let tag = if now.load(Ordering::Relaxed) { "\"b\"" } else { "\"a\"" };
             if asked.header(header::RANGE).starts_with("bytes=0-") {
                 touched.store(true, Ordering::Relaxed);
-                // The beginning does not come before the file is replaced.
+                // The first segment is unavailable until the file is replaced.
                 if !now.load(Ordering::Relaxed) {
                     return StatusCode::SERVICE_UNAVAILABLE.into_response();
                 }

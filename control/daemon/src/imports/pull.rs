@@ -14,9 +14,9 @@ use crate::transfers::Jobs;
 use crate::transfers::progress::Ended;
 use crate::velod::{Velod, VelodError};
 
-/// How long a part may wait for a member that gives it.
+/// Maximum wait for a member that serves the content.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The time between two looks at a job.
+/// Interval between progress reports of a job.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Runs the transfers of imported content to this node.
@@ -31,7 +31,8 @@ impl Puller {
         Arc::new(Self { velod, transfers, mappings })
     }
 
-    /// Gets a content from the members that have it. False where nobody has all of it any more: its reader may have died.
+    /// Fetches a blob from its holders. Returns false if the job was cancelled or no complete copy remains,
+    /// for example because the downloading node died.
     pub(super) async fn have_here(
         self: &Arc<Self>,
         mapping: &Mapping,
@@ -54,9 +55,9 @@ impl Puller {
                 Err(Ended::Velod(error)) => return Err(error),
             }
             done.fetch_max(progress.done_bytes(), Ordering::Relaxed);
-            // Those who have some of it do not help where none of them has the rest.
+            // Partial holders cannot finish the job without a complete copy.
             if progress.idle().min(looked.elapsed()) >= LOOK_AGAIN {
-                // Who is busy does not answer: once says nothing.
+                // A busy holder may not respond, so one miss is not enough.
                 misses = if self.mappings.is_somewhere(mapping).await { 0 } else { misses + 1 };
                 if misses >= 2 {
                     progress.cancel().await;

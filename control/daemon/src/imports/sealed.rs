@@ -8,10 +8,11 @@
 use reqwest::Url;
 use velo_proto::questions::SourceFile;
 
-/// Begins a token that contains the full URL. No header can contain it, so it is never sent by mistake.
+/// Prefix of a token that contains the full URL. It is invalid in a header, so such a token cannot be sent by
+/// mistake.
 const MARK: char = '\n';
 
-/// Names a file without the secrets of its URL, which go into the token.
+/// Moves the secrets of a file's URL into the token.
 pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Option<String>) {
     let url = Url::parse(&file.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
     let url = url.filter(|url| !is_sealed(token) && (url.query().is_some() || has_user(url)));
@@ -19,7 +20,7 @@ pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Optio
     let hash = |text: &str| blake3::hash(text.as_bytes()).to_hex();
     let mut named = url.query().map(|query| hash(query).to_string()).unwrap_or_default();
     if has_user(&url) {
-        // Few digits, for a password might be guessed by a whole hash.
+        // Only a few digits, because a complete hash would allow guessing the password.
         let user = format!("{}:{}", url.username(), url.password().unwrap_or_default());
         named = format!("{named}-{}", &hash(&user)[..4]);
     }
@@ -30,7 +31,7 @@ pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Optio
     (SourceFile { url: url.into(), ..file.clone() }, Some(token))
 }
 
-/// The URL and the bearer token with which a file is read.
+/// Reverses [`seal`]: returns the full URL and the bearer token.
 pub(super) fn open(url: &str, token: Option<String>) -> (String, Option<String>) {
     let full = token.as_deref().and_then(|token| token.strip_prefix(MARK)?.split_once(MARK));
     match full {

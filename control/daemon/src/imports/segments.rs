@@ -3,7 +3,7 @@
 use velo_proto::questions::SourceFile;
 use velo_proto::readers::segment_bytes;
 
-/// The segments in which a file is read; none where it is read in one go.
+/// Returns the segments of a file, or `None` if it is downloaded as a whole.
 pub(super) fn segments(file: &SourceFile) -> Option<impl Iterator<Item = SourceFile> + Send + use<>> {
     let size = file.size_bytes.filter(|_| file.part.is_none() && file.ranges)?;
     let segment = segment_bytes(size);

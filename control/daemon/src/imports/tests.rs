@@ -1,4 +1,4 @@
-//! Names of files, and imports from servers whose files change or are missing.
+//! Tests of file keys, and of imports from servers whose files change or are missing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +17,7 @@ use crate::tests::{Node, cluster};
 
 const SIZE: usize = 9 << 20;
 
-/// Imports this URL with these servers as the hub: how it ended.
+/// Imports a URL and waits for the result.
 async fn import(node: &Node, url: String, hub: &str) -> (Arc<Import>, Result<ObjectId, ImportError>) {
     let hub = Upstream { endpoint: hub.to_owned(), token: None };
     let import = node.services.imports.import(Source { url, hub, filter: Default::default() });
@@ -143,7 +143,7 @@ async fn what_cannot_be_read_of_a_directory_is_left_out_by_name() {
         velo_object::Tree::parse(content(&nodes[0], &ended.expect("the rest is read"))).expect("a tree");
     assert_eq!(tree.len(), 2);
 
-    // A tree that lacks something is not taken for the directory the next time.
+    // An incomplete tree is not reused by the next import.
     let before = asked_files.load(Ordering::Relaxed);
     let (second, _) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
     assert_eq!(second.left_out(), left_out);

@@ -1,4 +1,4 @@
-//! Makes trees, also of imported directories. The result is the same on every node.
+//! Builds trees for imports and uploads. The same files give the same tree on every node.
 
 use velo_object::{
     BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PACKED_FILE_BYTES, PackBuilder, PackStep, Readers,
@@ -9,10 +9,10 @@ use super::ImportError;
 use crate::transfers::origin;
 use crate::velod::{Velod, VelodError};
 
-/// Why there is no tree.
+/// An error when building a tree.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MakeError {
-    /// The entries make none.
+    /// The entries do not form a valid tree.
     #[error(transparent)]
     Tree(#[from] TreeError),
     /// velod failed.
@@ -20,7 +20,7 @@ pub(crate) enum MakeError {
     Velod(#[from] VelodError),
 }
 
-/// A tree that is made entry by entry. Its packs and its table go to velod's store, as cache.
+/// Builds a tree entry by entry, and stores its packs and table unpinned.
 pub(crate) struct TreeMaker<'a> {
     velod: &'a Velod,
     builder: TreeBuilder,
@@ -31,13 +31,12 @@ pub(crate) struct TreeMaker<'a> {
 }
 
 impl<'a> TreeMaker<'a> {
-    /// Without entries.
     pub(crate) fn new(velod: &'a Velod) -> Self {
         let (builder, packs) = (TreeBuilder::new(), PackBuilder::new());
         Self { velod, builder, packs, open: Vec::new(), closed: Vec::new(), made: Vec::new() }
     }
 
-    /// Adds the next entry in the order of the tree. `small` is its content if that belongs into a pack.
+    /// Adds the next entry in tree order. `small` is its content if it belongs in a pack.
     pub(crate) async fn add(&mut self, entry: &Entry<'_>, small: &[u8]) -> Result<(), MakeError> {
         if entry.kind == EntryKind::Directory {
             self.builder.directory(entry.path, entry.mtime_ns)?;
@@ -61,7 +60,7 @@ impl<'a> TreeMaker<'a> {
         Ok(())
     }
 
-    /// The tree.
+    /// Stores the last pack and the table, and returns the tree's id.
     pub(crate) async fn finish(mut self) -> Result<ObjectId, MakeError> {
         let (open, closed) = (&mut self.open, &mut self.closed);
         std::mem::take(&mut self.packs).finish(|step| pack_step(open, closed, step)).unwrap_or_default();
@@ -72,7 +71,7 @@ impl<'a> TreeMaker<'a> {
     }
 }
 
-/// The tree of these files, which is in velod's store afterwards, as cache.
+/// Builds and stores the tree of imported files.
 pub(super) async fn build_tree(
     velod: &Velod,
     url: &str,

@@ -6,12 +6,12 @@ use velo_object::BlobId;
 use crate::bounded::Bounded;
 use crate::remote::redact_url;
 
-/// More than the transfers that the live view shows.
+/// Capacity of the cache. The live view shows fewer transfers.
 const MOST: usize = 1000;
 /// Smaller files get no label: the live view sums up small transfers without a name in one line.
 const LEAST_BYTES: u64 = 1_000_000;
 
-/// Content and its URL, without secrets.
+/// Redacted URLs by blob.
 #[derive(Debug, Default)]
 pub(crate) struct Urls(Mutex<Bounded<BlobId, String, MOST>>);
 

@@ -5,12 +5,13 @@ use velo_proto::questions::Version;
 use crate::now_ms;
 use crate::remote::{Digest, Edition, Expected};
 
-/// A file of whose version its server says nothing counts as the same for this long, so that nodes that ask together share one read.
+/// Time window in which a file without a validator counts as unchanged, so that concurrent imports share one
+/// download.
 const SAME_FOR_MS: u64 = 10_000;
-/// How the version of a file begins that is known by when it was changed.
+/// Prefix of a version that is based on `Last-Modified`.
 const MODIFIED: &str = "modified ";
 
-/// The version that a server describes.
+/// Converts a server's validator into a version.
 pub(crate) fn described(edition: &Edition) -> Version {
     if let Some(etag) = edition.strong() {
         return Version::Tag(etag.to_owned());
@@ -24,7 +25,7 @@ pub(crate) fn described(edition: &Edition) -> Version {
     Version::Seen(parts.join("; "))
 }
 
-/// How all answers are known to belong to it.
+/// Returns the check that ties all responses to this version.
 pub(super) fn expected(version: &Version) -> Expected {
     let edition = match version {
         Version::Sha256(_) | Version::Git(_) => return Expected::Hash,
@@ -35,7 +36,7 @@ pub(super) fn expected(version: &Version) -> Expected {
     if is_known { Expected::Edition(edition) } else { Expected::Nothing }
 }
 
-/// What its content must hash to.
+/// Returns the digest that the content must match.
 pub(super) fn digest(version: &Version, size_bytes: u64) -> Digest {
     match version {
         Version::Sha256(digest) => Digest::sha256(*digest),
@@ -44,7 +45,7 @@ pub(super) fn digest(version: &Version, size_bytes: u64) -> Digest {
     }
 }
 
-/// Reads what [`Version::Seen`] has.
+/// Parses the text of [`Version::Seen`].
 fn seen(text: &str) -> Edition {
     let mut edition = Edition::default();
     let mut rest = text;

@@ -1,4 +1,4 @@
-//! Reads an S3 bucket with signed requests of its own.
+//! Reads S3 buckets with directly signed HTTP requests.
 //!
 //! `object_store` finds the credentials and writes objects. It is not used for reading, because it rejects keys that S3 allows (`a//b`), hides the
 //! marker object `a/` of a folder behind the name `a`, and does not report why a service refuses a request or how long it asks to wait.
@@ -20,42 +20,40 @@ use super::store_error::no_credentials;
 use super::xml::Element;
 use super::{HttpFile, RemoteError, explained, patiently};
 
-/// The longest page of a list, in bytes: a thousand keys of a thousand characters, each written as an entity.
+/// Maximum size of a listing page: 1,000 keys of 1,000 characters, each escaped as an XML entity.
 const MOST_PAGE_BYTES: usize = 16 << 20;
 
-/// As S3 signs it: everything but letters, digits and `-._~` is written as `%XX`.
+/// Characters that S3 signatures percent-encode: all but letters, digits and `-._~`.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-/// In a key slashes stay.
+/// Keys keep their slashes.
 const KEY: &AsciiSet = &QUERY.remove(b'/');
 
-/// A bucket.
+/// A client for one S3 bucket.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     name: String,
-    /// Where it is: `https://HOST/BUCKET` or `https://BUCKET.HOST`.
+    /// `https://HOST/BUCKET` or `https://BUCKET.HOST`.
     base: String,
     region: String,
-    /// Where the credentials are; none for a bucket that is asked without.
+    /// The source of credentials, or `None` for anonymous access.
     signer: Option<Arc<AmazonS3>>,
     requester_pays: bool,
 }
 
-/// An object, as a list names it.
+/// An entry of a bucket listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Object {
-    /// All of its key.
+    /// The complete key, including the listed prefix.
     pub(crate) key: String,
-    /// Its size.
     pub(crate) size_bytes: u64,
-    /// Its entity tag.
     pub(crate) etag: Option<String>,
-    /// When it was changed last, as the list writes it.
+    /// The unparsed modification time.
     pub(crate) modified: String,
 }
 
 impl Bucket {
-    /// The bucket that `store` was made for with these settings. None where it needs more than a signature (S3 Express, keys of the customer): then
-    /// `store` must read it.
+    /// Creates a client with the settings of `store`. Returns `None` for S3 Express and SSE-C, which only
+    /// `store` supports.
     pub(super) fn new(settings: &AmazonS3Builder, name: &str, store: &Arc<AmazonS3>) -> Option<Self> {
         let text = |key| settings.get_config_value(&key).filter(|value| !value.is_empty());
         let is_set = |key| {
@@ -68,7 +66,7 @@ impl Bucket {
         }
         let region = text(AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
         let endpoint = text(AmazonS3ConfigKey::S3Endpoint).or_else(|| text(AmazonS3ConfigKey::Endpoint));
-        // As `object_store` does it: an endpoint of a bucket has its name already.
+        // As in `object_store`, a virtual-hosted endpoint already includes the bucket's name.
         let base = match (endpoint, is_set(AmazonS3ConfigKey::VirtualHostedStyleRequest)) {
             (Some(endpoint), true) => endpoint.trim_end_matches('/').to_owned(),
             (Some(endpoint), false) => format!("{}/{name}", endpoint.trim_end_matches('/')),
@@ -80,10 +78,10 @@ impl Bucket {
         Some(Self { name: name.to_owned(), base, region, signer, requester_pays })
     }
 
-    /// An object, whatever its key. An error for a key that no URL can have.
+    /// Returns an object as a file. Fails if a URL cannot express its key.
     pub(crate) fn file(self: &Arc<Self>, key: &str) -> Result<HttpFile, RemoteError> {
         let url = format!("s3://{}/{key}", self.name);
-        // Whoever reads a URL takes these for steps in the path.
+        // URL parsers would resolve these segments.
         if key.split('/').any(|part| part == "." || part == "..") {
             return Err(RemoteError::Url(format!(
                 "`{url}` has a part `.` or `..`, which is not allowed in requests"
@@ -93,12 +91,11 @@ impl Bucket {
         Ok(HttpFile::in_bucket(url, address, Arc::<Self>::clone(self)))
     }
 
-    /// Its name.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where an object is, or the bucket where `key` is empty, with these parameters.
+    /// Returns the request target for an object, or for the bucket if `key` is empty.
     pub(super) fn place(
         self: &Arc<Self>,
         key: &str,
@@ -117,7 +114,8 @@ impl Bucket {
         Ok(file)
     }
 
-    /// Hands on a question of somebody else about an object, or about the bucket where `key` is empty: the answer, whatever its status.
+    /// Forwards a client's read request for an object, or for the bucket if `key` is empty. Returns error
+    /// responses too.
     pub(crate) async fn ask(
         self: &Arc<Self>,
         method: &Method,
@@ -132,7 +130,8 @@ impl Bucket {
         self.place(key, parameters)?.send(method.clone(), handed_on.collect()).await
     }
 
-    /// These headers, and those that prove who asks. S3 wants all of its own headers to be signed. `sha256` is that of the body, if there is one.
+    /// Adds the signature to the headers. S3 requires all `x-amz-*` headers to be signed. `sha256` is the
+    /// digest of the body, if any.
     pub(super) async fn signed(
         &self,
         method: &Method,
@@ -147,7 +146,6 @@ impl Bucket {
             RemoteError::Url(format!("{address} is not a server address: {error}; check origin.endpoint"))
         })?;
         for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-")) {
-            // What is no text cannot be signed.
             if std::str::from_utf8(value.as_bytes()).is_err() {
                 return Err(RemoteError::Url(format!("the header {name} is not UTF-8")));
             }
@@ -164,7 +162,7 @@ impl Bucket {
         Ok(headers)
     }
 
-    /// The objects whose keys begin so, in the order of their keys: a few more than `most` at most.
+    /// Lists the objects under a prefix in key order. Stops after the page that exceeds `most` objects.
     pub(crate) async fn list(
         self: &Arc<Self>,
         prefix: &str,
@@ -193,7 +191,7 @@ impl Bucket {
             }
             let token =
                 list.get("NextContinuationToken").filter(|token| !token.is_empty()).map(str::to_owned);
-            // The same once more would have no end.
+            // A repeated token would loop forever.
             if token.is_none() || token == next || objects.len() > most {
                 return Ok(objects);
             }
@@ -216,7 +214,7 @@ impl RequestSigner for Bucket {
 
 impl Object {
     fn read(object: &Element) -> Option<Self> {
-        // Some services leave out the quotes that the tag has elsewhere.
+        // Some services omit the quotes of an ETag in listings.
         let etag =
             object.get("ETag").map(|etag| etag.trim().trim_matches('"')).filter(|etag| !etag.is_empty());
         Some(Self {

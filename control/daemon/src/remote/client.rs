@@ -9,19 +9,19 @@ use super::{CONNECT, FIRST_BYTE, RemoteError, provide_tls};
 /// Marks the error of a server that this node cannot connect to.
 pub(crate) const NO_CONNECTION: &str = "the connection failed";
 
-/// The one client of this process.
+/// Returns the shared client that follows redirects.
 pub(crate) fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
         provide_tls();
         let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
-        // Without a `Referer`: it would show the URL, and what is secret in it, to the host of a redirect.
+        // A `Referer` would reveal the secrets of the URL to the target of a redirect.
         let client = Client::builder().connect_timeout(CONNECT).read_timeout(FIRST_BYTE).referer(false);
         client.user_agent(agent).build().expect("a client without certificates of its own")
     })
 }
 
-/// The same, which follows no redirect.
+/// Returns the shared client that does not follow redirects.
 pub(crate) fn still_client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
@@ -33,7 +33,8 @@ pub(crate) fn still_client() -> &'static Client {
     })
 }
 
-/// What went wrong with a request, without the URL: it may have secrets.
+/// Converts a transport error. Only its root cause is quoted, because the outer message contains the URL with
+/// its secrets.
 pub(crate) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
     let mut innermost: &dyn std::error::Error = error;
     while let Some(source) = innermost.source() {

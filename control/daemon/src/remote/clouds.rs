@@ -1,6 +1,6 @@
 //! Buckets of Google Cloud Storage (`gs://BUCKET/KEY`) and containers of Azure Blob Storage (`az://CONTAINER/KEY`), read and written by `object_store`.
 //!
-//! Credentials come from the environment of the node, else from the machine.
+//! Credentials come from the node's environment, or else from the instance metadata service.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 
-/// A cloud, the name of a bucket or container in it, and a key in that. None for other URLs.
+/// Splits a `gs://` or `az://` URL into provider, bucket and key.
 pub(super) fn parts(url: &str) -> Option<(Cloud, &str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
     let cloud = match scheme {
@@ -20,7 +20,7 @@ pub(super) fn parts(url: &str) -> Option<(Cloud, &str, &str)> {
     Some((cloud, name, key))
 }
 
-/// Whose service it is.
+/// A storage provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Cloud {
     Google,
@@ -28,7 +28,7 @@ pub(super) enum Cloud {
 }
 
 impl Cloud {
-    /// Opens a bucket or a container. Nothing is asked of it yet.
+    /// Opens a bucket or container without sending a request.
     pub(super) fn open(
         self,
         name: &str,
@@ -47,7 +47,7 @@ impl Cloud {
         })
     }
 
-    /// What to do where the service refuses this node, or the machine has no credentials.
+    /// Returns advice for missing or rejected credentials.
     pub(super) const fn remedy(self) -> &'static str {
         match self {
             Self::Google => {

@@ -1,4 +1,4 @@
-//! Files over HTTP, including objects in S3: sends one request and interprets its answer.
+//! Files over HTTP, including S3 objects: sends one request and interprets its response.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use super::retry::retry_after;
 use super::xml::Reason;
 use super::{Chunks, Edition, Expected, FIRST_BYTE, RemoteError, STALLED, redact_url};
 
-/// The longest answer in which a reason is looked for, in bytes.
+/// Maximum size of an error body that is parsed.
 const MOST_REASON_BYTES: usize = 64 << 10;
 
-/// The bytes of an answer.
+/// The body of a response.
 pub(super) struct Answer {
     pub(super) chunks: Chunks,
-    /// Whether one that breaks off can be told from one that is whole.
+    /// Whether a truncated body can be detected.
     pub(super) ends_for_certain: bool,
 }
 
-/// One file.
+/// A file on an HTTP server.
 #[derive(Clone)]
 pub(crate) struct HttpFile {
-    /// As people write it.
+    /// The URL for messages, such as `s3://BUCKET/KEY`.
     url: String,
-    /// Where it is asked for.
+    /// The HTTP URL for requests.
     pub(super) address: String,
     access: Access,
-    /// Where its server counts requests.
+    /// Set if requests count against the hub's rate limit.
     counted: Option<Arc<Counted>>,
 }
 
@@ -52,7 +52,7 @@ pub(super) trait RequestSigner: Send + Sync {
     ) -> Result<HeaderMap, RemoteError>;
 }
 
-/// With what a file is asked for.
+/// The authentication of requests.
 #[derive(Clone)]
 enum Access {
     Open,
@@ -67,29 +67,28 @@ impl std::fmt::Debug for HttpFile {
 }
 
 impl HttpFile {
-    /// The file at a URL, read with this bearer token.
+    /// Creates a file that is read with an optional bearer token.
     pub(crate) fn new(url: String, token: Option<String>) -> Self {
         let access = token.map_or(Access::Open, Access::Token);
         Self { address: url.clone(), url, access, counted: None }
     }
 
-    /// The same file, whose server counts requests.
+    /// Subjects the file's requests to the hub's rate limit.
     pub(crate) fn counted(self, counting: &Counting) -> Self {
         let counted = counting.of(&self.address, self.token());
         Self { counted: Some(Arc::new(counted)), ..self }
     }
 
-    /// Whether each of its ranges is a request that its server counts, and of which it allows only some.
+    /// Whether every range request counts against a rate limit.
     pub(super) fn is_rationed(&self) -> bool {
         self.counted.as_deref().is_some_and(Counted::is_rationed)
     }
 
-    /// Its bearer token.
     pub(super) fn token(&self) -> Option<&str> {
         if let Access::Token(token) = &self.access { Some(token) } else { None }
     }
 
-    /// Something in a bucket of S3. `address` is where the service has it.
+    /// Creates a file in an S3 bucket. `address` is its HTTP URL.
     pub(super) fn in_bucket(url: String, address: String, bucket: Arc<dyn RequestSigner>) -> Self {
         Self { url, address, access: Access::Signed(bucket), counted: None }
     }
@@ -98,7 +97,7 @@ impl HttpFile {
         &self.url
     }
 
-    /// Its content as text, if it has no more bytes than this.
+    /// Downloads the file as text. Fails if it exceeds the limit.
     pub(super) async fn text(&self, most_bytes: usize) -> Result<String, RemoteError> {
         let mut answer = self.ask(Method::GET, HeaderMap::new()).await?;
         let mut text = Vec::new();
@@ -116,32 +115,32 @@ impl HttpFile {
         String::from_utf8(text).map_err(wrong)
     }
 
-    /// Asks for it once: the answer, whatever its status.
+    /// Sends one request. Returns error responses too.
     pub(crate) async fn send(&self, method: Method, headers: HeaderMap) -> Result<Response, RemoteError> {
         if let Some(counted) = self.counted.as_ref().filter(|_| method == Method::GET) {
             return counted.send(headers).await;
         }
-        // What travels compressed has neither its size nor its ranges.
+        // Compression would change the size and the ranges.
         let request = client().request(method.clone(), &self.address).header(ACCEPT_ENCODING, "identity");
         let request = match &self.access {
             Access::Open => request.headers(headers),
             Access::Token(token) => request.headers(headers).header(AUTHORIZATION, format!("Bearer {token}")),
             Access::Signed(bucket) => request.headers(bucket.sign(&method, self, headers).await?),
         };
-        // What a file is, is said at once.
+        // A server should respond to HEAD quickly.
         let timeout = if method == Method::HEAD { STALLED } else { FIRST_BYTE };
         let answer = tokio::time::timeout(timeout, request.send()).await;
         let answer = answer.map_err(|_| RemoteError::Silent(self.url.clone()))?;
         answer.map_err(|error| failed(&self.url, &error))
     }
 
-    /// Asks for it once; what is no success is an error.
+    /// Sends one request, and converts an error response into an error.
     pub(crate) async fn ask(&self, method: Method, headers: HeaderMap) -> Result<Response, RemoteError> {
         let answer = self.send(method, headers).await?;
         if answer.status().is_success() { Ok(answer) } else { Err(self.refusal(answer).await) }
     }
 
-    /// What an answer means that is no success.
+    /// Classifies an error response.
     pub(crate) async fn refusal(&self, answer: Response) -> RemoteError {
         let (status, url) = (answer.status(), self.url.clone());
         let text = |name: &str| answer.headers().get(name).and_then(|value| value.to_str().ok());
@@ -177,7 +176,7 @@ impl HttpFile {
         }
     }
 
-    /// Its size, if its server says it. A server that refuses HEAD is asked for the first byte.
+    /// Returns the size, if the server reports it. Falls back to a GET of the first byte if HEAD is rejected.
     pub(crate) async fn size(&self) -> Result<Option<u64>, RemoteError> {
         let answer = match self.ask(Method::HEAD, HeaderMap::new()).await {
             Err(RemoteError::Failed { .. } | RemoteError::Denied { .. }) => {
@@ -189,7 +188,8 @@ impl HttpFile {
         Ok(Edition::of(answer.headers()).size_bytes)
     }
 
-    /// Its bytes, or those of a range, as they come: of the version that is expected, or none. A server may give less than the range.
+    /// Starts downloading the file or a range. Fails for an unexpected version. The server may send less than
+    /// the range.
     pub(super) async fn open(
         &self,
         range: Option<&Range<u64>>,
@@ -204,11 +204,11 @@ impl HttpFile {
         }
         headers.extend(edition.and_then(Edition::condition));
         let answer = match self.ask(Method::GET, headers).await {
-            // The range was there when the file was looked at.
+            // The range existed in the expected version, so the file has shrunk.
             Err(RemoteError::NoRange(_)) if edition.is_some() => return Err(changed()),
             answer => answer?,
         };
-        // Not all servers look at the condition.
+        // Some servers ignore preconditions.
         if edition.is_some_and(|edition| !edition.is(&Edition::of(answer.headers()))) {
             return Err(changed());
         }
@@ -223,14 +223,14 @@ impl HttpFile {
     }
 }
 
-/// Whether an answer brings the range that was asked for, from its beginning.
+/// Whether `Content-Range` starts at `start`.
 pub(super) fn begins_at(headers: &HeaderMap, start: u64) -> bool {
     let range = headers.get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
     let range = range.and_then(|range| range.trim().strip_prefix("bytes"));
     range.and_then(|range| range.trim().split('-').next()?.parse().ok()) == Some(start)
 }
 
-/// What the body of an answer says about why something is refused.
+/// Reads the S3 error in a response body, if any.
 async fn reason(mut answer: Response) -> Option<Reason> {
     let reading = async {
         let mut body = Vec::new();
@@ -245,7 +245,7 @@ async fn reason(mut answer: Response) -> Option<Reason> {
     tokio::time::timeout(STALLED, reading).await.ok()?
 }
 
-/// Whether an answer that breaks off can be told from one that is whole. Otherwise it ends where the connection does.
+/// Whether the body has framing, so that truncation can be detected. Otherwise it ends with the connection.
 pub(super) fn ends_for_certain(answer: &Response) -> bool {
     let headers = answer.headers();
     let is_framed = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);

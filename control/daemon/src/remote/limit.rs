@@ -1,4 +1,5 @@
-//! Limits how much the cluster reads from outside. Each reading node uses its share of the limit, so it need not ask before each request.
+//! Token buckets that limit the cluster's external downloads. Each downloading node uses its share of the
+//! limit, so requests need no coordination.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,32 +9,32 @@ use tokio::time::Instant;
 
 use super::note_waiting;
 
-/// What was not used for so long may be used at once.
+/// Capacity of a bucket, as time at the full rate.
 const BURST: Duration = Duration::from_millis(250);
-/// How long somebody waits before the share is looked at again: it grows when others stop reading.
+/// Maximum sleep before the share is read again. It grows when other nodes finish.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// Who has read within this time counts as reading.
+/// Time for which a node counts as downloading after its last use of the limit.
 const READS_STILL: Duration = Duration::from_secs(5);
 
-/// The limit, and what this node has used of its share.
+/// The cluster's rate limits, and this node's use of its share.
 #[derive(Debug)]
 pub(crate) struct Limit {
-    /// For all nodes together; 0 for none.
+    /// The limit for all nodes together. 0 means unlimited.
     bytes_per_s: u64,
     requests_per_s: u64,
-    /// Who share it.
+    /// Number of nodes that share the limit.
     nodes: AtomicU64,
     bytes: Mutex<Account>,
     requests: Mutex<Account>,
 }
 
-/// What was asked for, and how much of it could be given by now.
+/// The cumulative requested and granted amounts of one resource.
 #[derive(Debug, Clone, Copy)]
 struct Account {
     taken: f64,
     given: f64,
     at: Instant,
-    /// When somebody asked last.
+    /// Time of the last request.
     used: Option<Instant>,
 }
 
@@ -50,18 +51,18 @@ impl Default for Limit {
 }
 
 impl Limit {
-    /// So much for the whole cluster, of which this node alone reads for now.
+    /// Creates the limits. This node has the full share until [`Self::share_among`] is called.
     pub(crate) fn new(bytes_per_s: u64, requests_per_s: u64) -> Self {
         let (bytes, requests) = (Mutex::default(), Mutex::default());
         Self { bytes_per_s, requests_per_s, nodes: AtomicU64::new(1), bytes, requests }
     }
 
-    /// So many nodes read now, this one among them.
+    /// Sets the number of downloading nodes, including this one.
     pub(crate) fn share_among(&self, nodes: usize) {
         self.nodes.store(nodes.max(1) as u64, Ordering::Relaxed);
     }
 
-    /// Whether there is a limit, and this node has used some of it lately.
+    /// Whether a limit is set and this node has used it recently.
     pub(crate) fn is_used(&self) -> bool {
         let lately =
             |account: &Mutex<Account>| account.lock().used.is_some_and(|used| used.elapsed() < READS_STILL);
@@ -73,7 +74,7 @@ impl Limit {
         self.take(&self.requests, self.requests_per_s, 1, url).await;
     }
 
-    /// Waits until as much may go on as has just come.
+    /// Accounts for received bytes, and waits until the limit covers them.
     pub(super) async fn came(&self, bytes: usize, url: &str) {
         self.take(&self.bytes, self.bytes_per_s, bytes as u64, url).await;
     }
@@ -97,7 +98,7 @@ impl Limit {
                 });
                 (mine - account.given) / share
             };
-            // Less than a clock tells.
+            // Below the timer's resolution.
             if left < 1e-4 {
                 return;
             }

@@ -1,5 +1,6 @@
-//! Files of the Hugging Face hub, which counts requests. It answers with an address elsewhere, whose requests it does not count. So a file is asked
-//! for once, and all its ranges are read at that address until it is refused. The cluster shares one budget ([`velo_proto::hub`]).
+//! Downloads files within the rate limit of the Hugging Face hub. The hub redirects to a storage URL whose
+//! requests are not limited. So a file is resolved once, and all its ranges are read from that URL until it
+//! expires. The cluster shares one request budget ([`velo_proto::hub`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,32 +18,32 @@ use super::RemoteError;
 use super::client::{client, failed, still_client};
 use super::retry::retry_after;
 
-/// Redirects that one question follows.
+/// Maximum number of redirects for one request.
 const MOST_HOPS: usize = 10;
-/// Files whose location is remembered.
+/// Number of cached locations above which unused ones are dropped.
 const MOST: usize = 4096;
-/// How often an address may turn out to be refused before that is the answer.
+/// Maximum number of rejected storage URLs before the error is returned.
 const TRIES: usize = 3;
-/// How long the hub is left alone that says nothing about it.
+/// Delay after a 429 that specifies none.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Who says when the hub may be asked.
+/// Decides when a request may be sent to the hub.
 pub(crate) trait Turns: Send + Sync {
-    /// Asks whoever keeps the account.
+    /// Sends a request to the member that keeps the budget.
     fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse>;
 }
 
-/// Where the bytes of a file are, as far as this node knows. Whoever finds it out holds the lock.
+/// The cached location of a file. The lock is held while the location is resolved.
 type SharedLocation = Arc<tokio::sync::Mutex<HubLocation>>;
 
-/// What this node knows of the files of the hub.
+/// This node's shared state for rate-limited files.
 pub(crate) struct Counting {
     turns: Arc<dyn Turns>,
     locations: Mutex<HashMap<(Key, Key), SharedLocation>>,
     limited: Arc<AtomicBool>,
 }
 
-/// A file whose requests are counted.
+/// A file whose requests count against the hub's rate limit.
 pub(super) struct Counted {
     url: String,
     token: Option<String>,
@@ -50,7 +51,7 @@ pub(super) struct Counted {
     account: Key,
     file: Key,
     location: SharedLocation,
-    /// Whether the hub has named a limit.
+    /// Whether the hub has reported a limit.
     limited: Arc<AtomicBool>,
 }
 
@@ -92,7 +93,8 @@ impl Counting {
     }
 }
 
-/// What an answer says about further requests: how many, and for how many milliseconds. `RateLimit: "resolvers";r=2999;t=280`.
+/// Returns the remaining requests and the milliseconds until the limit resets. Example:
+/// `RateLimit: "resolvers";r=2999;t=280`.
 fn allows(answer: &Response) -> Option<(u64, u64)> {
     let text = |name: &str| answer.headers().get(name).and_then(|value| value.to_str().ok());
     let said = text("ratelimit").and_then(|limit| {
@@ -110,7 +112,7 @@ fn allows(answer: &Response) -> Option<(u64, u64)> {
 }
 
 impl Counted {
-    /// Asks for it where its bytes are.
+    /// Sends a GET to the file's storage URL, and resolves that URL first if necessary.
     pub(super) async fn send(&self, headers: HeaderMap) -> Result<Response, RemoteError> {
         let (mut refused, mut left) = (None, TRIES);
         loop {
@@ -145,7 +147,8 @@ impl Counted {
                 }
                 HubResponse::Go | HubResponse::Noted | HubResponse::Known(_) => {}
             }
-            // Where the hub sends it itself, ranges need not wait for each other.
+            // If the hub serves the file itself, there is nothing to resolve, and ranges can run
+            // concurrently.
             let held = if *location == HubLocation::Hub {
                 drop(location);
                 None
@@ -168,7 +171,7 @@ impl Counted {
         }
     }
 
-    /// Asks the hub, and follows it to where the bytes are.
+    /// Requests the file from the hub, follows redirects, and returns the final location.
     async fn ask_hub(&self, headers: &HeaderMap) -> Result<(Response, HubLocation), RemoteError> {
         let mut address = self.url.clone();
         for _ in 0..MOST_HOPS {
@@ -189,7 +192,7 @@ impl Counted {
         Err(RemoteError::Failed { url: self.url.clone(), why: reason })
     }
 
-    /// One request. The token goes to the hub alone.
+    /// Sends one request. Only the hub itself receives the token.
     async fn get(
         &self,
         client: &reqwest::Client,
@@ -208,7 +211,7 @@ impl Counted {
     }
 }
 
-/// Whether an address that was good is so no longer.
+/// Whether a status indicates that a storage URL has expired.
 fn is_over(status: StatusCode) -> bool {
     matches!(status.as_u16(), 400 | 401 | 403 | 404 | 410)
 }
@@ -253,7 +256,7 @@ mod tests {
     async fn a_file_is_asked_for_once_until_its_address_is_refused() {
         let storage = serve(|asked| {
             assert!(!asked.headers.contains_key(header::AUTHORIZATION), "the token is for the hub");
-            // The first address is good for a few requests.
+            // The first URL expires after a few requests.
             match asked.target == "/0" && asked.before >= 4 {
                 true => StatusCode::FORBIDDEN.into_response(),
                 false => file(&asked, &vec![7; SIZE], &[]),
@@ -267,7 +270,7 @@ mod tests {
             (StatusCode::FOUND, [(header::LOCATION, format!("{storage}/{number}"))]).into_response()
         });
         let url = format!("{}/o/m/resolve/c/file", hub.await);
-        // Two nodes, with one keeper.
+        // Two nodes share one budget.
         let keeper: Arc<dyn Turns> = Arc::new(Keeper::default());
         for _ in 0..2 {
             let counting = Counting::new(Arc::clone(&keeper));
@@ -286,7 +289,7 @@ mod tests {
         let counting = Counting::new(Arc::new(Keeper::default()));
         let (one, other) = (remote(&counting, &format!("{url}/a")), remote(&counting, &format!("{url}/b")));
         let asked = async {
-            // The first has been refused by now.
+            // By then the first request has received its 429.
             tokio::time::sleep(Duration::from_millis(300)).await;
             read(&other).await
         };

@@ -10,9 +10,9 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 
-/// A request.
+/// A request that a mock server received.
 pub(crate) struct Asked {
-    /// How many came before it.
+    /// Number of earlier requests.
     pub(crate) before: usize,
     pub(crate) method: Method,
     /// The path and the query.
@@ -31,7 +31,7 @@ impl Asked {
     }
 }
 
-/// Answers all requests so. The URL of the server.
+/// Starts a server with this handler, and returns its URL.
 pub(crate) async fn serve(answer: impl Fn(Asked) -> Response + Clone + Send + Sync + 'static) -> String {
     let count = Arc::new(AtomicUsize::new(0));
     let handler = move |request: Request| {
@@ -49,7 +49,7 @@ pub(crate) async fn serve(answer: impl Fn(Asked) -> Response + Clone + Send + Sy
     url
 }
 
-/// A file, or the range of it that is asked for, with more headers. It looks at no condition.
+/// Responds with a file or the requested range, and extra headers. Preconditions are ignored.
 pub(crate) fn file(asked: &Asked, content: &[u8], more: &[(HeaderName, &str)]) -> Response {
     let mut answer = match asked.range(content.len()) {
         Some(range) if range.start >= content.len() => StatusCode::RANGE_NOT_SATISFIABLE.into_response(),
@@ -66,7 +66,7 @@ pub(crate) fn file(asked: &Asked, content: &[u8], more: &[(HeaderName, &str)]) -
     answer
 }
 
-/// A content that comes in chunks, without its length.
+/// Responds with chunked encoding, without a length.
 pub(crate) fn chunked(content: &'static [u8]) -> Response {
     let chunks = content.chunks(1 << 20).map(Ok::<_, std::io::Error>);
     Body::from_stream(futures_util::stream::iter(chunks)).into_response()

@@ -43,91 +43,81 @@ pub(crate) use velo_api::{redact_url, redact_urls_in};
 pub(crate) use write::Content;
 pub(crate) use xml::Element;
 
-/// How long a connection may take to come about.
+/// Timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_secs(5);
-/// How long an answer may take to begin: some services fetch, or hash, what they are asked for first.
+/// Timeout for the start of a response. Some services fetch or hash an object first.
 const FIRST_BYTE: Duration = Duration::from_secs(60);
-/// How long a question or a read that has begun may stand still.
+/// Timeout for a metadata request, and between two chunks of a body.
 pub(crate) const STALLED: Duration = Duration::from_secs(10);
 
-/// How an error says that an origin gives a damaged file. Members tell each other errors as text.
+/// Identifies a digest mismatch in an error text. Members exchange errors as text, so it must not change.
 pub(crate) const DAMAGED: &str = "is damaged where it comes from";
 
 /// The bytes of a file, in order.
 pub(crate) type Chunks = BoxStream<'static, Result<bytes::Bytes, RemoteError>>;
 
-/// Why something outside of the cluster was not read. Messages show URLs without their secrets.
+/// An error when reading an external file. Messages show URLs without their secrets.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RemoteError {
-    /// It is not there.
+    /// The file does not exist.
     #[error("there is nothing at {}", redact_url(.0))]
     Absent(String),
-    /// It is there, and not for us.
+    /// Access is denied.
     #[error("{} may not be read: {}", redact_url(url), redact_urls_in(why))]
     Denied {
-        /// What.
         url: String,
-        /// The answer, and what to do about it.
+        /// The response, and the remedy.
         why: String,
     },
-    /// It is there, and nobody can read it before somebody has restored it.
+    /// The object must be restored from an archive first.
     #[error("{} is archived: {}; restore it there first", redact_url(url), redact_urls_in(why))]
     Archived {
-        /// What.
         url: String,
-        /// The answer.
         why: String,
     },
-    /// It is another version than when the read began.
+    /// The version changed during the download.
     #[error("{} was changed while it was read: try again when no program is writing to it", redact_url(.0))]
     Changed(String),
-    /// It cannot be read by ranges.
+    /// The server does not serve the requested range.
     #[error("{} does not support range requests", redact_url(.0))]
     NoRange(String),
-    /// Its server puts requests off, or has a fault that passes.
+    /// The server limits the rate, or has a transient error.
     #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(why), asked_to_wait(*after))]
     Busy {
-        /// What.
         url: String,
-        /// The status of the answer: 408, 429 or 5xx.
+        /// 408, 429 or 5xx.
         status: u16,
-        /// The answer.
         why: String,
-        /// How long the server asks to wait (`Retry-After`).
+        /// The delay in `Retry-After`.
         after: Option<Duration>,
     },
-    /// The connection does not come about, or breaks.
+    /// The connection failed or was interrupted.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
     Broken {
-        /// What.
         url: String,
-        /// What went wrong.
         why: String,
     },
-    /// It cannot be read, and another attempt would not help.
+    /// A permanent failure.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
     Failed {
-        /// What.
         url: String,
-        /// What went wrong.
         why: String,
     },
-    /// It does not have the digest that its origin gives.
+    /// The data does not match the digest that the server reports.
     #[error("{} {DAMAGED}: the data does not match the digest that its server reports", redact_url(.0))]
     Damaged(String),
-    /// Nothing comes.
+    /// The body stopped arriving.
     #[error("{} has stalled: no data arrived for {} s", redact_url(.0), STALLED.as_secs())]
     Stalled(String),
-    /// It does not begin to answer.
+    /// The response did not start in time.
     #[error("{} does not answer: no data arrived for {} s", redact_url(.0), FIRST_BYTE.as_secs())]
     Silent(String),
-    /// The URL is none that can be read.
+    /// The URL is invalid or unsupported.
     #[error("{}", redact_urls_in(.0))]
     Url(String),
 }
 
 impl RemoteError {
-    /// For programs.
     pub(crate) fn code(&self) -> ErrorCode {
         match self {
             Self::Absent(_) => ErrorCode::NotFound,
@@ -144,25 +134,22 @@ fn asked_to_wait(after: Option<Duration>) -> String {
     after.map_or(String::new(), |after| format!("; the server asks for a retry in {} s", after.as_secs()))
 }
 
-/// Something outside of the cluster that can be read, as fast as the cluster's limit allows.
+/// An external file that is read within the cluster's rate limits.
 #[derive(Debug, Clone)]
 pub(crate) struct Remote {
-    /// Where it is.
     pub(crate) place: Location,
-    /// What this node may read.
     pub(crate) limit: Arc<Limit>,
 }
 
-/// Where something outside of the cluster is.
+/// The location of an external file.
 #[derive(Debug, Clone)]
 pub(crate) enum Location {
-    /// An object in a folder, or in a bucket that `object_store` reads for us.
+    /// An object in a folder or bucket that is read through `object_store`.
     Object {
         /// The bucket or folder.
         store: Arc<dyn ObjectStore>,
-        /// Where in it.
         path: Path,
-        /// As people write it.
+        /// The URL for messages.
         url: String,
     },
     /// A file over HTTP, which may be an object of S3.
@@ -170,7 +157,7 @@ pub(crate) enum Location {
 }
 
 impl Remote {
-    /// As people write it.
+    /// Returns the URL for messages.
     pub(crate) fn url(&self) -> &str {
         match &self.place {
             Location::Object { url, .. } => url,
@@ -178,7 +165,7 @@ impl Remote {
         }
     }
 
-    /// Looks what is there now.
+    /// Finds the current version of the file.
     pub(crate) async fn look(&self) -> Result<Looked, RemoteError> {
         use object_store::ObjectStoreExt as _;
         self.limit.request(self.url()).await;
@@ -192,14 +179,14 @@ impl Remote {
         Ok(Looked::File { edition, ranges })
     }
 
-    /// All of it as one answer brings it, whatever its version, if it is small.
+    /// Downloads a small HTTP file without ranges, in any version. Returns `None` for other files.
     pub(crate) async fn content(&self) -> Result<Option<bytes::Bytes>, RemoteError> {
         let Location::Http(file) = &self.place else { return Ok(None) };
         self.limit.request(self.url()).await;
         file.content().await
     }
 
-    /// Its size, if its server says it. An error where it is not there.
+    /// Returns the size, if the server reports it. Fails if the file is missing.
     pub(crate) async fn size(&self) -> Result<Option<u64>, RemoteError> {
         match &self.place {
             Location::Object { store, path, url } => {
@@ -215,6 +202,6 @@ impl Remote {
 /// Installs the cryptography provider of rustls. Call this before opening a TLS connection to another service.
 pub(crate) fn provide_tls() {
     static ONCE: Once = Once::new();
-    // Where somebody has chosen a provider already, that one will do.
+    // A provider that is already installed is fine.
     ONCE.call_once(|| _ = rustls::crypto::aws_lc_rs::default_provider().install_default());
 }

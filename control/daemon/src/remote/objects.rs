@@ -19,37 +19,36 @@ use super::store_error::all_of;
 use super::{CONNECT, HttpFile, Limit, Location, RemoteError, provide_tls};
 use crate::bounded::Bounded;
 
-/// How long one request to S3 may take, with all that comes of it.
+/// Timeout of one `object_store` request, including its body.
 const REQUEST: Duration = Duration::from_secs(120);
-/// Buckets that are kept open.
+/// Maximum number of cached bucket clients.
 const MOST_OPEN: usize = 64;
 
-/// How S3 is reached, and the buckets that are open.
+/// The settings for object storage, and a cache of bucket clients.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     config: velo_config::Origin,
-    /// What is read from outside keeps to it.
+    /// The rate limit for all external downloads.
     pub(crate) limit: Arc<Limit>,
     open: Mutex<Bounded<String, Open, MOST_OPEN>>,
     clouds: Mutex<Bounded<(Cloud, String), Arc<dyn ObjectStore>, MOST_OPEN>>,
 }
 
-/// A bucket that was opened.
+/// The clients for one S3 bucket.
 #[derive(Debug, Clone)]
 struct Open {
     store: Arc<AmazonS3>,
-    /// None where only `store` can read it.
+    /// `None` if only `store` supports the bucket's settings.
     bucket: Option<Arc<Bucket>>,
 }
 
 impl Places {
-    /// As the configuration says.
     pub(crate) fn new(config: velo_config::Origin) -> Self {
         let limit = Arc::new(Limit::new(config.limit.0 / 8, config.requests_per_s.into()));
         Self { config, limit, open: Mutex::default(), clouds: Mutex::default() }
     }
 
-    /// The bucket or folder of a URL, and where in it the URL points.
+    /// Returns the store for a URL, and the path within it.
     pub(crate) fn open(&self, url: &str) -> Result<(Arc<dyn ObjectStore>, Path), RemoteError> {
         let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         if let Some(folder) = url.strip_prefix("file://") {
@@ -71,7 +70,7 @@ impl Places {
         Ok((store, path))
     }
 
-    /// The bucket of a URL, and the key that it names. Without a bucket only [`Places::open`] can be used.
+    /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use [`Places::open`].
     pub(crate) fn bucket<'a>(&self, url: &'a str) -> Result<(Option<Arc<Bucket>>, &'a str), RemoteError> {
         if let Some((_, _, key)) = clouds::parts(url) {
             return Ok((None, key));
@@ -96,12 +95,12 @@ impl Places {
         Ok(opened)
     }
 
-    /// What writes to the bucket of a URL.
+    /// Returns the client for writing to the bucket of a URL.
     pub(crate) fn store(&self, url: &str) -> Result<Arc<AmazonS3>, RemoteError> {
         Ok(self.opened(url)?.0.store)
     }
 
-    /// Where a file of any kind is read. The token is for servers of HTTP.
+    /// Returns the location of a file with any URL scheme. The token applies only to HTTP.
     pub(crate) fn place(&self, url: &str, token: Option<String>) -> Result<Location, RemoteError> {
         if url.starts_with("http://") || url.starts_with("https://") {
             return Ok(Location::Http(HttpFile::new(url.to_owned(), token)));
@@ -179,7 +178,7 @@ fn retries() -> RetryConfig {
     }
 }
 
-/// Settings of the environment from which credentials follow, besides the machine's own.
+/// Settings that provide credentials without the instance metadata service.
 const CREDENTIALS: [AmazonS3ConfigKey; 4] = [
     AmazonS3ConfigKey::AccessKeyId,
     AmazonS3ConfigKey::WebIdentityTokenFile,
@@ -187,7 +186,7 @@ const CREDENTIALS: [AmazonS3ConfigKey; 4] = [
     AmazonS3ConfigKey::ContainerCredentialsFullUri,
 ];
 
-/// Stands for the credentials of the machine where they must not be asked for.
+/// A provider that always fails. It replaces the instance metadata service if that is disabled.
 #[derive(Debug)]
 struct NoCredentials;
 
@@ -205,8 +204,8 @@ impl CredentialProvider for NoCredentials {
     }
 }
 
-/// An endpoint with the name of a bucket in front of its host, unless that stands there already. None where the host is an address: then the name can
-/// only stand in the path.
+/// Returns the virtual-hosted form of an endpoint, or `None` if its host is an IP address, which requires
+/// path style.
 fn in_host(endpoint: &str, bucket: &str) -> Option<String> {
     let (scheme, rest) = endpoint.split_once("://")?;
     let host = rest.split('/').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Writes bytes from outside into a pipe that velod reads.
+//! Streams downloaded bytes into a pipe that velod ingests, and verifies their digest.
 
 use std::os::fd::OwnedFd;
 
@@ -10,24 +10,23 @@ use tokio::net::unix::pipe;
 
 use super::{Chunks, RemoteError};
 
-/// What the pipe holds, where the system allows it.
+/// Requested capacity of the pipe.
 const PIPE_BYTES: usize = 1 << 20;
 
-/// What the content must hash to, as its origin says.
+/// A running hash, and the digest that the server reported.
 pub(crate) struct Digest(Option<(Context, Vec<u8>)>);
 
 impl Digest {
-    /// It says nothing.
+    /// Accepts any content.
     pub(crate) fn none() -> Self {
         Self(None)
     }
 
-    /// A SHA-256.
     pub(crate) fn sha256(digest: [u8; 32]) -> Self {
         Self(Some((Context::new(&SHA256), digest.to_vec())))
     }
 
-    /// The SHA-1 that git gives a file of this size. Against whoever makes two files of one SHA-1 it is no proof; against damage it is.
+    /// Expects Git's SHA-1 of a blob. It detects corruption, but not a deliberate collision.
     pub(crate) fn git(digest: [u8; 20], size_bytes: u64) -> Self {
         let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
         context.update(format!("blob {size_bytes}\0").as_bytes());
@@ -45,7 +44,7 @@ impl Digest {
     }
 }
 
-/// The writing end of a pipe, and what is to go into it.
+/// Copies a stream into a pipe.
 pub(crate) struct Pour {
     chunks: Chunks,
     url: String,
@@ -54,21 +53,23 @@ pub(crate) struct Pour {
 }
 
 impl Pour {
-    /// A new pipe: this, and the descriptor for whoever reads it.
+    /// Creates a pipe, and returns the writer and the reading end.
     pub(crate) fn new(chunks: Chunks, url: &str) -> std::io::Result<(Self, OwnedFd)> {
         let (writer, reader) = pipe::pipe()?;
         let reader = reader.into_blocking_fd()?;
-        // A smaller one is only slower.
+        // A smaller pipe is only slower.
         let _ = rustix::pipe::fcntl_setpipe_size(&reader, PIPE_BYTES);
         Ok((Self { chunks, url: url.to_owned(), writer, digest: Digest::none() }, reader))
     }
 
-    /// Keeps the last bytes back until all of it has this digest: whoever expects a length then refuses the rest.
+    /// Withholds the last chunk unless the digest matches. The reader expects a length, so it rejects the
+    /// incomplete data.
     pub(crate) fn check(self, digest: Digest) -> Self {
         Self { digest, ..self }
     }
 
-    /// Pours all of it, whenever it comes: whoever brings it has an end of his own. That the reader has gone is no error here: it says why.
+    /// Copies the stream, which must have its own timeouts. A closed pipe is not an error here, because the
+    /// reader reports the cause.
     pub(crate) async fn run(mut self) -> Result<(), RemoteError> {
         let mut held = Bytes::new();
         while let Some(chunk) = self.chunks.try_next().await? {

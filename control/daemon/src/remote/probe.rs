@@ -13,38 +13,38 @@ use super::http::{begins_at, ends_for_certain};
 use super::{Edition, HttpFile, RemoteError};
 use crate::now_ms;
 
-/// How often a file is read of which not even its end is certain, until it is the same twice.
+/// Maximum number of downloads of a body without framing. Two consecutive ones must be equal.
 const READS: usize = 4;
 
-/// How long the second in which a file was changed lasts at most, with some room for clocks.
+/// The resolution of `Last-Modified`, with a margin.
 const SECOND: Duration = Duration::from_millis(1100);
 
-/// What one request has shown.
+/// The result of one probe request.
 struct Seen {
-    /// Whether the version will be known when the present second is over.
+    /// Whether the file was modified in the current second, so that its date is not a validator yet.
     is_new: bool,
     looked: Looked,
 }
 
-/// What a look at a file has shown.
+/// The result of probing a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Looked {
-    /// It can be read now.
+    /// The metadata for a download.
     File {
-        /// Its version. Without tag and date nothing tells it from the next: then it must come in one answer.
+        /// Without an ETag or a date, the file must arrive in a single response.
         edition: Edition,
-        /// Whether its server gives parts of it.
+        /// Whether the server supports range requests.
         ranges: bool,
     },
-    /// All of it: it is small, and its server does not say which version it is, or how long.
+    /// The content of a small file whose server reports no version or no size.
     Content(Bytes),
 }
 
 impl HttpFile {
-    /// Looks what it is now.
+    /// Finds the current version of the file.
     pub(crate) async fn look(&self) -> Result<Looked, RemoteError> {
         match self.look_once().await? {
-            // A large one without a version comes in one slow answer. One that was changed this very second has a version when that is over.
+            // Wait until the date is a usable validator. Otherwise a large file needs one slow request.
             Seen { is_new: true, looked: Looked::File { .. } } => {
                 tokio::time::sleep(SECOND).await;
                 Ok(self.look_once().await?.looked)
@@ -56,7 +56,7 @@ impl HttpFile {
     async fn look_once(&self) -> Result<Seen, RemoteError> {
         let first = HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("plain text"))]);
         let answer = match self.ask(Method::GET, first).await {
-            // An empty file has no first byte, and some servers refuse what they do not know.
+            // An empty file has no first byte, and some servers reject `Range`.
             Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => self.whole().await?,
             answer => answer?,
         };
@@ -77,7 +77,7 @@ impl HttpFile {
         Ok(Seen { is_new, looked })
     }
 
-    /// All of it as one answer brings it, if it is small.
+    /// Downloads the file without ranges. Returns `None` if it is large.
     pub(super) async fn content(&self) -> Result<Option<Bytes>, RemoteError> {
         self.small(self.whole().await?).await
     }
@@ -86,7 +86,8 @@ impl HttpFile {
         self.ask(Method::GET, HeaderMap::new()).await
     }
 
-    /// The content of an answer; none where it is not small.
+    /// Reads a small body, and confirms it with another download if it has no framing. Returns `None` if it
+    /// is large.
     async fn small(&self, answer: Response) -> Result<Option<Bytes>, RemoteError> {
         let is_whole = ends_for_certain(&answer);
         let Some(mut content) = self.body(answer).await? else { return Ok(None) };
@@ -115,8 +116,8 @@ impl HttpFile {
     }
 }
 
-/// The version that an answer names, with no more than what names it for certain; and whether that is because the file was changed within the second
-/// of the answer: then it may be changed again without another date.
+/// Returns the reliable parts of a response's validator. The flag is set if none remains because the file was
+/// modified in the current second: it could change again and keep its date.
 fn certain(headers: &HeaderMap) -> (Edition, bool) {
     let mut edition = Edition::of(headers);
     let seconds = |text: &str| {
@@ -130,7 +131,8 @@ fn certain(headers: &HeaderMap) -> (Edition, bool) {
         return (edition, false);
     };
     let is_new = modified >= now;
-    // Some servers make the tag of the date and the size, in different bases (16: nginx; 36: Caddy): then it says no more than these.
+    // Some servers derive the ETag from the date and size (nginx in base 16, Caddy in base 36). It is then no
+    // more reliable than the date.
     let is_of_date = |etag: &String| [10, 16, 36].iter().any(|base| etag.contains(&digits(modified, *base)));
     let is_of_date = edition.etag.as_ref().is_some_and(is_of_date);
     if is_new && is_of_date {
@@ -143,7 +145,7 @@ fn certain(headers: &HeaderMap) -> (Edition, bool) {
     (edition, is_new && !is_known)
 }
 
-/// A number in a base of up to 36.
+/// Formats a number in a base of up to 36.
 fn digits(mut number: u64, base: u32) -> String {
     let mut digits = Vec::new();
     loop {
@@ -224,7 +226,7 @@ mod tests {
         };
         let before = "Wed, 31 Dec 2025 23:59:59 GMT";
         assert_eq!((look("", DAY), look("", before)), ((false, false, true), (false, true, false)));
-        // As nginx makes it of the date and the size.
+        // An ETag in the format of nginx.
         assert_eq!(look("\"6955b900-7\"", DAY), (false, false, true));
         assert_eq!(look("\"6955b8ff-7\"", before), (true, false, false));
         assert_eq!(look("\"t85s007\"", DAY), (false, false, true), "as Caddy makes it");

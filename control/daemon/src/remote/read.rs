@@ -14,8 +14,8 @@ use super::retry::Patience;
 use super::{Chunks, Edition, Expected, FIRST_BYTE, Location, Remote, RemoteError, STALLED, explained};
 
 impl Remote {
-    /// Reads all of it, which has `size_bytes` if that is known. `read` counts the bytes that come, also those that come twice. What its server
-    /// puts off, or what breaks off, is tried again; another version than the expected one is an error. Something has come when this returns.
+    /// Downloads the file, and returns once the first chunk has arrived. Transient failures are retried, and
+    /// an unexpected version is an error. `read` counts all received bytes, including repeated ones.
     pub(crate) async fn read(
         &self,
         size_bytes: Option<u64>,
@@ -24,10 +24,10 @@ impl Remote {
     ) -> Result<Chunks, RemoteError> {
         let in_parts = size_bytes.filter(|size| *size > RANGE_BYTES && expected != Expected::Nothing);
         let Some(size) = in_parts else { return self.in_one(expected, read).await };
-        // The first part shows whether there are any.
+        // The first range shows whether the server supports ranges.
         let (first, rest) = (0..RANGE_BYTES, RANGE_BYTES..size);
         let first = match self.range(first, &expected, &read).await {
-            // Some servers refuse what they do not know. If it is refused for another reason, that shows again.
+            // Some servers reject `Range`. Any other cause fails the plain request too.
             Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => {
                 return self.in_one(expected, read).await;
             }
@@ -37,10 +37,10 @@ impl Remote {
         Ok(first.chain(self.read_part(rest, expected, read)).boxed())
     }
 
-    /// Reads a part of it in the same way.
+    /// Like [`Self::read`], for a range of the file.
     pub(crate) fn read_part(&self, part: Range<u64>, expected: Expected, read: Arc<AtomicU64>) -> Chunks {
         let (size, remote) = (part.end, self.clone());
-        // In both cases as many bytes are held.
+        // Under a rate limit, use fewer and larger ranges. Both modes buffer the same amount.
         let is_rationed = matches!(&self.place, Location::Http(file) if file.is_rationed());
         let (range_bytes, at_once) =
             if is_rationed { (RANGES as u64 * RANGE_BYTES, 1) } else { (RANGE_BYTES, RANGES) };
@@ -71,7 +71,7 @@ impl Remote {
         begun(chunks.boxed()).await
     }
 
-    /// One range; what broke off is gone on with.
+    /// Downloads one range, and resumes it after interruptions.
     async fn range(
         &self,
         range: Range<u64>,
@@ -106,7 +106,7 @@ impl Remote {
         let mut chunks = self.open(Some(&range), expected).await?.chunks;
         while let Some(chunk) = self.next(&mut chunks, read).await? {
             bytes.extend_from_slice(&chunk);
-            // A server may send more than was asked for, without an end.
+            // A server may send more than the range, even endlessly.
             if bytes.len() as u64 > end {
                 break;
             }
@@ -118,7 +118,7 @@ impl Remote {
         Ok(())
     }
 
-    /// What comes next, as fast as the limit allows.
+    /// Returns the next chunk, within the rate limit.
     async fn next(&self, chunks: &mut Chunks, read: &AtomicU64) -> Result<Option<Bytes>, RemoteError> {
         let stalled = |_| RemoteError::Stalled(self.url().to_owned());
         let chunk = tokio::time::timeout(STALLED, chunks.try_next()).await.map_err(stalled)??;
@@ -156,22 +156,23 @@ impl Remote {
     }
 }
 
-/// Waits until something comes, so that whoever takes it is not kept waiting by a server that puts us off.
+/// Waits for the first chunk, so that the consumer is not started while the server is still busy.
 pub(crate) async fn begun(mut chunks: Chunks) -> Result<Chunks, RemoteError> {
     let first = chunks.try_next().await?;
     Ok(futures_util::stream::iter(first.map(Ok)).chain(chunks).boxed())
 }
 
-/// A file that comes in one answer. One that breaks off is asked for again from the beginning, and what was given of it must be the same there.
+/// A download without ranges. After an interruption it restarts, and checks that the bytes already delivered
+/// are unchanged.
 struct Single {
     remote: Remote,
     expected: Expected,
     read: Arc<AtomicU64>,
     answer: Option<Answer>,
-    /// So many bytes have been given, with this hash.
+    /// Number of delivered bytes, which `hash` covers.
     given: u64,
     hash: blake3::Hasher,
-    /// Where an answer ended that may have been cut off there.
+    /// The length of an earlier response that may have been truncated.
     ended_at: Option<u64>,
     patience: Patience,
 }
@@ -193,7 +194,7 @@ impl Single {
                     {
                         return Ok(None);
                     }
-                    // Only the end of the connection ends it: a second answer must end there, too.
+                    // Without framing, a second response must confirm the length.
                     self.ended_at = Some(self.given);
                 }
                 Err(error) => {
@@ -214,7 +215,7 @@ impl Single {
         next
     }
 
-    /// An answer, without what was given of it.
+    /// Sends the request, and verifies and skips the bytes that were already delivered.
     async fn again(&mut self) -> Result<Answer, RemoteError> {
         let Answer { mut chunks, ends_for_certain } = self.remote.open(None, &self.expected).await?;
         let (mut left, mut hash) = (self.given, blake3::Hasher::new());

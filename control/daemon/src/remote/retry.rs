@@ -1,4 +1,8 @@
-//! Retries requests that a server postpones (408, 429, 5xx, `Retry-After`) and connections that break, and tells the user why it waits.
+//! Retries busy servers (408, 429, 5xx) and broken connections with backoff, honours `Retry-After`, and
+//! records the reason for the user.
+//!
+//! Two callers have shorter limits: uploads to the origin (`objects.rs`), and requests of a client at the hub
+//! endpoint (`hub/server/`).
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -10,16 +14,17 @@ use velo_proto::backoff::Backoff;
 
 use super::RemoteError;
 
-/// How long a request is tried that its server puts off. Services that count requests do so over some minutes.
+/// Retry period for 429 and 503. Rate limits have windows of several minutes.
 const PUT_OFF: Duration = Duration::from_secs(600);
-/// How long one is tried that fails in another way, where the server has given something before.
+/// Retry period for other transient errors.
 const BROKEN: Duration = Duration::from_secs(60);
-/// The same at the first contact: its name may be wrong, and another node may have a way there.
+/// Retry period for connection errors before any data has arrived. The host name may be wrong, or only
+/// another node may have a route.
 const FIRST_CONTACT: Duration = Duration::from_secs(3);
-/// The first and the longest pause, where the server says nothing about it. Each is up to twice as long as the one before.
+/// Initial and maximum delay of the exponential backoff.
 const PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(15)];
 
-/// How long one request has been tried in vain.
+/// The retry state of one request.
 #[derive(Debug)]
 pub(super) struct Patience {
     since: Instant,
@@ -28,12 +33,12 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    /// From now on. `known`: the server has given something before.
+    /// `known` is true if the server has already sent data.
     pub(super) fn new(known: bool) -> Self {
         Self { since: Instant::now(), pauses: Backoff::new(PAUSES[0], PAUSES[1]), known }
     }
 
-    /// Waits before the next attempt, and lets people know. The error, where there is to be none.
+    /// Waits before the next attempt. Returns the error if it is permanent or the retry period is over.
     pub(super) async fn wait(&mut self, error: RemoteError) -> Result<(), RemoteError> {
         let Some(pause) = self.pause(&error, random()) else { return Err(error) };
         self.pauses.pause();
@@ -46,7 +51,7 @@ impl Patience {
         Ok(())
     }
 
-    /// `random` is from 0 to 1: whoever is put off together must not come back together.
+    /// Returns the next delay. `random`, from 0 to 1, adds jitter so that clients do not retry together.
     fn pause(&self, error: &RemoteError, random: f64) -> Option<Duration> {
         let (most, asked) = match error {
             RemoteError::Busy { status: 429 | 503, after, .. } => (PUT_OFF, after.unwrap_or_default()),
@@ -57,7 +62,7 @@ impl Patience {
             _ => return None,
         };
         let own = self.pauses.peek();
-        // A server may ask for more seconds than can be added up.
+        // A huge `Retry-After` must not overflow.
         let pause = asked.saturating_add(own.mul_f64(0.5 + random / 2.0));
         (self.since.elapsed().saturating_add(pause) <= most).then_some(pause)
     }
@@ -65,12 +70,12 @@ impl Patience {
 
 fn random() -> f64 {
     let mut byte = [0];
-    // Without randomness they come back together: that is slower, and not wrong.
+    // Without jitter, retries are slower but still correct.
     let _ = getrandom::fill(&mut byte);
     f64::from(byte[0]) / 255.0
 }
 
-/// Tries something again for as long as what is in its way may pass.
+/// Runs an operation, and retries it after transient errors.
 pub(crate) async fn patiently<T, F>(attempt: impl Fn() -> F) -> Result<T, RemoteError>
 where
     F: Future<Output = Result<T, RemoteError>>,
@@ -84,17 +89,17 @@ where
     }
 }
 
-/// Reads `Retry-After`: seconds, or a date.
+/// Parses `Retry-After`: seconds, or a date.
 pub(super) fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
     let text = text.trim();
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
     }
-    // One that has passed is no pause.
+    // A date in the past means no delay.
     Some(httpdate::parse_http_date(text).ok()?.duration_since(now).unwrap_or_default())
 }
 
-/// What this node, or one that reads for it, waits for: by server, until when and why.
+/// The end and reason of the current retry delay for each server, including delays that other nodes report.
 static WAITING: LazyLock<Mutex<HashMap<String, (Instant, String)>>> = LazyLock::new(Mutex::default);
 
 /// The server of a URL, such as `https://host:8443` or `s3://bucket`.
@@ -102,7 +107,7 @@ pub(crate) fn server(url: &str) -> String {
     super::redact_url(url).split('/').take(3).collect::<Vec<_>>().join("/")
 }
 
-/// Something at this URL is tried again after this pause; `reason` not before.
+/// Records a retry delay for the server of a URL.
 pub(crate) fn note_waiting(url: &str, reason: &str, pause: Duration) {
     let now = Instant::now();
     let mut waiting = WAITING.lock();
@@ -110,7 +115,7 @@ pub(crate) fn note_waiting(url: &str, reason: &str, pause: Duration) {
     waiting.insert(server(url), (now + pause, super::redact_urls_in(reason)));
 }
 
-/// Why a server is waited for, and how long still, if it is.
+/// Returns the reason and the remaining time of a server's retry delay.
 pub(crate) fn waiting_for(server: &str) -> Option<(String, Duration)> {
     let (until, reason) = WAITING.lock().get(server).cloned()?;
     let left = until.saturating_duration_since(Instant::now());

@@ -4,7 +4,7 @@ use object_store::Error;
 
 use super::{RemoteError, clouds};
 
-/// All that an error says: what matters (no such host, an answer of S3) is at the end of its chain.
+/// Formats an error with its sources. The useful part, such as a DNS error, is at the end of the chain.
 pub(super) fn all_of(error: &Error) -> String {
     let mut reason = error.to_string();
     let mut source = std::error::Error::source(error);
@@ -18,7 +18,7 @@ pub(super) fn all_of(error: &Error) -> String {
     reason.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Why this node gets no credentials. Whatever the reason is, other nodes may have some.
+/// Reports any failure to get credentials as denied access, so that another node tries the download.
 pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
     match explained(url, error) {
         denied @ RemoteError::Denied { .. } => denied,
@@ -29,7 +29,7 @@ pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
     }
 }
 
-/// An error of `object_store` in our words.
+/// Converts an error of `object_store`.
 pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
     let (url, reason) = (url.to_owned(), all_of(error));
     if reason.contains("NoSuchBucket") {
@@ -38,7 +38,8 @@ pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
             why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
         };
     }
-    // Where the environment has no credentials, the machine's own are asked for at an address that only clouds have.
+    // Without credentials in the environment, `object_store` tries the instance metadata service, which
+    // exists only in a cloud.
     if reason.contains("/latest/api/token") || reason.contains("/latest/meta-data") {
         let reason = "this node has no credentials for S3: start its daemon with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
         return RemoteError::Denied { url, why: reason.to_owned() };

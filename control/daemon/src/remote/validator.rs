@@ -1,34 +1,35 @@
-//! The version of a file that an answer belongs to. All answers that form one file must belong to the same version.
+//! HTTP validators, which ensure that all responses for one file belong to the same version. A strong ETag
+//! identifies a version. Without one, the date, the size and a weak ETag do so together.
 
 use reqwest::header::{
     CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE,
     LAST_MODIFIED,
 };
 
-/// What a server says of one version of a file, so that it can be told from the next.
+/// The metadata that distinguishes one version of a file from the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Edition {
     /// The entity tag, strong or weak.
     pub(crate) etag: Option<String>,
-    /// When it was changed last, as the server writes it.
+    /// The unparsed `Last-Modified` header.
     pub(crate) modified: Option<String>,
     /// The size of the whole file.
     pub(crate) size_bytes: Option<u64>,
 }
 
-/// How whoever reads a file by several requests knows that all answers belong to one version.
+/// The check that all responses for a file belong to one version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// By the hash of the content, which is known before.
+    /// The caller verifies a known digest of the content.
     Hash,
-    /// By what each answer says of it.
+    /// Each response must match this validator.
     Edition(Edition),
-    /// Not at all: so one answer must bring the whole file.
+    /// No check is possible, so the file must arrive in a single response.
     Nothing,
 }
 
 impl Edition {
-    /// What the headers of an answer say. A range says the size of the whole file, too.
+    /// Reads response headers. For a range, the size comes from `Content-Range`.
     pub(crate) fn of(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let size_bytes = match text(CONTENT_RANGE) {
@@ -39,12 +40,12 @@ impl Edition {
         Self { etag: named(ETAG), modified: named(LAST_MODIFIED), size_bytes }
     }
 
-    /// The entity tag, if it is a strong one: then it alone names the version.
+    /// Returns the ETag if it is strong, and so identifies the version by itself.
     pub(crate) fn strong(&self) -> Option<&str> {
         self.etag.as_deref().filter(|etag| !etag.starts_with("W/"))
     }
 
-    /// The header that lets a server refuse to send another version. Not all servers look at it.
+    /// Returns the precondition header for this version. Some servers ignore it.
     pub(super) fn condition(&self) -> Option<(HeaderName, HeaderValue)> {
         let (name, value) = match self.strong() {
             Some(etag) => (IF_MATCH, etag),
@@ -53,9 +54,10 @@ impl Edition {
         Some((name, value.parse().ok()?))
     }
 
-    /// Whether an answer that says `now` belongs to this version. It must say whatever this one is known by.
+    /// Whether a response matches this version. It must repeat the ETag and the date, where this validator
+    /// has them.
     pub(super) fn is(&self, now: &Self) -> bool {
-        // Some services leave out the quotes in lists, and some make a tag weak on the way.
+        // Some services omit the quotes in listings, and some proxies weaken ETags.
         let plain = |etag: &Option<String>| {
             etag.as_deref().map(|etag| etag.trim_start_matches("W/").trim_matches('"').to_owned())
         };

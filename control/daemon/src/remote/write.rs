@@ -1,4 +1,4 @@
-//! Writes to a bucket for somebody else: hands on a request that changes something, with its body.
+//! Forwards the write requests of S3 clients to a bucket.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -12,20 +12,21 @@ use reqwest::{Body, Client, Method, Response};
 use super::client::failed;
 use super::{Bucket, CONNECT, FIRST_BYTE, RemoteError, provide_tls};
 
-/// The slowest upload that is not given up, in bytes for each second.
+/// Minimum upload rate, from which the timeout is computed.
 const SLOWEST: u64 = 64 << 10;
-/// Bytes that are read from the disk in one go.
+/// Size of one read from disk.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The body of a request.
 pub(crate) struct Content {
-    /// It begins there.
+    /// The body starts at offset 0.
     pub(crate) file: Arc<File>,
     pub(crate) size_bytes: u64,
     pub(crate) sha256: [u8; 32],
 }
 
-/// The client for uploads. That of downloads gives up when nothing comes back for a while, as it does while a body is sent.
+/// Returns the client for uploads. The read timeout of the download client would expire while a large body is
+/// sent.
 fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
@@ -59,7 +60,8 @@ impl Content {
 }
 
 impl Bucket {
-    /// Hands on a request that changes an object, or the bucket where `key` is empty: the answer, whatever its status.
+    /// Forwards a write request for an object, or for the bucket if `key` is empty. Returns error responses
+    /// too.
     pub(crate) async fn write(
         self: &Arc<Self>,
         method: Method,

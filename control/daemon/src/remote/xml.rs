@@ -1,12 +1,12 @@
-//! The XML of S3: lists of objects, and error answers.
+//! Parses the XML of S3: listings and error responses.
 
 use quick_xml::events::Event;
 use quick_xml::{Reader, escape};
 
-/// Elements within elements. What S3 writes has four levels.
+/// Maximum nesting depth. S3 documents have four levels.
 const MOST_LEVELS: usize = 16;
 
-/// An element: its text, and the elements in it.
+/// An XML element with its text and children.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Element {
     name: String,
@@ -15,7 +15,7 @@ pub(crate) struct Element {
 }
 
 impl Element {
-    /// The first element of a document; none where it is no XML.
+    /// Parses a document, and returns its root. Returns `None` for invalid XML.
     pub(crate) fn parse(xml: &str) -> Option<Self> {
         let mut reader = Reader::from_str(xml);
         let mut open = vec![Self::default()];
@@ -48,38 +48,37 @@ impl Element {
                 Event::Comment(_) | Event::Decl(_) | Event::PI(_) | Event::DocType(_) => {}
             }
         }
-        // One that is still open was cut off.
+        // An unclosed element means that the document is truncated.
         let document = if open.len() == 1 { open.pop()? } else { return None };
         document.inner.into_iter().next()
     }
 
-    /// What it is called.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// All elements in it that are called so.
+    /// Returns the children with this name.
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
         self.inner.iter().filter(move |element| element.name == name)
     }
 
-    /// The text of the first of them.
+    /// Returns the text of the first child with this name.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.inner.iter().find(|element| element.name == name).map(|element| element.text.as_str())
     }
 }
 
-/// Why a service refuses something, in its own words.
+/// The error document of an S3 service.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reason {
     /// Such as `NoSuchKey`.
     pub(super) code: String,
-    /// For people; it may be empty.
+    /// May be empty.
     pub(super) message: String,
 }
 
 impl Reason {
-    /// Reads the body of an answer that refuses something. None where it has another form.
+    /// Parses an error body. Returns `None` for any other format.
     pub(super) fn read(body: &[u8]) -> Option<Self> {
         let error =
             Element::parse(std::str::from_utf8(body).ok()?).filter(|error| error.name() == "Error")?;

@@ -1,4 +1,4 @@
-//! The conditions of a request (`If-Match` and others), held against what the bucket says of the object.
+//! Evaluates conditional headers (`If-Match` and others) against the metadata of an object.
 //!
 //! Source: RFC 9110, section 13.2.2, and GetObject in the S3 API reference.
 
@@ -6,14 +6,14 @@ use std::time::SystemTime;
 
 use axum::http::{HeaderMap, HeaderName, header};
 
-/// What becomes of a request.
+/// The result of the evaluation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The object is another one than the client expects.
+    /// A precondition failed (412).
     Failed,
-    /// The client has it.
+    /// The client's copy is current (304).
     NotModified,
-    /// It is sent; `with_range` says whether a range may be.
+    /// Send the object. `with_range` is false if `If-Range` does not match.
     Send { with_range: bool },
 }
 
@@ -21,14 +21,14 @@ fn time(text: &str) -> Option<SystemTime> {
     httpdate::parse_http_date(text).ok()
 }
 
-/// Whether a list of entity tags has this one.
+/// Whether a list of ETags matches `etag`.
 fn names(list: &str, etag: &str) -> bool {
     let bare = |tag: &str| tag.trim().trim_start_matches("W/").trim_matches('"').to_owned();
     let etag = bare(etag);
     list.split(',').map(bare).any(|tag| tag == "*" || tag == etag)
 }
 
-/// Decides over a request for an object that is described by `head`.
+/// Evaluates a request for the object that `head` describes.
 pub(super) fn outcome(asked: &HeaderMap, head: &HeaderMap) -> Outcome {
     fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
         headers.get(name)?.to_str().ok()

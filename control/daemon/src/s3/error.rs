@@ -1,4 +1,4 @@
-//! The errors of S3, in its XML.
+//! S3 errors and their XML format.
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -6,7 +6,7 @@ use quick_xml::escape::escape;
 
 use crate::endpoint::ApiError;
 
-/// A code of S3.
+/// An S3 error code. The names of the variants are sent to clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Code {
     AccessDenied,
@@ -36,7 +36,7 @@ pub(super) enum Code {
     XAmzContentSHA256Mismatch,
 }
 
-/// Why a request is refused.
+/// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct S3Error {
     pub(super) code: Code,
@@ -79,11 +79,11 @@ impl Code {
     }
 }
 
-/// What every document begins with.
+/// The XML declaration.
 pub(super) const XML: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 
 impl S3Error {
-    /// The document without its first line.
+    /// Returns the `Error` element, without the XML declaration.
     pub(super) fn element(&self) -> String {
         format!("<Error><Code>{:?}</Code><Message>{}</Message></Error>", self.code, escape(&self.message))
     }

@@ -1,4 +1,4 @@
-//! Lists of objects, as ListObjects (both versions) answers them, for the names of the cluster.
+//! Pagination and XML output of ListObjects (V1 and V2) for the names of the cluster.
 
 use std::fmt::Write as _;
 
@@ -8,36 +8,36 @@ use velo_object::Lookup;
 
 use super::error::{Code, S3Error};
 
-/// The most keys in one answer.
+/// Maximum number of keys on a page.
 const MOST: usize = 1000;
-/// As `encoding-type=url` asks for.
+/// Characters that are escaped with `encoding-type=url`.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'*').remove(b'/');
 
-/// An object.
+/// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Object {
     pub(super) key: String,
     pub(super) size_bytes: u64,
     pub(super) etag: String,
-    /// As lists write it: `2026-01-01T00:00:00.000Z`.
+    /// In the format `2026-01-01T00:00:00.000Z`.
     pub(super) modified: String,
 }
 
-/// What a client asks for.
+/// The parameters of a list request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Query {
     second: bool,
     pub(super) prefix: String,
     pub(super) delimiter: String,
-    /// Only keys behind this one.
+    /// The page starts after this key.
     pub(super) after: String,
-    /// What a client said of where to begin, as it said it: it is told so.
+    /// Pagination parameters that the response repeats.
     said: Vec<(&'static str, String)>,
     most: usize,
     encoded: bool,
 }
 
-/// An answer that is being put together, in the order of the keys.
+/// A page under construction. Entries must be added in key order.
 #[derive(Debug)]
 pub(super) struct Page {
     query: Query,
@@ -48,7 +48,6 @@ pub(super) struct Page {
 }
 
 impl Query {
-    /// Reads the parameters of a query.
     pub(super) fn read(parameters: &[(String, String)]) -> Result<Self, S3Error> {
         let get = |name: &str| {
             let found = parameters.iter().find(|(own, _)| own == name);
@@ -81,7 +80,7 @@ impl Query {
         Ok(Self { second, prefix, delimiter, after, said, most, encoded })
     }
 
-    /// The folder in which a key stands, where the client asks for folders.
+    /// Returns the common prefix under which the delimiter groups a key, if any.
     pub(super) fn folder<'a>(&self, key: &'a str) -> Option<&'a str> {
         let rest = key.strip_prefix(&self.prefix).filter(|_| !self.delimiter.is_empty())?;
         let at = rest.find(&self.delimiter)?;
@@ -98,8 +97,9 @@ impl Query {
         name > self.after.as_str() || is_tree && (lies_inside(&self.after) || format!("{name}/") > self.after)
     }
 
-    /// The files of a tree that the page may need, with one file for each folder. Their keys begin with `begins`. One more than the page takes shows
-    /// that it is truncated. The time does not depend on the files that are skipped.
+    /// Returns the files of a tree that the page may need, with one file for each folder. Their keys start
+    /// with `begins`. One extra entry indicates truncation. The cost does not depend on the number of skipped
+    /// files.
     pub(super) fn candidates(&self, begins: &str, table: &Lookup, modified: &str) -> Vec<Object> {
         let key = |path: &[u8]| [begins.as_bytes(), path].concat();
         let mut files = table.files_from(&|path| {
@@ -112,7 +112,7 @@ impl Query {
             if !bytes.starts_with(self.prefix.as_bytes()) {
                 break;
             }
-            // Clients cannot ask for a key that is not text.
+            // Clients cannot request a key that is not UTF-8.
             let Ok(text) = String::from_utf8(bytes) else { continue };
             let folder = self.folder(&text);
             if let Some(folder) = folder.map(str::as_bytes) {
@@ -129,7 +129,7 @@ impl Query {
         objects
     }
 
-    /// Whether an earlier page has told of this key, or of the folder in which it stands.
+    /// Whether an earlier page contained this key or its folder.
     fn is_told(&self, key: &str) -> bool {
         let in_folder = !self.delimiter.is_empty()
             && self.after.ends_with(&self.delimiter)
@@ -144,7 +144,6 @@ impl Page {
         Self { query, objects: Vec::new(), folders: Vec::new(), last: String::new(), truncated: false }
     }
 
-    /// Whether it takes no more.
     pub(super) fn is_full(&self) -> bool {
         self.truncated
     }
@@ -154,7 +153,7 @@ impl Page {
         !self.truncated
     }
 
-    /// Adds a folder, and so all that stands in it.
+    /// Adds a common prefix, which represents all keys below it.
     pub(super) fn add_folder(&mut self, folder: &str) {
         let known = self.folders.last().is_some_and(|last| last == folder);
         if !known && !self.query.is_told(folder) && self.has_room() {
@@ -163,7 +162,7 @@ impl Page {
         }
     }
 
-    /// Adds an object, or its folder, if the client asks for it.
+    /// Adds an object, or its common prefix, if it matches the query.
     pub(super) fn add(&mut self, object: Object) {
         if self.truncated || !object.key.starts_with(&self.query.prefix) {
             return;
@@ -177,7 +176,7 @@ impl Page {
         }
     }
 
-    /// The answer, in XML.
+    /// Renders the response body.
     pub(super) fn xml(&self, bucket: &str) -> String {
         let text = |text: &str| match self.query.encoded {
             true => utf8_percent_encode(text, ENCODED).to_string(),
@@ -195,7 +194,7 @@ impl Page {
         if *encoded {
             put("EncodingType", "url");
         }
-        // Of no keys there is no next page.
+        // `max-keys=0` has no next page.
         let is_truncated = self.truncated && *most > 0;
         put("IsTruncated", if is_truncated { "true" } else { "false" });
         if *second {
@@ -204,7 +203,7 @@ impl Page {
             }
             put("KeyCount", &(self.objects.len() + self.folders.len()).to_string());
             if is_truncated {
-                // A key may have characters that XML has not.
+                // A key can contain characters that XML forbids.
                 put("NextContinuationToken", &hex::encode(&self.last));
             }
         } else {

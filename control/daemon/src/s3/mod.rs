@@ -1,15 +1,17 @@
-//! An endpoint that speaks S3.
+//! The S3 endpoint (`s3.listen`): a cache for buckets, and access to the names of the cluster.
 //!
-//! | request | answer |
+//! | request | response |
 //! |---|---|
-//! | `GET /` | the buckets that the configuration names, and `velo` |
-//! | `GET /BUCKET?…` (ListObjects, both versions), `HEAD /BUCKET` | what the bucket itself says |
-//! | `HEAD`, `GET /BUCKET/KEY` | the object, with ranges and conditions: read from the bucket once for the whole cluster (`object.rs`) |
-//! | `PUT`, `POST`, `DELETE` | uploads and deletions are handed on to the bucket (`write.rs`) |
-//! | `velo` in place of `BUCKET` | the names of the cluster (`names.rs`); an upload makes a new version of a name (`publish.rs`, `parts.rs`) |
+//! | `GET /` | the configured buckets, and `velo` |
+//! | `GET /BUCKET?…` (ListObjects), `HEAD /BUCKET` | forwarded to the bucket |
+//! | `HEAD`, `GET /BUCKET/KEY` | the object, downloaded once for the whole cluster (`object.rs`) |
+//! | `PUT`, `POST`, `DELETE` | forwarded to the bucket (`write.rs`) |
+//! | reads of the bucket `velo` | the names of the cluster (`names.rs`) |
+//! | uploads to the bucket `velo` | a new version of a name (`publish.rs`, `multipart.rs`) |
 //!
-//! The bucket may also stand in front of the host's name. The node asks the bucket with its own credentials; the client's signature only says who may ask
-//! the node, and who may write. Everything else is refused as NotImplemented.
+//! Virtual-hosted-style requests work too. The node accesses buckets with its own credentials. The client's
+//! signature only decides whether it may read or write through the node. Other operations fail with
+//! `NotImplemented`.
 
 mod conditions;
 mod error;
@@ -47,7 +49,7 @@ use crate::remote::{Bucket, RemoteError};
 
 /// The bucket of the cluster's names.
 const NAMES: &str = "velo";
-/// Parameters of a request for a list, or of nothing in particular.
+/// Supported query parameters of read requests.
 const PLAIN: [&str; 13] = [
     "list-type",
     "prefix",
@@ -63,7 +65,7 @@ const PLAIN: [&str; 13] = [
     "partNumber",
     "versionId",
 ];
-/// Parameters with which a client chooses headers of the answer.
+/// Query parameters that override response headers.
 const OVERRIDES: [&str; 6] = [
     "response-cache-control",
     "response-content-disposition",
@@ -73,10 +75,10 @@ const OVERRIDES: [&str; 6] = [
     "response-expires",
 ];
 
-/// The longest head of a request, in bytes: S3 allows 8 KiB, and more for long names and tokens.
+/// Maximum size of the URL and headers. S3 allows 8 KiB of headers; the rest is for long keys and tokens.
 const MOST_HEAD_BYTES: usize = 32 << 10;
 
-/// What every request needs.
+/// The state that all requests share.
 #[derive(Clone)]
 struct Endpoint {
     node: Arc<dyn S3Node>,
@@ -87,7 +89,7 @@ struct Endpoint {
     uploads: Arc<Uploads>,
 }
 
-/// A request, taken apart.
+/// A parsed request, without its body.
 struct Asked {
     method: Method,
     bucket: String,
@@ -105,7 +107,7 @@ impl Asked {
         self.parameters.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
     }
 
-    /// Sets the headers of the answer that the client has chosen.
+    /// Applies the `response-*` parameters to the response headers.
     fn override_headers(&self, headers: &mut HeaderMap) {
         for (name, value) in self.parameters.iter().filter(|(name, _)| OVERRIDES.contains(&name.as_str())) {
             let name = name.strip_prefix("response-").and_then(|name| name.parse::<HeaderName>().ok());
@@ -116,7 +118,7 @@ impl Asked {
     }
 }
 
-/// The routes, for a port of their own.
+/// Returns the routes of the endpoint.
 pub(crate) fn router(node: Arc<dyn S3Node>, settings: velo_config::S3, hosts: HostNames) -> Router {
     let state = Endpoint {
         node,
@@ -129,7 +131,7 @@ pub(crate) fn router(node: Arc<dyn S3Node>, settings: velo_config::S3, hosts: Ho
     Router::new().fallback(answer).with_state(state)
 }
 
-/// How this port writes that it refuses somebody.
+/// Formats a rejection by the port's guard as an S3 error.
 pub(super) fn refusal(error: ApiError) -> Response {
     S3Error::from(error).into_response()
 }
@@ -193,7 +195,7 @@ impl Endpoint {
         }
     }
 
-    /// Who asks.
+    /// Verifies the signature of a request, if the configuration requires one.
     fn proof(
         &self,
         asked: (&Method, &str, &str),
@@ -259,7 +261,7 @@ impl Endpoint {
         ([(header::CONTENT_TYPE, "application/xml")], xml).into_response()
     }
 
-    /// A bucket that clients may read.
+    /// Opens a bucket if `s3.buckets` allows it.
     fn bucket(&self, name: &str) -> Result<Arc<Bucket>, S3Error> {
         let allowed = &self.settings.buckets;
         if !allowed.is_empty() && !allowed.iter().any(|own| own == name) {
@@ -273,7 +275,7 @@ impl Endpoint {
     }
 }
 
-/// The bucket's own answer.
+/// Converts the bucket's response into a response for the client.
 fn passed_on(answer: reqwest::Response) -> Response {
     let (status, mut headers) = (answer.status(), answer.headers().clone());
     for name in [header::CONNECTION, header::TRANSFER_ENCODING] {

@@ -1,6 +1,7 @@
-//! Uploads in parts to names of the cluster.
+//! Multipart uploads to names of the cluster.
 //!
-//! The parts lie in one file without a name, so what a client does not finish goes with the process, or after a day.
+//! The parts of an upload share one unnamed temporary file. An abandoned upload expires after a day, or when
+//! the process ends.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -27,18 +28,18 @@ use crate::endpoint::ApiError;
 use crate::remote::{Element, Pour, RemoteError};
 use crate::velod::VelodError;
 
-/// Uploads that may be open at once. Each holds a file.
+/// Maximum number of open uploads. Each holds a file descriptor.
 const MOST: usize = 256;
-/// How long one is kept to which nothing comes.
+/// Idle time after which an upload expires.
 const IDLE: Duration = Duration::from_secs(24 * 3600);
-/// The most parts, as in S3.
+/// Maximum number of parts, as in S3.
 const MOST_PARTS: u32 = 10_000;
-/// How long an answer may take before the client is told that it is being worked on, and how often it is told so. Clients give up after a minute.
+/// Interval between keep-alive bytes while an upload is completed. Clients time out after a minute.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
-/// Bytes that are read from the file in one go.
+/// Size of one read from the temporary file.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// A part that has come: where it lies in the file.
+/// The position of a received part in the temporary file.
 #[derive(Debug, Clone)]
 struct Part {
     at: u64,
@@ -46,24 +47,23 @@ struct Part {
     etag: String,
 }
 
-/// What has come of an upload.
+/// The received parts of an upload.
 struct Parts {
     file: Arc<File>,
     end: u64,
     parts: HashMap<u32, Part>,
 }
 
-/// An upload.
 struct Upload {
     target: UploadTarget,
     used: Mutex<Instant>,
-    /// None when it is complete.
+    /// `None` after completion.
     parts: Mutex<Option<Parts>>,
-    /// The entity tag of the object that it became.
+    /// The ETag of the completed object.
     done: OnceCell<String>,
 }
 
-/// The uploads that are open, and those that ended lately: a client may ask again how one ended.
+/// Open uploads by id. Completed ones stay for a while, because a client may repeat the completion request.
 #[derive(Default)]
 pub(super) struct Uploads(Mutex<HashMap<String, Arc<Upload>>>);
 
@@ -72,7 +72,7 @@ fn unknown() -> S3Error {
 }
 
 impl Uploads {
-    /// Begins one.
+    /// Handles CreateMultipartUpload.
     pub(super) fn begin(
         &self,
         node: &Arc<dyn S3Node>,
@@ -107,7 +107,7 @@ impl Uploads {
         Ok(upload)
     }
 
-    /// Takes a part.
+    /// Handles UploadPart.
     pub(super) async fn take(
         &self,
         (id, number): (&str, &str),
@@ -136,14 +136,14 @@ impl Uploads {
         Ok(tagged(&etag, checksum))
     }
 
-    /// Forgets an upload and its parts.
+    /// Handles AbortMultipartUpload.
     pub(super) fn abort(&self, id: &str, target: &UploadTarget) -> Result<Response, S3Error> {
         self.find(id, target)?;
         self.0.lock().remove(id);
         Ok(axum::http::StatusCode::NO_CONTENT.into_response())
     }
 
-    /// Makes the object of the parts that the client names.
+    /// Handles CompleteMultipartUpload.
     pub(super) async fn complete(
         &self,
         node: &Arc<dyn S3Node>,
@@ -164,7 +164,7 @@ impl Uploads {
         if let Ok(done) = tokio::time::timeout(SIGN_OF_LIFE, &mut work).await {
             return Ok(document(&done.map_err(|error| S3Error::new(Code::InternalError, error))??));
         }
-        // S3 does the same: the answer begins, spaces follow, and an error may be its content.
+        // Like S3, send status 200 and then spaces until the result is known. The body may be an error.
         let rest = futures_util::stream::unfold(Some(work), |work| async move {
             let mut work = work?;
             match tokio::time::timeout(SIGN_OF_LIFE, &mut work).await {
@@ -230,7 +230,7 @@ impl Upload {
     }
 }
 
-/// The parts that a client names, in its order.
+/// Parses the part numbers and ETags in a CompleteMultipartUpload request.
 fn named(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
     let malformed = || S3Error::new(Code::MalformedXML, "the body is not a list of parts");
     let list =
@@ -250,7 +250,7 @@ fn document(element: &str) -> Response {
     ([(header::CONTENT_TYPE, "application/xml")], format!("{XML}{element}")).into_response()
 }
 
-/// Says that something has been stored.
+/// Builds the response to a successful upload.
 pub(super) fn tagged(etag: &str, checksum: Option<(String, String)>) -> Response {
     let mut response = [(header::ETAG, format!("\"{etag}\""))].into_response();
     if let Some((name, value)) = checksum

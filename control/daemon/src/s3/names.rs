@@ -1,6 +1,7 @@
 //! The names of the cluster as objects of the bucket `velo`: `models/llama-3:prod/model-00001.safetensors`.
 //!
-//! A name that means a blob is one object. A name that means a tree is a folder with the files of that tree. Symbolic links are left out.
+//! The name of a blob is one object. The name of a tree is a folder with the tree's files. Symbolic links are
+//! omitted.
 
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
@@ -16,15 +17,15 @@ use crate::endpoint::ApiError;
 use crate::endpoint::content::{Content, as_blob, send};
 use crate::endpoint::range::{Wanted, wanted};
 
-/// A name, and where its objects stand.
+/// A name of the cluster in a listing.
 struct Named {
-    /// The name, with a slash behind it if it means a tree.
+    /// The name, followed by a slash for a tree.
     begins: String,
     id: ObjectId,
     written_ms: u64,
 }
 
-/// Milliseconds since 1970, as lists write a time.
+/// Formats milliseconds since the Unix epoch as an ISO 8601 time.
 fn listed(ms: u64) -> String {
     let time = time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(ms) * 1_000_000);
     let time = time.unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
@@ -41,7 +42,7 @@ fn listed(ms: u64) -> String {
     )
 }
 
-/// The names that people have given and that a page may show, in the order of their objects.
+/// Returns the non-internal names that may appear on a page, in key order.
 fn names(node: &dyn S3Node, query: &Query) -> Vec<Named> {
     let refs = node.names();
     let held = refs.iter_live().filter_map(|held| {
@@ -57,12 +58,12 @@ fn names(node: &dyn S3Node, query: &Query) -> Vec<Named> {
     names
 }
 
-/// A page of objects. Only trees are opened of which it shows a part.
+/// Builds a page of objects. Opens only the trees that contribute to it.
 pub(super) async fn list(node: &dyn S3Node, query: Query) -> Result<Page, S3Error> {
     let (names, mut page) = (names(node, &query), Page::new(query.clone()));
     let mut rest = names.as_slice();
     while let [first, ..] = rest {
-        // Names may stand within the tree of another: their objects are put in order together.
+        // One name can be a prefix of another. Their keys interleave, so they are sorted together.
         let together = rest.iter().take_while(|name| name.begins.starts_with(&first.begins)).count();
         let (group, others) = rest.split_at(together);
         rest = others;
@@ -101,7 +102,7 @@ async fn objects_of(node: &dyn S3Node, name: &Named, query: &Query) -> Result<Ve
     Ok(query.candidates(&name.begins, &table, &modified))
 }
 
-/// An object, or a range of it.
+/// Handles GET and HEAD for an object.
 pub(super) async fn get(node: &dyn S3Node, asked: &Asked) -> Result<Response, S3Error> {
     let key = asked.key.as_str();
     let ends = key.match_indices('/').map(|(at, _)| at).chain([key.len()]);
@@ -125,7 +126,7 @@ pub(super) async fn get(node: &dyn S3Node, asked: &Asked) -> Result<Response, S3
     Err(S3Error::new(Code::NoSuchKey, format!("no name of the cluster has `{key}`")))
 }
 
-/// Answers with a content, which a name has meant since then.
+/// Builds the response. `written_ms` is the time of the name's last update.
 fn answer(asked: &Asked, content: Content, written_ms: u64) -> Result<Response, S3Error> {
     let (blob, size) = match &content {
         Content::Stored(opened) => (opened.blob, opened.size),
@@ -152,7 +153,7 @@ fn answer(asked: &Asked, content: Content, written_ms: u64) -> Result<Response, 
     }
     let range = range.map(|range| (header::RANGE, range.clone())).into_iter().collect();
     let mut response = send(&asked.method, &range, content);
-    // The name may mean something else tomorrow.
+    // Unlike an id, a name can change.
     response.headers_mut().remove(header::CACHE_CONTROL);
     response.headers_mut().extend(head);
     asked.override_headers(response.headers_mut());

@@ -1,7 +1,7 @@
 //! Objects of buckets, read from the store, the cluster or the bucket.
 //!
-//! What the bucket says of an object is asked at most every `s3.revalidate_s`. A read that has begun stays with its version: if the object is replaced
-//! and the old version is not here as a whole, the read ends with an error.
+//! The metadata of an object is cached for `s3.revalidate_s`. A response never mixes versions: if the object
+//! is replaced before the old version has been imported completely, the response ends with an error.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,16 +30,16 @@ use crate::imports::{ImportError, Part, s3_object};
 use crate::keyed_lock::KeyedLock;
 use crate::remote::{Bucket, RemoteError};
 
-/// How long a request waits for the first bytes of an object that is being read from its bucket. Clients give up after 60 s, and ask again after an
-/// error.
+/// Maximum wait for the first bytes of an object that is being imported. Clients time out after 60 s, and
+/// retry after an error.
 const ROUND: Duration = Duration::from_secs(45);
-/// Objects whose headers are remembered.
+/// Maximum number of objects whose metadata is cached.
 const MOST_HEADS: usize = 100_000;
-/// How often something is asked for again that was replaced or lost just then.
+/// Maximum number of retries for an object that was replaced or lost during the request.
 const TRIES: usize = 3;
 const CHECKSUM_MODE: HeaderName = HeaderName::from_static("x-amz-checksum-mode");
 const PARTS_COUNT: HeaderName = HeaderName::from_static("x-amz-mp-parts-count");
-/// What an answer of the bucket says of that answer alone.
+/// Headers that describe one response and not the object.
 const OF_ONE_ANSWER: [&str; 10] = [
     "accept-ranges",
     "connection",
@@ -53,11 +53,11 @@ const OF_ONE_ANSWER: [&str; 10] = [
     "x-amz-request-id",
 ];
 
-/// What buckets have said of objects, and when they were asked.
+/// A cache of HEAD responses by `BUCKET/KEY`, with the time of each request.
 #[derive(Debug, Default)]
 pub(super) struct Heads {
     known: Mutex<BTreeMap<String, (Instant, Arc<HeaderMap>)>>,
-    /// How often something was forgotten: an answer that was on its way then may be out of date.
+    /// Number of invalidations. A response that was in flight during one may be stale.
     forgotten: AtomicU64,
     asking: KeyedLock,
 }
@@ -68,7 +68,7 @@ impl Heads {
         heads.get(place).filter(|(asked, _)| is_current(*asked)).map(|(_, head)| Arc::clone(head))
     }
 
-    /// What the bucket says now. Whoever wants to know the same waits for the first who asks.
+    /// Returns the cached metadata, or requests it. Concurrent callers share one request.
     async fn current<R, E>(
         &self,
         place: String,
@@ -96,14 +96,14 @@ impl Heads {
         }))
     }
 
-    /// The object is another one now.
+    /// Invalidates the metadata of one object.
     pub(super) fn forget(&self, place: &str) {
         let mut known = self.known.lock();
         self.forgotten.fetch_add(1, Ordering::AcqRel);
         known.remove(place);
     }
 
-    /// All objects whose places begin so may be others now.
+    /// Invalidates the metadata of all objects under a prefix.
     pub(super) fn forget_all(&self, beginning: &str) {
         let mut known = self.known.lock();
         self.forgotten.fetch_add(1, Ordering::AcqRel);
@@ -111,31 +111,31 @@ impl Heads {
     }
 }
 
-/// Whether an object lies in `place`: a bucket, or a bucket with the beginning of its key.
+/// Whether an object is within `place`, which is `BUCKET` or `BUCKET/PREFIX`.
 fn is_within(bucket: &str, key: &str, place: &str) -> bool {
     let (name, beginning) = place.split_once('/').unwrap_or((place, ""));
     name == bucket && key.starts_with(beginning)
 }
 
-/// Whether a file that is being brought was replaced meanwhile.
+/// Whether the import failed because the object was replaced.
 fn is_changed(error: &ImportError) -> bool {
     matches!(error, ImportError::Remote(RemoteError::Changed(_)))
         || error.to_string().contains("was changed while it was read")
 }
 
-/// A part as it was uploaded: where it lies, and how many there are.
+/// The range of one part of a multipart object, and the number of parts.
 struct OfPart {
     range: String,
     count: Option<HeaderValue>,
 }
 
-/// A content that has a part of an object, opened.
+/// An open blob that holds a range of an object.
 struct Piece {
     opened: Opened,
     part: Part,
 }
 
-/// The content that has the byte `at` of an object.
+/// Opens the blob that holds the byte `at` of an object.
 async fn piece(node: &Arc<dyn S3Node>, source: &SourceFile, at: u64) -> Result<Piece, PieceError> {
     if let Some(content) = node.imported(source).await
         && let Some(opened) = node.content().open_here(content.blob).await
@@ -148,14 +148,14 @@ async fn piece(node: &Arc<dyn S3Node>, source: &SourceFile, at: u64) -> Result<P
         let size = part.bytes.end - part.bytes.start;
         match node.content().open(as_blob(part.blob), Some(size)).await {
             Ok(opened) => return Ok(Piece { opened, part }),
-            // Whoever had it has gone, or has deleted a segment because the whole is there now.
+            // Its holder has left, or has deleted the segment after assembling the object.
             Err(error) if error.status == StatusCode::NOT_FOUND && left > 0 => left -= 1,
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Why a part of an object cannot be read.
+/// An error when opening a range of an object.
 enum PieceError {
     Changed,
     Other(ApiError),
@@ -174,7 +174,7 @@ impl From<ApiError> for PieceError {
 }
 
 impl Endpoint {
-    /// What the bucket says of an object, at most so long ago as the configuration allows; its answer where it gives none.
+    /// Returns the metadata of an object, which may be cached, or else the bucket's error response.
     async fn head(
         &self,
         bucket: &Arc<Bucket>,
@@ -190,14 +190,14 @@ impl Endpoint {
             if answer.status().is_success() {
                 return Ok(Ok(answer.headers().clone()));
             }
-            // An answer to HEAD has no body: the code of the error comes with another request.
+            // A response to HEAD has no body, so a GET is needed for the error code.
             let first = HeaderMap::from_iter([(header::RANGE, HeaderValue::from_static("bytes=0-0"))]);
             Ok(Err(passed_on(bucket.ask(&Method::GET, key, &[], &first).await?)))
         };
         self.heads.current(place, is_current, ask).await
     }
 
-    /// An object of a bucket, or a range of it.
+    /// Handles GET and HEAD for an object of a bucket.
     pub(super) async fn object(&self, bucket: &Arc<Bucket>, asked: &Asked) -> Result<Response, S3Error> {
         let key = asked.key.as_str();
         let mut left = TRIES;
@@ -208,7 +208,7 @@ impl Endpoint {
             };
             let url = format!("s3://{}/{key}", bucket.name());
             let Some(source) = s3_object(url, &head) else {
-                // Without a version or a size nothing shows whether what is here is still the same.
+                // Without an ETag and a size, a cached copy cannot be validated.
                 return Ok(passed_on(
                     bucket.ask(&asked.method, key, &asked.parameters, &asked.headers).await?,
                 ));
@@ -234,7 +234,8 @@ impl Endpoint {
         }
     }
 
-    /// Where the part lies that a request asks for by its number, as the bucket knows. Its own answer where it does not tell.
+    /// Requests the range of a `partNumber` from the bucket. If it reports none, the client's request is
+    /// forwarded.
     async fn part(
         &self,
         bucket: &Arc<Bucket>,
@@ -259,7 +260,7 @@ impl Endpoint {
         Ok(Ok(OfPart { range: format!("bytes={range}"), count: answer.headers().get(PARTS_COUNT).cloned() }))
     }
 
-    /// One version of an object. No error where it has been replaced since.
+    /// Builds the response for one version of an object. `Err(None)` means that the object has been replaced.
     async fn version(
         &self,
         bucket: &Arc<Bucket>,
@@ -319,7 +320,7 @@ impl Endpoint {
         Ok(response)
     }
 
-    /// The bytes of a range, from one content after the other.
+    /// Streams a range of an object, which may span several segments.
     fn body(&self, bucket: &Arc<Bucket>, source: SourceFile, first: Piece, range: Range<u64>) -> Body {
         let (node, heads) = (self.node.clone(), Arc::clone(&self.heads));
         let place = format!("{}/{}", bucket.name(), source.url.splitn(4, '/').last().unwrap_or_default());
@@ -350,9 +351,9 @@ impl Endpoint {
     }
 }
 
-/// Says of an answer what the bucket says of the object, and what the client wants to be said.
+/// Copies the object's metadata into the response headers, and applies the client's overrides.
 fn describe(headers: &mut HeaderMap, head: &HeaderMap, asked: &Asked, is_whole: bool) {
-    // A client would hold a part against the checksum of the whole.
+    // A client would verify a range against the checksum of the complete object.
     let with_checksums = (is_whole || asked.method == Method::HEAD) && asked.header(CHECKSUM_MODE).is_some();
     for (name, value) in head {
         let text = name.as_str();
@@ -392,7 +393,7 @@ mod tests {
     async fn an_answer_from_before_a_change_is_not_kept() {
         let heads = Heads::default();
         let ask = async || {
-            // Somebody writes the object while the bucket answers.
+            // The object is overwritten while the request is in flight.
             heads.forget("models/weights");
             Ok::<_, Infallible>(Ok::<_, ()>(HeaderMap::new()))
         };

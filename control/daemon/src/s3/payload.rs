@@ -1,7 +1,7 @@
-//! Receives the body of an upload into a file, and holds it against the length and the checksums that the client gives.
+//! Receives an upload into a temporary file, and verifies its length and checksums.
 //!
-//! A body comes as it is, or in chunks ("aws-chunked") that may be signed one by one and end with more headers ("trailers"). The file has no name, so it
-//! goes with the process.
+//! A body is either plain or `aws-chunked`. Chunks may be signed individually, and may be followed by
+//! trailers.
 //!
 //! Source: "Signature Calculations for the Authorization Header: Transferring Payload in Multiple Chunks" of the S3 API reference.
 
@@ -22,25 +22,25 @@ use md5::Digest as _;
 use super::error::{Code, S3Error};
 use super::signature::{Chain, Proof, UNSIGNED};
 
-/// How the word for a body begins that comes in chunks.
+/// Prefix of `x-amz-content-sha256` for an `aws-chunked` body.
 const IN_CHUNKS: &str = "STREAMING-";
-/// The largest body of one request, as in S3.
+/// Maximum size of one request body, as in S3.
 const MOST_BYTES: u64 = 5 << 30;
-/// The longest line between two chunks, in bytes.
+/// Maximum length of a chunk header or trailer line.
 const MOST_LINE_BYTES: usize = 8 << 10;
-/// Bytes that are written to the disk in one go.
+/// Bytes that are buffered before a write to disk.
 const WRITTEN_BYTES: usize = 1 << 20;
 
-/// A body that has come.
+/// The size and digests of a verified body.
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) size_bytes: u64,
     pub(super) sha256: [u8; 32],
-    /// The checksum that the client has given, by the name of its header.
+    /// The header name and value of the client's checksum.
     pub(super) checksum: Option<(String, String)>,
 }
 
-/// A hash that goes on.
+/// An incremental checksum.
 enum Sum {
     Md5(Box<md5::Md5>),
     Crc(Box<crc_fast::Digest>, usize),
@@ -48,7 +48,7 @@ enum Sum {
 }
 
 impl Sum {
-    /// The one that belongs to a header.
+    /// Returns the algorithm for a checksum header.
     fn of(name: &str) -> Option<Self> {
         let crc = |algorithm, bytes| Self::Crc(Box::new(crc_fast::Digest::new(algorithm)), bytes);
         let ring = |algorithm| Self::Ring(Box::new(digest::Context::new(algorithm)));
@@ -80,22 +80,21 @@ impl Sum {
     }
 }
 
-/// What stands next in a body that comes in chunks.
+/// The element that the decoder expects next.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     /// The length of a chunk, and its signature.
     Head,
-    /// So many bytes of the chunk.
+    /// The remaining bytes of the chunk.
     Data(u64),
-    /// The end of the line behind a chunk.
+    /// The line break after a chunk.
     Tail,
-    /// Lines behind the last chunk.
+    /// The lines after the last chunk.
     Trailer,
-    /// Nothing.
     End,
 }
 
-/// Takes the chunks apart.
+/// An incremental decoder for `aws-chunked` bodies.
 struct Chunks {
     next: Next,
     line: Vec<u8>,
@@ -126,7 +125,7 @@ impl Chunks {
         }
     }
 
-    /// The bytes of the content in what comes next.
+    /// Decodes more input, and returns the payload bytes in it.
     fn take(&mut self, mut bytes: Bytes) -> Result<Vec<Bytes>, S3Error> {
         let mut content = Vec::new();
         while !bytes.is_empty() && self.next != Next::End {
@@ -204,7 +203,7 @@ impl Chunks {
     }
 }
 
-/// The bytes of the content that a request announces.
+/// Returns the declared length of the decoded body.
 pub(super) fn announced(headers: &HeaderMap, proof: &Proof) -> Result<u64, S3Error> {
     let is_chunked = proof.payload.starts_with(IN_CHUNKS);
     let name = if is_chunked { "x-amz-decoded-content-length" } else { header::CONTENT_LENGTH.as_str() };
@@ -218,7 +217,7 @@ pub(super) fn announced(headers: &HeaderMap, proof: &Proof) -> Result<u64, S3Err
     }
 }
 
-/// A file without a name.
+/// Creates an unnamed file, which disappears when it is closed.
 pub(super) fn scratch(folder: &std::path::Path) -> Result<Arc<File>, S3Error> {
     tempfile::tempfile_in(folder).map(Arc::new).map_err(|error| no_file(&error))
 }
@@ -230,7 +229,7 @@ fn no_file(error: &std::io::Error) -> S3Error {
     )
 }
 
-/// Receives a body into a file, from there on.
+/// Writes a body to `file` at offset `start`, and verifies it.
 pub(super) async fn receive(
     (file, start): (&Arc<File>, u64),
     headers: &HeaderMap,
@@ -320,7 +319,7 @@ mod tests {
             .iter()
             .map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value")));
         let proof = Proof { may_write: true, payload: payload.to_owned(), chain: None };
-        // Byte by byte, so that everything is cut everywhere.
+        // Single bytes exercise every possible split of the input.
         let bytes = body.bytes().map(|byte| Ok::<_, std::io::Error>(Bytes::from(vec![byte])));
         let body = Body::from_stream(futures_util::stream::iter(bytes));
         let file = scratch(&std::env::temp_dir()).expect("a file");

@@ -1,4 +1,5 @@
-//! Checks URLs that were signed with AWS Signature Version 2 (`AWSAccessKeyId`, `Expires`, `Signature`): boto3 makes such URLs unless it is told otherwise.
+//! Verifies presigned URLs of AWS Signature Version 2 (`AWSAccessKeyId`, `Expires`, `Signature`), which boto3
+//! creates by default.
 //!
 //! Source: "Signing and Authenticating REST Requests" of the S3 API reference.
 
@@ -10,10 +11,10 @@ use base64::prelude::BASE64_STANDARD;
 use super::OVERRIDES;
 use super::error::{Code, S3Error};
 
-/// Parameters that are signed as a part of the resource, besides those that choose headers of the answer.
+/// Query parameters that are part of the signed resource, in addition to [`OVERRIDES`].
 const SIGNED: [&str; 6] = ["delete", "location", "partNumber", "uploadId", "uploads", "versionId"];
 
-/// Refuses a URL that these credentials have not signed, or that has expired. `resource` is the path as it was sent, with the bucket in front.
+/// Verifies the signature and expiry of a URL. `resource` is the undecoded path, starting with the bucket.
 pub(super) fn check(
     secret_key: &str,
     (method, resource): (&Method, &str),

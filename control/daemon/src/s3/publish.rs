@@ -1,6 +1,8 @@
-//! Puts uploads into what the names of the cluster mean: `NAME:TAG/PATH` into a tree, `NAME:TAG` as a single file.
+//! Publishes uploads under names of the cluster: `NAME:TAG/PATH` as a file in a tree, `NAME:TAG` as a single
+//! blob.
 //!
-//! Each upload makes a new version of its name, and is visible when it is answered. Uploads to one name that come at the same time share a version.
+//! Each upload creates a new version of its name before the response is sent. Concurrent uploads to one name
+//! share a version.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -23,20 +25,20 @@ use crate::imports::{MakeError, TreeMaker};
 use crate::names::ChangeError;
 use crate::transfers::origin::read;
 
-/// How often a version is made anew because somebody else has changed the name meanwhile.
+/// Maximum number of retries after a concurrent update of the name.
 const TRIES: usize = 8;
-/// Small contents that are read from their packs in one go: 32 MiB at most.
+/// Number of packed files that are read in one batch: at most 32 MiB.
 const READ_AT_ONCE: usize = 256;
 
-/// Where an upload goes.
+/// The destination of an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UploadTarget {
     name: RefName,
-    /// In the tree; none where the name means one file.
+    /// The path in the tree, or `None` for a single blob.
     path: Option<String>,
 }
 
-/// A file that is to be in a tree.
+/// An uploaded file that is waiting to be added to a tree.
 struct New {
     path: String,
     content: Named,
@@ -52,12 +54,12 @@ struct Name {
     pinned: Mutex<Option<ObjectId>>,
 }
 
-/// The names to which somebody has uploaded since the start.
+/// The state of each name that has received an upload since the daemon started.
 #[derive(Default)]
 pub(super) struct Publisher(Mutex<HashMap<RefName, Arc<Name>>>);
 
 impl UploadTarget {
-    /// Reads a key of the bucket `velo`. The tag shows where the name ends.
+    /// Parses a key of the bucket `velo`. The name ends with its tag.
     pub(super) fn of(key: &str) -> Result<Self, S3Error> {
         let wrong = |reason: String| S3Error::new(Code::InvalidArgument, reason);
         let tag = key.find(':').ok_or_else(|| {
@@ -85,7 +87,7 @@ fn failed(error: impl Into<ApiError>) -> S3Error {
 }
 
 impl Publisher {
-    /// Makes a content that is in the store the object at this target.
+    /// Publishes a stored blob at the target.
     pub(super) async fn put(
         &self,
         node: &Arc<dyn S3Node>,
@@ -101,7 +103,7 @@ impl Publisher {
         let (done, ended) = oneshot::channel();
         own.waiting.lock().push(New { path, content, done });
         let node = node.clone();
-        // Others may wait for this, so it goes on if the client leaves.
+        // The batch may include other clients' files, so it continues if this client disconnects.
         tokio::spawn(async move {
             let _turn = own.turn.lock().await;
             let new = std::mem::take(&mut *own.waiting.lock());
@@ -110,7 +112,7 @@ impl Publisher {
             }
             let together = commit(&node, &own, &name, &new).await;
             for one in new {
-                // One that fits nowhere must not stop the others.
+                // Retry each file alone, so that one invalid path does not fail the others.
                 let said = match &together {
                     Err(_) => commit(&node, &own, &name, std::slice::from_ref(&one)).await,
                     Ok(()) => Ok(()),
@@ -122,7 +124,7 @@ impl Publisher {
     }
 }
 
-/// Gives a name this meaning, and keeps it here.
+/// Pins `id` and points the name to it. Unpins the version of the previous upload.
 async fn publish(
     node: &Arc<dyn S3Node>,
     own: &Name,
@@ -136,7 +138,7 @@ async fn publish(
     let unneeded = match &changed {
         Ok(_) => {
             let mut pinned = own.pinned.lock();
-            // What somebody else has pinned stays so.
+            // Never take over a pin that was set by other means.
             let new = if is_pinned && *pinned != Some(id) { None } else { Some(id) };
             std::mem::replace(&mut *pinned, new).filter(|old| *old != id)
         }
@@ -148,7 +150,7 @@ async fn publish(
     changed
 }
 
-/// Makes the next version of a name, with these files.
+/// Publishes the next version of a tree, with these files added.
 async fn commit(node: &Arc<dyn S3Node>, own: &Name, name: &RefName, new: &[New]) -> Result<(), S3Error> {
     let mut left = TRIES;
     loop {
@@ -174,15 +176,15 @@ async fn commit(node: &Arc<dyn S3Node>, own: &Name, name: &RefName, new: &[New])
     }
 }
 
-/// Where a small content is.
+/// The location of a small file.
 enum Small {
-    /// In a pack of the version before.
+    /// In a pack of the previous version, at this offset.
     Packed(Arc<File>, u64),
     /// In the store.
     Stored,
 }
 
-/// The tree with these files in place of those that had their paths.
+/// Builds a copy of `tree` in which these files are added or replaced.
 async fn merge(
     node: &Arc<dyn S3Node>,
     tree: Option<&Tree<Vec<u8>>>,
@@ -232,7 +234,7 @@ async fn merge(
     maker.finish().await.map_err(wrong)
 }
 
-/// The contents of these entries that belong into packs; nothing for the others.
+/// Reads the content of each entry that belongs in a pack. Other entries get an empty vector.
 async fn contents(
     velod: &crate::velod::Velod,
     entries: &[Entry<'_>],

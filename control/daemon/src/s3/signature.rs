@@ -12,22 +12,22 @@ use time::{Date, Month, PrimitiveDateTime, Time};
 use super::error::{Code, S3Error};
 use super::presigned;
 
-/// As clients encode what they sign.
+/// Characters that are percent-encoded in a canonical request.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const PATH: &AsciiSet = &PLAIN.remove(b'/');
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// The SHA-256 of nothing.
+/// The SHA-256 of the empty string.
 const EMPTY: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// The parameter that names the access key in URLs of Signature Version 2.
 const OLDER: &str = "AWSAccessKeyId";
-/// What stands for the hash of a body that is not signed.
+/// The payload hash of an unsigned body.
 pub(super) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
-/// How far the clock of a client may be off, in seconds.
+/// Maximum clock skew of a client.
 const SKEW_S: i64 = 900;
-/// The longest life of a presigned URL, in seconds.
+/// Maximum lifetime of a presigned URL.
 const LONGEST_S: i64 = 7 * 24 * 3600;
 
-/// Who may ask.
+/// A configured access key and its permissions.
 #[derive(Clone)]
 pub(super) struct Credentials {
     pub(super) access_key: String,
@@ -35,13 +35,12 @@ pub(super) struct Credentials {
     pub(super) may_write: bool,
 }
 
-/// What the signature of a request proves.
+/// The result of authenticating a request.
 pub(super) struct Proof {
-    /// Whether the signer may write.
     pub(super) may_write: bool,
-    /// What was signed of the body: its SHA-256 in hex, or a word of S3 for how it is sent.
+    /// The signed payload hash: a SHA-256 in hex, or a keyword such as `UNSIGNED-PAYLOAD`.
     pub(super) payload: String,
-    /// How the chunks of the body are signed, if each is.
+    /// The verifier for a body with signed chunks.
     pub(super) chain: Option<Chain>,
 }
 
@@ -54,7 +53,7 @@ pub(super) struct Chain {
 }
 
 impl Chain {
-    /// Whether the next chunk, with this SHA-256, has this signature.
+    /// Verifies the signature of the next chunk.
     pub(super) fn is_next(&mut self, sha256: &[u8], signature: &str) -> bool {
         self.follows(
             &format!("PAYLOAD\n{}\n{}\n{EMPTY}\n{}", self.about, self.last, hex::encode(sha256)),
@@ -62,7 +61,7 @@ impl Chain {
         )
     }
 
-    /// The same for what follows the last chunk: its lines, each with a line feed.
+    /// Verifies the signature of the trailers. Each of the `lines` ends with a line feed.
     pub(super) fn is_trailer(&mut self, lines: &str, signature: &str) -> bool {
         let hashed = hex::encode(digest::digest(&digest::SHA256, lines.as_bytes()));
         self.follows(&format!("TRAILER\n{}\n{}\n{hashed}", self.about, self.last), signature)
@@ -75,14 +74,14 @@ impl Chain {
     }
 }
 
-/// What a request says about its signature.
+/// The unverified signature fields of a request.
 struct Claim {
     credential: String,
     date: String,
     signed_headers: String,
     signature: String,
     payload: String,
-    /// For how long it is good; none: as long as clocks may differ.
+    /// The lifetime of a presigned URL. Other requests are valid within the allowed clock skew.
     expires_s: Option<i64>,
 }
 
@@ -98,12 +97,12 @@ pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Whether a parameter belongs to the signature, and not to what is asked.
+/// Whether a query parameter is part of the signature.
 pub(super) fn is_of_signature(name: &str) -> bool {
     name.starts_with("X-Amz-") || [OLDER, "Expires", "Signature"].contains(&name)
 }
 
-/// The access key that a request names; none where it is not signed.
+/// Returns the unverified access key of a request, or `None` if it is not signed.
 pub(super) fn signer(query: &str, headers: &HeaderMap) -> Option<String> {
     let parameters = parameters(query);
     if let Some((_, key)) = parameters.iter().find(|(name, _)| name == OLDER) {
@@ -112,7 +111,8 @@ pub(super) fn signer(query: &str, headers: &HeaderMap) -> Option<String> {
     claim(&parameters, headers).ok()?.credential.split('/').next().map(str::to_owned)
 }
 
-/// Refuses a request that none of these credentials has signed. `bucket` stands in the name of the host, if anything does.
+/// Verifies that one of the credentials signed the request. `bucket` is set for a virtual-hosted-style
+/// request.
 pub(super) fn check(
     known: &[Credentials],
     (method, path, query): (&Method, &str, &str),
@@ -214,7 +214,7 @@ fn claim(parameters: &[(String, String)], headers: &HeaderMap) -> Result<Claim, 
     })
 }
 
-/// The request as the client has signed it.
+/// Builds the canonical request.
 fn canonical(
     method: &Method,
     path: &str,
@@ -242,7 +242,7 @@ fn canonical(
     text
 }
 
-/// The seconds since 1970 of a time such as `20130524T000000Z`.
+/// Parses a time such as `20130524T000000Z` into seconds since the Unix epoch.
 fn seconds(text: &str) -> Option<i64> {
     let (day, time) = text.strip_suffix('Z')?.split_once('T')?;
     let number = |text: &str, at: std::ops::Range<usize>| text.get(at)?.parse::<u16>().ok();

@@ -1,4 +1,4 @@
-//! Requests that change something: uploads to names of the cluster, and what is handed on to the buckets.
+//! Write requests: uploads to names of the cluster, and uploads and deletions that are forwarded to buckets.
 //!
 //! Only the signature of `s3.write_access_key` permits them. A bucket is written with the credentials of the node.
 
@@ -18,9 +18,9 @@ use super::{ApiError, Asked, Endpoint, NAMES, not_implemented, passed_on};
 use crate::imports::s3_object;
 use crate::remote::{Bucket, Content};
 
-/// The longest list of parts or of objects to delete, in bytes.
+/// Maximum size of the part list of a multipart upload.
 const MOST_LIST_BYTES: u64 = 8 << 20;
-/// Headers of an upload that are handed on to the bucket, besides those of S3.
+/// Standard headers that are forwarded to the bucket, in addition to `x-amz-*`.
 const HANDED_ON: [HeaderName; 9] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
@@ -32,7 +32,7 @@ const HANDED_ON: [HeaderName; 9] = [
     header::IF_NONE_MATCH,
     HeaderName::from_static("content-md5"),
 ];
-/// Headers of S3 that belong to the way between the client and this node.
+/// `x-amz-*` headers that apply only between the client and this node.
 const OF_THE_WAY: [&str; 6] = [
     "x-amz-content-sha256",
     "x-amz-date",
@@ -42,7 +42,7 @@ const OF_THE_WAY: [&str; 6] = [
     "x-amz-user-agent",
 ];
 
-/// What a request does.
+/// A supported write operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
     Put,
@@ -77,7 +77,7 @@ impl Change {
 }
 
 impl Endpoint {
-    /// Does what a request asks for that is no read.
+    /// Handles a write request.
     pub(super) async fn change(&self, asked: &Asked, proof: Proof, body: Body) -> Result<Response, S3Error> {
         if !proof.may_write {
             return Err(match self.settings.write_secret_key.is_empty() {
@@ -130,7 +130,7 @@ impl Endpoint {
         }
     }
 
-    /// A small body that is a list.
+    /// Receives the part list of a multipart upload.
     async fn list(&self, headers: &HeaderMap, proof: Proof, body: Body) -> Result<String, S3Error> {
         use std::os::unix::fs::FileExt as _;
         if announced(headers, &proof)? > MOST_LIST_BYTES {
@@ -144,7 +144,7 @@ impl Endpoint {
         String::from_utf8(list).map_err(|_| S3Error::new(Code::MalformedXML, "the list is not UTF-8"))
     }
 
-    /// Has the store take a file.
+    /// Adds a temporary file to the store.
     async fn keep(&self, file: &std::fs::File, size_bytes: u64) -> Result<Named, S3Error> {
         let file = file.try_clone().map_err(|error| S3Error::new(Code::InternalError, error))?;
         let ingested = self.node.velod().adopt(size_bytes, file.into()).await;
@@ -187,7 +187,7 @@ impl Endpoint {
         let place = format!("{}/{}", bucket.name(), asked.key);
         let answer =
             bucket.write(asked.method.clone(), &asked.key, &asked.parameters, headers, content).await;
-        // Whatever came of it, the object may be another one now.
+        // Even a failed request may have changed the object.
         match asked.key.as_str() {
             "" => self.heads.forget_all(&place),
             _ => self.heads.forget(&place),
@@ -216,7 +216,7 @@ impl Endpoint {
     }
 }
 
-/// The bucket gets the content without the chunks in which it came.
+/// Removes `aws-chunked` from `Content-Encoding`, because the bucket receives the decoded body.
 fn without_chunks(headers: &mut HeaderMap) {
     let Some(encoding) = headers.remove(header::CONTENT_ENCODING) else { return };
     let encodings = encoding.to_str().unwrap_or_default().split(',').map(str::trim);

@@ -1,4 +1,5 @@
-//! Asks the member that keeps the account of requests to the hub, and keeps the accounts that fall to this node.
+//! Shares the hub's rate limit across the cluster. For each account (a hub and a token), rendezvous hashing
+//! chooses one member that keeps the budget ([`velo_proto::hub`]).
 
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::peers::{ASK_TIMEOUT, Peers};
 use crate::remote::Turns;
 
-/// The accounts, and the way to those of others.
+/// Routes budget requests to the responsible member, and keeps the budgets that are assigned to this node.
 pub(crate) struct HubTurns {
     cluster: std::sync::Arc<Cluster>,
     peers: Peers,
@@ -26,7 +27,7 @@ impl HubTurns {
         Self { peers: cluster.peers(), cluster, budget: Mutex::default() }
     }
 
-    /// Answers for the accounts of this node.
+    /// Handles a request with this node's budgets.
     pub(crate) fn answer(&self, question: HubRequest) -> HubResponse {
         self.budget.lock().answer(Instant::now(), question)
     }
@@ -52,7 +53,7 @@ impl Turns for HubTurns {
                     return answer;
                 }
             }
-            // It is this node, or one of an earlier release, or it does not answer.
+            // The responsible member is this node, runs an earlier release, or is unreachable.
             self.answer(question)
         }
         .boxed()

@@ -5,54 +5,51 @@ use reqwest::{Response, StatusCode};
 
 use crate::remote::{HttpFile, RemoteError};
 
-/// The headers of a refusal that clients read.
+/// The headers of an error response that clients read.
 pub(crate) const SAID: [&str; 3] = ["x-error-code", "x-error-message", "retry-after"];
-/// What clients read there if a revision does not exist.
+/// The code for a revision that does not exist.
 pub(crate) const NO_REVISION: &str = "RevisionNotFound";
 /// The code for a file or folder that does not exist.
 pub(crate) const NO_ENTRY: &str = "EntryNotFound";
 
-/// An answer of the hub that is no success.
+/// An error response of the hub.
 #[derive(Debug, Clone)]
 pub(crate) struct Refusal {
-    /// Its status.
     pub(crate) status: StatusCode,
-    /// Those of [`SAID`] that it has.
+    /// Only the headers in [`SAID`].
     pub(crate) headers: HeaderMap,
 }
 
 impl Refusal {
-    /// What an answer says.
     fn read(answer: &Response) -> Self {
         let header = |name| Some((HeaderName::from_static(name), answer.headers().get(name)?.clone()));
         let headers = SAID.into_iter().filter_map(header).collect();
         Self { status: answer.status(), headers }
     }
 
-    /// Its `X-Error-Code`.
+    /// Returns `X-Error-Code`.
     pub(crate) fn code(&self) -> Option<&HeaderValue> {
         self.headers.get(SAID[0])
     }
 }
 
-/// Why the hub was not asked with success.
+/// A failed request to the hub.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{error}")]
 pub(crate) struct HubError {
-    /// What it said, if it answered.
+    /// The response, if one was received.
     pub(crate) refusal: Option<Box<Refusal>>,
-    /// The same for people.
     pub(crate) error: RemoteError,
 }
 
 impl HubError {
-    /// What an answer that is no success means.
+    /// Converts an error response.
     pub(super) async fn read(file: &HttpFile, answer: Response) -> Self {
         let refusal = Box::new(Refusal::read(&answer));
         Self { refusal: Some(refusal), error: file.refusal(answer).await }
     }
 
-    /// Whether the hub has not said anything about what it was asked: it does not answer, has a fault, or puts requests off.
+    /// Whether the hub made no decision: it is unreachable, has a server error, or limits the rate.
     pub(crate) fn is_silence(&self) -> bool {
         use RemoteError::{Broken, Busy, Silent, Stalled};
         match &self.refusal {
@@ -61,7 +58,7 @@ impl HubError {
         }
     }
 
-    /// Whether the hub counts requests, and there were too many.
+    /// Whether the status is 429.
     pub(crate) fn is_put_off(&self) -> bool {
         matches!(self.error, RemoteError::Busy { status: 429, .. })
     }
@@ -85,7 +82,7 @@ impl HubError {
         refusal.status == StatusCode::NOT_FOUND && refusal.code().is_none_or(|code| code == NO_ENTRY)
     }
 
-    /// Whether the repository may be there without this revision.
+    /// Whether only the revision may be missing, and not the repository.
     pub(super) fn is_of_revision(&self) -> bool {
         let Some(refusal) = &self.refusal else { return false };
         matches!(refusal.status, StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST)

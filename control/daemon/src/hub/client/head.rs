@@ -1,4 +1,5 @@
-//! Asks the hub about one file with the caller's token, as the hub's own client does before a download.
+//! Checks access to one file with a HEAD request and the caller's token, as the hub's own client does before
+//! a download.
 
 use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION, RANGE};
 use reqwest::{Method, Response, StatusCode};

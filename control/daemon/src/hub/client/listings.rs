@@ -154,7 +154,7 @@ impl HubClient {
         if let Some(tree) = self.cached_tree(view, "").or_else(|| self.cached_tree(view, folder)) {
             return Ok(tree);
         }
-        // This may take minutes, so lateness does not count as a failure of the hub here.
+        // A listing can take minutes, so a slow response does not count as an outage here.
         if self.is_down(hub)
             && let Some(tree) = self.stored_tree(view, open, folder).await
         {

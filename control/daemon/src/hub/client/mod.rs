@@ -1,7 +1,7 @@
-//! The client for the Hugging Face hub. `http/hub/` answers requests like the hub.
+//! The caching client for the Hugging Face hub.
 //!
 //! [`HubClient`] looks up revisions (`revisions.rs`), listings (`listings.rs`) and files (`files.rs`). It
-//! stores the responses (`known.rs`) and the callers that received them (`access.rs`) for offline use.
+//! stores the responses (`records.rs`) and the callers that received them (`access.rs`) for offline use.
 //!
 //! **Architecture invariant:** a caller gets a file only if the hub gave that caller this very file, or
 //! described its commit as not gated. A commit that is not public must have been described to that very caller.
@@ -98,7 +98,7 @@ pub(crate) struct HubClient {
     pub(crate) namespace: Namespace,
     /// Time for which the commit of a branch counts as current.
     revalidate: Duration,
-    /// Hubs that did not answer, and when.
+    /// The time of the last outage of each hub.
     down: Mutex<HashMap<String, Instant>>,
     /// Descriptions of revisions, by name and query.
     descriptions: Cache<Revision, 16>,

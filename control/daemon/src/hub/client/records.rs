@@ -1,5 +1,7 @@
-//! What the hub has said, kept for the time when it does not answer: which commit a branch is, the files of a commit, and who may see and read a
-//! repository. It lies in files of this node, and two more members keep it for nodes that have not asked yet.
+//! Persistent records for offline use of the hub: the commits of branches, listings, and permissions.
+//!
+//! Each record is a file on this node. It is also sent to two *witnesses*: members chosen by rendezvous
+//! hashing of its key, from which other nodes can fetch it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,13 +18,13 @@ use super::{Repo, Upstream};
 use crate::cluster::Cluster;
 use crate::peers::{ASK_TIMEOUT, Peers};
 
-/// Members that are told, and asked.
+/// Number of other members that store each record.
 const WITNESSES: usize = 2;
-/// The longest answer that is sent to them, in bytes.
+/// Maximum size of a record that is sent to other members.
 const MOST_SENT: usize = 3 << 20;
-/// The most answers that are kept. The oldest go.
+/// Maximum number of records of each class. The oldest are evicted.
 const MOST: usize = 20_000;
-/// After so many new ones it is looked how many there are.
+/// Number of writes between two eviction passes.
 const LOOK_EVERY: usize = 500;
 
 /// The first bytes of keys that concern a single file. Such records have a limit of their own, so that one
@@ -35,7 +37,7 @@ pub(super) const REVOCATION_MARK: [u8; 4] = *b"deny";
 /// eviction never restores a grant.
 const WATERMARK_FILE: &str = "evicted-revocations";
 
-/// The answers of the hub.
+/// The store of hub records.
 pub(crate) struct Known {
     dir: PathBuf,
     cluster: Arc<Cluster>,
@@ -45,7 +47,7 @@ pub(crate) struct Known {
     write_lock: Arc<Mutex<()>>,
 }
 
-/// Names an answer. It does not depend on who has asked.
+/// Returns the key of a record about a repository. It does not include the caller's token.
 pub(super) fn key(hub: &Upstream, repo: &Repo, what: &str) -> Key {
     let text = format!("{}\n{}/{}\n{what}", hub.endpoint, repo.kind, repo.name);
     *blake3::hash(text.as_bytes()).as_bytes()
@@ -69,7 +71,7 @@ impl Known {
         nodes
     }
 
-    /// Keeps an answer here. It says nothing new in most cases: then nothing is written.
+    /// Stores a record locally, unless it is unchanged. Returns whether it was written.
     async fn keep(&self, key: &Key, value: Vec<u8>) -> bool {
         let (dir, path) = (self.dir.clone(), self.dir.join(hex::encode(key)));
         let look = self.written.load(Ordering::Relaxed).is_multiple_of(LOOK_EVERY);
@@ -102,7 +104,7 @@ impl Known {
         }
     }
 
-    /// Keeps an answer here and at the witnesses.
+    /// Stores a record locally, and sends it to the witnesses in the background.
     pub(super) async fn put(self: &Arc<Self>, key: Key, value: Vec<u8>) {
         if !self.keep(&key, value.clone()).await || value.len() > MOST_SENT {
             return;
@@ -149,7 +151,7 @@ impl Known {
         records.iter().flatten().filter_map(|record| parse_time(record)).max().unwrap_or(0)
     }
 
-    /// What the hub has said; also to others.
+    /// Returns the local record, or else that of a witness.
     pub(super) async fn get(&self, key: &Key) -> Option<Vec<u8>> {
         if let Some(value) = self.own(key).await {
             return Some(value);
@@ -162,7 +164,7 @@ impl Known {
         None
     }
 
-    /// Answers a member.
+    /// Handles a member's request to read or store a record.
     pub(crate) async fn answer(&self, question: HubRequest) -> HubResponse {
         match question {
             HubRequest::Known(key) => {

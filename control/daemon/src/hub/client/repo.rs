@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// What is written as `%XX` in one part of a path.
+/// Characters that are percent-encoded in a path segment.
 const ESCAPED: AsciiSet = NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -23,7 +23,7 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC
 
 /// The kinds of repository.
 pub(crate) const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
-/// The most parts that a revision may have: each costs a question where a revision does not exist.
+/// Maximum number of slash-separated parts in a revision. Each candidate can cost a request.
 const MOST_PARTS: usize = 8;
 
 /// A repository, such as `models/ORG/NAME`.
@@ -36,7 +36,7 @@ pub(crate) struct Repo {
 }
 
 impl Repo {
-    /// Reads `[KIND/]ORG/NAME[@REVISION][/PATH]`, which follows `hf://`.
+    /// Parses `[KIND/]ORG/NAME[@REVISION][/PATH]`, which follows `hf://`.
     pub(crate) fn parse(text: &str) -> Option<(Self, RevisionPath)> {
         let (kind, rest) = kind(text.trim_end_matches('/'));
         // Some old repositories have no organisation: `gpt2@main/config.json`.
@@ -52,7 +52,7 @@ impl Repo {
         Some((Self::new(kind.unwrap_or(KINDS[0]), name)?, place))
     }
 
-    /// A repository by its kind and its name, if that can be one.
+    /// Returns `None` if the name is invalid.
     pub(crate) fn new(kind: &'static str, name: &str) -> Option<Self> {
         let plain =
             |part: &str| !["", ".", ".."].contains(&part) && !part.contains(['?', '#', '%', '\\', '@']);
@@ -70,24 +70,24 @@ impl Repo {
         format!("/api/{}/{}/tree/{commit}{}", self.kind, self.name, encoded_path(folder))
     }
 
-    /// Where its files are.
+    /// Returns the repository's prefix in file URLs. Models have no kind there.
     pub(super) fn folder(&self) -> String {
         if self.kind == KINDS[0] { self.name.clone() } else { format!("{}/{}", self.kind, self.name) }
     }
 }
 
-/// The kind of repository with which a text begins, and the rest.
+/// Splits off a leading repository kind.
 pub(crate) fn kind(text: &str) -> (Option<&'static str>, &str) {
     let rest = |kind: &&'static str| Some((Some(*kind), text.strip_prefix(*kind)?.strip_prefix('/')?));
     KINDS.iter().find_map(rest).unwrap_or((None, text))
 }
 
-/// A revision and a path below it, empty for all files: each way to read them, the likeliest first.
+/// All possible splits of `REVISION/PATH`, shortest revision first. An empty path selects all files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RevisionPath(pub(super) Vec<(String, String)>);
 
 impl RevisionPath {
-    /// Reads `REVISION[/PATH]`. The revision may be percent-encoded; `path` reads the path.
+    /// Parses `REVISION[/PATH]`. The revision may be percent-encoded. `path` decodes the path.
     pub(crate) fn read(text: &str, path: impl Fn(&str) -> String) -> Option<Self> {
         let ends = text.match_indices('/').map(|(at, _)| at).chain([text.len()]);
         let first = text.split('/').next().unwrap_or_default();
@@ -107,17 +107,17 @@ impl RevisionPath {
         (!ways.is_empty()).then_some(Self(ways))
     }
 
-    /// All of a revision.
+    /// Selects all files of a revision.
     pub(crate) fn whole(revision: &str) -> Self {
         Self(vec![(revision.to_owned(), String::new())])
     }
 
-    /// The reading with the shortest revision.
+    /// Returns the split with the shortest revision.
     pub(crate) fn shortest(&self) -> (&str, &str) {
         self.0.first().map_or(("", ""), |(revision, path)| (revision, path))
     }
 
-    /// The same place, where a path is needed: it names a file. None if there is none.
+    /// Keeps only the splits that can name a file. Returns `None` if none remains.
     pub(crate) fn with_path(mut self) -> Option<Self> {
         self.0.retain(|(_, path)| !path.is_empty());
         (!self.0.is_empty()).then_some(self)
@@ -125,14 +125,14 @@ impl RevisionPath {
 }
 
 impl std::fmt::Display for RevisionPath {
-    /// `REVISION:PATH`, for each way to read it.
+    /// Writes `REVISION:PATH` for each split.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ways: Vec<_> = self.0.iter().map(|(revision, path)| format!("{revision}:{path}")).collect();
         f.write_str(&ways.join(" "))
     }
 }
 
-/// The path of a file below a folder; none where it lies elsewhere. The empty folder is the repository.
+/// Returns a path relative to a folder, or `None` if it is outside. The empty folder is the root.
 pub(crate) fn within<'a>(folder: &str, path: &'a str) -> Option<&'a str> {
     if folder.is_empty() { Some(path) } else { path.strip_prefix(folder)?.strip_prefix('/') }
 }
@@ -148,7 +148,7 @@ pub(crate) fn is_revision(revision: &str) -> bool {
     !revision.split('/').any(bad) && !revision.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c))
 }
 
-/// A text without percent-encoding. None where that is wrong.
+/// Decodes percent-encoding. Returns `None` for an invalid escape or invalid UTF-8.
 pub(crate) fn decoded(text: &str) -> Option<String> {
     let is_escape = |digits: &[u8]| digits.len() == 2 && digits.iter().all(u8::is_ascii_hexdigit);
     let bytes = text.as_bytes();

@@ -1,4 +1,4 @@
-//! A node that answers like the hub, in front of a hub that refuses.
+//! Tests of revisions and errors against a mock hub.
 
 use std::sync::Arc;
 

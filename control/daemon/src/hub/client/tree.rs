@@ -1,4 +1,4 @@
-//! The listing of one commit at a hub. Clients ask for each file by itself, so files are indexed.
+//! The listing of one commit. It is indexed, because clients request each file separately.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,7 +13,7 @@ pub(crate) struct HubTree {
     pub(crate) files: Vec<HubFile>,
     /// The entry of each file, in the same order.
     entries: Vec<Value>,
-    /// Path → what the hub says of the folder.
+    /// The entry of each folder, by path.
     folders: BTreeMap<String, Value>,
     /// Indexes into `files`.
     by_path: BTreeMap<String, usize>,
@@ -68,12 +68,12 @@ impl HubTree {
         path.is_empty() || self.folders.contains_key(path)
     }
 
-    /// The first file with this hash of Xet.
+    /// Returns the first file with this Xet hash.
     pub(crate) fn xet_file(&self, hash: &str) -> Option<&HubFile> {
         self.by_xet_hash.get(hash).map(|&index| &self.files[index])
     }
 
-    /// What the hub says of the folders and then of the files in a folder. The top folder has the empty path.
+    /// Returns the entries of a folder, subfolders first. The root has the empty path.
     pub(crate) fn entries(&self, folder: &str, recursive: bool) -> Vec<Value> {
         let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
         let mut files: Vec<usize> = below(&self.by_path, &prefix, recursive).copied().collect();

@@ -11,19 +11,18 @@ use super::repo::{encoded, has_dot_part, selects_fields};
 use super::{HubError, Repo, urls};
 use crate::remote::{HttpFile, RemoteError, client, patiently, redact_url, request_failed};
 
-/// The hub, unless somebody says otherwise.
+/// The URL of the public hub.
 pub(crate) const HUB: &str = "https://huggingface.co";
-/// The largest answer about a repository, in bytes.
+/// Maximum size of a description or of a page of a listing.
 const MOST_BYTES: usize = 64 << 20;
-/// The most pages of one listing.
+/// Maximum number of pages in a listing.
 const MOST_PAGES: usize = 1000;
 
-/// A revision of a repository.
+/// The description of a revision.
 #[derive(Debug, Clone)]
 pub(crate) struct Revision {
-    /// Its commit.
     pub(crate) commit: String,
-    /// All that the hub says about it, in JSON.
+    /// The hub's complete response.
     pub(crate) about: Bytes,
     /// Whether a caller who sees the repository may still be refused its files. None if the hub does not say.
     pub(super) gated: Option<bool>,
@@ -31,7 +30,7 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
-    /// What the hub says about a revision. None where it names no commit.
+    /// Parses a description. Returns `None` if it contains no commit.
     pub(super) fn read(about: Bytes) -> Option<Self> {
         let said: Value = serde_json::from_slice(&about).ok()?;
         let commit = said["sha"].as_str().filter(|commit| !commit.contains(['/', '?']))?.to_owned();
@@ -41,14 +40,12 @@ impl Revision {
     }
 }
 
-/// A place in a repository.
+/// A path in a repository, with its revision resolved to a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// The branch, tag or commit that it was asked by.
+    /// The requested branch, tag or commit.
     pub(crate) revision: String,
-    /// The commit that this is now.
     pub(crate) commit: String,
-    /// The path there.
     pub(crate) path: String,
 }
 
@@ -67,11 +64,9 @@ pub(super) fn is_hex(text: &str) -> bool {
 /// A file of a repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct HubFile {
-    /// Where in it.
     pub(crate) path: String,
-    /// Its size.
     pub(crate) size_bytes: u64,
-    /// What the hub's own servers give as its entity tag: the SHA-256 of a large file, git's SHA-1 of a small one.
+    /// The hub's ETag: the SHA-256 of an LFS file, or else Git's SHA-1.
     pub(crate) tag: String,
     xet_hash: Option<String>,
 }
@@ -79,7 +74,8 @@ pub(crate) struct HubFile {
 impl HubFile {
     pub(super) fn new(path: &str, size_bytes: u64, tag: &str, xet_hash: Option<&str>) -> Self {
         let is_hash = |hash: &&str| hash.len() == 64 && is_hex(hash);
-        // Clients keep files by this hash, so it must belong to the content; the SHA-256 does too.
+        // Clients cache files by this hash, so it must identify the content. The SHA-256 is a valid
+        // substitute.
         let xet_hash = (size_bytes > 0 && is_hash(&tag)).then(|| xet_hash.filter(is_hash).unwrap_or(tag));
         Self { path: path.to_owned(), size_bytes, tag: tag.to_owned(), xet_hash: xet_hash.map(str::to_owned) }
     }
@@ -90,7 +86,8 @@ impl HubFile {
         digests.iter().any(|digest| digest.as_str().is_some_and(|digest| digest.contains('*')))
     }
 
-    /// An entry of a listing. `Ok(None)` is no file, `Err` a file of which something is missing or masked.
+    /// Parses an entry of a listing. Returns `Ok(None)` if it is not a file, and `Err` if a field is missing
+    /// or masked.
     pub(crate) fn read(entry: &Value) -> Result<Option<Self>, String> {
         if entry["type"] != "file" {
             return Ok(None);
@@ -105,7 +102,7 @@ impl HubFile {
         }
     }
 
-    /// The hash by which Xet names it; none of a small file.
+    /// Returns the Xet hash, which only LFS files have.
     pub(crate) fn xet_hash(&self) -> Option<&str> {
         self.xet_hash.as_deref()
     }
@@ -120,10 +117,10 @@ impl HubFile {
     }
 }
 
-/// A hub, and who asks it.
+/// A hub, and the credentials of one caller.
 #[derive(Clone)]
 pub(crate) struct Upstream {
-    /// Its URL, without a slash at the end.
+    /// The hub's URL, without a trailing slash.
     pub(crate) endpoint: String,
     /// The caller's token.
     pub(crate) token: Option<String>,
@@ -136,8 +133,8 @@ impl std::fmt::Debug for Upstream {
 }
 
 impl Upstream {
-    /// The hub that a request for this URL means, and the token for it. The daemon's `own` token goes to the `configured` hub alone: the caller may
-    /// name any other.
+    /// Selects the hub and the token for an import. The daemon's `own` token is sent only to the `configured`
+    /// hub, because a caller can name any server.
     pub(crate) fn meant(
         url: &str,
         named: Option<&str>,
@@ -150,7 +147,7 @@ impl Upstream {
         Self { token: token.or(own).filter(|token| !token.is_empty()), endpoint }
     }
 
-    /// Names the hub and the caller without telling the token.
+    /// Returns an id for the hub and the caller that does not reveal the token.
     pub(super) fn caller(&self) -> String {
         let token = self.token.as_deref().unwrap_or_default();
         blake3::hash(format!("{}\n{token}", self.endpoint).as_bytes()).to_hex().to_string()
@@ -221,7 +218,7 @@ impl Upstream {
         Ok(found.ok_or_else(|| too_long(&self.api_url(repo, "revision")))?)
     }
 
-    /// The same, or None if it is longer than `max_bytes`.
+    /// Like [`Self::revision`], but returns `None` if the response exceeds `max_bytes`.
     pub(super) async fn revision_within(
         &self,
         repo: &Repo,
@@ -256,7 +253,7 @@ impl Upstream {
         Ok(Page { entries, next: next.map(query).transpose().map_err(away)? })
     }
 
-    /// The same, with retries after temporary failures.
+    /// Like [`Self::page`], with retries after transient failures.
     async fn page_with_retries(&self, url: &str) -> Result<Page, HubError> {
         let refused = Mutex::new(None);
         let page = patiently(async || {
@@ -290,13 +287,13 @@ impl Upstream {
         Err(failed(&url, format!("the list of files has more than {MOST_PAGES} pages")).into())
     }
 
-    /// An error for a listing that makes no sense.
+    /// Builds the error for a malformed listing.
     pub(super) fn strange(&self, repo: &Repo, reason: String) -> HubError {
         let url = format!("{}/{}", self.endpoint, repo.folder());
         failed(&url, format!("its list of files cannot be used: {reason}")).into()
     }
 
-    /// Where a file is read, and which version it is.
+    /// Returns the URL and version with which a file is imported.
     pub(crate) fn source(&self, repo: &Repo, commit: &str, file: &HubFile) -> SourceFile {
         SourceFile {
             url: self.file_url(repo, commit, &file.path),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use reqwest::Url;
 
-/// Whether a URL lies at this endpoint: it has its scheme, host and port, and a path below it.
+/// Whether a URL has the endpoint's scheme, host and port, and a path below it.
 pub(crate) fn is_at(endpoint: &str, url: &str) -> bool {
     let (Ok(endpoint), Ok(url)) = (Url::parse(endpoint), Url::parse(url)) else { return false };
     let below = url.path().strip_prefix(endpoint.path().trim_end_matches('/'));
@@ -14,12 +14,12 @@ pub(crate) fn is_at(endpoint: &str, url: &str) -> bool {
         && below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Whether both are the same endpoint, however they are written.
+/// Whether two URLs name the same endpoint after normalisation.
 pub(crate) fn is_same(one: &str, other: &str) -> bool {
     is_at(one, other) && is_at(other, one)
 }
 
-/// Whether a URL leads to this address, on which this node listens itself.
+/// Whether a URL points to a listen address of this node.
 pub(crate) fn leads_to(url: &str, own: SocketAddr) -> bool {
     let Ok(url) = Url::parse(url) else { return false };
     let name = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
@@ -29,8 +29,8 @@ pub(crate) fn leads_to(url: &str, own: SocketAddr) -> bool {
         && ip.is_some_and(|ip| ip == own.ip() || local(ip) && local(own.ip()))
 }
 
-/// Where the next page of a list is, whose present page came from `here`. A mirror may name the hub behind it: then the mirror is asked, so that
-/// the token goes nowhere else. `Err` gives the URL that leads away.
+/// Returns the URL of the next page from a `Link` header. If a mirror links to the hub behind it, the URL is
+/// rewritten to the mirror, so that no other server gets the token. `Err` contains any other foreign URL.
 pub(super) fn next_page(endpoint: &str, here: &str, link: &str) -> Result<Option<String>, String> {
     let is_next = |link: &&str| link.contains("rel=\"next\"") || link.contains("rel=next");
     let Some(next) = link.split('<').skip(1).find(is_next).and_then(|link| link.split('>').next()) else {

@@ -1,5 +1,5 @@
-//! Questions that only the hub can answer, such as a search, or the branches of a repository: they are passed on with the token of the caller, and never
-//! with that of the node.
+//! Proxies requests that are not cached, such as searches or lists of branches. They carry the caller's
+//! token, never the node's.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
@@ -10,9 +10,9 @@ use crate::endpoint::ApiError;
 use crate::hub::xet;
 use crate::remote::still_client;
 
-/// The headers of a question that are passed on.
+/// Request headers that are forwarded.
 const ASKED: [HeaderName; 2] = [header::ACCEPT, header::AUTHORIZATION];
-/// The headers of an answer that clients read.
+/// Response headers that are forwarded.
 const ANSWERED: [&str; 8] = [
     "content-type",
     "link",
@@ -24,7 +24,7 @@ const ANSWERED: [&str; 8] = [
     "x-total-count",
 ];
 
-/// Asks the hub, and gives its answer. Addresses of the hub in headers become those of this node.
+/// Forwards a request to the hub. URLs of the hub in response headers are rewritten to this node.
 pub(super) async fn forward(hub: &str, method: &Method, uri: &Uri, headers: &HeaderMap) -> Response {
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
     let mut request = still_client().request(method.clone(), format!("{hub}{target}"));

@@ -14,7 +14,7 @@ use crate::hub::client::{
 };
 use crate::hub::{Endpoint, xet};
 
-/// Files of a listing that are looked up at once.
+/// Maximum number of concurrent lookups for the entries of a listing.
 const AT_ONCE: usize = 32;
 
 /// The values of a field in a query or form.
@@ -28,7 +28,7 @@ pub(super) fn wants(form: &str, flag: &str) -> bool {
     values(form, flag).iter().any(|value| value.eq_ignore_ascii_case("true") || value == "1")
 }
 
-/// The files and folders in a folder; with `recursive=true` also those below.
+/// Lists a folder, and with `recursive=true` also its subfolders.
 pub(super) async fn tree(
     endpoint: &Endpoint,
     hub: &Upstream,
@@ -42,7 +42,7 @@ pub(super) async fn tree(
         .await
 }
 
-/// The entries at the paths that the body of a request names.
+/// Lists the entries at the paths in the request body.
 pub(super) async fn paths(
     endpoint: &Endpoint,
     hub: &Upstream,

@@ -1,22 +1,23 @@
-//! The HTTP interface of the hub of Hugging Face: a program that is started with `HF_ENDPOINT=http://THIS` gets its models through Velo. What a
-//! branch is now is asked of the hub itself; files are read there once for the whole cluster.
+//! The hub endpoint: a program that is started with `HF_ENDPOINT=http://NODE` downloads its models through
+//! Velo. The real hub resolves branches, and each file is downloaded from it once for the whole cluster.
 //!
-//! | path | answer |
+//! | path | response |
 //! |---|---|
-//! | `/api/KIND/REPO[/revision/REVISION]` | what the hub says |
-//! | `/api/KIND/REPO/tree/REVISION[/FOLDER]` | the files and folders there, with `recursive=true` also those below |
-//! | `POST /api/KIND/REPO/paths-info/REVISION` | what is at some paths |
+//! | `/api/KIND/REPO[/revision/REVISION]` | the hub's description of the revision |
+//! | `/api/KIND/REPO/tree/REVISION[/FOLDER]` | the entries of a folder, optionally `recursive=true` |
+//! | `POST /api/KIND/REPO/paths-info/REVISION` | the entries at given paths |
 //! | `[/KIND]/REPO/resolve/REVISION/PATH` | the file, with `Range` |
-//! | any other `GET /api/…` | what the hub answers to the caller |
+//! | any other `GET /api/…` | forwarded to the hub |
 //!
 //! Repositories under `hub.names_prefix` are names of the cluster (`names.rs`).
 //!
-//! Clients with `hf_xet` fetch large files by Xet (`xet/`), the others by plain HTTP.
+//! Clients with `hf_xet` fetch large files by Xet (`hub/xet/`), the others by plain HTTP.
 //!
-//! A revision may contain slashes, encoded or not. Where the hub refuses, its status and `X-Error-Code` are passed on. Where it does not answer, its
-//! earlier answers count (`imports/hub/`).
+//! A revision may contain slashes, encoded or not. Errors of the hub keep their status and `X-Error-Code`.
+//! While the hub is unreachable, stored responses are used (`hub/client/`).
 //!
-//! A file that is not here yet takes longer than clients wait for a first byte. They are sent round: each time to the same place, until it is here.
+//! Importing a file can take longer than clients wait for the first byte. They are redirected to the same
+//! file repeatedly until it is ready.
 
 mod forward;
 mod listing;
@@ -44,18 +45,18 @@ use crate::hub::client::{
 use crate::hub::{Endpoint, xet};
 use crate::remote::{RemoteError, redact_url};
 
-/// How long a request is kept before it is sent round; clients give up after 10 s.
+/// Maximum wait for an import or a rate limit within one request. Clients time out after 10 s.
 const ROUND: Duration = Duration::from_secs(7);
-/// The longest body of a question, in bytes.
+/// Maximum size of a request body.
 const MOST_BODY_BYTES: usize = 4 << 20;
-/// How long a hub is left alone that has put a question off, and does not say until when.
+/// Minimum delay before a rate-limited request is retried.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How often; clients follow 20 times.
+/// Maximum number of redirects while a file is imported. Clients follow 20.
 const ROUNDS: u32 = 16;
-/// After how many seconds a client is to come again that was sent round so often.
+/// `Retry-After` for a client that has used up its redirects.
 const AGAIN_S: &str = "2";
 
-/// The hub behind this one, which must not be this one.
+/// Returns the URL of the real hub. Fails if it points to this node's own endpoint.
 pub(crate) fn upstream_url(config: &velo_config::Hub, own: Option<SocketAddr>) -> anyhow::Result<String> {
     let said = std::env::var("HF_ENDPOINT").ok().filter(|url| !url.is_empty());
     let configured = Some(config.upstream.clone()).filter(|url| !url.is_empty());
@@ -74,7 +75,7 @@ pub(crate) fn router(endpoint: Endpoint) -> Router {
     Router::new().fallback(answer).with_state(endpoint)
 }
 
-/// A question of a client.
+/// A client's request, with its complete body.
 struct Question {
     method: Method,
     uri: Uri,
@@ -84,7 +85,7 @@ struct Question {
 }
 
 impl Question {
-    /// How long the client still waits for an answer.
+    /// Returns the time until a response is due.
     fn left(&self) -> Duration {
         ROUND.saturating_sub(self.begun.elapsed())
     }
@@ -130,7 +131,7 @@ async fn answer(
     let upstream = Upstream { endpoint: endpoint.upstream_url.clone(), token };
     loop {
         let answered = ask(&endpoint, &upstream, &asked, &question).await;
-        // Clients end where the hub puts off a question; a short pause is better.
+        // Clients fail on a 429, so retry here if the delay is short.
         let pause = match &answered {
             Err(HubError { error: RemoteError::Busy { status: 429, after, .. }, .. }) => {
                 after.unwrap_or_default().max(PAUSE)
@@ -202,7 +203,7 @@ fn head_response(repo: &Repo, found: &Found, size_bytes: u64) -> Response {
     with(StatusCode::TEMPORARY_REDIRECT.into_response(), vec![length, location])
 }
 
-/// An error in the hub's manner: `absent` is its word for what is not there.
+/// Formats an error like the hub. A 404 gets `absent` as its `X-Error-Code`.
 fn refused(error: ApiError, absent: &'static str) -> Response {
     let message: String = error.message.chars().filter(|c| c.is_ascii() && !c.is_control()).collect();
     let not_found = error.status == StatusCode::NOT_FOUND;
@@ -216,7 +217,7 @@ fn refused(error: ApiError, absent: &'static str) -> Response {
     response
 }
 
-/// What the hub itself refuses, with its own status and words.
+/// Passes on an error of the real hub, with its status and error headers.
 fn refused_there(error: HubError) -> Response {
     let HubError { refusal, error } = error;
     let mut error = ApiError::from(error);
@@ -239,7 +240,7 @@ async fn file(
     question: &Question,
 ) -> Result<Response, HubError> {
     let found = endpoint.client.find(upstream, repo, place).await?;
-    // A mirror without digests in its headers must be listed. That goes on if the client gives up.
+    // A mirror without digests in its headers must be listed. The task continues if the client disconnects.
     let lookup = tokio::spawn({
         let (client, hub, repo, found) =
             (Arc::clone(&endpoint.client), upstream.clone(), repo.clone(), found.clone());
@@ -267,7 +268,7 @@ async fn file(
         Ok(Err(failure)) => return Ok(refused(failure.error, NO_ENTRY)),
         Ok(Ok(mapping)) => mapping,
     };
-    // The tags in these are the hub's, and not those that our contents have.
+    // These headers contain the hub's ETags, which differ from blob ids.
     let mut headers = question.headers.clone();
     for name in [header::IF_NONE_MATCH, header::IF_RANGE] {
         headers.remove(name);
@@ -294,7 +295,7 @@ fn with(mut response: Response, about: Vec<(HeaderName, String)>) -> Response {
     response
 }
 
-/// Sends a client to the file once more.
+/// Redirects the client to the same file, or returns 429 after too many redirects.
 fn round(place: &str, query: &str) -> Response {
     let round = query.strip_prefix("round=").and_then(|round| round.parse().ok()).unwrap_or(0u32);
     if round >= ROUNDS {

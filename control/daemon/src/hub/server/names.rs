@@ -60,7 +60,7 @@ fn resolve(branches: &[Branch], revision: &str) -> Option<ObjectId> {
     by_commit.or_else(|| branches.iter().find(|branch| branch.name == revision).map(|branch| branch.tree))
 }
 
-/// Answers a request about the repository that stands for `name`.
+/// Handles a request for the repository that represents `name`.
 pub(super) async fn answer(
     endpoint: &Endpoint,
     repo: &Repo,

@@ -1,8 +1,8 @@
-//! What the path of a request to the hub asks for.
+//! Parses the path of a hub request into a route.
 
 use crate::hub::client::{Repo, RevisionPath, decoded, is_revision, kind};
 
-/// What a path asks for.
+/// A route of the hub's API.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     Revision(Repo, String),
@@ -11,11 +11,11 @@ pub(super) enum Asked {
     File(Repo, RevisionPath),
     /// A token for Xet.
     Token(Repo, String),
-    /// What is at some paths of a revision.
+    /// The entries at given paths of a revision (`paths-info`).
     Paths(Repo, String),
     /// Another route of a repository, such as `refs`.
     Detail(Repo, String),
-    /// Anything else that the hub answers.
+    /// Any other route of the API.
     Other,
 }
 
@@ -33,14 +33,14 @@ impl Asked {
     }
 }
 
-/// Reads a path.
+/// Parses a path. Returns `None` if it is invalid or unsupported.
 pub(super) fn asked(path: &str) -> Option<Asked> {
     let path = path.trim_start_matches('/');
     let api = path.strip_prefix("api/");
     let (kind, rest) = kind(api.unwrap_or(path));
     let is_named = kind.is_some();
     let kind = kind.unwrap_or("models");
-    // What is asked follows the name, which has two parts or, of old repositories, one.
+    // The action follows the repository's name, which has two parts, or one for old repositories.
     let parts: Vec<&str> = rest.split('/').collect();
     let asks = |part: &&str| match api {
         Some(_) => ["revision", "tree", "xet-read-token", "paths-info"].contains(part),
@@ -51,7 +51,7 @@ pub(super) fn asked(path: &str) -> Option<Asked> {
     }
     let Some(at) = [2, 1].into_iter().find(|at| parts.get(*at).is_some_and(asks)) else {
         api?;
-        // More parts than a name has: the refs of a repository, its commits, and so on.
+        // A route below a repository, such as `refs` or `commits`.
         if parts.len() > 2 {
             let repo = Repo::new(kind, &parts[..2].join("/"));
             return Some(repo.map_or(Asked::Other, |repo| Asked::Detail(repo, parts[2..].join("/"))));
@@ -69,7 +69,7 @@ pub(super) fn asked(path: &str) -> Option<Asked> {
         });
     }
     let rest = rest.trim_end_matches('/');
-    // Wrong encoding is refused, wherever the path begins.
+    // Reject invalid percent-encoding, wherever the revision ends.
     decoded(rest)?;
     let place = RevisionPath::read(rest, |path| decoded(path).unwrap_or_default())?;
     Some(if parts[at] == "tree" { Asked::Tree(repo, place) } else { Asked::File(repo, place.with_path()?) })

@@ -1,4 +1,4 @@
-//! The bytes of a xorb: headers of chunks, and ranges of the file between them.
+//! Streams a xorb: chunk headers, alternating with ranges of the file.
 
 use std::io;
 use std::ops::Range;
@@ -19,13 +19,13 @@ struct Sending {
     parts: std::vec::IntoIter<Part>,
     /// The end of the last part in the file.
     end: u64,
-    /// The file can be read up to here.
+    /// The offset up to which the file is known to have arrived.
     ready: u64,
-    /// What has been read from the disk, and where it begins.
+    /// The offset and bytes of the last read from disk.
     read: (u64, Bytes),
 }
 
-/// A range of a xorb. The kernel sends the parts of the file that it has in its memory.
+/// Streams a range of a xorb. Data in the page cache is sent by `sendfile`.
 pub(super) fn body(opened: Opened, layout: Layout, xorb: u64, range: Range<u64>) -> Body {
     let parts = layout.parts(xorb, range);
     let last = parts.iter().rev().find_map(|part| match part {
@@ -51,7 +51,7 @@ pub(super) fn body(opened: Opened, layout: Layout, xorb: u64, range: Range<u64>)
 
 impl Sending {
     async fn part(&mut self, range: Range<u64>) -> io::Result<Bytes> {
-        // What arrives does so in pieces.
+        // Content arrives in pieces, so wait for one piece at a time.
         let end = self.end.min((range.start / PIECE_BYTES + 1) * PIECE_BYTES);
         if range.start >= self.ready {
             self.opened.wait_before(range.start..end, self.end).await.map_err(io::Error::other)?;
@@ -73,7 +73,7 @@ impl Sending {
         self.read(&range).ok_or_else(|| io::Error::other("a chunk lies in two pieces"))
     }
 
-    /// A range of the file that has been read before.
+    /// Returns a range of the file if the buffer contains it.
     fn read(&self, range: &Range<u64>) -> Option<Bytes> {
         let (start, bytes) = &self.read;
         let at = usize::try_from(range.start.checked_sub(*start)?).ok()?;

@@ -1,42 +1,42 @@
-//! Where the bytes of a file lie in the objects ("xorbs") that a Xet client fetches.
+//! Maps the bytes of a file to the objects ("xorbs") that a Xet client fetches.
 //!
-//! A xorb is a row of chunks. A chunk is a header of 8 bytes and up to 128 KiB of data: version 0, the stored length (3 bytes, little-endian), the
-//! compression (0: none), and the length of the data (3 bytes). All chunks but the last are full, so every position follows from the size of
-//! the file, and nothing is stored a second time.
+//! A xorb is a sequence of chunks. A chunk has up to 128 KiB of data after a header of 8 bytes: version 0,
+//! the stored length (3 bytes, little-endian), the compression (0: none), and the data length (3 bytes). All
+//! chunks but the last are full. So every position follows from the file size, and xorbs need not be stored.
 
 use std::ops::Range;
 
-/// The data of a full chunk, in bytes: the most that clients accept.
+/// Data bytes of a full chunk: the maximum that clients accept.
 const CHUNK: u64 = 128 << 10;
 const HEADER: u64 = 8;
-/// What a full chunk takes in a xorb.
+/// Size of a full chunk with its header.
 const STORED: u64 = CHUNK + HEADER;
 /// The chunks of a full xorb: a client fetches 16 MiB with one request.
 const PER_XORB: u64 = 128;
-/// A chunk lies within one piece of a blob.
+/// A chunk never spans two pieces of a blob.
 const _: () = assert!(velo_object::PIECE_BYTES.is_multiple_of(CHUNK));
 
-/// The xorbs of a file of so many bytes.
+/// The xorb layout of a file of this size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Layout(pub(super) u64);
 
-/// A part of a file, and where it lies.
+/// A run of chunks within one xorb.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Term {
-    /// The number of the xorb.
+    /// Index of the xorb.
     pub(super) xorb: u64,
-    /// Its chunks in there.
+    /// Chunk indexes within the xorb.
     pub(super) chunks: Range<u64>,
-    /// Its bytes in there.
+    /// Byte range within the xorb.
     pub(super) bytes: Range<u64>,
-    /// The bytes of the file that they hold.
+    /// Size of the chunks without their headers.
     pub(super) data_bytes: u64,
 }
 
 /// A part of a xorb.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Part {
-    /// The header, or a part of it.
+    /// A chunk header, or a part of one.
     Header(Vec<u8>),
     /// These bytes of the file.
     File(Range<u64>),
@@ -47,28 +47,28 @@ impl Layout {
         self.0.div_ceil(CHUNK)
     }
 
-    /// Where so many chunks end, if all xorbs lay in one row.
+    /// Returns the total size of the first `chunks` chunks, with their headers.
     fn end_of(self, chunks: u64) -> u64 {
         (chunks * CHUNK).min(self.0) + chunks * HEADER
     }
 
-    /// What a xorb takes in that row; none where the file has no such xorb.
+    /// Returns the byte range of a xorb in the concatenation of all xorbs, if it exists.
     fn span(self, xorb: u64) -> Option<Range<u64>> {
         let first = xorb.checked_mul(PER_XORB).filter(|first| *first < self.chunks())?;
         Some(self.end_of(first)..self.end_of((first + PER_XORB).min(self.chunks())))
     }
 
-    /// The size of a xorb; none where the file has no such xorb.
+    /// Returns the size of a xorb, if it exists.
     pub(super) fn xorb_bytes(self, xorb: u64) -> Option<u64> {
         self.span(xorb).map(|span| span.end - span.start)
     }
 
-    /// How far the first byte of a range of the file lies behind the beginning of its chunk.
+    /// Returns the offset of a file position within its chunk.
     pub(super) fn skipped(start: u64) -> u64 {
         start % CHUNK
     }
 
-    /// The parts of the xorbs that hold a range of the file, whole chunks of them: one for each xorb.
+    /// Returns one term for each xorb that overlaps a file range. Terms consist of complete chunks.
     pub(super) fn terms(self, range: Range<u64>) -> impl Iterator<Item = Term> {
         let last = range.end.min(self.0).div_ceil(CHUNK);
         let xorbs = range.start / CHUNK / PER_XORB..last.div_ceil(PER_XORB);
@@ -85,12 +85,12 @@ impl Layout {
         })
     }
 
-    /// Where the chunk begins in the file that has this byte of a xorb.
+    /// Returns the file offset of the chunk that contains a byte of a xorb.
     pub(super) fn position(self, xorb: u64, at: u64) -> u64 {
         (xorb * PER_XORB + at / STORED) * CHUNK
     }
 
-    /// What a range of a xorb consists of.
+    /// Splits a range of a xorb into headers and file ranges.
     pub(super) fn parts(self, xorb: u64, range: Range<u64>) -> Vec<Part> {
         let Some(span) = self.span(xorb) else { return Vec::new() };
         let (start, end) = (span.start + range.start, (span.start + range.end).min(span.end));
@@ -121,7 +121,7 @@ mod tests {
 
     use super::*;
 
-    /// What a client makes of the xorb's bytes.
+    /// Decodes a xorb as a client does.
     fn unpacked(mut stored: &[u8]) -> Vec<u8> {
         let mut content = Vec::new();
         while let [0, a, b, c, 0, x, y, z, rest @ ..] = stored {

@@ -1,14 +1,16 @@
-//! Xet, the protocol by which clients of the Hugging Face hub fetch large files in parallel. Plain HTTP ends at 50 GB in these clients.
+//! Xet, the protocol with which hub clients download large files in parallel. These clients refuse plain HTTP
+//! above 50 GB.
 //!
-//! | path | answer |
+//! | path | response |
 //! |---|---|
-//! | `/api/KIND/REPO/xet-read-token/REVISION` | where to ask, and a token for it |
-//! | `/v2/reconstructions/HASH`, `/v1/…`, and older forms | which parts of which objects ("xorbs") make up a range of a file |
-//! | `/xet/PART` | the bytes of such an object, made from the file as it is in the store or arrives |
-//! | `POST /v1/telemetry` | nothing; what clients report is not kept |
+//! | `/api/KIND/REPO/xet-read-token/REVISION` | the URL of the Xet service, and a token |
+//! | `/v2/reconstructions/HASH`, and older forms | the parts of objects ("xorbs") that form a file range |
+//! | `/xet/ADDRESS` | a xorb, generated from the stored or arriving file |
+//! | `POST /v1/telemetry` | empty; the report is discarded |
 //!
-//! Clients check no hash, but velod sends only verified pieces. They never turn to plain HTTP, so they have to wait for a file that is still being read
-//! from the hub. They repeat a failed request a few times only. An answer that goes on keeps them waiting: blanks come before its JSON.
+//! Clients check no hash, but velod provides only verified pieces. Clients never fall back to plain HTTP, and
+//! retry only a few times. So while a file is being imported, the response keeps them waiting with spaces
+//! before its JSON.
 
 mod body;
 mod layout;
@@ -38,19 +40,20 @@ use crate::endpoint::{ApiError, ImportFailure, Node};
 use crate::hub::client::{HubError, Repo, Upstream, View};
 use crate::now_ms;
 
-/// How long a token or an address is good. Clients renew tokens themselves.
+/// Lifetime of tokens and xorb addresses. Clients renew tokens themselves.
 const VALID_MS: u64 = 3600 * 1000;
-/// The largest file that clients fetch by plain HTTP while it is being read from the hub, in bytes. They refuse more than 50 GB, and wait twelve minutes for the
-/// first byte.
+/// Size above which a file is offered by Xet even before its import. With plain HTTP, clients refuse more
+/// than 50 GB, and wait only twelve minutes for the first byte.
 const MOST_HTTP_BYTES: u64 = 10_000_000_000;
-/// How long an answer waits for a file that is being read from the hub before it begins. Clients give up when nothing comes for 120 s.
+/// Maximum wait for an import before the response starts. Clients time out after 120 s without data.
 const ROUND: Duration = Duration::from_secs(60);
-/// The time between two blanks after that.
+/// Interval between keep-alive spaces.
 const BLANK_EVERY: Duration = Duration::from_secs(20);
-/// A file is read on for up to so long after its client has gone: one that repeats a request may pause for four minutes.
+/// Maximum time that an import continues after its client disconnects. A client may wait four minutes to
+/// retry.
 const LINGER: Duration = Duration::from_secs(300);
 
-/// What a client may ask for, in its token.
+/// The content of a Xet token.
 #[derive(Debug, Serialize, Deserialize)]
 struct Pass {
     /// `KIND/NAME`.
@@ -62,7 +65,7 @@ struct Pass {
     until_ms: u64,
 }
 
-/// A xorb, in its address.
+/// The content of a xorb's URL.
 #[derive(Debug, Serialize, Deserialize)]
 struct Address {
     blob: BlobId,
@@ -88,21 +91,21 @@ fn closed(seal: &Seal, value: &impl Serialize) -> Result<String, ApiError> {
     seal.close(value).map_err(failed)
 }
 
-/// Where the client has reached this node.
+/// Returns the base URL under which the client reached this node.
 pub(super) fn base(headers: &HeaderMap) -> String {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     format!("http://{host}")
 }
 
-/// Whether a file is offered by Xet: it can be sent at once, or plain HTTP cannot carry it. An error of Xet names no file to the user, so a file that
-/// is yet to be read, and may turn out to be damaged, comes by plain HTTP.
+/// Whether to offer a file by Xet: it has been imported, or is too large for plain HTTP. Other files use
+/// plain HTTP, because their import may fail, and Xet errors do not show the file name to the user.
 pub(super) async fn is_offered(endpoint: &Endpoint, source: &SourceFile, hash: Option<&str>) -> bool {
     hash.is_some()
         && (source.size_bytes.is_some_and(|size| size > MOST_HTTP_BYTES)
             || endpoint.node.imported(source).await.is_some())
 }
 
-/// The headers by which a client learns that it can fetch a file this way.
+/// Returns the response headers that offer a file by Xet.
 pub(super) fn announced(
     headers: &HeaderMap,
     repo: &Repo,
@@ -116,7 +119,8 @@ pub(super) fn announced(
     ]
 }
 
-/// A token for the files of a commit. The client library reads the headers; when it renews the token, it reads the body.
+/// Issues a token for the files of a commit. Clients read it from the headers at first, and from the body on
+/// renewal.
 pub(super) fn token(
     endpoint: &Endpoint,
     hub_token: Option<String>,
@@ -135,7 +139,7 @@ pub(super) fn token(
     Ok((told, Json(json!({"casUrl": url, "accessToken": token, "exp": until_s}))).into_response())
 }
 
-/// Answers what is no question about a repository; none where it is one.
+/// Handles a Xet request. Returns `None` for all other routes.
 pub(super) async fn answer(
     endpoint: &Endpoint,
     method: &Method,
@@ -161,7 +165,7 @@ pub(super) async fn answer(
     Some(reconstruction(endpoint, hash, newest, headers).await)
 }
 
-/// Which xorbs make up a range of a file.
+/// Handles a request for the xorbs that form a range of a file.
 async fn reconstruction(
     endpoint: &Endpoint,
     hash: &str,
@@ -191,7 +195,7 @@ async fn reconstruction(
         Wanted::Part(range) => Some(range),
         Wanted::Unsatisfiable => None,
     };
-    // So a client learns that the file ends before.
+    // Clients detect the end of the file by this status.
     let past_end = || Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
     let client = &endpoint.client;
     if client.namespace.name(&repo).is_some() {
@@ -218,12 +222,12 @@ async fn reconstruction(
             answer(file).map_or_else(IntoResponse::into_response, |said| Json(said).into_response())
         }
         Ok(Err(ImportFailure { error, is_transient })) => {
-            // Clients repeat what fails with 5xx for minutes, and give up at once on 404.
+            // Clients retry a 5xx for minutes, and fail at once on a 404.
             let status = if is_transient { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::NOT_FOUND };
             ApiError { status, ..error }.into_response()
         }
         Err(_) => {
-            // If the file cannot be read after all, the connection breaks. The next request is told why.
+            // If the import fails now, the connection is closed. The client's retry gets the error.
             let body = futures_util::stream::try_unfold(Some(reading), move |reading| {
                 let answer = answer.clone();
                 async move {
@@ -241,7 +245,7 @@ async fn reconstruction(
     })
 }
 
-/// The large file of a tree whose id is this hash.
+/// Finds an unpacked file in a tree by its blob id.
 async fn file_of_tree(endpoint: &Endpoint, tree: &str, hash: &str) -> Result<Option<Named>, ApiError> {
     let (Ok(tree), Ok(id)) = (tree.parse(), format!("blob:{hash}").parse::<ObjectId>()) else {
         return Ok(None);
@@ -259,7 +263,7 @@ pub(super) fn retryable(error: ApiError) -> ApiError {
     ApiError { status: if late { StatusCode::SERVICE_UNAVAILABLE } else { error.status }, ..error }
 }
 
-/// Has a file read from the hub, for as long as somebody waits and a while longer.
+/// Imports a file. If this future is dropped, the import continues for up to [`LINGER`].
 async fn obtain(
     node: Arc<dyn Node>,
     source: SourceFile,
@@ -272,7 +276,7 @@ async fn obtain(
         });
         match reading.await {
             Ok(Ok(read)) => return read,
-            // One that takes longer goes on where it was.
+            // The next iteration joins the running import.
             Ok(Err(_)) => {}
             Err(ended) => {
                 if let Ok(fault) = ended.try_into_panic() {
@@ -283,7 +287,7 @@ async fn obtain(
     }
 }
 
-/// The answer of a reconstruction: which xorbs make up a range of a file that the cluster has.
+/// Builds the body of a reconstruction response.
 fn reconstructed(
     endpoint: &Endpoint,
     base: &str,
@@ -297,7 +301,7 @@ fn reconstructed(
     Ok(json!({"offset_into_first_range": skipped, "terms": terms, objects_named: objects}))
 }
 
-/// The terms of a range, and where each of their xorbs is fetched.
+/// Returns the terms of a range, and the URLs of their xorbs.
 fn terms(
     endpoint: &Endpoint,
     base: &str,
@@ -309,12 +313,12 @@ fn terms(
     let (seal, until_ms) = (addresses(endpoint), now_ms() + VALID_MS);
     let (mut terms, mut objects) = (Vec::new(), serde_json::Map::new());
     for term in Layout(size_bytes).terms(range) {
-        // Clients keep chunks by this hash, so it names the content and its place in it.
+        // Clients cache chunks by this hash, so it must identify the blob and the position in it.
         let hash = blake3::hash(format!("{blob} {}", term.xorb).as_bytes()).to_hex().to_string();
         let address = Address { blob, size_bytes, xorb: term.xorb, until_ms };
         let url = format!("{base}/xet/{}", closed(&seal, &address)?);
         let chunks = json!({"start": term.chunks.start, "end": term.chunks.end});
-        // Of chunks the end is excluded, of bytes it is included.
+        // Chunk ranges exclude their end, but byte ranges include it.
         let bytes = json!({"start": term.bytes.start, "end": term.bytes.end - 1});
         terms.push(json!({"hash": hash, "unpacked_length": term.data_bytes, "range": chunks}));
         let place = if newest {
@@ -327,10 +331,10 @@ fn terms(
     Ok((terms, objects))
 }
 
-/// The bytes of a xorb.
+/// Handles a request for a xorb.
 async fn xorb(endpoint: &Endpoint, address: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
     let address = addresses(endpoint).open::<Address>(address);
-    // A client that is refused so asks for the reconstruction again.
+    // After a 403, the client requests a new reconstruction.
     let ended = || {
         ApiError::new(
             StatusCode::FORBIDDEN,

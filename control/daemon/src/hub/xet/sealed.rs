@@ -1,6 +1,6 @@
-//! What clients carry from one request to the next, sealed so that only this node can make and read it.
+//! Authenticated encryption for Xet tokens and URLs, which only this node can create and read.
 //!
-//! So no state is kept for them, and a download goes on after a restart of the node.
+//! The node keeps no state for Xet clients, so their downloads survive its restart.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine as _;
@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The key of one kind of sealed text.
+/// The key for one kind of sealed value.
 pub(super) struct Seal(LessSafeKey);
 
 impl Seal {
@@ -16,7 +16,7 @@ impl Seal {
         Self(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, secret).expect("32 bytes")))
     }
 
-    /// A value as text that may stand in a URL.
+    /// Encrypts a value into URL-safe text.
     ///
     /// # Errors
     /// The system has no randomness.
@@ -31,7 +31,7 @@ impl Seal {
         Ok(URL_SAFE_NO_PAD.encode([&nonce[..], &text].concat()))
     }
 
-    /// The value of a text; none where this node has not made it.
+    /// Decrypts a value. Returns `None` unless it was sealed with this key.
     pub(super) fn open<T: DeserializeOwned>(&self, text: &str) -> Option<T> {
         let mut bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN)?;

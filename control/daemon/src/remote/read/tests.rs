@@ -1,4 +1,4 @@
-//! What is read from servers that change, break off, put off and say little.
+//! Tests of downloads with changing files, interruptions, rate limits and missing validators.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -32,7 +32,7 @@ async fn read(remote: &Remote, size: Option<u64>, expected: Expected) -> Result<
 
 #[tokio::test]
 async fn parts_of_two_versions_are_never_put_together() {
-    // Servers that look at no condition, and say the version in different ways.
+    // Servers that ignore preconditions, with different kinds of validator.
     for (old, new) in [
         ([(header::ETAG, "\"a\"")], [(header::ETAG, "\"b\"")]),
         ([(header::ETAG, "W/\"a\"")], [(header::ETAG, "W/\"b\"")]),
@@ -106,7 +106,7 @@ async fn what_a_server_puts_off_is_asked_for_again() {
     assert!(begun.elapsed().as_millis() >= 1000, "it came back too early");
 }
 
-/// Sends these answers, one for each connection and the last again and again, and closes it after each.
+/// Starts a server that sends one raw response per connection and closes it. The last response is repeated.
 async fn raw(answers: Vec<Vec<u8>>) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}/x", listener.local_addr().expect("its address"));
