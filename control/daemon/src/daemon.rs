@@ -38,13 +38,13 @@ use crate::velod::{Socket, Velod, VelodError};
 use velo_api::ControlJson;
 
 /// Delay before a missing velod is logged. Both daemons start at the same time.
-const QUIET: Duration = Duration::from_secs(3);
+const VELOD_LOG_DELAY: Duration = Duration::from_secs(3);
 /// File in `run/` with the error that ended velo-control, for `velo status`.
-const ENDED: &str = "control.error";
+const ERROR_FILE: &str = "control.error";
 /// Time that open requests get to finish after a stop signal.
-const GRACE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// Capacity of the queue for gossip messages about popular content.
-const HINTS: usize = 1024;
+const HINT_QUEUE_CAPACITY: usize = 1024;
 
 /// Worker threads of the Tokio runtime.
 const WORKERS: usize = 2;
@@ -62,14 +62,14 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .thread_name("control")
         .enable_all()
         .build()?;
-    let ended = config.paths().run_dir().join(ENDED);
-    let done = runtime.block_on(daemon(config));
+    let error_file = config.paths().run_dir().join(ERROR_FILE);
+    let result = runtime.block_on(daemon(config));
     runtime.shutdown_timeout(Duration::from_secs(1));
-    let _ = match &done {
-        Ok(()) => std::fs::remove_file(ended),
-        Err(error) => std::fs::write(ended, format!("{error:#}\n")),
+    let _ = match &result {
+        Ok(()) => std::fs::remove_file(error_file),
+        Err(error) => std::fs::write(error_file, format!("{error:#}\n")),
     };
-    done
+    result
 }
 
 async fn daemon(config: Config) -> anyhow::Result<()> {
@@ -84,9 +84,9 @@ async fn daemon(config: Config) -> anyhow::Result<()> {
     });
     let mut stopping = stopped.clone();
     tokio::select! {
-        done = serve(config, stopped) => done,
+        result = serve(config, stopped) => result,
         // Startup does not watch the stop signal at every step.
-        () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(GRACE * 3).await } => Ok(()),
+        () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(SHUTDOWN_GRACE * 3).await } => Ok(()),
     }
 }
 
@@ -98,18 +98,18 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     files.check_format()?;
     let identity = Identity::load(&data_dir)
         .context("this node has no identity: run `velo cluster init`, or `velo up --join` with a token")?;
-    let places = Places::new(config.origin.clone());
+    let stores = Places::new(config.origin.clone());
     let cache = Cache::open(&config.cache)?;
-    let origin = config.origin_url().map(|url| Origin::open(url, &places)).transpose()?;
+    let origin = config.origin_url().map(|url| Origin::open(url, &stores)).transpose()?;
 
     let socket = Socket::new(&paths.socket());
     let (mut stop, ready) = (stopped.clone(), paths.velod_ready());
-    let found = tokio::select! {
-        found = wait_for_velod(&socket, &ready, identity.node) => found?,
+    let velod_addresses = tokio::select! {
+        velod_addresses = wait_for_velod(&socket, &ready, identity.node) => velod_addresses?,
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
     };
     let velod = Velod::new(socket);
-    let _alone = alone(&files)?;
+    let _lock = lock_data_dir(&files)?;
 
     let seeds = seeds(&files);
     let gossip_socket = UdpSocket::bind(config.gossip.listen)
@@ -127,7 +127,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let profile = Profile {
         name: config.node_name(),
         zone: config.node.zone.clone(),
-        addresses: reach.advertised(&found),
+        addresses: reach.advertised(&velod_addresses),
         gossip: config.gossip.advertise.unwrap_or_else(|| reach.at(gossip_address)),
         reach: Some(reach),
         fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
@@ -141,11 +141,11 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
     };
-    let services = Services::open(setup, velod, origin, cache, places).await?;
-    let randomness = |error| anyhow::anyhow!("the system's randomness: {error}");
+    let services = Services::open(setup, velod, origin, cache, stores).await?;
+    let random_error = |error| anyhow::anyhow!("the system's randomness: {error}");
     let duplicates =
         Duplicates::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
-    let duplicates = Arc::new(duplicates.map_err(randomness)?);
+    let duplicates = Arc::new(duplicates.map_err(random_error)?);
     services.cluster.look_for_older(Arc::clone(&duplicates)).await?;
     services.cluster.publish(false, true).await;
 
@@ -156,22 +156,23 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         advertised: services.cluster.profile.gossip,
         keyring: Arc::clone(&services.cluster.keyring),
     };
-    let (gossip, events) = Gossip::start(gossip_socket, options, Some(duplicates)).map_err(randomness)?;
+    let (gossip, events) = Gossip::start(gossip_socket, options, Some(duplicates)).map_err(random_error)?;
     let revoked = services.cluster.revocations().nodes();
     gossip.block(revoked).await;
     let known = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
     gossip.prove(known);
     let _ = services.cluster.gossip.set(gossip.clone());
-    let (holdings, held) = mpsc::channel(HINTS);
-    tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, holdings));
-    tokio::spawn(Arc::clone(&services.directory).hot_loop(held));
+    let (hint_sender, hint_receiver) = mpsc::channel(HINT_QUEUE_CAPACITY);
+    tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, hint_sender));
+    tokio::spawn(Arc::clone(&services.directory).hot_loop(hint_receiver));
     let changes = services.names.hold_changes().await;
-    let (serves, serves_nodes) = tokio::sync::oneshot::channel();
-    tokio::spawn(Arc::clone(&services).serve_loop(serves));
+    let (ready_sender, peer_service_ready) = tokio::sync::oneshot::channel();
+    tokio::spawn(Arc::clone(&services).serve_loop(ready_sender));
     tokio::spawn(Arc::clone(&services.cluster).members_loop());
     let sync = Arc::clone(&services.sync);
     tokio::spawn(async move {
-        // A node that was restored from a backup would reuse the versions of its names, and these changes would lose against the older ones.
+        // A node that was restored from a backup would reuse the versions of its names, and these changes
+        // would lose against the older ones.
         sync.catch_up_after_start().await;
         drop(changes);
         sync.sync_loop().await;
@@ -187,7 +188,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.transfers).try_origin());
     tokio::spawn(Arc::clone(&services.imports.limit_share).limit_loop());
     tokio::spawn(Arc::clone(&services).tidy_loop());
-    tokio::spawn(return_memory());
+    tokio::spawn(trim_memory_loop());
     if let Some(cache) = &services.transfers.cache {
         tokio::spawn(Arc::clone(cache).check_loop());
     }
@@ -198,31 +199,31 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let addresses = Addresses { http: http_address, gossip: gossip_address };
     let router = http::router(Arc::clone(&services), &token, addresses, names);
     let mut stop_http = stopped.clone();
-    let serving = tokio::spawn(endpoint::serve(listener, router, async move {
+    let api_server = tokio::spawn(endpoint::serve(listener, router, async move {
         let _ = stop_http.wait_for(|&stop| stop).await;
     }));
 
     // Other nodes may connect as soon as readiness is reported, so peer requests must be served first.
     let mut stop = stopped.clone();
     tokio::select! {
-        _ = serves_nodes => {}
+        _ = peer_service_ready => {}
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
     }
     let ready =
         ControlJson { pid: std::process::id(), http: http_address, gossip: gossip_address, hub, s3, git };
     replace(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;
-    let _ = std::fs::remove_file(files.run_dir().join(ENDED));
+    let _ = std::fs::remove_file(files.run_dir().join(ERROR_FILE));
     tracing::info!(node = %services.node, http = %http_address, gossip = %gossip_address, "velo-control is ready");
     let _ = sd_notify::notify(&[NotifyState::Ready]);
 
     let mut stop = stopped;
     tokio::select! {
         _ = stop.wait_for(|&stop| stop) => {}
-        () = feed_watchdog(&services) => {}
+        () = notify_watchdog(&services) => {}
         // Do not announce a departure: the other process with this identity keeps running.
-        doubled = services.cluster.displaced() => {
+        duplicate = services.cluster.displaced() => {
             let _ = std::fs::remove_file(paths.control_ready());
-            return Err(doubled.into());
+            return Err(duplicate.into());
         }
     }
     tracing::info!("velo-control is stopping");
@@ -233,14 +234,14 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         services.directory.keep_stamp().await;
         gossip.leave().await;
     };
-    let _ = tokio::time::timeout(GRACE, leaving).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, leaving).await;
     // Event streams and long downloads must not delay the exit.
-    let _ = tokio::time::timeout(GRACE, serving).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, api_server).await;
     Ok(())
 }
 
 /// Makes sure that no other velo-control runs on this data directory, for as long as the file is open.
-fn alone(files: &Paths) -> anyhow::Result<File> {
+fn lock_data_dir(files: &Paths) -> anyhow::Result<File> {
     use rustix::fs::{FlockOperation, flock};
     let path = files.run_dir().join("control.lock");
     let context = || format!("cannot use {}", path.display());
@@ -261,21 +262,27 @@ fn alone(files: &Paths) -> anyhow::Result<File> {
 }
 
 /// Waits until velod responds, and returns its listen addresses.
-async fn wait_for_velod(socket: &Socket, ready: &Path, own: NodeId) -> anyhow::Result<Vec<SocketAddr>> {
-    let (mut said, began) = (false, Instant::now());
+async fn wait_for_velod(
+    socket: &Socket,
+    ready: &Path,
+    local_node: NodeId,
+) -> anyhow::Result<Vec<SocketAddr>> {
+    let (mut has_logged, started) = (false, Instant::now());
     loop {
         match socket.hello().await {
-            Ok(node) if node != own => {
-                anyhow::bail!("velod runs as node {node}, but this data directory belongs to node {own}");
+            Ok(node) if node != local_node => {
+                anyhow::bail!(
+                    "velod runs as node {node}, but this data directory belongs to node {local_node}"
+                );
             }
             Ok(_) => {
-                if let Some(listens) = address::listens(ready, own) {
-                    return Ok(listens);
+                if let Some(addresses) = address::listens(ready, local_node) {
+                    return Ok(addresses);
                 }
             }
             Err(VelodError::Refused(error)) => return Err(error.into()),
-            Err(error) if !said && began.elapsed() > QUIET => {
-                said = true;
+            Err(error) if !has_logged && started.elapsed() > VELOD_LOG_DELAY => {
+                has_logged = true;
                 tracing::info!(%error, "waiting for velod");
             }
             Err(_) => {}
@@ -285,7 +292,7 @@ async fn wait_for_velod(socket: &Socket, ready: &Path, own: NodeId) -> anyhow::R
 }
 
 /// Notifies systemd's watchdog, if enabled, while tasks run and the main locks can be taken. Never returns.
-async fn feed_watchdog(services: &Services) {
+async fn notify_watchdog(services: &Services) {
     let Some(timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
         drop(services.cluster.roster());
@@ -315,7 +322,7 @@ fn write_token(files: &Paths) -> anyhow::Result<String> {
 }
 
 /// Periodically returns free memory to the system. The allocator would keep each thread's peak usage.
-async fn return_memory() {
+async fn trim_memory_loop() {
     loop {
         tokio::time::sleep(Duration::from_secs(20)).await;
         velo_files::memory::give_back();

@@ -21,12 +21,12 @@ use velo_git::RepositoryName;
 use crate::endpoint::ApiError;
 
 /// Maximum number of concurrent clones and fetches. Each builds a pack.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// Maximum size of the CGI response headers.
 const MAX_HEADERS_BYTES: u64 = 16 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Time after which a client that neither sends nor receives is dropped.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The operations of a node that this endpoint needs.
 pub(crate) trait GitNode: Send + Sync {
@@ -35,15 +35,15 @@ pub(crate) trait GitNode: Send + Sync {
 }
 
 #[derive(Clone)]
-struct Serving {
+struct Endpoint {
     node: Arc<dyn GitNode>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// Returns the routes for all repositories of this node. They need no authentication.
 pub(crate) fn router(node: Arc<dyn GitNode>) -> Router {
-    let turns = Arc::new(Semaphore::new(AT_ONCE));
-    Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(Serving { node, turns })
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+    Router::new().fallback(handle).layer(DefaultBodyLimit::disable()).with_state(Endpoint { node, permits })
 }
 
 /// Parses `/NAME[.git]/SERVICE`. Only read-only services are accepted.
@@ -78,19 +78,19 @@ fn http_backend(request: &Request, repository: &Path, service: &str) -> Command 
     command
 }
 
-async fn answer(State(serving): State<Serving>, request: Request) -> Result<Response, ApiError> {
+async fn handle(State(endpoint): State<Endpoint>, request: Request) -> Result<Response, ApiError> {
     let failed = |error: std::io::Error| {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", format!("git http-backend: {error}"))
     };
     let path = request.uri().path().to_owned();
     let unknown = || ApiError::not_found(format!("no repository is served at {path}"));
     let (name, service) = parse(&path).ok_or_else(unknown)?;
-    let repository = serving.node.repository_path(&name);
+    let repository = endpoint.node.repository_path(&name);
     if !repository.is_dir() {
         return Err(unknown());
     }
-    let turn = Arc::clone(&serving.turns).acquire_owned().await;
-    let turn = turn.map_err(|error| failed(std::io::Error::other(error)))?;
+    let permit = Arc::clone(&endpoint.permits).acquire_owned().await;
+    let permit = permit.map_err(|error| failed(std::io::Error::other(error)))?;
 
     let mut command = http_backend(&request, &repository, service);
     let mut child = command.spawn().map_err(failed)?;
@@ -99,7 +99,7 @@ async fn answer(State(serving): State<Serving>, request: Request) -> Result<Resp
     tokio::spawn(async move {
         let Some(mut stdin) = stdin else { return };
         // If Git stops reading, its response gives the reason.
-        while let Ok(Some(Ok(chunk))) = timeout(SILENCE, body.next()).await {
+        while let Ok(Some(Ok(chunk))) = timeout(IDLE_TIMEOUT, body.next()).await {
             if stdin.write_all(&chunk).await.is_err() {
                 return;
             }
@@ -121,19 +121,20 @@ async fn answer(State(serving): State<Serving>, request: Request) -> Result<Resp
             response.headers_mut().append(name, value);
         }
     }
-    let (chunks, taken) = mpsc::channel(4);
-    tokio::spawn(pass_on(output, chunks, child, turn));
-    let next = |mut taken: mpsc::Receiver<_>| async { taken.recv().await.map(|chunk| (chunk, taken)) };
-    *response.body_mut() = Body::from_stream(futures_util::stream::unfold(taken, next));
+    let (chunks, receiver) = mpsc::channel(4);
+    tokio::spawn(forward_output(output, chunks, child, permit));
+    let next =
+        |mut receiver: mpsc::Receiver<_>| async { receiver.recv().await.map(|chunk| (chunk, receiver)) };
+    *response.body_mut() = Body::from_stream(futures_util::stream::unfold(receiver, next));
     Ok(response)
 }
 
 /// Forwards Git's output while the client receives it. Returning kills Git and releases the permit.
-async fn pass_on(
+async fn forward_output(
     mut output: BufReader<ChildStdout>,
     chunks: mpsc::Sender<std::io::Result<Bytes>>,
     _child: Child,
-    _turn: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 ) {
     loop {
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -143,7 +144,7 @@ async fn pass_on(
         });
         let last = read.as_ref().map_or(true, Bytes::is_empty);
         let empty = read.as_ref().is_ok_and(Bytes::is_empty);
-        if empty || !matches!(timeout(SILENCE, chunks.send(read)).await, Ok(Ok(()))) || last {
+        if empty || !matches!(timeout(IDLE_TIMEOUT, chunks.send(read)).await, Ok(Ok(()))) || last {
             return;
         }
     }
@@ -154,7 +155,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn paths_that_lead_to_a_repository() {
+    fn only_read_services_of_valid_names_are_routed() {
         let name = |path| parse(path).map(|(name, service)| format!("{name} {service}"));
         assert_eq!(name("/team/project.git/info/refs").as_deref(), Some("team/project info/refs"));
         assert_eq!(name("/project/git-upload-pack").as_deref(), Some("project git-upload-pack"));

@@ -64,7 +64,7 @@ pub(crate) async fn open_endpoints(
     let hub = open("hub.listen", config.hub.listen, &hub_router).await?;
     let s3 = open("s3.listen", config.s3.listen, &s3_router).await?;
     let git = open("repositories.listen", config.repositories.listen, &git_router).await?;
-    open("`http.metrics`", config.http.metrics, &http::open_router).await?;
+    open("`http.metrics`", config.http.metrics, &http::metrics_router).await?;
 
     if let Some(address) = hub {
         let upstream = redact_url(&services.imports.hub);
@@ -90,7 +90,7 @@ pub(crate) fn hub_router(services: Arc<Services>, names: HostNames) -> Router {
 pub(crate) fn s3_router(services: Arc<Services>, settings: velo_config::S3, names: HostNames) -> Router {
     let names = names.with_buckets();
     let router = s3::router(LocalNode::new(&services), settings, names.clone());
-    guard::open_port_with(router, &services.metrics, names, s3::refusal)
+    guard::open_port_with(router, &services.metrics, names, s3::error_response)
 }
 
 /// Returns the routes for `repositories.listen`.
@@ -126,14 +126,14 @@ impl Node for LocalNode {
     }
 
     async fn imported(&self, file: &SourceFile) -> Option<Named> {
-        let (mapping, _) = self.services.imports.mappings.mapping(&file.key()).await?;
+        let (mapping, _) = self.services.imports.mappings.get(&file.key()).await?;
         Some(Named { blob: mapping.blob, size_bytes: mapping.size_bytes })
     }
 
     async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<Named, ImportFailure> {
-        match self.services.imports.in_flight.obtain(file, token, &AtomicU64::new(0)).await {
+        match self.services.imports.in_flight.fetch(file, token, &AtomicU64::new(0)).await {
             Ok(mapping) => Ok(Named { blob: mapping.blob, size_bytes: mapping.size_bytes }),
-            Err(error) => Err(ImportFailure { is_transient: error.is_passing(), error: error.into() }),
+            Err(error) => Err(ImportFailure { is_transient: error.is_transient(), error: error.into() }),
         }
     }
 }
@@ -157,7 +157,7 @@ impl S3Node for LocalNode {
     }
 
     async fn record_upload(&self, object: &SourceFile, content: Named) -> Result<(), VelodError> {
-        self.services.imports.mappings.remember(object, content).await
+        self.services.imports.mappings.record_upload(object, content).await
     }
 
     async fn update_name(&self, change: Change) -> Result<(), ChangeError> {

@@ -47,7 +47,7 @@ fn a_model_is_placed_in_the_cache_of_the_client_and_is_on_the_disk_once() {
         let output = node.command(&["--json", "get", url, "--hf-cache"]).env("HF_HOME", &home).output();
         let output = output.expect("velo starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("an answer")
+        serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("a response")
     };
     let store = node.dir.join("data/store");
     std::fs::create_dir_all(&home).expect("made");
@@ -76,12 +76,12 @@ fn a_model_is_placed_in_the_cache_of_the_client_and_is_on_the_disk_once() {
     assert!(disk_bytes(&[&store, &home]) - before <= used + (1 << 20), "the client has downloaded nothing");
 
     // A cache on another file system holds the node's own copies.
-    if let Ok(elsewhere) = tempfile::tempdir_in("/dev/shm") {
-        let cache = elsewhere.path().join("hub");
+    if let Ok(other_disk) = tempfile::tempdir_in("/dev/shm") {
+        let cache = other_disk.path().join("hub");
         let other = || {
             let mut command = node.command(&["--json", "get", "hf://org/model", "--hf-cache"]);
             let output = command.env("HF_HUB_CACHE", &cache).output().expect("velo starts");
-            serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("an answer")
+            serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("a response")
         };
         std::fs::remove_dir_all(&home).expect("removed");
         let placed = other();

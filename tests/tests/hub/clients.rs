@@ -8,7 +8,7 @@ use velo_tests::{full, skip};
 
 use super::compressed::Compressed;
 use super::upstream::{Content, Files, Hub};
-use super::{By, assert_has, cluster, cut, hub, model, text, with_client};
+use super::{Protocol, assert_has, cluster, cut, hub, model, text, with_client};
 
 /// Downloads a model, reads its weights and prints its path.
 const DOWNLOAD: &str = "
@@ -46,39 +46,41 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
     let Some(python) = python(&["huggingface_hub", "safetensors", "numpy"]) else { return };
     let (upstream, cluster) = model(&python, 2);
     let files = || upstream.files("models/org/model");
-    let download = |at: usize, home: &str, by| {
+    let download = |at: usize, home: &str, protocol| {
         let hub = hub(&cluster.nodes[at]);
-        let script = if by == By::Xet { format!("{XET_ONLY}{DOWNLOAD}") } else { DOWNLOAD.to_owned() };
-        let output = with_client(&python, &["-c", &script], hub, &cluster.path(home), by);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        (output.status.success(), String::from_utf8_lossy(&output.stdout).trim().to_owned(), said)
+        let script =
+            if protocol == Protocol::Xet { format!("{XET_ONLY}{DOWNLOAD}") } else { DOWNLOAD.to_owned() };
+        let output = with_client(&python, &["-c", &script], hub, &cluster.path(home), protocol);
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).trim().to_owned(), stderr)
     };
-    let (done, path, said) = download(0, "first", By::Http);
-    assert!(done, "{said}\n{}", cluster.nodes[0].log_tail());
+    let (success, path, stderr) = download(0, "first", Protocol::Http);
+    assert!(success, "{stderr}\n{}", cluster.nodes[0].log_tail());
     assert_has(&files(), Path::new(&path));
     let sent = || upstream.sent_bytes.load(Ordering::Relaxed);
     let all: u64 = files().values().map(|content| content.size).sum();
     assert_eq!(sent(), all, "each byte once");
 
-    let questions = upstream.questions.load(Ordering::Relaxed);
-    let (done, path, said) = download(1, "second", By::Http);
-    assert!(done, "{said}\n{}", cluster.nodes[1].log_tail());
+    let api_requests = upstream.api_requests.load(Ordering::Relaxed);
+    let (success, path, stderr) = download(1, "second", Protocol::Http);
+    assert!(success, "{stderr}\n{}", cluster.nodes[1].log_tail());
     assert_has(&files(), Path::new(&path));
     assert_eq!(sent(), all, "the second node reads nothing there");
-    assert!(upstream.questions.load(Ordering::Relaxed) > questions, "but asks whether it is still so");
+    assert!(upstream.api_requests.load(Ordering::Relaxed) > api_requests, "but revalidates the branch");
 
-    let (done, path, said) = download(1, "by xet", By::Xet);
-    assert!(done, "{said}\n{}", cluster.nodes[1].log_tail());
+    let (success, path, stderr) = download(1, "by xet", Protocol::Xet);
+    assert!(success, "{stderr}\n{}", cluster.nodes[1].log_tail());
     assert_has(&files(), Path::new(&path));
     assert_eq!(sent(), all);
 
     // The client's command line resumes after a broken connection.
     let hf = python.with_file_name("hf");
-    let (cutting, cut) = cut::cutting(hub(&cluster.nodes[1]));
-    let output = with_client(&hf, &["download", "org/model"], cutting, &cluster.path("third"), By::Http);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success() && cut.load(Ordering::Relaxed), "{said}");
-    assert!(said.contains("Trying to resume download"), "{said}");
+    let (cutting_proxy, cut) = cut::cutting_proxy(hub(&cluster.nodes[1]));
+    let output =
+        with_client(&hf, &["download", "org/model"], cutting_proxy, &cluster.path("third"), Protocol::Http);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success() && cut.load(Ordering::Relaxed), "{stderr}");
+    assert!(stderr.contains("Trying to resume download"), "{stderr}");
     let url = format!("http://{}/org/model/resolve/main/deep%20er/more.bin", hub(&cluster.nodes[1]));
     let (status, head, rest) = http("GET", &url, &[("Range", "bytes=1000000-")], b"");
     let more = &files()["deep er/more.bin"];
@@ -88,8 +90,8 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
     // Only the changed file of a new commit is downloaded.
     upstream.put("config.json", b"{\"model_type\": \"gpt2\"}".to_vec());
     upstream.commit.fetch_add(1, Ordering::Relaxed);
-    let (done, path, said) = download(0, "first", By::Http);
-    assert!(done, "{said}");
+    let (success, path, stderr) = download(0, "first", Protocol::Http);
+    assert!(success, "{stderr}");
     assert_has(&files(), Path::new(&path));
     assert_eq!(sent(), all + 22);
 
@@ -97,12 +99,12 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
     upstream.put("bad.bin", vec![7; 9 << 20]);
     *upstream.corrupt.lock() = Some("bad.bin".to_owned());
     upstream.commit.fetch_add(1, Ordering::Relaxed);
-    let (done, _, said) = download(1, "second", By::Http);
-    assert!(!done && said.contains("bad.bin") && said.contains("damaged"), "{said}");
+    let (success, _, stderr) = download(1, "second", Protocol::Http);
+    assert!(!success && stderr.contains("bad.bin") && stderr.contains("damaged"), "{stderr}");
 }
 
 #[test]
-fn velo_get_brings_a_model_by_its_url() {
+fn velo_get_fetches_a_model_by_its_url() {
     let Some(python) = python(&["huggingface_hub", "safetensors", "numpy"]) else { return };
     let (upstream, cluster) = model(&python, 2);
     let (dest, again, one) = (cluster.path("dest"), cluster.path("again"), cluster.path("one"));
@@ -145,26 +147,27 @@ fn two_major_versions_of_the_client_download_models_and_datasets() {
         let Some(python) = python_in(environment, &[&[client], &packages[..]].concat()) else { return };
         let (upstream, cluster) = model(&python, 2);
         dataset(&upstream);
-        for (number, by) in [By::Http, By::Xet].into_iter().enumerate() {
+        for (number, protocol) in [Protocol::Http, Protocol::Xet].into_iter().enumerate() {
             let home = cluster.path(&format!("home{number}"));
             let node = &cluster.nodes[number];
-            if by == By::Xet {
+            if protocol == Protocol::Xet {
                 // A node offers Xet for files that have been imported.
                 node.ok(&["get", "hf://org/model", text(&cluster.path("known"))]);
             }
-            let script = if by == By::Xet { format!("{XET_ONLY}{DOWNLOAD}") } else { DOWNLOAD.to_owned() };
+            let script =
+                if protocol == Protocol::Xet { format!("{XET_ONLY}{DOWNLOAD}") } else { DOWNLOAD.to_owned() };
             let run = |program: &Path, arguments: &[&str]| {
-                let output = with_client(program, arguments, hub(node), &home, by);
-                let said = String::from_utf8_lossy(&output.stderr).into_owned();
-                assert!(output.status.success(), "{client} {by:?}: {said}\n{}", node.log_tail());
+                let output = with_client(program, arguments, hub(node), &home, protocol);
+                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+                assert!(output.status.success(), "{client} {protocol:?}: {stderr}\n{}", node.log_tail());
                 String::from_utf8_lossy(&output.stdout).trim().to_owned()
             };
             let path = run(&python, &["-c", &script]);
             assert_has(&upstream.files("models/org/model"), Path::new(&path));
             run(&python, &["-c", DATASET]);
-            let there = cluster.path(&format!("there{number}"));
-            run(&python.with_file_name("hf"), &["download", "org/model", "--local-dir", text(&there)]);
-            assert_has(&upstream.files("models/org/model"), &there);
+            let local_dir = cluster.path(&format!("there{number}"));
+            run(&python.with_file_name("hf"), &["download", "org/model", "--local-dir", text(&local_dir)]);
+            assert_has(&upstream.files("models/org/model"), &local_dir);
         }
     }
 }
@@ -206,9 +209,9 @@ fn a_sparse_file_of_60_gb_comes_by_xet() {
     upstream.put("sparse.bin", content);
     let home = compressed.as_ref().map_or(cluster.path("home"), |folder| folder.path.join("home"));
     let node = &cluster.nodes[0];
-    let output = with_client(&python, &["-c", SPARSE, &size.to_string()], hub(node), &home, By::Xet);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}\n{}", node.log_tail());
+    let output = with_client(&python, &["-c", SPARSE, &size.to_string()], hub(node), &home, Protocol::Xet);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}\n{}", node.log_tail());
     let file = std::fs::File::open(String::from_utf8_lossy(&output.stdout).trim()).expect("it is there");
     for (start, bytes) in (0..8).map(part) {
         let mut got = vec![0; bytes.len() + 2];

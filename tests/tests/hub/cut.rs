@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const CUT_BYTES: usize = 3 << 20;
 
 /// Starts a TCP proxy. Returns its address, and a flag that is set once it has cut a connection.
-pub fn cutting(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
+pub fn cutting_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("bound");
     let cut = Arc::new(AtomicBool::new(false));
@@ -17,11 +17,11 @@ pub fn cutting(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let server = TcpStream::connect(to).expect("the node answers");
-            let (mut asks, mut asked) =
+            let (mut from_client, mut to_server) =
                 (client.try_clone().expect("a handle"), server.try_clone().expect("a handle"));
             std::thread::spawn(move || {
-                let _ = std::io::copy(&mut asks, &mut asked);
-                let _ = asked.shutdown(Shutdown::Write);
+                let _ = std::io::copy(&mut from_client, &mut to_server);
+                let _ = to_server.shutdown(Shutdown::Write);
             });
             let flag = Arc::clone(&flag);
             std::thread::spawn(move || pass(server, client, &flag));

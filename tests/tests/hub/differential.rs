@@ -4,7 +4,7 @@ use serde_json::json;
 use velo_tests::services::python_in;
 
 use super::upstream::Hub;
-use super::{By, cluster, hub, sample, succeeded, with_client};
+use super::{Protocol, cluster, hub, sample, succeeded, with_client};
 
 fn compare(environment: &str, client: &str) {
     let Some(python) = python_in(environment, &[client, "hf_xet"]) else { return };
@@ -42,7 +42,7 @@ fn compare(environment: &str, client: &str) {
     let node = hub(&cluster.nodes[0]);
     let [direct, through] = [upstream.serve(), node].map(|address| format!("http://{address}"));
     let arguments = ["-c", include_str!("differential.py"), &direct, &through, &json!(cases).to_string()];
-    let output = with_client(&python, &arguments, node, &cluster.path("home"), By::Xet);
+    let output = with_client(&python, &arguments, node, &cluster.path("home"), Protocol::Xet);
     assert_eq!(succeeded(&output), expected.join("\n"));
 }
 

@@ -14,7 +14,7 @@ fn sparse(size: u64) -> Content {
 }
 
 #[test]
-fn a_cold_cluster_asks_the_hub_for_a_large_file_a_few_times() {
+fn a_large_file_costs_a_cold_cluster_few_hub_requests() {
     let upstream = Hub::with_model(Files::new());
     upstream.serve_storage();
     let size = if full() { 10_000_000_000 } else { 300_000_000 };
@@ -37,11 +37,11 @@ fn a_cold_cluster_asks_the_hub_for_a_large_file_a_few_times() {
 }
 
 #[test]
-fn a_hub_that_puts_requests_off_ends_no_download() {
+fn a_rate_limit_fails_no_download() {
     // A mirror may serve large files itself instead of redirecting.
-    for itself in [false, true] {
+    for serves_files in [false, true] {
         let upstream = Hub::with_model(Files::new());
-        if !itself {
+        if !serves_files {
             upstream.serve_storage();
         }
         for number in 0..30 {
@@ -49,10 +49,10 @@ fn a_hub_that_puts_requests_off_ends_no_download() {
         }
         upstream.put("large.bin", sparse(100_000_000));
         let cluster = cluster(&upstream, 2);
-        upstream.most.store(20, Ordering::Relaxed);
+        upstream.max_requests.store(20, Ordering::Relaxed);
         let to = cluster.path("to");
         cluster.nodes[0].ok(&["get", "hf://org/model", text(&to)]);
         super::assert_has(&upstream.files("models/org/model"), &to);
-        assert!(upstream.refusals.load(Ordering::Relaxed) > 0, "it has put something off");
+        assert!(upstream.refusals.load(Ordering::Relaxed) > 0, "the rate limit was reached");
     }
 }

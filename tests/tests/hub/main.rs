@@ -63,7 +63,7 @@ fn sample(config: &str, many: usize) -> Files {
 
 /// Requests a path from the first node. Returns the body, or the status and the error code.
 fn get(cluster: &Cluster, path: &str, token: &str) -> String {
-    private::ask(&format!("http://{}/{path}", hub(&cluster.nodes[0])), token)
+    private::get_url(&format!("http://{}/{path}", hub(&cluster.nodes[0])), token)
 }
 
 /// Stops the hub, and restarts the first node so that only its stored records remain.
@@ -108,21 +108,27 @@ fn model(python: &Path, nodes: usize) -> (Arc<Hub>, Cluster) {
 }
 
 fn hub(node: &Node) -> SocketAddr {
-    node.hub().expect("it answers like a hub")
+    node.hub().expect("the endpoint is enabled")
 }
 
 /// The protocol with which a client downloads large files.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum By {
+enum Protocol {
     Xet,
     Http,
 }
 
-fn with_client(program: &Path, arguments: &[&str], hub: SocketAddr, home: &Path, by: By) -> Output {
+fn with_client(
+    program: &Path,
+    arguments: &[&str],
+    hub: SocketAddr,
+    home: &Path,
+    protocol: Protocol,
+) -> Output {
     let mut command = Command::new(program);
-    match by {
-        By::Xet => command.env_remove("HF_HUB_DISABLE_XET"),
-        By::Http => command.env("HF_HUB_DISABLE_XET", "1"),
+    match protocol {
+        Protocol::Xet => command.env_remove("HF_HUB_DISABLE_XET"),
+        Protocol::Http => command.env("HF_HUB_DISABLE_XET", "1"),
     };
     command.args(arguments).env("HF_ENDPOINT", format!("http://{hub}")).env("HF_HOME", home);
     // Prevent requests to the public hub and PyPI.

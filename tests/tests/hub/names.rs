@@ -7,7 +7,7 @@ use velo_tests::services::python_in;
 use velo_tests::wait_until;
 
 use super::upstream::Hub;
-use super::{By, XET_ONLY, assert_has, cluster_with, get, hub, sample, succeeded, text, with_client};
+use super::{Protocol, XET_ONLY, assert_has, cluster_with, get, hub, sample, succeeded, text, with_client};
 
 const DOWNLOAD: &str = "
 import huggingface_hub as hub
@@ -37,7 +37,7 @@ fn clients_with_the_key_download_a_name_from_another_node() {
     for (environment, client) in [("python", "huggingface_hub"), ("python-0", "huggingface_hub==0.36.2")] {
         let Some(python) = python_in(environment, &[client, "hf_xet"]) else { return };
         let (script, home) = (format!("{XET_ONLY}{DOWNLOAD}"), cluster.path(environment));
-        let output = with_client(&python, &["-c", &script], hub(&cluster.nodes[0]), &home, By::Xet);
+        let output = with_client(&python, &["-c", &script], hub(&cluster.nodes[0]), &home, Protocol::Xet);
         assert_has(&files, Path::new(&succeeded(&output)));
     }
     for token in ["", "wrong"] {
@@ -60,7 +60,7 @@ fn clients_with_the_key_download_a_name_from_another_node() {
     assert_eq!(get(&cluster, "velo/other/resolve/main/README.md", "key"), "404 reponotfound");
     let output = cluster.nodes[0].run(&["get", "hf://velo/other", text(&cluster.path("to"))]);
     assert!(String::from_utf8_lossy(&output.stderr).contains("use the name `other`"), "{output:?}");
-    assert_eq!(upstream.questions.load(Ordering::Relaxed), 0);
+    assert_eq!(upstream.api_requests.load(Ordering::Relaxed), 0);
     upstream.set("models/org/private", sample("foreign", 0));
     upstream.private.lock().insert("models/org/private".to_owned(), "key".to_owned());
     for path in ["org/private/resolve/main/README.md", "api/models/org/private/refs"] {

@@ -8,7 +8,7 @@ use velo_tests::services::python;
 use velo_tests::{Cluster, Settings};
 
 use super::upstream::{Hub, entry};
-use super::{By, assert_has, cluster, get, go_offline, hub, sample, succeeded, text, with_client};
+use super::{Protocol, assert_has, cluster, get, go_offline, hub, sample, succeeded, text, with_client};
 
 /// Downloads a repository with a token or none. Its large files can only come by Xet.
 const DOWNLOAD: &str = "
@@ -44,7 +44,7 @@ fn warmed_repositories_arrive_by_xet_and_keep_their_gates() {
     go_offline(&upstream, &mut cluster);
     for (repo, token) in [("org/public", ""), ("org/gated", "good")] {
         let (node, home) = (hub(&cluster.nodes[0]), cluster.path("home"));
-        let output = with_client(&python, &["-c", DOWNLOAD, repo, token], node, &home, By::Xet);
+        let output = with_client(&python, &["-c", DOWNLOAD, repo, token], node, &home, Protocol::Xet);
         assert_has(&sample(repo, 0), Path::new(&succeeded(&output)));
         assert_eq!(get(&cluster, &format!("{repo}/resolve/main/none"), token), "404 entrynotfound");
     }

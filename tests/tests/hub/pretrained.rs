@@ -8,7 +8,7 @@ use velo_tests::services::{add_torch, python_in};
 use velo_tests::{Cluster, Settings, full, skip, wait_until};
 
 use super::upstream::{Files, Hub};
-use super::{By, XET_ONLY, cluster, cluster_with, get, hub, succeeded, text, with_client};
+use super::{Protocol, XET_ONLY, cluster, cluster_with, get, hub, succeeded, text, with_client};
 
 const PUBLIC_MODEL: &str = "sentence-transformers/all-MiniLM-L6-v2";
 
@@ -67,27 +67,28 @@ fn weights_load_with_two_major_versions_of_the_client() {
         let words = b"[PAD]\n[UNK]\n[CLS]\n[SEP]\n[MASK]\nvelo\nmoves\n";
         files.insert("vocab.txt".to_owned(), words.to_vec().into());
         upstream.set("models/org/model", files);
-        for (node, by) in cluster.nodes.iter().zip([By::Http, By::Xet]) {
-            if by == By::Xet {
+        for (node, protocol) in cluster.nodes.iter().zip([Protocol::Http, Protocol::Xet]) {
+            if protocol == Protocol::Xet {
                 // A node offers Xet for files that have been imported.
                 node.ok(&["get", "hf://org/model", text(&cluster.path("known"))]);
             }
-            let script = if by == By::Xet { format!("{XET_ONLY}{LOAD}") } else { LOAD.to_owned() };
-            let home = cluster.path(&format!("{by:?}"));
-            let output = with_client(&python, &["-c", &script, text(&made)], hub(node), &home, by);
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success(), "{client} {by:?}: {said}\n{}", node.log_tail());
+            let script =
+                if protocol == Protocol::Xet { format!("{XET_ONLY}{LOAD}") } else { LOAD.to_owned() };
+            let home = cluster.path(&format!("{protocol:?}"));
+            let output = with_client(&python, &["-c", &script, text(&made)], hub(node), &home, protocol);
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{client} {protocol:?}: {stderr}\n{}", node.log_tail());
         }
     }
 }
 
 /// Whether the public hub or a mirror is reachable.
-fn is_public_hub_there(python: &Path) -> bool {
-    const ASK: &str = "
+fn is_public_hub_reachable(python: &Path) -> bool {
+    const PROBE: &str = "
 from urllib.request import urlopen
 urlopen('https://huggingface.co/sentence-transformers/all-MiniLM-L6-v2/resolve/main/config.json', timeout=30)
 ";
-    Command::new(python).args(["-c", ASK]).output().is_ok_and(|output| output.status.success())
+    Command::new(python).args(["-c", PROBE]).output().is_ok_and(|output| output.status.success())
 }
 
 #[test]
@@ -99,7 +100,7 @@ fn a_model_of_the_public_hub_loads_on_every_node_and_is_read_there_once() {
     if !add_torch(&python) {
         return;
     }
-    if !is_public_hub_there(&python) {
+    if !is_public_hub_reachable(&python) {
         return skip("huggingface.co cannot be reached");
     }
     let extra = "[hub]\nlisten = \"127.0.0.1:0\"\n".to_owned();
@@ -110,9 +111,9 @@ fn a_model_of_the_public_hub_loads_on_every_node_and_is_read_there_once() {
     let mut after_first = None;
     for (number, node) in cluster.nodes.iter().enumerate() {
         let home = cluster.path(&format!("home{number}"));
-        let output = with_client(&python, &["-c", COMPARE, PUBLIC_MODEL], hub(node), &home, By::Http);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{said}\n{}", node.log_tail());
+        let output = with_client(&python, &["-c", COMPARE, PUBLIC_MODEL], hub(node), &home, Protocol::Http);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{stderr}\n{}", node.log_tail());
         assert_eq!(*after_first.get_or_insert_with(read), read(), "the second node reads nothing there");
     }
     assert!(read() > 80_000_000, "its weights have 90 MB: {}", read());
@@ -137,7 +138,7 @@ fn a_model_that_was_put_on_another_node_loads_without_the_hub() {
     if !add_torch(&python) {
         return;
     }
-    if !is_public_hub_there(&python) {
+    if !is_public_hub_reachable(&python) {
         return skip("huggingface.co cannot be reached");
     }
     let upstream = Hub::like_the_public_one();
@@ -149,9 +150,11 @@ fn a_model_that_was_put_on_another_node_loads_without_the_hub() {
     cluster.nodes[1].ok(&["put", text(&folder), "--name", "team/model:v3"]);
     wait_until("the name arrives", || get(&cluster, "api/models/velo.team/model/refs", "key").contains("v3"));
 
-    for (by, script) in [(By::Xet, format!("{XET_ONLY}{COMPARE}")), (By::Http, COMPARE.to_owned())] {
+    for (protocol, script) in
+        [(Protocol::Xet, format!("{XET_ONLY}{COMPARE}")), (Protocol::Http, COMPARE.to_owned())]
+    {
         let arguments = ["-c", &script, "velo.team/model", "revision=v3", "token=key"];
-        let home = cluster.path(&format!("{by:?}"));
-        succeeded(&with_client(&python, &arguments, hub(&cluster.nodes[0]), &home, by));
+        let home = cluster.path(&format!("{protocol:?}"));
+        succeeded(&with_client(&python, &arguments, hub(&cluster.nodes[0]), &home, protocol));
     }
 }

@@ -1,7 +1,7 @@
 //! A mock of the Hugging Face hub. It serves downloads from memory, and counts requests and bytes.
 //!
-//! Statuses and headers follow the source of huggingface_hub: `hf_raise_for_status`, `get_hf_file_metadata` and
-//! `_tree_cache.py`. By default it is a simple mirror, with short pages and no digests in its headers.
+//! Statuses and headers follow the source of huggingface_hub: `hf_raise_for_status`, `get_hf_file_metadata`
+//! and `_tree_cache.py`. By default it is a simple mirror, with short pages and no digests in its headers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// Larger files are LFS files, with a SHA-256.
-const LARGE: u64 = 100_000;
+const LFS_THRESHOLD_BYTES: u64 = 100_000;
 /// Bytes that are sent or hashed at once.
-const STEP: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The content of a sparse file.
 #[derive(Clone)]
@@ -56,16 +56,19 @@ impl Content {
 
     /// Returns all chunks with their offsets.
     pub fn pieces(&self) -> impl Iterator<Item = (u64, Vec<u8>)> + '_ {
-        let pieces = (0..self.size).step_by(STEP as usize);
-        pieces.map(|start| (start, self.read(start..self.size.min(start + STEP))))
+        let pieces = (0..self.size).step_by(CHUNK_BYTES as usize);
+        pieces.map(|start| (start, self.read(start..self.size.min(start + CHUNK_BYTES))))
     }
 
     /// Returns the SHA-256 of an LFS file, or else Git's SHA-1.
     pub fn digest(&self) -> &str {
         self.digest.get_or_init(|| {
-            let mut context =
-                Context::new(if self.size > LARGE { &SHA256 } else { &SHA1_FOR_LEGACY_USE_ONLY });
-            if self.size <= LARGE {
+            let mut context = Context::new(if self.size > LFS_THRESHOLD_BYTES {
+                &SHA256
+            } else {
+                &SHA1_FOR_LEGACY_USE_ONLY
+            });
+            if self.size <= LFS_THRESHOLD_BYTES {
                 context.update(format!("blob {}\0", self.size).as_bytes());
             }
             self.pieces().for_each(|(_, piece)| context.update(&piece));
@@ -97,14 +100,14 @@ pub struct Hub {
     /// Bytes of files sent.
     pub sent_bytes: AtomicU64,
     /// API requests for visible repositories.
-    pub questions: AtomicU64,
+    pub api_requests: AtomicU64,
     /// Requests for files, with any result.
     pub resolves: AtomicU64,
     /// The storage server for large files, which has no rate limit.
     pub storage: OnceLock<SocketAddr>,
     /// Number of requests after which all get a 429 for two seconds. 0 means unlimited.
-    pub most: AtomicU64,
-    put_off: Mutex<(u64, Option<Instant>)>,
+    pub max_requests: AtomicU64,
+    rate_limit: Mutex<(u64, Option<Instant>)>,
     /// Number of requests that exceeded this limit.
     pub refusals: AtomicU64,
     /// Whether connections are closed without a response.
@@ -125,7 +128,7 @@ struct Request {
     body: String,
 }
 
-struct Answer {
+struct Response {
     status: &'static str,
     headers: String,
     body: Content,
@@ -134,7 +137,7 @@ struct Answer {
     file: bool,
 }
 
-impl Answer {
+impl Response {
     fn of(status: &'static str, headers: &str, body: impl Into<Vec<u8>>) -> Self {
         let body = Content::from(body.into());
         Self { status, headers: headers.to_owned(), range: 0..body.size, body, file: false }
@@ -209,28 +212,28 @@ impl Hub {
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let hub = Arc::clone(&hub);
-                std::thread::spawn(move || hub.converse(&stream, storage));
+                std::thread::spawn(move || hub.serve_connection(&stream, storage));
             }
         });
         address
     }
 
-    fn converse(&self, stream: &TcpStream, storage: bool) {
+    fn serve_connection(&self, stream: &TcpStream, storage: bool) {
         let _ = stream.set_nodelay(true);
         let mut reader = BufReader::new(stream);
         while let Some(request) = read(&mut reader) {
             if self.down.load(Ordering::Relaxed) {
                 return;
             }
-            let answer = if storage { self.stored(&request) } else { self.answer(&request) };
-            if self.send(stream, &request, answer).is_err() {
+            let response = if storage { self.stored(&request) } else { self.handle(&request) };
+            if self.send(stream, &request, response).is_err() {
                 return;
             }
         }
     }
 
-    fn send(&self, mut stream: &TcpStream, request: &Request, answer: Answer) -> std::io::Result<()> {
-        let Answer { mut status, mut headers, body, mut range, file } = answer;
+    fn send(&self, mut stream: &TcpStream, request: &Request, response: Response) -> std::io::Result<()> {
+        let Response { mut status, mut headers, body, mut range, file } = response;
         if let Some((from, to)) = request.range.filter(|_| file) {
             range = from..to.map_or(body.size, |to| (to + 1).min(body.size));
             headers += &format!("Content-Range: bytes {from}-{}/{}\r\n", range.end - 1, body.size);
@@ -244,7 +247,7 @@ impl Hub {
         let corrupt = self.corrupt.lock().as_ref().is_some_and(|path| request.path.ends_with(path.as_str()));
         let mut at = range.start;
         while at < range.end {
-            let next = range.end.min(at + STEP);
+            let next = range.end.min(at + CHUNK_BYTES);
             let mut bytes = body.read(at..next);
             if file && corrupt && (at..next).contains(&(body.size / 2)) {
                 bytes[(body.size / 2 - at) as usize] ^= 1;
@@ -259,54 +262,54 @@ impl Hub {
     }
 
     /// Handles a request to the storage server.
-    fn stored(&self, request: &Request) -> Answer {
+    fn stored(&self, request: &Request) -> Response {
         let path = request.path.trim_start_matches('/').replace("%20", " ");
         let repositories = self.repositories.lock();
         let found = repositories
             .iter()
             .find_map(|(name, files)| files.get(path.strip_prefix(name)?.strip_prefix('/')?));
         match found.filter(|_| request.query == "signature=good" && request.token.is_empty()) {
-            Some(content) => Answer {
+            Some(content) => Response {
                 status: "200 OK",
                 headers: String::new(),
                 body: content.clone(),
                 range: 0..content.size,
                 file: true,
             },
-            None => Answer::of("403 Forbidden", "", "no such file, or a token that belongs to the hub"),
+            None => Response::of("403 Forbidden", "", "no such file, or a token that belongs to the hub"),
         }
     }
 
     /// Returns a 429 if the rate limit is exceeded.
-    fn put_off(&self) -> Option<Answer> {
+    fn rate_limit(&self) -> Option<Response> {
         if self.rate_limited.load(Ordering::Relaxed) {
-            return Some(Answer::of("429 Too Many Requests", "Retry-After: 60\r\n", "too many requests"));
+            return Some(Response::of("429 Too Many Requests", "Retry-After: 60\r\n", "too many requests"));
         }
-        let most = self.most.load(Ordering::Relaxed);
-        let mut state = self.put_off.lock();
+        let max = self.max_requests.load(Ordering::Relaxed);
+        let mut state = self.rate_limit.lock();
         if state.1.is_some_and(|until| until <= Instant::now()) {
             *state = (0, None);
         }
         state.0 += 1;
-        if most == 0 || state.0 <= most {
+        if max == 0 || state.0 <= max {
             return None;
         }
         state.1.get_or_insert_with(|| Instant::now() + Duration::from_secs(2));
         self.refusals.fetch_add(1, Ordering::Relaxed);
-        Some(Answer::of("429 Too Many Requests", "Retry-After: 2\r\n", "too many requests"))
+        Some(Response::of("429 Too Many Requests", "Retry-After: 2\r\n", "too many requests"))
     }
 
-    fn answer(&self, request: &Request) -> Answer {
+    fn handle(&self, request: &Request) -> Response {
         if request.path.contains("/resolve/") {
             self.resolves.fetch_add(1, Ordering::Relaxed);
         }
-        if let Some(answer) = self.put_off() {
-            return answer;
+        if let Some(response) = self.rate_limit() {
+            return response;
         }
         let renamed = self.renamed.lock().clone();
         if let Some((old, new)) = renamed.iter().find(|(old, _)| request.path.contains(old.as_str())) {
-            let place = request.path.replace(old, new);
-            return Answer::of("307 Temporary Redirect", &format!("Location: {place}\r\n"), "");
+            let location = request.path.replace(old, new);
+            return Response::of("307 Temporary Redirect", &format!("Location: {location}\r\n"), "");
         }
         let path = request.path.trim_start_matches('/');
         let (api, path) = path.strip_prefix("api/").map_or((false, path), |path| (true, path));
@@ -319,18 +322,18 @@ impl Hub {
         let parts: Vec<&str> = full.splitn(4, '/').collect();
         let name = parts[..parts.len().min(3)].join("/");
         let repositories = self.repositories.lock().clone();
-        let may = self.private.lock().get(&name).is_none_or(|token| *token == request.token);
-        let Some(files) = repositories.get(&name).filter(|_| may) else {
+        let is_allowed = self.private.lock().get(&name).is_none_or(|token| *token == request.token);
+        let Some(files) = repositories.get(&name).filter(|_| is_allowed) else {
             let headers = "X-Error-Code: RepoNotFound\r\nX-Error-Message: Repository not found\r\n";
-            let is_told = if self.is_public { !request.token.is_empty() } else { may };
-            let status = if is_told { "404 Not Found" } else { "401 Unauthorized" };
-            return Answer::of(status, headers, "Invalid username or password.");
+            let reports_not_found = if self.is_public { !request.token.is_empty() } else { is_allowed };
+            let status = if reports_not_found { "404 Not Found" } else { "401 Unauthorized" };
+            return Response::of(status, headers, "Invalid username or password.");
         };
         let (action, rest) =
             parts.get(3).map_or(("revision", "main"), |rest| rest.split_once('/').unwrap_or((rest, "")));
         let commit = format!("{:040x}", self.commit.load(Ordering::Relaxed));
         let is_revision = |text: &str| ["main", "refs%2Fpr%2F1", commit.as_str()].contains(&text);
-        self.questions.fetch_add(u64::from(api), Ordering::Relaxed);
+        self.api_requests.fetch_add(u64::from(api), Ordering::Relaxed);
         let gate = self.gated.lock().get(&name).cloned();
         let masked = gate.as_ref().is_some_and(|token| *token != request.token);
         let (revision, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -338,58 +341,58 @@ impl Hub {
         match (api, action) {
             (true, "revision") if is_revision(rest) => {
                 let id = name.split_once('/').expect("a kind").1;
-                let mut about = json!({"id": id, "modelId": id, "sha": commit, "tags": [], "downloads": 0,
+                let mut description = json!({"id": id, "modelId": id, "sha": commit, "tags": [], "downloads": 0,
                     "likes": 0, "author": "org", "private": self.private.lock().contains_key(&name),
                     "gated": gate.map_or(json!(false), |_| json!("auto"))});
                 if request.query.contains("expand") {
-                    let fields = about.as_object_mut().expect("an object");
+                    let fields = description.as_object_mut().expect("an object");
                     fields.retain(|field, _| {
                         field == "id" || request.query.contains(&format!("expand={field}"))
                     });
                 } else {
-                    about["siblings"] = files.keys().map(|path| json!({"rfilename": path})).collect();
+                    description["siblings"] = files.keys().map(|path| json!({"rfilename": path})).collect();
                 }
-                Answer::json(&about)
+                Response::json(&description)
             }
             (true, "tree") if is_revision(revision) => self.list(files, request, &path, masked),
             (true, "paths-info") if is_revision(rest) => {
                 let (all, form) = (paths(files), request.body.replace("%2F", "/").replace("%2E", "."));
                 let wanted = form.split('&').filter_map(|field| all.get(field.strip_prefix("paths=")?));
-                Answer::json(&wanted.map(|path| entry_at(files, path, masked)).collect())
+                Response::json(&wanted.map(|path| entry_at(files, path, masked)).collect())
             }
-            (true, "refs") => Answer::json(&json!({"branches": [{"name": "main", "ref": "refs/heads/main",
+            (true, "refs") => Response::json(&json!({"branches": [{"name": "main", "ref": "refs/heads/main",
                 "targetCommit": commit}], "converts": [], "tags": []})),
-            (false, "resolve") if masked && path != "README.md" => Answer::error(
+            (false, "resolve") if masked && path != "README.md" => Response::error(
                 if request.token.is_empty() { "401 Unauthorized" } else { "403 Forbidden" },
                 "GatedRepo",
             ),
             (false, "resolve") if is_revision(revision) => {
-                let mut answer = match files.get(&path) {
+                let mut response = match files.get(&path) {
                     Some(content) => self.file(&format!("{name}/{}", path.replace(' ', "%20")), content),
-                    None => Answer::error("404 Not Found", "EntryNotFound"),
+                    None => Response::error("404 Not Found", "EntryNotFound"),
                 };
-                answer.headers += &format!("X-Repo-Commit: {commit}\r\n");
-                answer
+                response.headers += &format!("X-Repo-Commit: {commit}\r\n");
+                response
             }
-            _ => Answer::error("404 Not Found", "RevisionNotFound"),
+            _ => Response::error("404 Not Found", "RevisionNotFound"),
         }
     }
 
-    fn file(&self, path: &str, content: &Content) -> Answer {
+    fn file(&self, path: &str, content: &Content) -> Response {
         let (tag, size) = (content.digest(), content.size);
         let if_public = |headers: String| if self.is_public { headers } else { String::new() };
-        if let Some(storage) = self.storage.get().filter(|_| size > LARGE) {
+        if let Some(storage) = self.storage.get().filter(|_| size > LFS_THRESHOLD_BYTES) {
             let linked = if_public(format!("X-Linked-Etag: \"{tag}\"\r\nX-Linked-Size: {size}\r\n"));
             // Clients distinguish the storage server from the hub by its host name.
-            let place = format!("http://localhost:{}/{path}?signature=good", storage.port());
-            return Answer::of("302 Found", &format!("Location: {place}\r\n{linked}"), "");
+            let location = format!("http://localhost:{}/{path}?signature=good", storage.port());
+            return Response::of("302 Found", &format!("Location: {location}\r\n{linked}"), "");
         }
         let headers = if_public(format!("ETag: \"{tag}\"\r\n"));
-        Answer { status: "200 OK", headers, range: 0..size, body: content.clone(), file: true }
+        Response { status: "200 OK", headers, range: 0..size, body: content.clone(), file: true }
     }
 
     /// A page of a folder. A mirror's link to the next page names the hub behind it.
-    fn list(&self, files: &Files, request: &Request, folder: &str, masked: bool) -> Answer {
+    fn list(&self, files: &Files, request: &Request, folder: &str, masked: bool) -> Response {
         let (page, host) = if self.is_public { (1000, request.host.as_str()) } else { (2, "hub.example") };
         let after = request.query.split('&').find_map(|pair| pair.strip_prefix("cursor=")?.parse().ok());
         let begin: usize = after.unwrap_or(0);
@@ -398,17 +401,17 @@ impl Hub {
         let mut all = paths(files);
         all.retain(|path| path.strip_prefix(&prefix).is_some_and(|rest| recursive || !rest.contains('/')));
         if all.is_empty() && !folder.is_empty() {
-            return Answer::error("404 Not Found", "EntryNotFound");
+            return Response::error("404 Not Found", "EntryNotFound");
         }
         let entries: Vec<_> =
             all.iter().skip(begin).take(page).map(|path| entry_at(files, path, masked)).collect();
         self.listed_entries.fetch_add(entries.len() as u64, Ordering::Relaxed);
-        let mut answer = Answer::json(&json!(entries));
+        let mut response = Response::json(&json!(entries));
         if begin + page < all.len() {
             let next = format!("http://{host}{}?recursive={recursive}&cursor={}", request.path, begin + page);
-            answer.headers += &format!("Link: <{next}>; rel=\"next\"\r\n");
+            response.headers += &format!("Link: <{next}>; rel=\"next\"\r\n");
         }
-        answer
+        response
     }
 }
 
@@ -439,8 +442,8 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
         let value = value.trim();
         match name.to_ascii_lowercase().as_str() {
             "range" => {
-                let asked = value.trim_start_matches("bytes=").split_once('-');
-                range = asked.map(|(from, to)| (from.parse().unwrap_or(0), to.parse().ok()));
+                let bounds = value.trim_start_matches("bytes=").split_once('-');
+                range = bounds.map(|(from, to)| (from.parse().unwrap_or(0), to.parse().ok()));
             }
             "authorization" => token = value.trim_start_matches("Bearer ").to_owned(),
             "host" => host = value.to_owned(),
@@ -468,7 +471,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
 pub fn entry(path: &str, content: &Content, masked: bool) -> Value {
     let digest = content.digest();
     let mut entry = json!({"type": "file", "path": path, "size": content.size, "oid": digest});
-    if content.size > LARGE {
+    if content.size > LFS_THRESHOLD_BYTES {
         entry["oid"] = json!(&digest[..40]);
         entry["lfs"] = json!({"oid": digest, "size": content.size, "pointerSize": 134});
         entry["xetHash"] = json!("never to be passed on");

@@ -15,7 +15,7 @@ fn have(cluster: &Cluster, id: &str) -> Vec<bool> {
         let url = format!("http://{}/v1/where?id={id}", node.http().expect("it runs"));
         let token = format!("Bearer {}", node.token());
         let (_, _, found) = http("GET", &url, &[("Authorization", &token)], b"");
-        let found: serde_json::Value = serde_json::from_slice(&found).expect("an answer");
+        let found: serde_json::Value = serde_json::from_slice(&found).expect("a response");
         let holders = found[0]["holders"].as_array().expect("holders");
         holders.iter().any(|holder| holder["node"] == node.id().as_str() && holder["complete"] == true)
     };
@@ -23,14 +23,14 @@ fn have(cluster: &Cluster, id: &str) -> Vec<bool> {
 }
 
 #[test]
-fn all_nodes_have_it_when_the_command_ends_well() {
+fn all_nodes_have_the_content_after_warming() {
     let upstream = Hub::with_model(Files::new());
     upstream.put("weights.bin", vec![7; 9 << 20]);
     upstream.put("config.json", b"{}".to_vec());
     let cluster = cluster(&upstream, 3);
-    let said = cluster.nodes[0].json(&["warm", "hf://org/model", "--nodes", "all"]);
-    let nodes = said["nodes"].as_array().expect("the nodes");
-    assert!(nodes.len() == 3 && nodes.iter().all(|node| node["state"] == "complete"), "{said}");
+    let report = cluster.nodes[0].json(&["warm", "hf://org/model", "--nodes", "all"]);
+    let nodes = report["nodes"].as_array().expect("the nodes");
+    assert!(nodes.len() == 3 && nodes.iter().all(|node| node["state"] == "complete"), "{report}");
     assert_eq!(have(&cluster, nodes[0]["id"].as_str().expect("an id")), [true; 3]);
     assert_eq!(upstream.sent_bytes.load(Ordering::Relaxed), (9 << 20) + 2, "it is read once");
 
@@ -54,12 +54,12 @@ fn all_nodes_have_it_when_the_command_ends_well() {
 }
 
 #[test]
-fn an_interrupt_ends_it_on_all_nodes() {
+fn an_interrupt_stops_warming() {
     let upstream = Hub::with_model(Files::new());
     upstream.put("weights.bin", vec![7; 9 << 20]);
     let cluster = cluster(&upstream, 2);
     // The rate limit keeps the imports waiting.
-    upstream.most.store(2, Ordering::Relaxed);
+    upstream.max_requests.store(2, Ordering::Relaxed);
     let mut command = cluster.nodes[0].command(&["warm", "hf://org/model", "--nodes", "all"]);
     let mut child = command.stderr(std::process::Stdio::null()).spawn().expect("velo starts");
     wait_until("the hub is asked", || upstream.refusals.load(Ordering::Relaxed) > 0);

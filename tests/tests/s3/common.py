@@ -1,4 +1,4 @@
-"""What the programs of these tests share: clients of S3, and what they are refused."""
+"""S3 clients and error assertions for the test scripts."""
 
 from collections.abc import Callable
 from typing import Any

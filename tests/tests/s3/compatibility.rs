@@ -18,7 +18,8 @@ const SUITE: &str = "S3_TESTS";
 const SELECTED: &str = "(bucket_list or bucket_head or bucket_notexist or bucketv2_notexist or get_location or get_object_if or get_part \
     or object_head or object_raw or object_read or object_set_get or object_write or metadata_replaced or multipart_upload_contents \
     or ranged or atomic_read or special) and not copy and not not_skip_special and not versioning and not tenant";
-/// Tests that a server passes and a node does not: they read public buckets without a signature, which a node refuses.
+/// Tests that a server passes and a node does not: they read public buckets without a signature, which a node
+/// refuses.
 const UNSIGNED: [&str; 6] = [
     "test_bucket_list_objects_anonymous",
     "test_bucket_listv2_objects_anonymous",
@@ -28,7 +29,7 @@ const UNSIGNED: [&str; 6] = [
     "test_object_raw_get_object_gone",
 ];
 /// Minimum number of compared tests. Fewer indicate that the suite or the server has changed.
-const LEAST: usize = 80;
+const MIN_COMPARED: usize = 80;
 
 /// The result of one test of the suite.
 #[derive(Debug, Deserialize)]
@@ -48,7 +49,7 @@ struct Suite {
 
 impl Suite {
     fn new(dir: PathBuf, python: PathBuf, scratch: &Path, bucket: &Service) -> Self {
-        let mut told = format!(
+        let mut settings = format!(
             "[DEFAULT]\nhost = {}\nport = {}\nis_secure = False\nssl_verify = False\n[fixtures]\nbucket prefix = velo-{{random}}-\n",
             bucket.address.ip(),
             bucket.address.port()
@@ -61,14 +62,14 @@ impl Suite {
             ("iam root", "other"),
             ("iam alt root", "other"),
         ] {
-            let _ = writeln!(told, "[{section}]\naccess_key = {key}\nsecret_key = its secret");
+            let _ = writeln!(settings, "[{section}]\naccess_key = {key}\nsecret_key = its secret");
             let _ = writeln!(
-                told,
+                settings,
                 "display_name = {key}\nuser_id = {key}\nemail = {key}@example.com\ntenant = {key}"
             );
         }
         let configuration = scratch.join("s3tests.conf");
-        std::fs::write(&configuration, told).expect("written");
+        std::fs::write(&configuration, settings).expect("written");
         Self { dir, python, configuration }
     }
 
@@ -83,14 +84,14 @@ impl Suite {
         command.env("VELO_OUTCOMES", &outcomes).env("VELO_ENDPOINT", node.unwrap_or_default());
         command.envs([("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_DEFAULT_REGION", "us-east-1")]);
         command.envs([("AWS_CONFIG_FILE", "/dev/null"), ("AWS_SHARED_CREDENTIALS_FILE", "/dev/null")]);
-        let said = command.output().expect("pytest starts");
+        let output = command.output().expect("pytest starts");
         // 1: some tests failed.
-        let has_run = said.status.code().is_some_and(|code| code <= 1);
+        let has_run = output.status.code().is_some_and(|code| code <= 1);
         assert!(
             has_run,
             "{}{}",
-            String::from_utf8_lossy(&said.stdout),
-            String::from_utf8_lossy(&said.stderr)
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
         );
         let outcomes = std::fs::read(outcomes).expect("the plugin has written them");
         serde_json::from_slice(&outcomes).expect("as it writes them")
@@ -99,7 +100,7 @@ impl Suite {
 
 #[test]
 #[ignore = "`tests/full s3` runs it with a copy of the suite"]
-fn the_public_suite_says_the_same_of_a_node_as_of_the_server_of_the_bucket() {
+fn cephs_suite_gives_the_same_results_through_a_node() {
     let Some(dir) = std::env::var_os(SUITE).map(PathBuf::from) else {
         return skip("Ceph's s3-tests: S3_TESTS names no copy of them (`tests/full s3` makes one)");
     };
@@ -109,12 +110,12 @@ fn the_public_suite_says_the_same_of_a_node_as_of_the_server_of_the_bucket() {
     let keys = "access_key = \"reader\"\nsecret_key = \"its secret\"\nrevalidate_s = 0\n";
     let cluster = Cluster::start_with(1, &s3_endpoint(&bucket, keys));
     let suite = Suite::new(dir, python, cluster.scratch.path(), &bucket);
-    let of_the_server = suite.run(None);
-    let node = cluster.nodes[0].s3().expect("it answers like S3").to_string();
-    let of_the_node = suite.run(Some(&node));
+    let direct = suite.run(None);
+    let node = cluster.nodes[0].s3().expect("the endpoint is enabled").to_string();
+    let through_node = suite.run(Some(&node));
     let (mut same, mut wrong) = (0, String::new());
-    for (name, outcome) in &of_the_node {
-        let passes = of_the_server.get(name).is_some_and(|outcome| outcome.passed);
+    for (name, outcome) in &through_node {
+        let passes = direct.get(name).is_some_and(|outcome| outcome.passed);
         if !passes || outcome.reads.is_empty() {
             continue;
         }
@@ -125,7 +126,7 @@ fn the_public_suite_says_the_same_of_a_node_as_of_the_server_of_the_bucket() {
             (false, false) => _ = writeln!(wrong, "{name}: {}", outcome.why),
         }
     }
-    println!("{same} tests of {} in {} say the same", of_the_node.len(), text(&suite.dir));
+    println!("{same} tests of {} in {} say the same", through_node.len(), text(&suite.dir));
     assert!(wrong.is_empty(), "{wrong}{}", cluster.nodes[0].log_tail());
-    assert!(same >= LEAST, "only {same} tests were compared");
+    assert!(same >= MIN_COMPARED, "only {same} tests were compared");
 }

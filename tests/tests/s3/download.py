@@ -1,4 +1,4 @@
-"""Downloads one object as programs do: in parts, each of which is asked for again if it does not come."""
+"""Downloads one object in parts, with retries."""
 
 import sys
 

@@ -39,15 +39,15 @@ impl SlowBucket {
 }
 
 /// Starts a client that downloads the object through a node.
-fn download(cluster: &Cluster, python: &Path, at: usize) -> (Child, PathBuf) {
-    let dest = cluster.path(&format!("dest-{at}"));
-    let mut client = script(cluster, python, "download.py", &[&endpoint(cluster, at), text(&dest)]);
+fn download(cluster: &Cluster, python: &Path, index: usize) -> (Child, PathBuf) {
+    let dest = cluster.path(&format!("dest-{index}"));
+    let mut client = script(cluster, python, "download.py", &[&endpoint(cluster, index), text(&dest)]);
     (client.spawn().expect("python starts"), dest)
 }
 
-fn finish(cluster: &Cluster, at: usize, (mut client, dest): (Child, PathBuf), file: &Path) {
-    assert!(client.wait().expect("it ends").success(), "{}", cluster.nodes[at].log_tail());
-    assert!(same_file(file, &dest), "node {at} sent other bytes");
+fn finish(cluster: &Cluster, index: usize, (mut client, dest): (Child, PathBuf), file: &Path) {
+    assert!(client.wait().expect("it ends").success(), "{}", cluster.nodes[index].log_tail());
+    assert!(same_file(file, &dest), "node {index} sent other bytes");
 }
 
 #[test]
@@ -65,17 +65,17 @@ fn a_client_gets_its_object_although_velod_is_killed_meanwhile() {
 fn others_take_over_when_the_node_is_killed_that_reads_the_bucket() {
     let (Some(bucket), Some(python)) = (SlowBucket::new(), python(&["boto3"])) else { return };
     let mut cluster = Cluster::start_with(3, &s3_endpoint(&bucket.link, READER));
-    let mut clients: Vec<_> = (0..3).map(|at| Some(download(&cluster, &python, at))).collect();
+    let mut clients: Vec<_> = (0..3).map(|index| Some(download(&cluster, &python, index))).collect();
     wait_until("a quarter has been read", || bucket.sent_bytes() > BYTES / 4);
-    let read = |at: &usize| cluster.nodes[*at].metric("velo_control_origin_read_bytes_total");
+    let read = |index: &usize| cluster.nodes[*index].metric("velo_control_origin_read_bytes_total");
     let victim = (0..3).max_by_key(read).expect("there are some");
     let (mut client, _) = clients[victim].take().expect("it has not ended");
     client.kill().expect("it is there");
     client.wait().expect("it ends");
     cluster.nodes[victim].kill();
-    for (at, client) in clients.into_iter().enumerate() {
+    for (index, client) in clients.into_iter().enumerate() {
         if let Some(client) = client {
-            finish(&cluster, at, client, &bucket.file);
+            finish(&cluster, index, client, &bucket.file);
         }
     }
 }

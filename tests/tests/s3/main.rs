@@ -18,8 +18,8 @@ fn text(path: &Path) -> &str {
 const READER: &str = "access_key = \"reader\"\nsecret_key = \"its secret\"\n";
 const WRITER: &str = "write_access_key = \"writer\"\nwrite_secret_key = \"another secret\"\n";
 
-fn endpoint(cluster: &Cluster, at: usize) -> String {
-    format!("http://{}", cluster.nodes[at].s3().expect("it answers like S3"))
+fn endpoint(cluster: &Cluster, index: usize) -> String {
+    format!("http://{}", cluster.nodes[index].s3().expect("the endpoint is enabled"))
 }
 
 /// A script of this folder, with the cluster's scratch directory as its home and the keys of a reader.
@@ -40,14 +40,14 @@ fn script(cluster: &Cluster, python: &Path, name: &str, arguments: &[&str]) -> C
 /// Runs a script, and returns its output.
 fn run(cluster: &Cluster, python: &Path, name: &str, arguments: &[&str]) -> String {
     let output = script(cluster, python, name, arguments).output().expect("python starts");
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let log = || cluster.nodes.iter().map(velo_tests::Node::log_tail).collect::<String>();
-    assert!(output.status.success(), "{arguments:?}: {said}\n{}", log());
+    assert!(output.status.success(), "{arguments:?}: {stderr}\n{}", log());
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Returns the maximum bytes for one download of the content, with a margin for the random 1 % cross-check.
-fn once(content: u64) -> u64 {
+fn max_read_bytes(content: u64) -> u64 {
     content + content / 50 + (3 << 20)
 }
 
@@ -67,17 +67,17 @@ fn boto3_reads_buckets_and_names_through_every_node() {
     random_file(&single, 2, 3 << 20);
     cluster.nodes[0].ok(&["put", text(&folder), "--name", "models/a:1"]);
     cluster.nodes[0].ok(&["put", text(&single), "--name", "single"]);
-    for at in 0..2 {
+    for index in 0..2 {
         let arguments =
-            [&endpoint(&cluster, at), &bucket.url(), text(&folder), text(&single), &at.to_string()];
+            [&endpoint(&cluster, index), &bucket.url(), text(&folder), text(&single), &index.to_string()];
         run(&cluster, &python, "read.py", &arguments);
     }
     let (read, content) = (read_bytes(&cluster), 20_000_000 + (5 << 20) + 1000 + 5);
-    assert!(read <= once(content), "{read} of {content}");
+    assert!(read <= max_read_bytes(content), "{read} of {content}");
 }
 
 #[test]
-fn who_may_write_makes_versions_of_names_and_objects_of_buckets() {
+fn the_write_key_uploads_to_names_and_buckets() {
     let (Some(bucket), Some(python)) = (s3(), python(&["boto3"])) else { return };
     let mut cluster = Cluster::start_with(1, &s3_endpoint(&bucket, &format!("{READER}{WRITER}")));
     cluster.join(&s3_endpoint(&bucket, READER));
@@ -120,12 +120,12 @@ fn programs_read_a_bucket_through_two_nodes_and_it_is_read_once() {
             .expect("a size");
     arguments.extend(programs);
     let mut read = Vec::new();
-    for at in 0..2 {
-        (arguments[0], arguments[2]) = (endpoint(&cluster, at), format!("node{at}"));
+    for index in 0..2 {
+        (arguments[0], arguments[2]) = (endpoint(&cluster, index), format!("node{index}"));
         std::fs::create_dir_all(scratch.join(&arguments[2])).expect("a folder");
         run(&cluster, &python, "clients.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>());
         read.push(read_bytes(&cluster));
     }
-    assert!(read[0] <= once(content), "{read:?} of {content}");
+    assert!(read[0] <= max_read_bytes(content), "{read:?} of {content}");
     assert_eq!(read[0], read[1], "the second node reads nothing from the bucket");
 }

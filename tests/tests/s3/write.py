@@ -49,12 +49,12 @@ refused("AccessDenied", writer.put_object, Bucket="velo", Key="repositories/x:1"
 refused("NotImplemented", writer.delete_object, Bucket="velo", Key="single:1")
 refused("NotImplemented", writer.put_bucket_acl, Bucket="velo", ACL="private")
 refused("NoSuchUpload", writer.upload_part, Bucket="velo", Key="a:1", UploadId="none", PartNumber=1, Body=b"")
-# Who may read must not be able to write.
+# The read key must not permit writes.
 refused("AccessDenied", client(first, "reader", "its secret").put_object, Bucket="velo", Key="a:1", Body=b"")
 refused("AccessDenied", client(first, "reader", "its secret").put_object, Bucket="models", Key="a", Body=b"")
 refused("NotImplemented", reader.put_object, Bucket="velo", Key="a:1", Body=b"")
 
-# Buckets: what is written goes there, and is read from the cluster.
+# Uploads reach the bucket, and are then read from the cluster.
 writer.put_object(
     Bucket="models", Key="new/a b", Body=large, Metadata={"made-by": "tests"}, ContentType="text/plain"
 )

@@ -1,6 +1,7 @@
 //! Blobs and trees as HTTP bodies, with ranges, also while they are still arriving.
 //!
-//! Missing content is fetched. A request waits only for its own range, which is sent as soon as it is verified.
+//! Missing content is fetched. A request waits only for its own range, which is sent as soon as it is
+//! verified.
 
 use std::io;
 use std::ops::Range;
@@ -14,16 +15,16 @@ use futures_util::Stream;
 use velo_object::{BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES};
 
 use super::ApiError;
-use super::range::{Wanted, wanted};
-use super::reader::{ContentReader, Opened};
-use super::sendfile::{self, Ranges};
+use super::range::{RequestedRange, parse_range};
+use super::reader::{ContentReader, OpenBlob};
+use super::sendfile::{self, SendfileQueue};
 
 /// The source of a response body.
 pub(crate) enum Content {
     /// A blob in the store.
-    Stored(Opened),
+    Stored(OpenBlob),
     /// A small file, read from its pack and verified.
-    Small(BlobId, Bytes),
+    Packed(BlobId, Bytes),
 }
 
 pub(crate) fn as_blob(blob: BlobId) -> ObjectId {
@@ -31,37 +32,37 @@ pub(crate) fn as_blob(blob: BlobId) -> ObjectId {
 }
 
 /// Builds the response for a blob, honouring `Range` and conditional headers.
-pub(crate) fn send(method: &Method, headers: &HeaderMap, content: Content) -> Response {
+pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Content) -> Response {
     let (blob, size) = match &content {
         Content::Stored(opened) => (opened.blob, opened.size),
-        Content::Small(blob, bytes) => (*blob, bytes.len() as u64),
+        Content::Packed(blob, bytes) => (*blob, bytes.len() as u64),
     };
     let text = |name| headers.get(name).and_then(|value: &axum::http::HeaderValue| value.to_str().ok());
     let etag = format!("\"{}\"", blob.to_hex());
-    let same = |list: &str| {
+    let matches_etag = |list: &str| {
         list.split(',').any(|tag| [etag.as_str(), "*"].contains(&tag.trim().trim_start_matches("W/")))
     };
-    let base = [
+    let common_headers = [
         (header::ETAG, etag.clone()),
         (header::ACCEPT_RANGES, "bytes".to_owned()),
         // The content of an id never changes.
         (header::CACHE_CONTROL, "private, max-age=31536000, immutable".to_owned()),
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
     ];
-    if text(header::IF_NONE_MATCH).is_some_and(same) {
-        return (StatusCode::NOT_MODIFIED, base).into_response();
+    if text(header::IF_NONE_MATCH).is_some_and(matches_etag) {
+        return (StatusCode::NOT_MODIFIED, common_headers).into_response();
     }
     // `If-Range` with another ETag requests the complete content.
     let range = text(header::RANGE).filter(|_| text(header::IF_RANGE).is_none_or(|tag| tag.trim() == etag));
-    let (status, bytes) = match wanted(range, size) {
-        Wanted::Whole => (StatusCode::OK, 0..size),
-        Wanted::Part(bytes) => (StatusCode::PARTIAL_CONTENT, bytes),
-        Wanted::Unsatisfiable => {
-            let all = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
-            return (StatusCode::RANGE_NOT_SATISFIABLE, all).into_response();
+    let (status, bytes) = match parse_range(range, size) {
+        RequestedRange::Full => (StatusCode::OK, 0..size),
+        RequestedRange::Partial(bytes) => (StatusCode::PARTIAL_CONTENT, bytes),
+        RequestedRange::Unsatisfiable => {
+            let content_range = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
+            return (StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response();
         }
     };
-    let mut response = (status, base).into_response();
+    let mut response = (status, common_headers).into_response();
     let mut set = |name, value: String| {
         if let Ok(value) = value.parse() {
             response.headers_mut().insert(name, value);
@@ -77,41 +78,43 @@ pub(crate) fn send(method: &Method, headers: &HeaderMap, content: Content) -> Re
     *response.body_mut() = match content {
         Content::Stored(opened) => stream(opened, bytes),
         // The casts are lossless, because the content is in memory.
-        Content::Small(_, content) => Body::from(content.slice(bytes.start as usize..bytes.end as usize)),
+        Content::Packed(_, content) => Body::from(content.slice(bytes.start as usize..bytes.end as usize)),
     };
     response
 }
 
 /// Streams a range of a blob as its pieces arrive.
-fn stream(opened: Opened, bytes: Range<u64>) -> Body {
-    Body::from_stream(chunks(opened, bytes, Ranges::current()))
+fn stream(opened: OpenBlob, bytes: Range<u64>) -> Body {
+    Body::from_stream(chunks(opened, bytes, SendfileQueue::current()))
 }
 
 /// Streams a range of a blob in chunks. With the connection's queue, cached chunks are sent by `sendfile`.
 pub(crate) fn chunks(
-    opened: Opened,
+    opened: OpenBlob,
     bytes: Range<u64>,
-    ranges: Option<Ranges>,
+    queue: Option<SendfileQueue>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     // While the blob arrives, a chunk ends with its piece, so that a read waits no longer than necessary.
-    let step = if opened.complete { sendfile::MOST_BYTES } else { PIECE_BYTES };
+    let step = if opened.complete { sendfile::MAX_RANGE_BYTES } else { PIECE_BYTES };
     let opened = Arc::new(opened);
-    futures_util::stream::try_unfold(bytes.start, move |at| {
+    futures_util::stream::try_unfold(bytes.start, move |position| {
         // Holding the open blob keeps its transfer running.
-        let (opened, end, ranges) = (Arc::clone(&opened), bytes.end, ranges.clone());
+        let (opened, end, queue) = (Arc::clone(&opened), bytes.end, queue.clone());
         async move {
-            if at >= end {
+            if position >= end {
                 return Ok(None);
             }
-            let next = end.min((at / step + 1) * step);
-            opened.wait_before(at..next, end).await.map_err(io::Error::other)?;
+            let next = end.min((position / step + 1) * step);
+            opened.wait_with_read_ahead(position..next, end).await.map_err(io::Error::other)?;
             let (file, offset) = opened.position();
-            if let Some(range) = ranges.and_then(|ranges| ranges.stand_in(&file, offset + at, next - at)) {
+            if let Some(range) =
+                queue.and_then(|queue| queue.placeholder(&file, offset + position, next - position))
+            {
                 return Ok(Some((range, next)));
             }
             let read = tokio::task::spawn_blocking(move || {
-                let mut chunk = vec![0; usize::try_from(next - at).unwrap_or(0)];
-                file.read_exact_at(&mut chunk, offset + at).map(|()| Bytes::from(chunk))
+                let mut chunk = vec![0; usize::try_from(next - position).unwrap_or(0)];
+                file.read_exact_at(&mut chunk, offset + position).map(|()| Bytes::from(chunk))
             });
             let chunk = read.await.map_err(io::Error::other)??;
             Ok::<_, io::Error>(Some((chunk, next)))
@@ -121,30 +124,30 @@ pub(crate) fn chunks(
 
 impl ContentReader {
     /// Opens the file at a path in a tree.
-    pub(crate) async fn at_path(&self, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
+    pub(crate) async fn open_path(&self, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
         let table = self.table(id).await?;
-        let there = || ApiError::not_found(format!("{id} has no file at `{}`", printable(path)));
-        let (entry, packed) = table.find(path).ok_or_else(there)?;
+        let not_found = || ApiError::not_found(format!("{id} has no file at `{}`", escape_path(path)));
+        let (entry, packed) = table.find(path).ok_or_else(not_found)?;
         if !matches!(entry.kind, EntryKind::File | EntryKind::Executable) {
-            return Err(ApiError::invalid(format!("`{}` in {id} is not a file", printable(path))));
+            return Err(ApiError::invalid(format!("`{}` in {id} is not a file", escape_path(path))));
         }
         Ok(match packed {
-            Some((pack, offset_bytes)) => self.small(id, pack, offset_bytes, entry).await?,
+            Some((pack, offset_bytes)) => self.read_packed(id, pack, offset_bytes, entry).await?,
             None => Content::Stored(self.open(as_blob(entry.blob), Some(entry.size_bytes)).await?),
         })
     }
 
     /// Reads a small file from its pack, which may be incomplete. The file's own hash is verified, because a
     /// tree can refer to any pack.
-    async fn small(
+    async fn read_packed(
         &self,
         tree: ObjectId,
         pack: Named,
-        at: u64,
+        position: u64,
         entry: Entry<'_>,
     ) -> Result<Content, ApiError> {
         let opened = self.open(as_blob(pack.blob), Some(pack.size_bytes)).await?;
-        let range = at..at.saturating_add(entry.size_bytes);
+        let range = position..position.saturating_add(entry.size_bytes);
         let damaged = || {
             ApiError::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
@@ -160,7 +163,7 @@ impl ContentReader {
         let read = tokio::task::spawn_blocking(move || {
             let mut content = vec![0; bytes];
             let (file, offset) = opened.position();
-            file.read_exact_at(&mut content, offset + at).map(|()| content)
+            file.read_exact_at(&mut content, offset + position).map(|()| content)
         });
         let content = read.await.map_err(io::Error::other).and_then(|read| read);
         let content =
@@ -168,12 +171,12 @@ impl ContentReader {
         if BlobId::of(&content) != entry.blob {
             return Err(damaged());
         }
-        Ok(Content::Small(entry.blob, content.into()))
+        Ok(Content::Packed(entry.blob, content.into()))
     }
 }
 
 /// Escapes a path: a byte that is not UTF-8 becomes `\xHH`, and a backslash `\\`.
-pub(crate) fn printable(bytes: &[u8]) -> String {
+pub(crate) fn escape_path(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -183,13 +186,13 @@ pub(crate) fn printable(bytes: &[u8]) -> String {
     text
 }
 
-/// Reverses [`printable`].
-pub(crate) fn unprintable(text: &str) -> Vec<u8> {
+/// Reverses [`escape_path`].
+pub(crate) fn unescape_path(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find('\\') {
-        bytes.extend_from_slice(&rest.as_bytes()[..at]);
-        rest = &rest[at + 1..];
+    while let Some(position) = rest.find('\\') {
+        bytes.extend_from_slice(&rest.as_bytes()[..position]);
+        rest = &rest[position + 1..];
         let hex = rest.strip_prefix('x').and_then(|hex| hex.get(..2));
         if let Some(byte) = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
             bytes.push(byte);
@@ -210,7 +213,7 @@ mod tests {
     #[test]
     fn paths_survive_as_text() {
         for path in [&b"a/b"[..], b"\xff\xfe/x", b"a\\b", b"a\\x41", b"caf\xc3\xa9", b"\\", b"\\x", b"\n"] {
-            assert_eq!(unprintable(&printable(path)), path, "{:?}", printable(path));
+            assert_eq!(unescape_path(&escape_path(path)), path, "{:?}", escape_path(path));
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Access control for all ports. The API requires the bearer token; ports without a token accept everybody who can reach them. No port accepts
-//! requests from web pages of other origins.
+//! Access control for all ports. The API requires the bearer token; ports without a token accept everybody
+//! who can reach them. No port accepts requests from web pages of other origins.
 //!
-//! A web page can send requests to this machine without its user's knowledge. They are recognised by the headers that browsers add (`Origin`,
-//! `Sec-Fetch-Site`, `Referer`), by a `Host` that is not a name of this node (DNS rebinding), and by the missing token.
+//! A web page can send requests to this machine without its user's knowledge. They are recognised by the
+//! headers that browsers add (`Origin`, `Sec-Fetch-Site`, `Referer`), by a `Host` that is not a name of this
+//! node (DNS rebinding), and by the missing token.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,14 +22,14 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The remote and local addresses of a request's connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ends {
+pub(crate) struct ConnectionAddresses {
     pub(crate) peer: IpAddr,
-    pub(crate) own: IpAddr,
+    pub(crate) local: IpAddr,
 }
 
-impl Ends {
+impl ConnectionAddresses {
     fn same_machine(self) -> bool {
-        self.peer.to_canonical().is_loopback() || self.peer == self.own
+        self.peer.to_canonical().is_loopback() || self.peer == self.local
     }
 }
 
@@ -37,9 +38,9 @@ impl Ends {
 pub(crate) struct HostNames {
     known: Arc<[String]>,
     /// Whether `http.names` is set. If so, remote clients must use a known name too.
-    listed: bool,
+    is_restricted: bool,
     /// Whether virtual-hosted bucket names (`BUCKET.NAME`) are accepted.
-    buckets: bool,
+    allows_buckets: bool,
 }
 
 impl HostNames {
@@ -51,20 +52,20 @@ impl HostNames {
         let known = listed.chain([config.node_name().to_ascii_lowercase(), short, host]);
         Self {
             known: known.filter(|name| !name.is_empty()).collect(),
-            listed: !config.http.names.is_empty(),
-            buckets: false,
+            is_restricted: !config.http.names.is_empty(),
+            allows_buckets: false,
         }
     }
 
     /// Also accepts virtual-hosted bucket names: `BUCKET.NAME`.
     pub(crate) fn with_buckets(self) -> Self {
-        Self { buckets: true, ..self }
+        Self { allows_buckets: true, ..self }
     }
 
     /// Returns the bucket in `BUCKET.NAME`, where `NAME` is a name of this node or `localhost`.
     pub(crate) fn bucket<'a>(&self, host: &'a str) -> Option<&'a str> {
         let host = host.split(':').next().unwrap_or_default().trim_end_matches('.');
-        if !self.buckets || self.is_known(host) {
+        if !self.allows_buckets || self.is_known(host) {
             return None;
         }
         let names = self.known.iter().map(String::as_str).chain(["localhost"]);
@@ -76,8 +77,8 @@ impl HostNames {
     }
 
     /// Whether `host`, with or without a port, is safe from DNS rebinding.
-    fn has(&self, host: &str) -> bool {
-        is_local(host)
+    fn is_trusted(&self, host: &str) -> bool {
+        is_address_or_localhost(host)
             || self.is_known(host.split(':').next().unwrap_or_default().trim_end_matches('.'))
             || self.bucket(host).is_some()
     }
@@ -94,7 +95,7 @@ struct OpenPort {
     requests: IntCounter,
     refused: IntCounter,
     /// Formats a rejection.
-    refusal: fn(ApiError) -> Response,
+    format_error: fn(ApiError) -> Response,
 }
 
 /// Protects a port without a token against requests from web pages.
@@ -107,10 +108,10 @@ pub(crate) fn open_port_with(
     router: Router,
     metrics: &crate::metrics::Metrics,
     names: HostNames,
-    refusal: fn(ApiError) -> Response,
+    format_error: fn(ApiError) -> Response,
 ) -> Router {
     let (requests, refused) = (metrics.http_requests.clone(), metrics.http_refused.clone());
-    let port = OpenPort { names, requests, refused, refusal };
+    let port = OpenPort { names, requests, refused, format_error };
     router.layer(from_fn_with_state(port, guard_open_port))
 }
 
@@ -119,41 +120,46 @@ async fn guard_open_port(State(port): State<OpenPort>, request: Request, next: N
     let headers = request.headers();
     let host = text(headers, header::HOST).or(request.uri().host()).unwrap_or("");
     // Remote clients may know this node by any DNS name. Locally, an unknown name indicates DNS rebinding.
-    let here = request.extensions().get::<Ends>().is_none_or(|ends| ends.same_machine());
-    let strange = (here || port.names.listed) && !port.names.has(host);
-    let reason = if strange { Some(STRANGE_HOST) } else { of_a_page(headers, host) };
+    let is_local =
+        request.extensions().get::<ConnectionAddresses>().is_none_or(|addresses| addresses.same_machine());
+    let is_unknown_host = (is_local || port.names.is_restricted) && !port.names.is_trusted(host);
+    let reason = if is_unknown_host { Some(UNKNOWN_HOST) } else { cross_site_reason(headers, host) };
     if let Some(reason) = reason {
         port.refused.inc();
-        return (port.refusal)(ApiError::new(StatusCode::FORBIDDEN, "denied", reason));
+        return (port.format_error)(ApiError::new(StatusCode::FORBIDDEN, "denied", reason));
     }
     next.run(request).await
 }
 
-const STRANGE_HOST: &str = "the Host of this request is not a name of this node: use its address or localhost, or add the name to `http.names`";
+const UNKNOWN_HOST: &str = "the Host of this request is not a name of this node: use its address or localhost, or add the name to `http.names`";
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or(""))
 }
 
 /// Returns the reason to reject a cross-origin browser request. Other programs send none of these headers.
-fn of_a_page(headers: &HeaderMap, host: &str) -> Option<&'static str> {
+fn cross_site_reason(headers: &HeaderMap, host: &str) -> Option<&'static str> {
     const PAGE: &str = "requests from web pages of another origin are refused";
     let site = text(headers, FETCH_SITE).is_some_and(|site| !matches!(site, "same-origin" | "none"));
     // Older browsers send only `Referer`.
     let referer = text(headers, header::REFERER).is_some_and(|page| {
-        let place = page.split_once("://").map_or("", |(_, place)| place);
-        place.split(['/', '?', '#']).next() != Some(host)
+        let rest = page.split_once("://").map_or("", |(_, rest)| rest);
+        rest.split(['/', '?', '#']).next() != Some(host)
     });
-    (site || referer || of_another_origin(headers, host)).then_some(PAGE)
+    (site || referer || is_cross_origin(headers, host)).then_some(PAGE)
 }
 
-fn of_another_origin(headers: &HeaderMap, host: &str) -> bool {
+fn is_cross_origin(headers: &HeaderMap, host: &str) -> bool {
     text(headers, header::ORIGIN).is_some_and(|origin| origin.strip_prefix("http://") != Some(host))
 }
 
 /// Middleware that rejects requests above the concurrency limit.
-pub(crate) async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
-    let Ok(_turn) = turns.try_acquire() else {
+pub(crate) async fn limit_concurrency(
+    State(permits): State<Arc<Semaphore>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Ok(_permit) = permits.try_acquire() else {
         return ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "limit", "too many requests at once")
             .into_response();
     };
@@ -162,7 +168,7 @@ pub(crate) async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Requ
 
 /// Returns the reason to reject an API request, if any. An `open` path needs no token, and other web pages
 /// may link to it.
-pub(crate) fn check(
+pub(crate) fn check_api_request(
     headers: &HeaderMap,
     target: Option<&str>,
     open: bool,
@@ -171,22 +177,22 @@ pub(crate) fn check(
 ) -> Option<ApiError> {
     let denied = |reason: &str| Some(ApiError::new(StatusCode::FORBIDDEN, "denied", reason));
     let host = text(headers, header::HOST).or(target).unwrap_or("");
-    if !names.has(host) {
-        return denied(STRANGE_HOST);
+    if !names.is_trusted(host) {
+        return denied(UNKNOWN_HOST);
     }
-    if of_another_origin(headers, host) {
+    if is_cross_origin(headers, host) {
         return denied("requests from web pages of another origin are refused");
     }
     if open {
         return None;
     }
-    if let Some(reason) = of_a_page(headers, host) {
+    if let Some(reason) = cross_site_reason(headers, host) {
         return denied(reason);
     }
-    let given =
+    let bearer =
         text(headers, header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")).unwrap_or("");
     // Hashes are compared, so that the timing reveals nothing about the token.
-    if blake3::hash(given.trim().as_bytes()) != blake3::hash(token.as_bytes()) {
+    if blake3::hash(bearer.trim().as_bytes()) != blake3::hash(token.as_bytes()) {
         let reason = "send `Authorization: Bearer` and the token in run/token of the data directory";
         return Some(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason));
     }
@@ -194,7 +200,7 @@ pub(crate) fn check(
 }
 
 /// Whether `host` (with or without a port) is an address or `localhost`.
-pub(crate) fn is_local(host: &str) -> bool {
+pub(crate) fn is_address_or_localhost(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) && !name.ends_with(':') => name,
         _ => host,
@@ -215,40 +221,46 @@ mod tests {
     }
 
     #[test]
-    fn only_the_bearer_of_the_token_from_this_machine() {
-        let ask = |pairs: &[(&'static str, &str)], open| {
-            let names = HostNames { known: ["node1".to_owned()].into(), listed: false, buckets: false };
-            check(&headers(pairs), None, open, "secret", &names).map(|error| error.status.as_u16())
+    fn the_api_requires_the_token_and_a_trusted_host() {
+        let status = |pairs: &[(&'static str, &str)], open| {
+            let names =
+                HostNames { known: ["node1".to_owned()].into(), is_restricted: false, allows_buckets: false };
+            check_api_request(&headers(pairs), None, open, "secret", &names)
+                .map(|error| error.status.as_u16())
         };
         let good = [("host", "127.0.0.1:7441"), ("authorization", "Bearer secret")];
-        assert_eq!(ask(&good, false), None);
-        assert_eq!(ask(&[("host", "localhost:7441"), good[1]], false), None);
-        assert_eq!(ask(&[("host", "[::1]:7441"), good[1]], false), None);
-        assert_eq!(ask(&[("host", "localhost:7441")], true), None, "health needs no token");
-        assert_eq!(ask(&good[..1], false), Some(401));
-        assert_eq!(ask(&[good[0], ("authorization", "Bearer secre")], false), Some(401));
-        assert_eq!(ask(&[good[0], ("authorization", "secret")], false), Some(401));
-        assert_eq!(ask(&[("host", "evil.example:7441"), good[1]], false), Some(403));
-        assert_eq!(ask(&[("host", "evil.example:7441")], true), Some(403));
-        assert_eq!(ask(&[("host", "localhost.evil.example"), good[1]], false), Some(403));
-        assert_eq!(ask(&good[1..], false), Some(403), "no Host");
-        assert_eq!(ask(&[good[0], good[1], ("origin", "http://evil.example")], false), Some(403));
-        assert_eq!(ask(&[good[0], good[1], ("origin", "null")], false), Some(403));
-        assert_eq!(ask(&[good[0], good[1], ("origin", "http://127.0.0.1:80")], false), Some(403));
-        assert_eq!(ask(&[good[0], good[1], ("origin", "http://6.6.6.6:7441")], false), Some(403));
-        assert_eq!(ask(&[("host", "localhost:8000"), good[1]], false), None, "a forwarded port");
-        assert_eq!(ask(&[("host", ""), good[1]], false), Some(403));
-        assert_eq!(ask(&[good[0], good[1], ("origin", "http://127.0.0.1:7441")], false), None);
-        assert_eq!(ask(&[("host", "NODE1:7441"), good[1]], false), None, "the node's own name");
-        let page = |site| ask(&[good[0], good[1], ("sec-fetch-site", site)], false);
+        assert_eq!(status(&good, false), None);
+        assert_eq!(status(&[("host", "localhost:7441"), good[1]], false), None);
+        assert_eq!(status(&[("host", "[::1]:7441"), good[1]], false), None);
+        assert_eq!(status(&[("host", "localhost:7441")], true), None, "health needs no token");
+        assert_eq!(status(&good[..1], false), Some(401));
+        assert_eq!(status(&[good[0], ("authorization", "Bearer secre")], false), Some(401));
+        assert_eq!(status(&[good[0], ("authorization", "secret")], false), Some(401));
+        assert_eq!(status(&[("host", "evil.example:7441"), good[1]], false), Some(403));
+        assert_eq!(status(&[("host", "evil.example:7441")], true), Some(403));
+        assert_eq!(status(&[("host", "localhost.evil.example"), good[1]], false), Some(403));
+        assert_eq!(status(&good[1..], false), Some(403), "no Host");
+        assert_eq!(status(&[good[0], good[1], ("origin", "http://evil.example")], false), Some(403));
+        assert_eq!(status(&[good[0], good[1], ("origin", "null")], false), Some(403));
+        assert_eq!(status(&[good[0], good[1], ("origin", "http://127.0.0.1:80")], false), Some(403));
+        assert_eq!(status(&[good[0], good[1], ("origin", "http://6.6.6.6:7441")], false), Some(403));
+        assert_eq!(status(&[("host", "localhost:8000"), good[1]], false), None, "a forwarded port");
+        assert_eq!(status(&[("host", ""), good[1]], false), Some(403));
+        assert_eq!(status(&[good[0], good[1], ("origin", "http://127.0.0.1:7441")], false), None);
+        assert_eq!(status(&[("host", "NODE1:7441"), good[1]], false), None, "the node's own name");
+        let page = |site| status(&[good[0], good[1], ("sec-fetch-site", site)], false);
         assert_eq!((page("same-origin"), page("none"), page("cross-site")), (None, None, Some(403)));
-        assert_eq!(ask(&[good[0], ("sec-fetch-site", "cross-site")], true), None, "a link to the live page");
+        assert_eq!(
+            status(&[good[0], ("sec-fetch-site", "cross-site")], true),
+            None,
+            "a link to the live page"
+        );
     }
 
     #[test]
-    fn a_bucket_stands_in_front_of_names_of_this_node_alone() {
+    fn virtual_hosted_buckets_require_a_name_of_this_node() {
         let known = ["node1".to_owned(), "node1.example".to_owned()].into();
-        let names = HostNames { known, listed: false, buckets: false };
+        let names = HostNames { known, is_restricted: false, allows_buckets: false };
         assert_eq!(names.bucket("models.localhost:7445"), None, "not on every port");
         let names = names.with_buckets();
         for (host, bucket) in [
@@ -264,8 +276,8 @@ mod tests {
         ] {
             assert_eq!(names.bucket(host), bucket, "{host}");
             assert_eq!(
-                names.has(host),
-                bucket.is_some() || is_local(host) || host == "node1.example",
+                names.is_trusted(host),
+                bucket.is_some() || is_address_or_localhost(host) || host == "node1.example",
                 "{host}"
             );
         }
@@ -274,13 +286,16 @@ mod tests {
     /// Returns the status that a port without a token sends to a caller at `peer`.
     async fn open(listed: bool, peer: [u8; 4], pairs: &[(&'static str, &str)]) -> u16 {
         use tower::ServiceExt as _;
-        let names = HostNames { known: ["node1".to_owned()].into(), listed, buckets: false };
+        let names =
+            HostNames { known: ["node1".to_owned()].into(), is_restricted: listed, allows_buckets: false };
         let router = Router::new().fallback(|| async { "content" });
         let router = open_port(router, &crate::metrics::Metrics::new(), names);
         let mut request = Request::new(axum::body::Body::empty());
         *request.headers_mut() = headers(pairs);
-        request.extensions_mut().insert(Ends { peer: peer.into(), own: [192, 0, 2, 1].into() });
-        router.oneshot(request).await.expect("an answer").status().as_u16()
+        request
+            .extensions_mut()
+            .insert(ConnectionAddresses { peer: peer.into(), local: [192, 0, 2, 1].into() });
+        router.oneshot(request).await.expect("a response").status().as_u16()
     }
 
     #[tokio::test]
@@ -308,7 +323,11 @@ mod tests {
             assert_eq!(open(false, HERE, &[("host", "127.0.0.1:7445"), page]).await, 403, "{page:?}");
             assert_eq!(open(false, THERE, &[("host", "127.0.0.1:7445"), page]).await, 403, "{page:?}");
         }
-        let own = ("referer", "http://127.0.0.1:7445/org/model/resolve/main/x");
-        assert_eq!(open(false, HERE, &[("host", "127.0.0.1:7445"), own]).await, 200, "sent round");
+        let same_origin = ("referer", "http://127.0.0.1:7445/org/model/resolve/main/x");
+        assert_eq!(
+            open(false, HERE, &[("host", "127.0.0.1:7445"), same_origin]).await,
+            200,
+            "after a redirect"
+        );
     }
 }

@@ -12,54 +12,55 @@ use parking_lot::Mutex;
 use velo_object::BlobId;
 
 /// Maximum age of an entry. velod evicts the least recently opened content, so it must see regular opens.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const MAX_AGE: Duration = Duration::from_secs(1);
 /// Clients read smaller files with one request.
-const LEAST_BYTES: u64 = 8 << 20;
+const MIN_BYTES: u64 = 8 << 20;
 
 /// A weak reference to an open file, so that the cache never retains the disk space of a deleted file.
 #[derive(Debug)]
-struct Known {
+struct OpenFile {
     file: Weak<File>,
     offset: u64,
     size: u64,
     opened: Instant,
-    changed: (i64, i64),
+    ctime: (i64, i64),
 }
 
 /// Returns the ctime, which also changes when velod quarantines a damaged file.
-fn changed(file: &File) -> io::Result<(i64, i64)> {
-    file.metadata().map(|about| (about.ctime(), about.ctime_nsec()))
+fn ctime(file: &File) -> io::Result<(i64, i64)> {
+    file.metadata().map(|metadata| (metadata.ctime(), metadata.ctime_nsec()))
 }
 
 /// The open files of complete blobs.
 #[derive(Debug, Default)]
-pub(crate) struct Recent(Mutex<HashMap<BlobId, Known>>);
+pub(crate) struct OpenFiles(Mutex<HashMap<BlobId, OpenFile>>);
 
-impl Recent {
+impl OpenFiles {
     /// Returns the file, and the offset and size of the blob in it.
     pub(crate) fn get(&self, blob: &BlobId) -> Option<(Arc<File>, u64, u64)> {
-        let mut all = self.0.lock();
-        let known = all.get(blob)?;
-        let file = known.file.upgrade().filter(|file| {
-            known.opened.elapsed() < ASK_AGAIN && changed(file).is_ok_and(|changed| changed == known.changed)
+        let mut files = self.0.lock();
+        let entry = files.get(blob)?;
+        let file = entry.file.upgrade().filter(|file| {
+            entry.opened.elapsed() < MAX_AGE && ctime(file).is_ok_and(|changed_at| changed_at == entry.ctime)
         });
-        let found = file.map(|file| (file, known.offset, known.size));
+        let found = file.map(|file| (file, entry.offset, entry.size));
         if found.is_none() {
-            all.remove(blob);
+            files.remove(blob);
         }
         found
     }
 
     /// Adds a file that velod has just opened.
     pub(crate) fn put(&self, blob: BlobId, file: &Arc<File>, offset: u64, size: u64) {
-        let Ok(changed) = changed(file) else { return };
-        if size < LEAST_BYTES {
+        let Ok(changed_at) = ctime(file) else { return };
+        if size < MIN_BYTES {
             return;
         }
-        let known = Known { file: Arc::downgrade(file), offset, size, opened: Instant::now(), changed };
-        let mut all = self.0.lock();
-        all.retain(|_, known| known.file.strong_count() > 0);
-        all.insert(blob, known);
+        let entry =
+            OpenFile { file: Arc::downgrade(file), offset, size, opened: Instant::now(), ctime: changed_at };
+        let mut files = self.0.lock();
+        files.retain(|_, entry| entry.file.strong_count() > 0);
+        files.insert(blob, entry);
     }
 }
 
@@ -68,28 +69,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_known_while_it_is_sent_and_as_long_as_nothing_happens_to_it() {
+    fn a_file_is_cached_while_it_is_open_and_unchanged() {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, blob) = (folder.path().join("file"), BlobId::of(b"x"));
         let create = || {
             let file = File::create(&path).expect("a file");
-            file.set_len(LEAST_BYTES).expect("sparse");
+            file.set_len(MIN_BYTES).expect("sparse");
             Arc::new(file)
         };
-        let recent = Recent::default();
-        let put = |file: &Arc<File>| recent.put(blob, file, 7, LEAST_BYTES);
+        let cache = OpenFiles::default();
+        let put = |file: &Arc<File>| cache.put(blob, file, 7, MIN_BYTES);
 
         let file = create();
         put(&file);
-        assert!(recent.get(&blob).is_some_and(|(_, offset, size)| (offset, size) == (7, LEAST_BYTES)));
+        assert!(cache.get(&blob).is_some_and(|(_, offset, size)| (offset, size) == (7, MIN_BYTES)));
         drop(file);
-        assert!(recent.get(&blob).is_none(), "nobody sends it");
+        assert!(cache.get(&blob).is_none(), "nobody sends it");
 
         let file = create();
         put(&file);
         // File times have a resolution of several milliseconds.
         std::thread::sleep(Duration::from_millis(20));
         std::fs::rename(&path, folder.path().join("damaged")).expect("moved");
-        assert!(recent.get(&blob).is_none(), "it was moved away");
+        assert!(cache.get(&blob).is_none(), "it was moved away");
     }
 }

@@ -16,100 +16,100 @@ use velo_object::{BlobId, Lookup, ObjectId, ObjectKind};
 use velo_socket::{ErrorCode, JobId, JobState, JobStatus, Priority, check_current};
 
 use super::ApiError;
-use super::open_files::Recent;
-use super::tables::Tables;
+use super::open_files::OpenFiles;
+use super::tables::TableCache;
 use crate::transfers::Transfers;
 use crate::transfers::origin::{MAX_TABLE_BYTES, read};
 use crate::transfers::pull::goes_on;
 use crate::velod::{Velod, VelodError};
 
 /// Maximum wait without progress when a source is known.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait without progress when no source is known.
-const NOBODY: Duration = Duration::from_secs(4);
+const NO_SOURCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum wait for the next piece of an open blob.
-const NEXT_PIECE: Duration = Duration::from_secs(60);
+const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of one wait request to velod. It is short, so that many waiting readers all get served.
-const ONE_WAIT: Duration = Duration::from_secs(2);
+const DEMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum total wait to open a blob, even if other jobs ahead of it make progress.
-const LONGEST: Duration = Duration::from_secs(300);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Bytes ahead of a reader that are fetched with priority.
-const AHEAD_BYTES: u64 = 32 << 20;
+const READ_AHEAD_BYTES: u64 = 32 << 20;
 /// Initial and maximum polling interval while opening. Small blobs arrive within milliseconds.
-const LOOKS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
 
 /// Maximum number of incomplete blobs that are read at once, each by any number of requests.
-pub(crate) const MAX_ARRIVING: usize = 256;
+pub(crate) const MAX_PENDING_BLOBS: usize = 256;
 /// Maximum size of a table that is loaded into memory.
-const MAX_LISTED_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
+const MAX_LOADED_TABLE_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_BYTES } else { 256 << 20 };
 
 /// An open blob, which may be incomplete.
-pub(crate) struct Opened {
+pub(crate) struct OpenBlob {
     pub(crate) blob: BlobId,
-    /// See [`Opened::position`].
+    /// See [`OpenBlob::position`].
     position: Mutex<(Arc<File>, u64)>,
     /// The modification time of the file when it was opened.
     modified: Option<SystemTime>,
     pub(crate) size: u64,
     pub(crate) complete: bool,
     /// Keeps the transfer of an incomplete blob running.
-    arriving: Option<Arc<Arriving>>,
+    pending: Option<Arc<PendingBlob>>,
     /// End of the range that has been prioritised.
-    demanded: AtomicU64,
+    read_ahead_end: AtomicU64,
 }
 
 /// Opens content for the requests of one port.
 pub(crate) struct ContentReader {
     velod: Velod,
     transfers: Arc<Transfers>,
-    tables: Tables,
-    recent: Recent,
-    places: Arc<Semaphore>,
-    arriving: Mutex<HashMap<BlobId, Weak<Arriving>>>,
+    tables: TableCache,
+    open_files: OpenFiles,
+    permits: Arc<Semaphore>,
+    pending: Mutex<HashMap<BlobId, Weak<PendingBlob>>>,
 }
 
 /// An incomplete blob that is being read. All its readers share one job.
-struct Arriving {
+struct PendingBlob {
     velod: Velod,
     transfers: Arc<Transfers>,
     root: ObjectId,
     /// The job, if a reader started it.
-    job: tokio::sync::Mutex<Option<Wanted>>,
-    _place: OwnedSemaphorePermit,
+    job: tokio::sync::Mutex<Option<JobGuard>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A job that was started for readers. Dropping the guard cancels the job, unless the blob has been opened
 /// and the job is no longer waiting.
-struct Wanted {
+struct JobGuard {
     velod: Velod,
     transfers: Arc<Transfers>,
     job: JobId,
     opened: bool,
 }
 
-impl Wanted {
+impl JobGuard {
     /// Starts a job. It is cleaned up even if this future is dropped.
-    async fn begin(blob: &Arriving, size: Option<u64>) -> Result<Self, VelodError> {
-        let (begun, receiver) = oneshot::channel();
+    async fn start(blob: &PendingBlob, size: Option<u64>) -> Result<Self, VelodError> {
+        let (sender, receiver) = oneshot::channel();
         let (velod, transfers, root) = (blob.velod.clone(), Arc::clone(&blob.transfers), blob.root);
         tokio::spawn(async move {
             let job = transfers.pull_sized(vec![(root, size)], true, Priority::Interactive).await;
             // If the caller is gone, the guard is dropped here and cancels the job.
-            let _ = begun.send(job.map(|job| Self { velod, transfers, job, opened: false }));
+            let _ = sender.send(job.map(|job| Self { velod, transfers, job, opened: false }));
         });
         receiver.await.map_err(|error| VelodError::Down(error.to_string()))?
     }
 }
 
-impl Drop for Wanted {
+impl Drop for JobGuard {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let (velod, transfers) = (self.velod.clone(), Arc::clone(&self.transfers));
         let (job, opened) = (self.job, self.opened);
         runtime.spawn(async move {
-            let stays =
+            let keep_running =
                 opened && transfers.job(job).await.is_ok_and(|status| status.state != JobState::Waiting);
-            if !stays {
+            if !keep_running {
                 let _ = velod.cancel(job).await;
             }
         });
@@ -118,7 +118,7 @@ impl Drop for Wanted {
 
 /// Counters whose change indicates progress.
 #[derive(Debug, PartialEq, Eq)]
-struct Mark {
+struct ProgressSnapshot {
     done_bytes: u64,
     origin_bytes: u64,
     /// Bytes received by all jobs, because this job may be queued behind others.
@@ -126,9 +126,12 @@ struct Mark {
 }
 
 /// A fallible version of [`Option::get_or_insert_with`].
-fn into<T>(option: &mut Option<T>, make: impl FnOnce() -> Result<T, ApiError>) -> Result<&mut T, ApiError> {
+fn get_or_try_insert<T>(
+    option: &mut Option<T>,
+    make: impl FnOnce() -> Result<T, ApiError>,
+) -> Result<&mut T, ApiError> {
     match option {
-        Some(there) => Ok(there),
+        Some(existing) => Ok(existing),
         None => Ok(option.insert(make()?)),
     }
 }
@@ -138,32 +141,32 @@ impl ContentReader {
         Self {
             velod,
             transfers,
-            tables: Tables::default(),
-            recent: Recent::default(),
-            places: Arc::new(Semaphore::new(MAX_ARRIVING)),
-            arriving: Mutex::default(),
+            tables: TableCache::default(),
+            open_files: OpenFiles::default(),
+            permits: Arc::new(Semaphore::new(MAX_PENDING_BLOBS)),
+            pending: Mutex::default(),
         }
     }
 
     /// Opens a blob only if this node has all of it.
-    pub(crate) async fn open_here(&self, blob: BlobId) -> Option<Opened> {
-        if let Some(opened) = self.known(blob) {
+    pub(crate) async fn open_local(&self, blob: BlobId) -> Option<OpenBlob> {
+        if let Some(opened) = self.reuse_open_file(blob) {
             return Some(opened);
         }
         let velod = &self.velod;
-        let opened = Opened::new(blob, velod.open(blob, true).await.ok()?, None);
+        let opened = OpenBlob::new(blob, velod.open(blob, true).await.ok()?, None);
         if !opened.complete {
             // The node may be copying the blob from outside its store, or verifying it again.
             velod.stat(vec![blob]).await.ok()?.pop()?.filter(|stat| stat.complete)?;
             return self.open(ObjectId { kind: ObjectKind::Blob, blob }, Some(opened.size)).await.ok();
         }
-        self.note(&opened);
+        self.cache_open_file(&opened);
         Some(opened)
     }
 
     /// Opens a blob or the table of a tree. If it is missing, starts a transfer and waits until a part can be
     /// read. `size` is the expected size, if known.
-    pub(crate) async fn open(&self, root: ObjectId, size: Option<u64>) -> Result<Opened, ApiError> {
+    pub(crate) async fn open(&self, root: ObjectId, size: Option<u64>) -> Result<OpenBlob, ApiError> {
         self.open_at(root, size, 0).await
     }
 
@@ -172,36 +175,36 @@ impl ContentReader {
         &self,
         root: ObjectId,
         size: Option<u64>,
-        at: u64,
-    ) -> Result<Opened, ApiError> {
-        if let Some(opened) = self.known(root.blob) {
+        offset: u64,
+    ) -> Result<OpenBlob, ApiError> {
+        if let Some(opened) = self.reuse_open_file(root.blob) {
             return Ok(opened);
         }
-        let began = Instant::now();
-        let (mut moved, mut mark, mut pause) = (began, None, LOOKS[0]);
-        let mut arriving: Option<Arc<Arriving>> = None;
+        let started = Instant::now();
+        let (mut progressed_at, mut last_progress, mut delay) = (started, None, POLL_INTERVALS[0]);
+        let mut pending: Option<Arc<PendingBlob>> = None;
         loop {
             match self.velod.open(root.blob, true).await {
                 Ok(opened) => {
                     if opened.3 {
-                        arriving = None;
+                        pending = None;
                     } else {
-                        let arriving = into(&mut arriving, || self.join(root))?;
-                        arriving.opened().await?;
+                        let pending = get_or_try_insert(&mut pending, || self.pending_blob(root))?;
+                        pending.mark_opened().await?;
                     }
-                    let opened = Opened::new(root.blob, opened, arriving);
-                    self.note(&opened);
+                    let opened = OpenBlob::new(root.blob, opened, pending);
+                    self.cache_open_file(&opened);
                     return Ok(opened);
                 }
                 Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => {}
                 Err(error) => return Err(error.into()),
             }
-            if arriving.is_none() {
+            if pending.is_none() {
                 // Set the priority before the transfer starts, so that this piece is requested first.
-                let _ = self.velod.demand(root.blob, at..at + 1, Duration::ZERO).await;
+                let _ = self.velod.demand(root.blob, offset..offset + 1, Duration::ZERO).await;
             }
-            let arriving = into(&mut arriving, || self.join(root))?;
-            let id = arriving.job(size).await?;
+            let pending = get_or_try_insert(&mut pending, || self.pending_blob(root))?;
+            let id = pending.job(size).await?;
             let jobs = self.velod.jobs().await?;
             let status = jobs.iter().find(|status| status.job == id);
             match status.map(|status| &status.state) {
@@ -211,32 +214,32 @@ impl ContentReader {
                 }
                 Some(JobState::Running | JobState::Waiting | JobState::Complete) => {}
                 // velod has restarted and lost the job.
-                None => arriving.forget(id).await,
+                None => pending.discard_job(id).await,
             }
             let origin_reads = self.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
-            let coming = !self.transfers.pulls.sources(id).is_empty() || origin_reads;
-            let now = Mark {
+            let has_source = !self.transfers.pulls.sources(id).is_empty() || origin_reads;
+            let latest = ProgressSnapshot {
                 done_bytes: status.map_or(0, |status| status.done_bytes),
                 origin_bytes: self
                     .transfers
                     .origin
                     .as_ref()
                     .map_or(0, |origin| origin.read_bytes([&root.blob])),
-                received_bytes: if coming { jobs.iter().map(|job| job.received_bytes).sum() } else { 0 },
+                received_bytes: if has_source { jobs.iter().map(|job| job.received_bytes).sum() } else { 0 },
             };
-            if mark.as_ref() != Some(&now) {
-                mark = Some(now);
-                moved = Instant::now();
+            if last_progress.as_ref() != Some(&latest) {
+                last_progress = Some(latest);
+                progressed_at = Instant::now();
             }
-            let timeout = if coming { PATIENCE } else { NOBODY };
-            if moved.elapsed() > timeout || began.elapsed() > LONGEST {
-                let seconds = began.elapsed().as_secs();
+            let timeout = if has_source { STALL_TIMEOUT } else { NO_SOURCE_TIMEOUT };
+            if progressed_at.elapsed() > timeout || started.elapsed() > OPEN_TIMEOUT {
+                let seconds = started.elapsed().as_secs();
                 return Err(ApiError::not_found(format!(
                     "{root}: no member and no origin delivered it within {seconds} s"
                 )));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 5 / 4).min(LOOKS[1]);
+            tokio::time::sleep(delay).await;
+            delay = (delay * 5 / 4).min(POLL_INTERVALS[1]);
         }
     }
 
@@ -247,7 +250,7 @@ impl ContentReader {
         if let Some(table) = self.tables.get(&id.blob) {
             return Ok(table);
         }
-        if opened.size > MAX_LISTED_BYTES {
+        if opened.size > MAX_LOADED_TABLE_BYTES {
             return Err(ApiError::invalid(format!(
                 "the table of {id} has {} bytes: read it as a blob",
                 opened.size
@@ -256,93 +259,93 @@ impl ContentReader {
         if !opened.complete {
             opened.wait(0..opened.size).await?;
             // The blob becomes complete shortly after its last piece is verified.
-            let until = Instant::now() + NEXT_PIECE;
+            let until = Instant::now() + PIECE_TIMEOUT;
             while !self.velod.open(id.blob, true).await?.3 && Instant::now() < until {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        self.tables.load(id, async { Ok(read(&self.velod, id.blob, MAX_LISTED_BYTES).await?) }).await
+        self.tables.load(id, async { Ok(read(&self.velod, id.blob, MAX_LOADED_TABLE_BYTES).await?) }).await
     }
 
     /// Reuses the file of a complete blob that another request is sending.
-    fn known(&self, blob: BlobId) -> Option<Opened> {
-        let (file, offset, size) = self.recent.get(&blob)?;
-        Some(Opened::of_file(blob, (file, offset, size, true), None))
+    fn reuse_open_file(&self, blob: BlobId) -> Option<OpenBlob> {
+        let (file, offset, size) = self.open_files.get(&blob)?;
+        Some(OpenBlob::from_file(blob, (file, offset, size, true), None))
     }
 
-    fn note(&self, opened: &Opened) {
+    fn cache_open_file(&self, opened: &OpenBlob) {
         if opened.complete {
             let (file, offset) = opened.position();
-            self.recent.put(opened.blob, &file, offset, opened.size);
+            self.open_files.put(opened.blob, &file, offset, opened.size);
         }
     }
 
     /// Returns the state that all readers of an incomplete blob share.
-    fn join(&self, root: ObjectId) -> Result<Arc<Arriving>, ApiError> {
-        let mut arriving = self.arriving.lock();
-        if let Some(there) = arriving.get(&root.blob).and_then(Weak::upgrade) {
-            return Ok(there);
+    fn pending_blob(&self, root: ObjectId) -> Result<Arc<PendingBlob>, ApiError> {
+        let mut pending = self.pending.lock();
+        if let Some(existing) = pending.get(&root.blob).and_then(Weak::upgrade) {
+            return Ok(existing);
         }
-        arriving.retain(|_, other| other.strong_count() > 0);
-        let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
+        pending.retain(|_, other| other.strong_count() > 0);
+        let permit = Arc::clone(&self.permits).try_acquire_owned().map_err(|_| {
             let reason =
                 "too many objects are being read during their transfer: try again when one is complete";
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
         })?;
-        let new = Arriving {
+        let new = PendingBlob {
             velod: self.velod.clone(),
             transfers: Arc::clone(&self.transfers),
             root,
             job: tokio::sync::Mutex::default(),
-            _place: place,
+            _permit: permit,
         };
         let new = Arc::new(new);
-        arriving.insert(root.blob, Arc::downgrade(&new));
+        pending.insert(root.blob, Arc::downgrade(&new));
         Ok(new)
     }
 }
 
-impl Arriving {
+impl PendingBlob {
     /// Returns the job that fetches the blob, and starts it if necessary.
     async fn job(&self, size: Option<u64>) -> Result<JobId, VelodError> {
         let mut job = self.job.lock().await;
         match &*job {
-            Some(wanted) => Ok(wanted.job),
-            None => Ok(job.insert(Wanted::begin(self, size).await?).job),
+            Some(guard) => Ok(guard.job),
+            None => Ok(job.insert(JobGuard::start(self, size).await?).job),
         }
     }
 
     /// Discards a job that velod no longer knows.
-    async fn forget(&self, id: JobId) {
+    async fn discard_job(&self, id: JobId) {
         let mut job = self.job.lock().await;
-        if job.as_ref().is_some_and(|wanted| wanted.job == id) {
+        if job.as_ref().is_some_and(|guard| guard.job == id) {
             *job = None;
         }
     }
 
     /// Records that the blob has been opened, and makes sure that the rest is fetched.
-    async fn opened(&self) -> Result<(), VelodError> {
+    async fn mark_opened(&self) -> Result<(), VelodError> {
         if let Some(job) = &mut *self.job.lock().await {
             job.opened = true;
         }
-        self.go_on().await
+        self.ensure_job().await
     }
 
     /// Starts a job unless one is already fetching the blob.
-    async fn go_on(&self) -> Result<(), VelodError> {
+    async fn ensure_job(&self) -> Result<(), VelodError> {
         let mut job = self.job.lock().await;
         let jobs = self.velod.jobs().await?;
-        let is_got =
+        let fetches_blob =
             |job: &JobStatus| goes_on(job) && job.roots.iter().any(|other| other.blob == self.root.blob);
-        if jobs.iter().any(is_got) {
+        if jobs.iter().any(fetches_blob) {
             return Ok(());
         }
         // A blob that is only being copied or verified needs no job, which a drained node would refuse.
         let stats = self.velod.stat(vec![self.root.blob]).await?;
         if !stats.iter().flatten().any(|stat| stat.complete) {
-            let mut wanted = Wanted::begin(self, None).await?;
-            wanted.opened = true;
-            *job = Some(wanted);
+            let mut guard = JobGuard::start(self, None).await?;
+            guard.opened = true;
+            *job = Some(guard);
         }
         Ok(())
     }
@@ -352,23 +355,23 @@ fn modified(file: &File) -> Option<SystemTime> {
     file.metadata().ok()?.modified().ok()
 }
 
-impl Opened {
+impl OpenBlob {
     /// Wraps the result of [`Velod::open`].
     fn new(
         blob: BlobId,
         (file, offset, size, complete): (OwnedFd, u64, u64, bool),
-        arriving: Option<Arc<Arriving>>,
+        pending: Option<Arc<PendingBlob>>,
     ) -> Self {
-        Self::of_file(blob, (Arc::new(file.into()), offset, size, complete), arriving)
+        Self::from_file(blob, (Arc::new(file.into()), offset, size, complete), pending)
     }
 
-    fn of_file(
+    fn from_file(
         blob: BlobId,
         (file, offset, size, complete): (Arc<File>, u64, u64, bool),
-        arriving: Option<Arc<Arriving>>,
+        pending: Option<Arc<PendingBlob>>,
     ) -> Self {
         let (modified, position) = (modified(&file), (file, offset).into());
-        Self { blob, position, modified, size, complete, arriving, demanded: AtomicU64::new(0) }
+        Self { blob, position, modified, size, complete, pending, read_ahead_end: AtomicU64::new(0) }
     }
 
     /// The file, and the offset of the blob in it. A wait may replace a damaged file by another one.
@@ -376,55 +379,55 @@ impl Opened {
         self.position.lock().clone()
     }
 
-    /// Waits until a range can be read, for [`NEXT_PIECE`] at most.
+    /// Waits until a range can be read, for [`PIECE_TIMEOUT`] at most.
     pub(crate) async fn wait(&self, range: Range<u64>) -> Result<(), VelodError> {
         let end = range.end;
-        self.wait_before(range, end).await
+        self.wait_with_read_ahead(range, end).await
     }
 
     /// Like [`Self::wait`], with read-ahead towards `end`.
-    pub(crate) async fn wait_before(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
+    pub(crate) async fn wait_with_read_ahead(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
         if self.complete && modified(&self.position().0) != self.modified {
             let message = format!("the stored file of {} was modified: repeat the request", self.blob);
             return Err(VelodError::Refused(velo_socket::Error { code: ErrorCode::Conflict, message }));
         }
-        let Some(arriving) = self.arriving.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
-        let velod = &arriving.velod;
-        let ahead = end.min(range.end + AHEAD_BYTES);
+        let Some(pending) = self.pending.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
+        let velod = &pending.velod;
+        let ahead = end.min(range.end + READ_AHEAD_BYTES);
         // Extend the read-ahead by half a window at a time, to save requests.
-        let demanded = self.demanded.load(Ordering::Relaxed).max(range.end);
-        if demanded < ahead && (ahead == end || ahead - demanded >= AHEAD_BYTES / 2) {
-            self.demanded.store(ahead, Ordering::Relaxed);
+        let demanded = self.read_ahead_end.load(Ordering::Relaxed).max(range.end);
+        if demanded < ahead && (ahead == end || ahead - demanded >= READ_AHEAD_BYTES / 2) {
+            self.read_ahead_end.store(ahead, Ordering::Relaxed);
             // A zero timeout only sets the priority.
             let _ = velod.demand(self.blob, range.start..ahead, Duration::ZERO).await;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            match velod.demand(self.blob, range.clone(), ONE_WAIT).await {
+            match velod.demand(self.blob, range.clone(), DEMAND_TIMEOUT).await {
                 Err(VelodError::Refused(error))
-                    if error.code == ErrorCode::TimedOut && began.elapsed() < NEXT_PIECE => {}
+                    if error.code == ErrorCode::TimedOut && started.elapsed() < PIECE_TIMEOUT => {}
                 Err(error) => return Err(error),
-                Ok(()) => match self.follow(velod).await {
+                Ok(()) => match self.reopen_if_replaced(velod).await {
                     Err(VelodError::Refused(error))
                         if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound)
-                            && began.elapsed() < NEXT_PIECE =>
+                            && started.elapsed() < PIECE_TIMEOUT =>
                     {
-                        tokio::time::sleep(LOOKS[0]).await
+                        tokio::time::sleep(POLL_INTERVALS[0]).await
                     }
                     result => return result,
                 },
             }
             // The job may have belonged to another reader that has disconnected.
-            arriving.go_on().await?;
+            pending.ensure_job().await?;
         }
     }
 
     /// Switches to the file that velod uses now. Fails if the file has changed, so that the caller waits
     /// again.
-    async fn follow(&self, velod: &Velod) -> Result<(), VelodError> {
-        let (now, offset, ..) = velod.open(self.blob, true).await?;
-        let (now, mut position) = (File::from(now), self.position.lock());
-        let current = check_current(&position.0, now.try_clone().ok().map(Into::into), &self.blob);
-        current.inspect_err(|_| *position = (Arc::new(now), offset)).map_err(VelodError::Refused)
+    async fn reopen_if_replaced(&self, velod: &Velod) -> Result<(), VelodError> {
+        let (latest, offset, ..) = velod.open(self.blob, true).await?;
+        let (latest, mut position) = (File::from(latest), self.position.lock());
+        let current = check_current(&position.0, latest.try_clone().ok().map(Into::into), &self.blob);
+        current.inspect_err(|_| *position = (Arc::new(latest), offset)).map_err(VelodError::Refused)
     }
 }

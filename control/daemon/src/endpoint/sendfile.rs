@@ -25,11 +25,11 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
 /// Maximum length of a placeholder. Its memory is never touched.
-pub(crate) const MOST_BYTES: u64 = 8 << 20;
+pub(crate) const MAX_RANGE_BYTES: u64 = 8 << 20;
 /// Distance between the bytes that are probed for being in the page cache.
-const SAMPLED_BYTES: usize = 1 << 20;
+const PROBE_STRIDE_BYTES: usize = 1 << 20;
 /// Shorter ranges are copied, because probing the page cache costs two system calls.
-const LEAST_BYTES: u64 = 64 << 10;
+const MIN_RANGE_BYTES: u64 = 64 << 10;
 
 /// `TMPFS_MAGIC` of `statfs(2)`.
 const TMPFS: FsWord = 0x0102_1994;
@@ -37,64 +37,65 @@ const TMPFS: FsWord = 0x0102_1994;
 /// Number of consecutive placeholders that start at different addresses, so that a dropped one is noticed.
 const ADDRESSES: usize = 4096;
 
-static STAND_IN: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; MOST_BYTES as usize + ADDRESSES]);
+static PLACEHOLDER_BUFFER: LazyLock<Vec<u8>> =
+    LazyLock::new(|| vec![0; MAX_RANGE_BYTES as usize + ADDRESSES]);
 
 tokio::task_local! {
-    static CONNECTION: Ranges;
+    static CONNECTION: SendfileQueue;
 }
 
 /// A file range that is waiting to be sent.
 #[derive(Debug)]
-struct Range {
+struct FileRange {
     file: Arc<File>,
-    at: u64,
+    offset: u64,
     /// The unwritten part of its placeholder.
-    left: &'static [u8],
+    unwritten: &'static [u8],
 }
 
 /// The pending ranges of a connection, in order.
 #[derive(Debug, Default)]
-struct Waiting {
-    ranges: VecDeque<Range>,
+struct PendingRanges {
+    ranges: VecDeque<FileRange>,
     /// Number of ranges ever queued.
     count: usize,
 }
 
 /// A connection's queue of pending ranges, shared by its socket and its response bodies.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Ranges(Arc<Mutex<Waiting>>);
+pub(crate) struct SendfileQueue(Arc<Mutex<PendingRanges>>);
 
-impl Ranges {
+impl SendfileQueue {
     /// Returns the queue of the connection whose request is being handled.
     pub(crate) fn current() -> Option<Self> {
         CONNECTION.try_with(Self::clone).ok()
     }
 
     /// Runs a request handler with this queue as the current one.
-    pub(crate) async fn answer<F: Future>(&self, answer: F) -> F::Output {
-        CONNECTION.scope(self.clone(), answer).await
+    pub(crate) async fn scope<F: Future>(&self, handler: F) -> F::Output {
+        CONNECTION.scope(self.clone(), handler).await
     }
 
     /// Queues a file range and returns its placeholder. Returns `None` if the caller must read the range
     /// itself: its length is out of bounds, or it is not in the page cache, so that `sendfile` would block.
-    pub(crate) fn stand_in(&self, file: &Arc<File>, at: u64, bytes: u64) -> Option<Bytes> {
-        if !(LEAST_BYTES..=MOST_BYTES).contains(&bytes) {
+    pub(crate) fn placeholder(&self, file: &Arc<File>, offset: u64, bytes: u64) -> Option<Bytes> {
+        if !(MIN_RANGE_BYTES..=MAX_RANGE_BYTES).contains(&bytes) {
             return None;
         }
-        let mut samples = (at..at + bytes).step_by(SAMPLED_BYTES).chain([at + bytes - 1]);
-        if !samples.all(|at| is_in_memory(file, at)) {
+        let mut samples = (offset..offset + bytes).step_by(PROBE_STRIDE_BYTES).chain([offset + bytes - 1]);
+        if !samples.all(|offset| is_in_page_cache(file, offset)) {
             return None;
         }
-        Some(self.add(file, at, bytes as usize))
+        Some(self.add(file, offset, bytes as usize))
     }
 
-    /// Fails unless the first placeholder in a write belongs to the first pending range. If that placeholder is
-    /// absent, the other buffers may contain a copy of it, so none of them may be sent.
+    /// Fails unless the first placeholder in a write belongs to the first pending range. If that placeholder
+    /// is absent, the other buffers may contain a copy of it, so none of them may be sent.
     fn check_next(&self, placeholder: Option<&[u8]>) -> io::Result<()> {
         match (self.0.lock().ranges.front(), placeholder) {
             (None, None) => Ok(()),
             (Some(range), Some(bytes))
-                if range.left.as_ptr() == bytes.as_ptr() && range.left.len() >= bytes.len() =>
+                if range.unwritten.as_ptr() == bytes.as_ptr() && range.unwritten.len() >= bytes.len() =>
             {
                 Ok(())
             }
@@ -102,13 +103,13 @@ impl Ranges {
         }
     }
 
-    fn add(&self, file: &Arc<File>, at: u64, bytes: usize) -> Bytes {
-        let mut waiting = self.0.lock();
-        let begin = waiting.count % ADDRESSES;
-        let left = &STAND_IN[begin..begin + bytes];
-        waiting.ranges.push_back(Range { file: Arc::clone(file), at, left });
-        waiting.count += 1;
-        Bytes::from_static(left)
+    fn add(&self, file: &Arc<File>, offset: u64, bytes: usize) -> Bytes {
+        let mut pending = self.0.lock();
+        let begin = pending.count % ADDRESSES;
+        let unwritten = &PLACEHOLDER_BUFFER[begin..begin + bytes];
+        pending.ranges.push_back(FileRange { file: Arc::clone(file), offset, unwritten });
+        pending.count += 1;
+        Bytes::from_static(unwritten)
     }
 }
 
@@ -118,42 +119,42 @@ fn out_of_order() -> io::Error {
     io::Error::other(message)
 }
 
-fn is_in_memory(file: &File, at: u64) -> bool {
-    match preadv2(file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT) {
+fn is_in_page_cache(file: &File, offset: u64) -> bool {
+    match preadv2(file, &mut [IoSliceMut::new(&mut [0])], offset, ReadWriteFlags::NOWAIT) {
         // tmpfs does not support `RWF_NOWAIT`, and keeps its files in memory.
-        Err(Errno::OPNOTSUPP) => fstatfs(file).is_ok_and(|about| about.f_type == TMPFS),
+        Err(Errno::OPNOTSUPP) => fstatfs(file).is_ok_and(|stats| stats.f_type == TMPFS),
         read => read == Ok(1),
     }
 }
 
-fn is_stand_in(bytes: &[u8]) -> bool {
-    !bytes.is_empty() && STAND_IN.as_ptr_range().contains(&bytes.as_ptr())
+fn is_placeholder(bytes: &[u8]) -> bool {
+    !bytes.is_empty() && PLACEHOLDER_BUFFER.as_ptr_range().contains(&bytes.as_ptr())
 }
 
 /// A TCP stream that replaces placeholders with file ranges.
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
-    pub(crate) ranges: Ranges,
+    pub(crate) ranges: SendfileQueue,
 }
 
 impl Socket {
     /// Sends the first pending range in place of its placeholder.
-    fn poll_send(&self, context: &mut Context<'_>, stand_in: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_sendfile(&self, context: &mut Context<'_>, placeholder: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(context))?;
-            let mut waiting = self.ranges.0.lock();
-            let bytes = stand_in.len();
-            let range = waiting.ranges.front_mut().ok_or_else(out_of_order)?;
+            let mut pending = self.ranges.0.lock();
+            let bytes = placeholder.len();
+            let range = pending.ranges.front_mut().ok_or_else(out_of_order)?;
             let sent = self.stream.try_io(Interest::WRITABLE, || {
-                Ok(sendfile(&self.stream, &range.file, Some(&mut range.at), bytes)?)
+                Ok(sendfile(&self.stream, &range.file, Some(&mut range.offset), bytes)?)
             });
             match sent {
                 Ok(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
                 Ok(sent) => {
-                    range.left = &range.left[sent..];
-                    if range.left.is_empty() {
-                        waiting.ranges.pop_front();
+                    range.unwritten = &range.unwritten[sent..];
+                    if range.unwritten.is_empty() {
+                        pending.ranges.pop_front();
                     }
                     return Poll::Ready(Ok(sent));
                 }
@@ -166,7 +167,7 @@ impl Socket {
 
 impl Socket {
     /// Sends the bytes before a file range with `MSG_MORE`, so that both can share a packet.
-    fn poll_send_before(&self, context: &mut Context<'_>, bytes: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_send_more(&self, context: &mut Context<'_>, bytes: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(context))?;
             let sent = self.stream.try_io(Interest::WRITABLE, || {
@@ -185,9 +186,9 @@ impl AsyncRead for Socket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, into)
+        Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
@@ -199,19 +200,19 @@ impl AsyncWrite for Socket {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        all: &[IoSlice<'_>],
+        buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let plain = all.iter().position(|bytes| is_stand_in(bytes)).unwrap_or(all.len());
-        self.ranges.check_next(all.get(plain).map(|bytes| &**bytes))?;
-        if all[..plain].iter().all(|bytes| bytes.is_empty())
-            && let Some(bytes) = all.get(plain)
+        let plain = buffers.iter().position(|bytes| is_placeholder(bytes)).unwrap_or(buffers.len());
+        self.ranges.check_next(buffers.get(plain).map(|bytes| &**bytes))?;
+        if buffers[..plain].iter().all(|bytes| bytes.is_empty())
+            && let Some(bytes) = buffers.get(plain)
         {
-            return self.poll_send(context, bytes);
+            return self.poll_sendfile(context, bytes);
         }
-        if plain < all.len() {
-            return self.poll_send_before(context, &all[..plain]);
+        if plain < buffers.len() {
+            return self.poll_send_more(context, &buffers[..plain]);
         }
-        Pin::new(&mut self.stream).poll_write_vectored(context, &all[..plain])
+        Pin::new(&mut self.stream).poll_write_vectored(context, &buffers[..plain])
     }
 
     /// Vectored writes let hyper pass buffers on without copying them.
@@ -242,23 +243,28 @@ mod tests {
     async fn ranges_of_files_and_other_bytes_arrive_in_their_order() {
         let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a folder on a disk");
         let content: Vec<u8> =
-            (0..9_000_001u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+            (0..9_000_001u32).map(|offset| (offset.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         let mut file = File::create_new(folder.path().join("content")).expect("a file");
         file.write_all(&content).expect("written");
         let file = Arc::new(File::open(folder.path().join("content")).expect("there"));
         // The test skips the page cache probe, whose result depends on the file system.
-        let spans = [(5, MOST_BYTES), (0, LEAST_BYTES), (4_000_001, 3_000_000), (8_000_000, LEAST_BYTES + 1)];
+        let spans = [
+            (5, MAX_RANGE_BYTES),
+            (0, MIN_RANGE_BYTES),
+            (4_000_001, 3_000_000),
+            (8_000_000, MIN_RANGE_BYTES + 1),
+        ];
         let mut expected = Vec::new();
-        for (at, bytes) in spans {
+        for (offset, bytes) in spans {
             expected.extend_from_slice(b"between");
-            expected.extend_from_slice(&content[at as usize..(at + bytes) as usize]);
+            expected.extend_from_slice(&content[offset as usize..(offset + bytes) as usize]);
         }
-        let answer = move || {
-            let ranges = Ranges::current().expect("a connection");
+        let handler = move || {
+            let ranges = SendfileQueue::current().expect("a connection");
             let chunks = spans.into_iter().flat_map({
                 let file = Arc::clone(&file);
-                move |(at, bytes)| {
-                    let range = ranges.add(&file, at, bytes as usize);
+                move |(offset, bytes)| {
+                    let range = ranges.add(&file, offset, bytes as usize);
                     [Bytes::from_static(b"between"), range].map(Ok::<_, io::Error>)
                 }
             });
@@ -266,17 +272,17 @@ mod tests {
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("its address");
-        let router = Router::new().fallback(answer);
+        let router = Router::new().fallback(handler);
         let serving = tokio::spawn(super::super::serve(listener, router, std::future::pending()));
         let mut client = TcpStream::connect(address).await.expect("a connection");
         // The second response reuses the connection.
         for _ in 0..2 {
-            client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("asked");
-            let mut came = Vec::new();
-            while !came.ends_with(b"\r\n0\r\n\r\n") {
-                assert!(client.read_buf(&mut came).await.expect("an answer") > 0, "it ends early");
+            client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
+            let mut received = Vec::new();
+            while !received.ends_with(b"\r\n0\r\n\r\n") {
+                assert!(client.read_buf(&mut received).await.expect("a response") > 0, "it ends early");
             }
-            assert!(unchunked(&came) == expected, "other bytes");
+            assert!(unchunked(&received) == expected, "other bytes");
         }
         serving.abort();
     }
@@ -285,8 +291,11 @@ mod tests {
     fn the_kernel_sends_from_a_disk_and_from_tmpfs() {
         for folder in [env!("CARGO_MANIFEST_DIR"), "/dev/shm"] {
             let mut file = tempfile::tempfile_in(folder).expect("a file");
-            file.write_all(&[7; LEAST_BYTES as usize]).expect("written");
-            assert!(Ranges::default().stand_in(&Arc::new(file), 0, LEAST_BYTES).is_some(), "{folder}");
+            file.write_all(&[7; MIN_RANGE_BYTES as usize]).expect("written");
+            assert!(
+                SendfileQueue::default().placeholder(&Arc::new(file), 0, MIN_RANGE_BYTES).is_some(),
+                "{folder}"
+            );
         }
     }
 
@@ -297,9 +306,10 @@ mod tests {
             TcpStream::connect(listener.local_addr().expect("its address")).await.expect("connected");
         let (mut client, _) = listener.accept().await.expect("a connection");
         let file = tempfile::tempfile().expect("a file");
-        file.set_len(3 * LEAST_BYTES).expect("sparse");
-        let (file, ranges) = (Arc::new(file), Ranges::default());
-        let [_, second] = [0, LEAST_BYTES].map(|at| ranges.add(&file, at, LEAST_BYTES as usize));
+        file.set_len(3 * MIN_RANGE_BYTES).expect("sparse");
+        let (file, ranges) = (Arc::new(file), SendfileQueue::default());
+        let [_, second] =
+            [0, MIN_RANGE_BYTES].map(|offset| ranges.add(&file, offset, MIN_RANGE_BYTES as usize));
         let mut socket = Socket { stream, ranges };
         let error = socket.write_all(&second).await.expect_err("the first one is missing");
         assert!(error.to_string().contains("out of order"), "{error}");
@@ -315,7 +325,7 @@ mod tests {
         let (stream, _) = listener.accept().await.expect("a connection");
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(&[7; 100]).expect("written");
-        (Socket { stream, ranges: Ranges::default() }, client, Arc::new(file))
+        (Socket { stream, ranges: SendfileQueue::default() }, client, Arc::new(file))
     }
 
     #[tokio::test]
@@ -344,9 +354,9 @@ mod tests {
         assert_eq!(client.read(&mut [0; 1]).await.expect("closed"), 0, "nothing was sent");
     }
 
-    fn unchunked(answer: &[u8]) -> Vec<u8> {
-        let end = answer.windows(4).position(|four| four == b"\r\n\r\n").expect("a head") + 4;
-        let (mut rest, mut content) = (&answer[end..], Vec::new());
+    fn unchunked(response: &[u8]) -> Vec<u8> {
+        let end = response.windows(4).position(|four| four == b"\r\n\r\n").expect("a head") + 4;
+        let (mut rest, mut content) = (&response[end..], Vec::new());
         loop {
             let line = rest.iter().position(|byte| *byte == b'\r').expect("a length");
             let length = std::str::from_utf8(&rest[..line]).expect("text");

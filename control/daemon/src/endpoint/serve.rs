@@ -14,52 +14,52 @@ use tokio::sync::Semaphore;
 use tower::Service as _;
 use velo_socket::set_tcp_options;
 
-use super::guard::Ends;
-use super::sendfile::{Ranges, Socket};
+use super::guard::ConnectionAddresses;
+use super::sendfile::{SendfileQueue, Socket};
 
 /// Maximum number of connections to one port. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 1024;
 /// Maximum wait for complete request headers, from the start of the connection or the previous response.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed `accept`. The usual cause, a lack of file descriptors, lasts a while.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until `stop` completes, then waits for the open requests.
 pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Future<Output = ()> + Send) {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let going_on = GracefulShutdown::new();
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let connections = GracefulShutdown::new();
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     // Otherwise hyper may copy the placeholders of file ranges.
     http.writev(true);
     let accept = async {
         loop {
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept a connection");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
             set_tcp_options(&stream);
-            let ends = stream.peer_addr().and_then(|peer| Ok((peer.ip(), stream.local_addr()?.ip())));
-            let Ok((peer, own)) = ends else { continue };
+            let addresses = stream.peer_addr().and_then(|peer| Ok((peer.ip(), stream.local_addr()?.ip())));
+            let Ok((peer, local)) = addresses else { continue };
             let router = router.clone();
-            let ranges = Ranges::default();
+            let ranges = SendfileQueue::default();
             let socket = Socket { stream, ranges: ranges.clone() };
             let service = service_fn(move |mut request: Request<_>| {
-                request.extensions_mut().insert(Ends { peer, own });
+                request.extensions_mut().insert(ConnectionAddresses { peer, local });
                 let (ranges, mut router) = (ranges.clone(), router.clone());
                 // A router is always ready.
-                async move { ranges.answer(router.call(request)).await }
+                async move { ranges.scope(router.call(request)).await }
             });
-            let connection = going_on.watch(http.serve_connection(TokioIo::new(socket), service));
+            let connection = connections.watch(http.serve_connection(TokioIo::new(socket), service));
             tokio::spawn(async move {
                 // Clients may disconnect at any time.
                 let _ = connection.await;
-                drop(place);
+                drop(permit);
             });
         }
     };
@@ -68,7 +68,7 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Futu
         () = accept => {}
     }
     drop(listener);
-    going_on.shutdown().await;
+    connections.shutdown().await;
 }
 
 #[cfg(test)]
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_asks_for_nothing_is_sent_away_and_who_asks_is_answered() {
+    async fn idle_connections_time_out_while_requests_are_served() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().route("/", axum::routing::get(|| async { "here" }));
@@ -88,15 +88,15 @@ mod tests {
         let serving = tokio::spawn(serve(listener, router, async {
             let _ = stopped.await;
         }));
-        let mut silent = TcpStream::connect(address).await.unwrap();
-        let mut asking = TcpStream::connect(address).await.unwrap();
-        asking.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        asking.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("here"), "{answer}");
+        let mut idle = TcpStream::connect(address).await.unwrap();
+        let mut active = TcpStream::connect(address).await.unwrap();
+        active.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
+        let mut response = String::new();
+        active.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("here"), "{response}");
         // A paused clock jumps to the header timeout when all tasks are idle.
         tokio::time::pause();
-        assert_eq!(silent.read(&mut [0; 1]).await.unwrap_or(0), 0, "the connection is closed");
+        assert_eq!(idle.read(&mut [0; 1]).await.unwrap_or(0), 0, "the connection is closed");
         stop.send(()).unwrap();
         serving.await.unwrap();
     }

@@ -1,6 +1,7 @@
 //! A cache of verified and indexed tree tables. A request for one file or one page must not scan its tree.
 //!
-//! Checking a table takes time in proportion to its size. Without this cache, the time to read all files of a tree would grow with the square of their number.
+//! Checking a table takes time in proportion to its size. Without this cache, the time to read all files of a
+//! tree would grow with the square of their number.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,28 +16,28 @@ use super::ApiError;
 use crate::keyed_lock::KeyedLock;
 
 /// Memory budget of the cache. The newest table stays even if it is larger.
-const MOST_BYTES: usize = 256 << 20;
+const MAX_BYTES: usize = 256 << 20;
 /// Estimated memory of an entry, besides the table and its indexes.
 const OVERHEAD_BYTES: usize = 512;
 /// Time after which an unused table is dropped.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An LRU cache of tables.
 #[derive(Debug)]
-pub(crate) struct Tables {
-    kept: Arc<Mutex<Kept>>,
+pub(crate) struct TableCache {
+    state: Arc<Mutex<CacheState>>,
     loading: KeyedLock,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CacheState {
     /// Each table with the time of its last use.
     tables: LruCache<BlobId, (Arc<Lookup>, Instant)>,
     bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
-impl Kept {
+impl CacheState {
     fn drop_oldest(&mut self) {
         if let Some((_, (table, _))) = self.tables.pop_lru() {
             self.bytes -= cost(&table);
@@ -46,7 +47,7 @@ impl Kept {
     /// Drops idle tables, and returns the time at which the next one expires.
     fn drop_idle(&mut self) -> Option<Instant> {
         loop {
-            let idle = self.tables.peek_lru()?.1.1 + IDLE;
+            let idle = self.tables.peek_lru()?.1.1 + IDLE_TIMEOUT;
             if idle > Instant::now() {
                 return Some(idle);
             }
@@ -59,16 +60,16 @@ fn cost(table: &Lookup) -> usize {
     table.memory_bytes() + OVERHEAD_BYTES
 }
 
-impl Default for Tables {
+impl Default for TableCache {
     fn default() -> Self {
-        Self::new(MOST_BYTES)
+        Self::new(MAX_BYTES)
     }
 }
 
-impl Tables {
-    fn new(most_bytes: usize) -> Self {
-        let kept = Kept { tables: LruCache::unbounded(), bytes: 0, most_bytes };
-        Self { kept: Arc::new(Mutex::new(kept)), loading: KeyedLock::default() }
+impl TableCache {
+    fn new(max_bytes: usize) -> Self {
+        let state = CacheState { tables: LruCache::unbounded(), bytes: 0, max_bytes };
+        Self { state: Arc::new(Mutex::new(state)), loading: KeyedLock::default() }
     }
 
     /// Reads, verifies and caches a table. Concurrent requests for the same table read it once.
@@ -77,7 +78,7 @@ impl Tables {
         id: ObjectId,
         read: impl Future<Output = Result<Vec<u8>, ApiError>>,
     ) -> Result<Arc<Lookup>, ApiError> {
-        let _turn = self.loading.lock(&id.blob.to_hex()).await;
+        let _guard = self.loading.lock(&id.blob.to_hex()).await;
         if let Some(table) = self.get(&id.blob) {
             return Ok(table);
         }
@@ -90,30 +91,30 @@ impl Tables {
     }
 
     pub(super) fn get(&self, id: &BlobId) -> Option<Arc<Lookup>> {
-        let mut kept = self.kept.lock();
-        let (table, used) = kept.tables.get_mut(id)?;
+        let mut state = self.state.lock();
+        let (table, used) = state.tables.get_mut(id)?;
         *used = Instant::now();
         Some(Arc::clone(table))
     }
 
     fn insert(&self, id: BlobId, table: Arc<Lookup>) {
-        let mut kept = self.kept.lock();
+        let mut state = self.state.lock();
         // The expiry task ends when the cache is empty.
-        if kept.tables.is_empty() {
-            tokio::spawn(expire(Arc::downgrade(&self.kept)));
+        if state.tables.is_empty() {
+            tokio::spawn(expire(Arc::downgrade(&self.state)));
         }
-        kept.bytes += cost(&table);
-        if let Some((replaced, _)) = kept.tables.put(id, (table, Instant::now())) {
-            kept.bytes -= cost(&replaced);
+        state.bytes += cost(&table);
+        if let Some((replaced, _)) = state.tables.put(id, (table, Instant::now())) {
+            state.bytes -= cost(&replaced);
         }
-        while kept.bytes > kept.most_bytes && kept.tables.len() > 1 {
-            kept.drop_oldest();
+        while state.bytes > state.max_bytes && state.tables.len() > 1 {
+            state.drop_oldest();
         }
     }
 }
 
-async fn expire(kept: Weak<Mutex<Kept>>) {
-    while let Some(next) = kept.upgrade().and_then(|kept| kept.lock().drop_idle()) {
+async fn expire(state: Weak<Mutex<CacheState>>) {
+    while let Some(next) = state.upgrade().and_then(|state| state.lock().drop_idle()) {
         tokio::time::sleep_until(next).await;
     }
 }
@@ -143,15 +144,15 @@ mod tests {
         (ObjectId { kind: ObjectKind::Tree, blob: tree.id() }, tree.into_bytes())
     }
 
-    fn add(tables: &Tables, path: &str) -> BlobId {
+    fn add(tables: &TableCache, path: &str) -> BlobId {
         let (id, bytes) = tree(path);
         tables.insert(id.blob, check(id, bytes).expect("a table"));
         id.blob
     }
 
     #[tokio::test]
-    async fn the_table_that_was_unused_longest_makes_room() {
-        let tables = Tables::new(2 * cost(&Lookup::parse(tree("a").1).expect("a table")));
+    async fn the_least_recently_used_table_is_evicted() {
+        let tables = TableCache::new(2 * cost(&Lookup::parse(tree("a").1).expect("a table")));
         let [a, _, b] = ["a", "a", "b"].map(|path| add(&tables, path));
         assert!(tables.get(&a).is_some());
         let c = add(&tables, "c");
@@ -162,16 +163,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_tables_free_their_memory() {
-        let tables = Tables::default();
+        let tables = TableCache::default();
         for _ in 0..2 {
             let [used, idle] = ["a", "b"].map(|path| add(&tables, path));
             for _ in 0..3 {
-                tokio::time::sleep(IDLE / 2).await;
+                tokio::time::sleep(IDLE_TIMEOUT / 2).await;
                 assert!(tables.get(&used).is_some());
             }
             assert!(tables.get(&idle).is_none());
-            tokio::time::sleep(IDLE * 2).await;
-            assert_eq!(tables.kept.lock().bytes, 0);
+            tokio::time::sleep(IDLE_TIMEOUT * 2).await;
+            assert_eq!(tables.state.lock().bytes, 0);
         }
     }
 

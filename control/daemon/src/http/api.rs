@@ -61,7 +61,7 @@ impl From<PathRejection> for ApiError {
 
 pub(super) type Answer<T> = Result<Json<T>, ApiError>;
 
-pub(super) async fn unknown() -> ApiError {
+pub(super) async fn not_found() -> ApiError {
     ApiError::not_found("there is nothing at this path")
 }
 
@@ -164,7 +164,7 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
     let peers = roster.iter().map(|entry| {
         let record = &entry.member.record;
         let session = velod.sessions.iter().find(|session| session.node == entry.member.node());
-        let quarantined = velod.quarantined.iter().find(|out| out.node == entry.member.node());
+        let quarantined = velod.quarantined.iter().find(|quarantine| quarantine.node == entry.member.node());
         PeerView {
             node: entry.member.node().to_hex(),
             name: record.name.clone(),
@@ -178,10 +178,10 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
             fabric: session.map(|session| session.fabric.clone()),
             rtt_us: session.and_then(|session| session.rtt_us),
             loss_ppm: session.and_then(|session| session.loss_ppm),
-            quarantine: quarantined.map(|out| Quarantine {
-                reason: out.reason.clone(),
-                left_ms: out.left_ms,
-                times: out.times,
+            quarantine: quarantined.map(|quarantine| Quarantine {
+                reason: quarantine.reason.clone(),
+                left_ms: quarantine.left_ms,
+                times: quarantine.times,
             }),
             authority: record.authority,
             version: record.software.clone(),
@@ -209,15 +209,15 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
     Json(peers.chain(revoked).collect())
 }
 
-fn ref_view(services: &Services, held: &Held, history: bool) -> Option<RefView> {
-    let record = &held.current.record;
-    let value = held.current.value();
+fn ref_view(services: &Services, entry: &Held, history: bool) -> Option<RefView> {
+    let record = &entry.current.record;
+    let value = entry.current.value();
     let past = record.values.iter().filter(|_| history).filter_map(|value| {
         Some(RefPast { id: value.id?.to_string(), version: value.version, updated_ms: value.written_ms })
     });
     // For a deleted name, this is its last id.
     let id = record.values.iter().find_map(|value| value.id)?;
-    let writer = held.current.writer();
+    let writer = entry.current.writer();
     Some(RefView {
         name: record.name.to_string(),
         id: id.to_string(),
@@ -226,7 +226,7 @@ fn ref_view(services: &Services, held: &Held, history: bool) -> Option<RefView> 
         writer_name: services.cluster.name_of(&writer),
         updated_ms: value.written_ms,
         history: past.collect(),
-        lost_to_this: held.lost.as_ref().map(|lost| RefLost {
+        lost_to_this: entry.lost.as_ref().map(|lost| RefLost {
             id: lost.id.map(|id| id.to_string()).unwrap_or_default(),
             writer: lost.writer.to_hex(),
             created_ms: lost.created_ms,
@@ -239,7 +239,7 @@ fn name(text: &str) -> Result<RefName, ApiError> {
 }
 
 /// Parses a name that users may change. Repository logs are reserved.
-fn own_name(text: &str) -> Result<RefName, ApiError> {
+fn writable_name(text: &str) -> Result<RefName, ApiError> {
     if text.starts_with(REPOSITORIES) {
         return Err(ApiError::invalid(format!(
             "`{text}` is the log of a Git repository: `velo repo` writes it"
@@ -254,17 +254,17 @@ fn no_such_name(name: &str) -> ApiError {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Names {
+pub(super) struct RefsQuery {
     #[serde(default)]
     prefix: String,
     #[serde(default)]
     history: bool,
 }
 
-pub(super) async fn refs(State(app): State<App>, Query(query): Query<Names>) -> Json<Vec<RefView>> {
-    let begins = |held: &&Held| held.current.record.name.as_str().starts_with(&query.prefix);
-    let refs: Vec<Held> = app.services.names.refs().iter_live().filter(begins).cloned().collect();
-    Json(refs.iter().filter_map(|held| ref_view(&app.services, held, query.history)).collect())
+pub(super) async fn refs(State(app): State<App>, Query(query): Query<RefsQuery>) -> Json<Vec<RefView>> {
+    let has_prefix = |entry: &&Held| entry.current.record.name.as_str().starts_with(&query.prefix);
+    let refs: Vec<Held> = app.services.names.refs().iter_live().filter(has_prefix).cloned().collect();
+    Json(refs.iter().filter_map(|entry| ref_view(&app.services, entry, query.history)).collect())
 }
 
 pub(super) async fn get_ref(
@@ -272,8 +272,8 @@ pub(super) async fn get_ref(
     path: Result<Path<String>, PathRejection>,
 ) -> Answer<RefView> {
     let Path(text) = path?;
-    let held = app.services.names.refs().live(&name(&text)?).cloned();
-    let view = held.and_then(|held| ref_view(&app.services, &held, true));
+    let entry = app.services.names.refs().live(&name(&text)?).cloned();
+    let view = entry.and_then(|entry| ref_view(&app.services, &entry, true));
     view.map(Json).ok_or_else(|| no_such_name(&text))
 }
 
@@ -284,42 +284,42 @@ pub(super) async fn put_ref(
 ) -> Answer<RefView> {
     let Path(text) = path?;
     let id: ObjectId = put.id.parse().map_err(ApiError::invalid)?;
-    let change = Change { name: own_name(&text)?, id: Some(id), expect: put.expect };
-    let held = app.services.names.change_ref(change).await?;
+    let change = Change { name: writable_name(&text)?, id: Some(id), expect: put.expect };
+    let entry = app.services.names.change_ref(change).await?;
     app.services.transfers.count_delta(&text, id.blob).await;
-    ref_view(&app.services, &held, true).map(Json).ok_or_else(|| no_such_name(&text))
+    ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Expect {
+pub(super) struct ExpectQuery {
     expect: Option<u64>,
 }
 
 pub(super) async fn delete_ref(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
-    Query(query): Query<Expect>,
+    Query(query): Query<ExpectQuery>,
 ) -> Answer<RefView> {
     let Path(text) = path?;
-    let change = Change { name: own_name(&text)?, id: None, expect: query.expect };
-    let held = app.services.names.change_ref(change).await?;
-    ref_view(&app.services, &held, true).map(Json).ok_or_else(|| no_such_name(&text))
+    let change = Change { name: writable_name(&text)?, id: None, expect: query.expect };
+    let entry = app.services.names.change_ref(change).await?;
+    ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 
 /// Resolves a name, a complete id or an id prefix.
-pub(super) async fn meaning(app: &App, what: &str) -> Result<Resolved, ApiError> {
-    let as_name = what.parse::<RefName>();
+pub(super) async fn meaning(app: &App, reference: &str) -> Result<Resolved, ApiError> {
+    let as_name = reference.parse::<RefName>();
     let named = |name: &RefName| {
         let (id, version) = app.services.names.resolve_name(name)?;
-        Some(Resolved { id: id.to_string(), name: Some(what.to_owned()), version: Some(version) })
+        Some(Resolved { id: id.to_string(), name: Some(reference.to_owned()), version: Some(version) })
     };
     if let Some(resolved) = as_name.as_ref().ok().and_then(named) {
         return Ok(resolved);
     }
-    match what.parse::<IdPrefix>() {
+    match reference.parse::<IdPrefix>() {
         Ok(prefix) if prefix.kind.is_some() && prefix.whole().is_some() => {
-            let id: ObjectId = what.parse().map_err(ApiError::invalid)?;
+            let id: ObjectId = reference.parse().map_err(ApiError::invalid)?;
             Ok(Resolved { id: id.to_string(), name: None, version: None })
         }
         Ok(prefix) => {
@@ -329,7 +329,7 @@ pub(super) async fn meaning(app: &App, what: &str) -> Result<Resolved, ApiError>
         Err(error) => {
             let Ok(name) = as_name else { return Err(ApiError::invalid(error)) };
             app.services.sync.catch_up().await;
-            named(&name).ok_or_else(|| no_such_name(what))
+            named(&name).ok_or_else(|| no_such_name(reference))
         }
     }
 }
@@ -368,6 +368,6 @@ pub(super) async fn speed_test(
     Body(request): Body<SpeedTestRequest>,
 ) -> Answer<SpeedTestReply> {
     let node = member(&app.services, &request.node)?;
-    let made = app.services.speed_tests.ask_for_test_content(node, &request).await;
-    made.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
+    let result = app.services.speed_tests.ask_for_test_content(node, &request).await;
+    result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
 }

@@ -15,11 +15,11 @@ use velo_api::{HolderReply, HolderRequest, RevokeReply, RevokeRequest, TokenRepl
 
 pub(super) async fn token(State(app): State<App>, Body(request): Body<TokenRequest>) -> Answer<TokenReply> {
     let services = app.services.clone();
-    let made = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         services.admission.make_token(request.uses, Duration::from_secs(request.expires_s))
     });
     let token =
-        made.await.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
+        task.await.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
     Ok(Json(TokenReply {
         token: token.to_string(),
         cluster: hex::encode(token.cluster),

@@ -10,7 +10,7 @@ use velo_object::{EntryKind, ObjectId, ObjectKind};
 
 use super::api::meaning;
 use super::{ApiError, App};
-use crate::endpoint::content::{Content, printable, send, unprintable};
+use crate::endpoint::content::{Content, content_response, escape_path, unescape_path};
 
 async fn object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
     let digits = text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -35,7 +35,7 @@ pub(super) async fn blob(
     let Path(text) = path?;
     let id = object(&app, &text, ObjectKind::Blob).await?;
     let opened = app.content.open(id, None).await?;
-    Ok(send(&method, &headers, Content::Stored(opened)))
+    Ok(content_response(&method, &headers, Content::Stored(opened)))
 }
 
 pub(super) async fn tree(
@@ -46,7 +46,7 @@ pub(super) async fn tree(
     let id = object(&app, &text, ObjectKind::Tree).await?;
     let table = app.content.table(id).await?;
     let entries = table.tree().iter().map(|entry| TreeEntryView {
-        path: printable(entry.path),
+        path: escape_path(entry.path),
         kind: match entry.kind {
             EntryKind::File => "file",
             EntryKind::Executable => "executable",
@@ -69,5 +69,5 @@ pub(super) async fn tree_path(
 ) -> Result<Response, ApiError> {
     let Path((text, path)) = path?;
     let id = object(&app, &text, ObjectKind::Tree).await?;
-    Ok(send(&method, &headers, app.content.at_path(id, &unprintable(&path)).await?))
+    Ok(content_response(&method, &headers, app.content.open_path(id, &unescape_path(&path)).await?))
 }

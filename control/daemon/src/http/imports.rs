@@ -46,7 +46,7 @@ fn view(import: &Import) -> ImportView {
     }
 }
 
-pub(super) async fn begin(State(app): State<App>, Body(request): Body<ImportRequest>) -> Answer<ImportView> {
+pub(super) async fn start(State(app): State<App>, Body(request): Body<ImportRequest>) -> Answer<ImportView> {
     refuse_drained(&app)?;
     if request.url.len() > velo_proto::messages::MAX_URL_BYTES {
         return Err(ApiError::invalid("the URL is too long"));
@@ -56,8 +56,8 @@ pub(super) async fn begin(State(app): State<App>, Body(request): Body<ImportRequ
 }
 
 /// Selects the hub and the token for an import request.
-fn hub(request: &ImportRequest, configured: &str, own: Option<String>) -> Upstream {
-    Upstream::meant(&request.url, request.hub.as_deref(), request.token.clone(), configured, own)
+fn hub(request: &ImportRequest, configured: &str, daemon_token: Option<String>) -> Upstream {
+    Upstream::meant(&request.url, request.hub.as_deref(), request.token.clone(), configured, daemon_token)
 }
 
 fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Import>, ApiError> {
@@ -66,7 +66,7 @@ fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::
     import.ok_or_else(|| ApiError::not_found(format!("there is no import {number}")))
 }
 
-pub(super) async fn look(
+pub(super) async fn status(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
 ) -> Answer<ImportView> {
@@ -85,7 +85,7 @@ pub(super) async fn snapshot(
     import.snapshot().map(Json).ok_or_else(absent)
 }
 
-pub(super) async fn give_up(
+pub(super) async fn cancel(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
 ) -> Answer<ImportView> {
@@ -120,9 +120,9 @@ mod tests {
                 ImportRequest { url: url.to_owned(), hub: hub_url, token, filter: Default::default() };
             hub(&request, configured, Some("own".to_owned())).token
         };
-        let own = Some("own".to_owned());
-        assert_eq!(token("hf://org/model", None, None), own);
-        assert_eq!(token("hf://org/model", Some("https://HUB.example:443/hf/"), None), own);
+        let daemon_token = Some("own".to_owned());
+        assert_eq!(token("hf://org/model", None, None), daemon_token);
+        assert_eq!(token("hf://org/model", Some("https://HUB.example:443/hf/"), None), daemon_token);
         assert_eq!(token("https://hub.example/hf/file", None, None), None);
         for other in [
             "https://evil.example",

@@ -37,7 +37,7 @@ const MAX_STREAMS: usize = 64;
 /// Maximum number of concurrent API requests.
 const MAX_REQUESTS: usize = 1024;
 /// Maximum number of concurrent requests on the metrics port.
-const MAX_OPEN_REQUESTS: usize = 16;
+const MAX_METRICS_REQUESTS: usize = 16;
 
 /// The state that all handlers share.
 #[derive(Clone)]
@@ -98,8 +98,8 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/replication/{id}", put(replication::set).delete(replication::remove))
         .route("/v1/repositories", get(repositories::list))
         .route("/v1/repositories/{*name}", repository())
-        .route("/v1/imports", post(imports::begin))
-        .route("/v1/imports/{import}", get(imports::look).delete(imports::give_up))
+        .route("/v1/imports", post(imports::start))
+        .route("/v1/imports/{import}", get(imports::status).delete(imports::cancel))
         .route("/v1/imports/{import}/snapshot", get(imports::snapshot))
         .route("/v1/warm", post(warm::begin))
         .route("/v1/warm/{warm}", get(warm::look).delete(warm::stop))
@@ -120,7 +120,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/metrics", get(api::metrics))
         .route("/healthz", get(api::health))
         .route("/readyz", get(api::ready))
-        .fallback(api::unknown)
+        .fallback(api::not_found)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(axum::middleware::from_fn_with_state(app.clone(), authenticate))
         .with_state(app)
@@ -131,43 +131,44 @@ async fn authenticate(State(app): State<App>, request: Request, next: Next) -> R
     app.services.metrics.http_requests.inc();
     let path = request.uri().path();
     let open = ["/healthz", "/readyz"].contains(&path) || page::PATHS.contains(&path);
-    let refused = guard::check(request.headers(), request.uri().host(), open, &app.token, &app.names);
+    let refused =
+        guard::check_api_request(request.headers(), request.uri().host(), open, &app.token, &app.names);
     if let Some(error) = refused {
         app.services.metrics.http_refused.inc();
         return error.into_response();
     }
-    guard::take_turn(State(app.requests), request, next).await
+    guard::limit_concurrency(State(app.requests), request, next).await
 }
 
 fn repository() -> MethodRouter<App> {
-    let look = get(repositories::status).put(repositories::add).delete(repositories::remove);
+    let routes = get(repositories::status).put(repositories::add).delete(repositories::remove);
     // A push may change very many refs.
-    look.merge(post(repositories::act).layer(DefaultBodyLimit::max(MAX_CHANGES_BYTES)))
+    routes.merge(post(repositories::run_action).layer(DefaultBodyLimit::max(MAX_CHANGES_BYTES)))
 }
 
 /// Returns the routes for `http.metrics`, which need no token.
-pub(crate) fn open_router(services: Arc<Services>, names: HostNames) -> Router {
-    let turns = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
+pub(crate) fn metrics_router(services: Arc<Services>, names: HostNames) -> Router {
+    let permits = Arc::new(Semaphore::new(MAX_METRICS_REQUESTS));
     let metrics = Arc::clone(&services);
     let router = Router::new()
         .route("/metrics", get(api::open_metrics))
         .route("/healthz", get(api::health))
         .route("/readyz", get(api::ready))
-        .fallback(api::unknown)
-        .layer(axum::middleware::from_fn_with_state(turns, guard::take_turn))
+        .fallback(api::not_found)
+        .layer(axum::middleware::from_fn_with_state(permits, guard::limit_concurrency))
         .with_state(services);
     guard::open_port(router, &metrics.metrics, names)
 }
 
 /// Warns if the token and everything else travel unencrypted to other machines.
 pub(crate) fn warn_of_exposure(listen: std::net::SocketAddr) {
-    if let Some(warning) = exposure(listen) {
+    if let Some(warning) = exposure_warning(listen) {
         tracing::warn!(%listen, "{warning}");
     }
 }
 
 /// Returns a warning if other machines can reach an API at this address.
-fn exposure(listen: std::net::SocketAddr) -> Option<&'static str> {
+fn exposure_warning(listen: std::net::SocketAddr) -> Option<&'static str> {
     (!listen.ip().to_canonical().is_loopback()).then_some(
         "the API can be reached from other machines (`http.listen`), and its token is sent unencrypted: anyone who intercepts it gets full access; use 127.0.0.1 with SSH port forwarding, or a TLS proxy",
     )

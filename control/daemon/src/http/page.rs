@@ -1,6 +1,7 @@
 //! The live page: three files that are part of the program, and the stream of events that they display.
 //!
-//! The files contain nothing about the node, so they need no token. The page sends the token with its request for the stream.
+//! The files contain nothing about the node, so they need no token. The page sends the token with its request
+//! for the stream.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -20,7 +21,7 @@ use crate::services::Services;
 use velo_api::{MemberNow, Moment};
 
 /// Content security policy: no external resources and no framing.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
 /// URL paths of the page's files.
@@ -29,7 +30,7 @@ pub(super) const PATHS: [&str; 3] = ["/", "/page.css", "/page.js"];
 fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
     let headers: [(HeaderName, &str); 5] = [
         (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-cache"),
@@ -50,34 +51,34 @@ pub(super) async fn script() -> impl IntoResponse {
 }
 
 /// The state of one client's event stream.
-struct Follower {
+struct Subscriber {
     services: Arc<Services>,
-    moments: watch::Receiver<Arc<Moment>>,
+    samples: watch::Receiver<Arc<Moment>>,
     members: Vec<MemberNow>,
     ready: VecDeque<Event>,
-    _turn: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Follower {
+impl Subscriber {
     fn push(&mut self, name: &str, data: &impl Serialize) {
         let text = serde_json::to_string(data).unwrap_or_default();
         self.ready.push_back(Event::default().event(name).data(text));
     }
 
-    fn push_moment(&mut self) {
+    fn push_sample(&mut self) {
         let members = self.services.live.members_now();
         if members != self.members {
             self.push("members", &members);
             self.members = members;
         }
-        let moment = self.moments.borrow_and_update().clone();
-        self.push("now", &*moment);
+        let sample = self.samples.borrow_and_update().clone();
+        self.push("now", &*sample);
     }
 
     async fn next(mut self) -> Option<(Result<Event, Infallible>, Self)> {
         if self.ready.is_empty() {
-            self.moments.changed().await.ok()?;
-            self.push_moment();
+            self.samples.changed().await.ok()?;
+            self.push_sample();
         }
         let event = self.ready.pop_front()?;
         Some((Ok(event), self))
@@ -85,13 +86,13 @@ impl Follower {
 }
 
 pub(super) async fn live(State(app): State<App>) -> Result<Response, ApiError> {
-    let turn = stream_turn(&app)?;
+    let permit = stream_turn(&app)?;
     let services = app.services;
-    let (moments, history) = (services.live.follow(), services.live.history());
-    let mut follower =
-        Follower { services, moments, members: Vec::new(), ready: VecDeque::new(), _turn: turn };
-    follower.push("history", &history);
-    follower.push_moment();
-    let stream = futures_util::stream::unfold(follower, Follower::next);
+    let (samples, history) = (services.live.follow(), services.live.history());
+    let mut subscriber =
+        Subscriber { services, samples, members: Vec::new(), ready: VecDeque::new(), _permit: permit };
+    subscriber.push("history", &history);
+    subscriber.push_sample();
+    let stream = futures_util::stream::unfold(subscriber, Subscriber::next);
     Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(Duration::from_secs(15))).into_response())
 }

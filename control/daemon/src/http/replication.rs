@@ -39,28 +39,28 @@ fn view((id, wanted, report): (ObjectId, Wanted, Option<Report>)) -> Replication
     }
 }
 
-async fn one(app: &App, id: ObjectId) -> Result<ReplicationView, ApiError> {
+async fn policy_view(app: &App, id: ObjectId) -> Result<ReplicationView, ApiError> {
     let found = app.services.replication.replication_status(Some(id)).await.into_iter().next();
     found.map(view).ok_or_else(|| PolicyError::Absent(id).into())
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Only {
+pub(super) struct StatusQuery {
     id: Option<String>,
 }
 
-async fn what(app: &App, text: &str) -> Result<ObjectId, ApiError> {
+async fn resolve_id(app: &App, text: &str) -> Result<ObjectId, ApiError> {
     meaning(app, text).await?.id.parse().map_err(ApiError::invalid)
 }
 
 pub(super) async fn status(
     State(app): State<App>,
-    Query(query): Query<Only>,
+    Query(query): Query<StatusQuery>,
 ) -> Answer<Vec<ReplicationView>> {
     if let Some(text) = query.id {
-        let id = what(&app, &text).await?;
-        return Ok(Json(vec![one(&app, id).await?]));
+        let id = resolve_id(&app, &text).await?;
+        return Ok(Json(vec![policy_view(&app, id).await?]));
     }
     Ok(Json(app.services.replication.replication_status(None).await.into_iter().map(view).collect()))
 }
@@ -72,9 +72,9 @@ pub(super) async fn set(
 ) -> Answer<ReplicationView> {
     let Path(text) = path?;
     let wanted = Wanted::new(put.copies, put.zones).map_err(ApiError::invalid)?;
-    let id = what(&app, &text).await?;
+    let id = resolve_id(&app, &text).await?;
     app.services.replication.set_policy(id, Some(wanted)).await?;
-    one(&app, id).await.map(Json)
+    policy_view(&app, id).await.map(Json)
 }
 
 pub(super) async fn remove(
@@ -82,8 +82,8 @@ pub(super) async fn remove(
     path: Result<Path<String>, PathRejection>,
 ) -> Answer<ReplicationView> {
     let Path(text) = path?;
-    let id = what(&app, &text).await?;
-    let before = one(&app, id).await?;
+    let id = resolve_id(&app, &text).await?;
+    let before = policy_view(&app, id).await?;
     app.services.replication.set_policy(id, None).await?;
     Ok(Json(before))
 }

@@ -135,7 +135,7 @@ pub(super) async fn remove(
     Ok(before)
 }
 
-pub(super) async fn act(
+pub(super) async fn run_action(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
     Body(action): Body<RepositoryAction>,

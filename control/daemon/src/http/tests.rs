@@ -15,19 +15,19 @@ use velo_proto::signed::Signer;
 use velo_socket::JobState;
 
 use super::*;
-use crate::endpoint::reader::MAX_ARRIVING;
+use crate::endpoint::reader::MAX_PENDING_BLOBS;
 use crate::lock;
 use crate::ports::{git_router, hub_router, s3_router};
 use crate::tests::{Node, cluster, until};
 use velo_api::*;
 
-struct Answer {
+struct TestResponse {
     status: StatusCode,
     headers: axum::http::HeaderMap,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl TestResponse {
     fn json<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {:?}", self.text()))
     }
@@ -58,7 +58,7 @@ impl Caller {
         ))
     }
 
-    async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> TestResponse {
         let mut request = Request::builder().method(method).uri(path).header("host", "127.0.0.1:7441");
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -67,31 +67,32 @@ impl Caller {
             request = request.header("content-type", "application/json");
         }
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let response = self.0.clone().oneshot(request).await.expect("an answer");
+        let response = self.0.clone().oneshot(request).await.expect("a response");
         let (parts, body) = response.into_parts();
         let body = axum::body::to_bytes(body, 64 << 20).await.expect("a body").to_vec();
-        Answer { status: parts.status, headers: parts.headers, body }
+        TestResponse { status: parts.status, headers: parts.headers, body }
     }
 
-    async fn get(&self, path: &str) -> Answer {
+    async fn get(&self, path: &str) -> TestResponse {
         self.send("GET", path, &[("authorization", "Bearer secret")], "").await
     }
 
-    async fn ask(&self, method: &str, path: &str, body: &str) -> Answer {
+    async fn request(&self, method: &str, path: &str, body: &str) -> TestResponse {
         self.send(method, path, &[("authorization", "Bearer secret")], body).await
     }
 }
 
 #[test]
-fn an_api_that_other_machines_reach_without_tls_is_warned_of() {
+fn a_non_loopback_api_causes_a_warning() {
     for listen in
         ["0.0.0.0:7441", "192.0.2.1:7441", "[::]:7441", "[2001:db8::1]:7441", "[::ffff:192.0.2.1]:7441"]
     {
-        let warning = exposure(listen.parse().expect("an address")).unwrap_or_else(|| panic!("{listen}"));
+        let warning =
+            exposure_warning(listen.parse().expect("an address")).unwrap_or_else(|| panic!("{listen}"));
         assert!(warning.contains("`http.listen`") && warning.contains("unencrypted"), "{warning}");
     }
     for listen in ["127.0.0.1:7441", "127.1.2.3:7441", "[::1]:7441", "[::ffff:127.0.0.1]:7441"] {
-        assert_eq!(exposure(listen.parse().expect("an address")), None, "{listen}");
+        assert_eq!(exposure_warning(listen.parse().expect("an address")), None, "{listen}");
     }
 }
 
@@ -106,9 +107,9 @@ async fn a_token_is_needed_for_all_but_health() {
     assert_eq!(caller.send("GET", "/readyz", &[], "").await.status, 200);
     assert_eq!(caller.get("/nothing").await.code(), (404, "not_found".to_owned()));
     let large = format!("{{\"id\":\"{}\"}}", "x".repeat(MAX_BODY_BYTES));
-    assert_eq!(caller.ask("PUT", "/v1/refs/a", &large).await.status, 413);
-    assert_eq!(caller.ask("PUT", "/v1/refs/a", "{\"id\":").await.code().1, "invalid");
-    assert_eq!(caller.ask("POST", "/v1/pull", "{\"what\":[],\"more\":1}").await.code().1, "invalid");
+    assert_eq!(caller.request("PUT", "/v1/refs/a", &large).await.status, 413);
+    assert_eq!(caller.request("PUT", "/v1/refs/a", "{\"id\":").await.code().1, "invalid");
+    assert_eq!(caller.request("POST", "/v1/pull", "{\"what\":[],\"more\":1}").await.code().1, "invalid");
     let metrics = caller.get("/metrics").await.text();
     assert!(
         metrics.contains("velo_blobs_total 0") && metrics.contains("velo_control_http_refused_total 6"),
@@ -119,12 +120,12 @@ async fn a_token_is_needed_for_all_but_health() {
 }
 
 #[tokio::test]
-async fn no_port_answers_the_pages_of_others() {
+async fn all_ports_reject_cross_origin_requests() {
     let (nodes, _net) = cluster(1, None).await;
     let services = || Arc::clone(&nodes[0].services);
     let names = HostNames::default;
     let ports = [
-        ("metrics", open_router(services(), names()), "/metrics"),
+        ("metrics", metrics_router(services(), names()), "/metrics"),
         ("hub", hub_router(services(), names()), "/api/models/a/b"),
         ("s3", s3_router(services(), velo_config::S3::default(), names()), "/"),
         ("repositories", git_router(services(), names()), "/a/info/refs?service=git-upload-pack"),
@@ -133,8 +134,8 @@ async fn no_port_answers_the_pages_of_others() {
         for header in [("origin", "http://other.example"), ("sec-fetch-site", "cross-site")] {
             let request =
                 Request::builder().uri(path).header("host", "127.0.0.1:7441").header(header.0, header.1);
-            let answer = port.clone().oneshot(request.body(Body::empty()).expect("a request")).await;
-            assert_eq!(answer.expect("an answer").status(), StatusCode::FORBIDDEN, "{name}: {header:?}");
+            let response = port.clone().oneshot(request.body(Body::empty()).expect("a request")).await;
+            assert_eq!(response.expect("a response").status(), StatusCode::FORBIDDEN, "{name}: {header:?}");
         }
     }
 }
@@ -145,51 +146,51 @@ async fn names_and_peers() {
     let (caller, other) = (Caller::new(&nodes[0]), Caller::new(&nodes[1]));
     let id = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"x") }.to_string();
     let put = format!("{{\"id\":\"{id}\",\"expect\":0}}");
-    let made: RefView = caller.ask("PUT", "/v1/refs/models/llama-3:prod", &put).await.json();
+    let made: RefView = caller.request("PUT", "/v1/refs/models/llama-3:prod", &put).await.json();
     assert_eq!((made.version, made.writer_name.as_str(), made.history.len()), (1, "n0", 1));
     assert_eq!(
-        caller.ask("PUT", "/v1/refs/models/llama-3:prod", &put).await.code(),
+        caller.request("PUT", "/v1/refs/models/llama-3:prod", &put).await.code(),
         (409, "conflict".to_owned())
     );
-    assert_eq!(caller.ask("PUT", "/v1/refs/..", &put).await.status, 400);
+    assert_eq!(caller.request("PUT", "/v1/refs/..", &put).await.status, 400);
     assert_eq!(
-        caller.ask("PUT", "/v1/refs/a", "{\"id\":\"tree:12\"}").await.code(),
+        caller.request("PUT", "/v1/refs/a", "{\"id\":\"tree:12\"}").await.code(),
         (400, "invalid".to_owned())
     );
     let again: RefView =
-        other.ask("PUT", "/v1/refs/models/llama-3:prod", &put.replace(":0}", ":1}")).await.json();
+        other.request("PUT", "/v1/refs/models/llama-3:prod", &put.replace(":0}", ":1}")).await.json();
     assert_eq!((again.version, again.writer), (2, made.writer));
     let resolved: Resolved = other.get("/v1/resolve?what=models/llama-3:prod").await.json();
     assert_eq!((resolved.id, resolved.version), (id.clone(), Some(2)));
     assert_eq!(other.get("/v1/resolve?what=models/none").await.code(), (404, "not_found".to_owned()));
     let list: Vec<RefView> = caller.get("/v1/refs").await.json();
     assert_eq!((list.len(), list[0].history.len()), (1, 0));
-    assert_eq!(caller.ask("DELETE", "/v1/refs/models/llama-3:prod?expect=1", "").await.status, 409);
-    let gone: RefView = caller.ask("DELETE", "/v1/refs/models/llama-3:prod?expect=2", "").await.json();
-    assert_eq!(gone.id, id);
+    assert_eq!(caller.request("DELETE", "/v1/refs/models/llama-3:prod?expect=1", "").await.status, 409);
+    let removed: RefView = caller.request("DELETE", "/v1/refs/models/llama-3:prod?expect=2", "").await.json();
+    assert_eq!(removed.id, id);
     assert_eq!(caller.get("/v1/refs/models/llama-3:prod").await.status, 404);
 
     let peers: Vec<PeerView> = caller.get("/v1/peers").await.json();
     assert_eq!(peers.iter().filter(|peer| peer.this).count(), 1);
-    let token: TokenReply = caller.ask("POST", "/v1/cluster/token", "{}").await.json();
+    let token: TokenReply = caller.request("POST", "/v1/cluster/token", "{}").await.json();
     assert!(token.token.starts_with("velo1.") && token.uses == 1);
-    assert_eq!(other.ask("POST", "/v1/cluster/token", "{}").await.code().1, "denied");
-    assert_eq!(caller.ask("POST", "/v1/cluster/revoke", "{\"node\":\"nobody\"}").await.status, 404);
-    let out: RevokeReply = caller.ask("POST", "/v1/cluster/revoke", "{\"node\":\"n1\"}").await.json();
+    assert_eq!(other.request("POST", "/v1/cluster/token", "{}").await.code().1, "denied");
+    assert_eq!(caller.request("POST", "/v1/cluster/revoke", "{\"node\":\"nobody\"}").await.status, 404);
+    let out: RevokeReply = caller.request("POST", "/v1/cluster/revoke", "{\"node\":\"n1\"}").await.json();
     assert_eq!((out.node, out.name.as_str()), (nodes[1].id().to_hex(), "n1"));
     let peers: Vec<PeerView> = caller.get("/v1/peers").await.json();
     assert_eq!(peers.iter().filter(|peer| peer.state == "revoked").count(), 1);
 }
 
 #[tokio::test]
-async fn a_name_that_this_node_has_not_heard_of_is_asked_for() {
+async fn an_unknown_name_is_requested_from_other_members() {
     let (nodes, net) = cluster(2, None).await;
     let id = format!("blob:{}", BlobId::of(b"x").to_hex());
     let put = format!("{{\"id\":\"{id}\"}}");
     // The second node misses the update.
     net.cut(nodes[1].id(), true);
-    let answer = Caller::new(&nodes[0]).ask("PUT", "/v1/refs/models/new", &put).await;
-    assert_eq!(answer.status, StatusCode::OK, "{}", answer.text());
+    let response = Caller::new(&nodes[0]).request("PUT", "/v1/refs/models/new", &put).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     net.cut(nodes[1].id(), false);
     let found: Resolved = Caller::new(&nodes[1]).get("/v1/resolve?what=models/new").await.json();
     assert_eq!(found.id, id);
@@ -269,7 +270,7 @@ async fn pulls_and_their_events() {
     let blob = lock(&nodes[1].velod.state).store(b"weights");
     let caller = Caller::new(&nodes[0]);
     let body = format!("{{\"what\":[\"{}\"]}}", &blob.to_hex()[..12]);
-    let job: PullReply = caller.ask("POST", "/v1/pull", &body).await.json();
+    let job: PullReply = caller.request("POST", "/v1/pull", &body).await.json();
     assert_eq!(job.ids, [blob.to_string()]);
     let events = caller.get(&format!("/v1/jobs/{}/events", job.job)).await;
     assert_eq!(events.header(header::CONTENT_TYPE), "text/event-stream");
@@ -283,18 +284,18 @@ async fn pulls_and_their_events() {
     let holders: Vec<Holders> = caller.get(&format!("/v1/where?id={blob}")).await.json();
     assert_eq!((holders[0].holders.len(), holders[0].silent.len()), (2, 0));
     let sources: SourcesReply =
-        caller.ask("POST", "/v1/sources", &format!("{{\"job\":{}}}", job.job)).await.json();
+        caller.request("POST", "/v1/sources", &format!("{{\"job\":{}}}", job.job)).await.json();
     assert_eq!(sources.sources, [nodes[1].id().to_hex()]);
-    let cancelled: JobView = caller.ask("DELETE", &format!("/v1/jobs/{}", job.job), "").await.json();
+    let cancelled: JobView = caller.request("DELETE", &format!("/v1/jobs/{}", job.job), "").await.json();
     assert_eq!(cancelled.state, "cancelled");
     assert_eq!(caller.get("/v1/jobs/1").await.code(), (404, "not_found".to_owned()));
     assert_eq!(caller.get("/v1/jobs/x").await.code(), (400, "invalid".to_owned()));
-    assert_eq!(caller.ask("POST", "/v1/pull", "{\"what\":[]}").await.status, 400);
-    assert_eq!(caller.ask("POST", "/v1/origin/put", &format!("{{\"id\":\"{blob}\"}}")).await.status, 409);
+    assert_eq!(caller.request("POST", "/v1/pull", "{\"what\":[]}").await.status, 400);
+    assert_eq!(caller.request("POST", "/v1/origin/put", &format!("{{\"id\":\"{blob}\"}}")).await.status, 409);
 }
 
 #[tokio::test]
-async fn a_reader_that_goes_leaves_no_job_behind() {
+async fn a_disconnected_reader_leaves_no_job() {
     let (nodes, _net) = cluster(2, None).await;
     let caller = Caller::new(&nodes[0]);
     let path = format!("/v1/blobs/{}", BlobId::of(b"nowhere").to_hex());
@@ -305,12 +306,12 @@ async fn a_reader_that_goes_leaves_no_job_behind() {
     }
     until("its job is cancelled", || state() == [JobState::Cancelled]).await;
     // A reader that disconnects before its job has started.
-    let gone = tokio::time::timeout(Duration::from_micros(1), caller.get(&path)).await;
-    assert!(gone.is_err());
+    let removed = tokio::time::timeout(Duration::from_micros(1), caller.get(&path)).await;
+    assert!(removed.is_err());
     tokio::time::sleep(Duration::from_millis(300)).await;
     until("no job waits", || state().iter().all(|state| *state == JobState::Cancelled)).await;
-    let answer = caller.get(&path).await;
-    assert_eq!(answer.code(), (404, "not_found".to_owned()), "at last it gives up");
+    let response = caller.get(&path).await;
+    assert_eq!(response.code(), (404, "not_found".to_owned()), "at last it gives up");
     until("no job waits", || state().iter().all(|state| *state == JobState::Cancelled)).await;
 }
 
@@ -327,7 +328,7 @@ async fn a_file_of_a_tree_is_pulled_alone_and_first() {
     let tree = lock(&nodes[0].velod.state).store(&table);
     let caller = Caller::new(&nodes[0]);
     let path = format!("/v1/trees/{}/b", tree.to_hex());
-    let comes = async {
+    let deliver = async {
         until("it is pulled", || !lock(&nodes[0].velod.state).jobs.is_empty()).await;
         let mut state = lock(&nodes[0].velod.state);
         let (priority, sizes) = state.pulled.clone();
@@ -335,37 +336,37 @@ async fn a_file_of_a_tree_is_pulled_alone_and_first() {
         assert_eq!(sizes, [Some(300_000)]);
         state.store(&contents[1]);
     };
-    let (answer, ()) = tokio::join!(caller.get(&path), comes);
-    assert_eq!((answer.status.as_u16(), answer.body == contents[1]), (200, true));
+    let (response, ()) = tokio::join!(caller.get(&path), deliver);
+    assert_eq!((response.status.as_u16(), response.body == contents[1]), (200, true));
     let jobs = lock(&nodes[0].velod.state).jobs.clone();
     let roots: Vec<BlobId> = jobs.values().flat_map(|job| &job.roots).map(|root| root.blob).collect();
     assert_eq!(roots, [BlobId::of(&contents[1])]);
 }
 
 #[tokio::test]
-async fn only_so_many_contents_arrive_at_once() {
+async fn reads_of_incomplete_blobs_are_limited() {
     let (nodes, _net) = cluster(1, None).await;
     let caller = Caller::new(&nodes[0]);
     let path = |number: usize| format!("/v1/blobs/{}", BlobId::of(&number.to_le_bytes()).to_hex());
-    let paths: Vec<String> = (0..MAX_ARRIVING + 3).map(path).collect();
+    let paths: Vec<String> = (0..MAX_PENDING_BLOBS + 3).map(path).collect();
     let readers: FuturesUnordered<_> = paths.iter().map(|path| caller.get(path)).collect();
-    let first: Vec<Answer> = readers.take(3).collect().await;
-    assert!(first.iter().all(|answer| answer.status == StatusCode::TOO_MANY_REQUESTS), "the others wait");
+    let first: Vec<TestResponse> = readers.take(3).collect().await;
+    assert!(first.iter().all(|response| response.status == StatusCode::TOO_MANY_REQUESTS), "the others wait");
 }
 
 #[tokio::test]
-async fn one_job_brings_what_a_thousand_wait_for() {
+async fn a_thousand_readers_share_one_job() {
     let (nodes, _net) = cluster(1, None).await;
     let caller = Caller::new(&nodes[0]);
     let path = format!("/v1/blobs/{}", BlobId::of(b"wanted").to_hex());
     let readers: FuturesUnordered<_> = (0..1000).map(|_| caller.get(&path)).collect();
-    let comes = async {
+    let deliver = async {
         until("it is pulled", || !lock(&nodes[0].velod.state).jobs.is_empty()).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         lock(&nodes[0].velod.state).store(b"wanted");
     };
-    let (answers, ()) = tokio::join!(readers.collect::<Vec<Answer>>(), comes);
-    assert!(answers.iter().all(|answer| answer.status == 200 && answer.body == b"wanted"[..]));
+    let (responses, ()) = tokio::join!(readers.collect::<Vec<TestResponse>>(), deliver);
+    assert!(responses.iter().all(|response| response.status == 200 && response.body == b"wanted"[..]));
     assert_eq!(lock(&nodes[0].velod.state).jobs.len(), 1);
 }
 
@@ -375,16 +376,16 @@ async fn an_origin_that_fails_hides_no_members() {
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
     let blob = lock(&nodes[0].velod.state).store(b"here");
     // A symlink loop makes the origin fail.
-    let way = folder.path().join("velo-1");
-    std::os::unix::fs::symlink(&way, &way).expect("a link to itself");
+    let link = folder.path().join("velo-1");
+    std::os::unix::fs::symlink(&link, &link).expect("a link to itself");
     assert!(nodes[0].services.transfers.origin.as_ref().expect("an origin").has(&blob).await.is_err());
-    let answer = Caller::new(&nodes[0]).get(&format!("/v1/where?id={blob}")).await;
-    let found: Vec<Holders> = answer.json();
+    let response = Caller::new(&nodes[0]).get(&format!("/v1/where?id={blob}")).await;
+    let found: Vec<Holders> = response.json();
     assert_eq!((found[0].holders.len(), found[0].origin), (1, None));
 }
 
 #[tokio::test]
-async fn the_page_is_open_and_what_it_shows_is_not() {
+async fn the_page_needs_no_token_but_its_events_do() {
     let (nodes, _net) = cluster(2, None).await;
     let caller = Caller::new(&nodes[0]);
     for (path, kind) in [("/", "text/html"), ("/page.css", "text/css"), ("/page.js", "text/javascript")] {
@@ -395,9 +396,9 @@ async fn the_page_is_open_and_what_it_shows_is_not() {
     assert_eq!(caller.send("GET", "/v1/live", &[], "").await.status, 401);
     let request =
         Request::get("/v1/live").header("host", "127.0.0.1").header("authorization", "Bearer secret");
-    let answer =
-        caller.0.clone().oneshot(request.body(Body::empty()).expect("a request")).await.expect("an answer");
-    let mut events = answer
+    let response =
+        caller.0.clone().oneshot(request.body(Body::empty()).expect("a request")).await.expect("a response");
+    let mut events = response
         .into_body()
         .into_data_stream()
         .map(|part| String::from_utf8_lossy(&part.expect("more")).into_owned());
@@ -415,13 +416,13 @@ async fn a_drained_node_begins_nothing_and_is_no_source() {
     let holders =
         async || other.get(&format!("/v1/where?id={blob}")).await.json::<Vec<Holders>>()[0].holders.len();
     assert_eq!(holders().await, 1);
-    assert_eq!(drained.ask("POST", "/v1/drain", "{\"drained\":true}").await.status, 200);
+    assert_eq!(drained.request("POST", "/v1/drain", "{\"drained\":true}").await.status, 200);
     assert_eq!(holders().await, 0);
     let pull = format!("{{\"what\":[\"{blob}\"]}}");
-    assert_eq!(drained.ask("POST", "/v1/pull", &pull).await.code(), (503, "unavailable".to_owned()));
+    assert_eq!(drained.request("POST", "/v1/pull", &pull).await.code(), (503, "unavailable".to_owned()));
     let status: StatusView = drained.get("/v1/status").await.json();
     assert!(status.notes.iter().any(|note| note.contains("drain --undo")), "{:?}", status.notes);
-    drained.ask("POST", "/v1/drain", "{\"drained\":false}").await;
+    drained.request("POST", "/v1/drain", "{\"drained\":false}").await;
     assert_eq!(holders().await, 1);
 }
 
@@ -434,24 +435,26 @@ async fn a_member_that_is_down_is_named() {
 }
 
 #[tokio::test]
-async fn a_member_makes_content_to_be_measured_with() {
+async fn a_member_generates_speed_test_content() {
     let (nodes, _net) = cluster(2, None).await;
     let caller = Caller::new(&nodes[0]);
-    let made: SpeedTestReply =
-        caller.ask("POST", "/v1/trial", "{\"node\":\"n1\",\"count\":2,\"size_bytes\":3000000}").await.json();
+    let made: SpeedTestReply = caller
+        .request("POST", "/v1/trial", "{\"node\":\"n1\",\"count\":2,\"size_bytes\":3000000}")
+        .await
+        .json();
     let ids: Vec<ObjectId> = made.blobs.iter().map(|id| id.parse().expect("an id")).collect();
     assert!(ids.len() == 2 && ids[0] != ids[1]);
-    let there = lock(&nodes[1].velod.state).blobs.clone();
-    assert!(ids.iter().all(|id| there.get(&id.blob).is_some_and(|content| content.len() == 3_000_000)));
+    let stored = lock(&nodes[1].velod.state).blobs.clone();
+    assert!(ids.iter().all(|id| stored.get(&id.blob).is_some_and(|content| content.len() == 3_000_000)));
     assert!(ids.iter().all(|id| !lock(&nodes[0].velod.state).blobs.contains_key(&id.blob)));
     for too_much in [
         "{\"node\":\"n1\",\"count\":1001,\"size_bytes\":1}",
         "{\"node\":\"n1\",\"count\":2,\"size_bytes\":4000000000}",
     ] {
-        assert_eq!(caller.ask("POST", "/v1/trial", too_much).await.status, 502);
+        assert_eq!(caller.request("POST", "/v1/trial", too_much).await.status, 502);
     }
     assert_eq!(
-        caller.ask("POST", "/v1/trial", "{\"node\":\"n7\",\"count\":1,\"size_bytes\":1}").await.status,
+        caller.request("POST", "/v1/trial", "{\"node\":\"n7\",\"count\":1,\"size_bytes\":1}").await.status,
         404
     );
     let clocks: ClocksView = caller.get("/v1/clocks").await.json();
@@ -469,9 +472,9 @@ async fn a_thousand_members_make_a_scrape_no_larger() {
         let signed = Signer::from_pem(key.as_bytes()).expect("a key").sign(&record);
         services.cluster.roster().merge(&CheckedMember { record: record.clone(), signed });
     }
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let text = caller.get("/metrics").await.text();
-    println!("{} bytes in {:?}", text.len(), began.elapsed());
+    println!("{} bytes in {:?}", text.len(), started.elapsed());
     assert!(text.contains("velo_members{state=\"unknown\"} 999\n"), "{text}");
     assert!(text.len() < one + 100, "{} bytes, {one} with one member", text.len());
 }

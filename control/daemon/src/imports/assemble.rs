@@ -1,8 +1,8 @@
 //! Assembles a large file from segments. Each segment is a blob, and is downloaded by its own node.
 //!
-//! So all nodes read a file together, segments spread while the rest is still being read, and the failure of a node costs little. Every node that
-//! wants the file joins the segments in order as they arrive. At the end its id is known, and its digest must match the one that the server gives.
-//! Only then can the file be read.
+//! So all nodes read a file together, segments spread while the rest is still being read, and the failure of
+//! a node costs little. Every node that wants the file joins the segments in order as they arrive. At the end
+//! its id is known, and its digest must match the one that the server gives. Only then can the file be read.
 //!
 //! Segments are blobs so that they are verified, spread and resumed like all others. In return, a node writes
 //! a large file twice, and keeps its segments for two minutes for later readers.
@@ -33,31 +33,31 @@ use crate::velod::{Velod, VelodError};
 
 /// Number of segments that a single node fetches ahead. It matches the node's concurrent downloads: more
 /// would only delay a segment that a reader is waiting for.
-const AHEAD_ALONE: usize = 3;
+const SINGLE_NODE_PREFETCH: usize = 3;
 /// Maximum number of downloads of a segment whose holders disappear before it reaches this node.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 /// Size of one read from a segment.
-const LAID_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// Time for which segments stay available to other nodes after assembly.
-const KEPT: Duration = Duration::from_secs(120);
+const SEGMENT_RETENTION: Duration = Duration::from_secs(120);
 /// Maximum number of files that are assembled at once. It must be below the limit of concurrent ingests, or
 /// their segments could never be ingested.
-const ASSEMBLED: usize = 8;
+const MAX_CONCURRENT_FILES: usize = 8;
 
 /// The segments of a file that have been joined so far.
 #[derive(Debug, Default)]
-struct Laid {
+struct Assembly {
     segments: Vec<BlobId>,
     /// One attestation of each node involved. If any is revoked, the file is downloaded again.
-    vouches: Vec<Signed>,
+    attestations: Vec<Signed>,
 }
 
-impl Laid {
+impl Assembly {
     fn add(&mut self, segment: Mapping) {
         self.segments.push(segment.blob);
-        for vouch in segment.vouches {
-            if !self.vouches.iter().any(|one| one.signer == vouch.signer) {
-                self.vouches.push(vouch);
+        for attestation in segment.vouches {
+            if !self.attestations.iter().any(|one| one.signer == attestation.signer) {
+                self.attestations.push(attestation);
             }
         }
     }
@@ -65,20 +65,20 @@ impl Laid {
 
 /// A local segment. It is opened as soon as it arrives, because the import of another file with the same
 /// segment may delete it.
-struct Content {
+struct OpenSegment {
     file: Arc<std::fs::File>,
     offset_bytes: u64,
     size_bytes: u64,
 }
 
-impl Content {
+impl OpenSegment {
     fn chunks(self) -> impl Stream<Item = Result<Bytes, ImportError>> + Send {
         let Self { file, offset_bytes, size_bytes } = self;
-        futures_util::stream::iter((0..size_bytes).step_by(LAID_BYTES as usize)).then(move |start| {
+        futures_util::stream::iter((0..size_bytes).step_by(CHUNK_BYTES as usize)).then(move |start| {
             let file = Arc::clone(&file);
             async move {
                 let read = tokio::task::spawn_blocking(move || {
-                    let mut bytes = vec![0; LAID_BYTES.min(size_bytes - start) as usize];
+                    let mut bytes = vec![0; CHUNK_BYTES.min(size_bytes - start) as usize];
                     file.read_exact_at(&mut bytes, offset_bytes + start).map(|()| Bytes::from(bytes))
                 });
                 let read = read.await.map_err(std::io::Error::other).and_then(|read| read);
@@ -95,7 +95,7 @@ pub(super) struct Assembler {
     mappings: Arc<Mappings>,
     dispatcher: Arc<Dispatcher>,
     puller: Arc<Puller>,
-    assembling: Semaphore,
+    permits: Semaphore,
 }
 
 impl Assembler {
@@ -111,7 +111,7 @@ impl Assembler {
             mappings,
             dispatcher,
             puller,
-            assembling: Semaphore::new(ASSEMBLED),
+            permits: Semaphore::new(MAX_CONCURRENT_FILES),
         })
     }
 
@@ -121,53 +121,53 @@ impl Assembler {
         file: &SourceFile,
         segments: impl Iterator<Item = SourceFile> + Send + 'static,
         token: Option<String>,
-        done: &Arc<AtomicU64>,
+        done_bytes: &Arc<AtomicU64>,
     ) -> Result<Mapping, ImportError> {
         let (file, token) = &seal(file, token.as_deref());
         // Segments need the sealed URL too: the dispatcher does not seal a file whose token is already
         // sealed.
-        let named = file.url.clone();
-        let segments = segments.map(move |segment| SourceFile { url: named.clone(), ..segment });
+        let sealed_url = file.url.clone();
+        let segments = segments.map(move |segment| SourceFile { url: sealed_url.clone(), ..segment });
         let key = file.key();
-        if let Some((mapping, _)) = self.mappings.mapping(&key).await
-            && self.mappings.is_somewhere(&mapping).await
+        if let Some((mapping, _)) = self.mappings.get(&key).await
+            && self.mappings.has_holder(&mapping).await
         {
             return Ok(mapping);
         }
-        if let Some(mapping) = self.mappings.witnessed(&key, file).await {
+        if let Some(mapping) = self.mappings.fetch_from_witnesses(&key, file).await {
             return Ok(mapping);
         }
-        let _turn = self.assembling.acquire().await;
-        let laid = Arc::new(Mutex::new(Laid::default()));
+        let _permit = self.permits.acquire().await;
+        let assembly = Arc::new(Mutex::new(Assembly::default()));
         let failure = Arc::new(Mutex::new(None));
-        let chunks = self.laid_in_order(segments, token.clone(), done, &laid, &failure);
+        let chunks = self.stream_segments(segments, token.clone(), done_bytes, &assembly, &failure);
         let size_bytes = file.size_bytes.unwrap_or(0);
         let pipe = |error: std::io::Error| VelodError::Down(error.to_string());
-        let (pour, reader) = Pour::new(chunks, &file.url).map_err(pipe)?;
-        let pour = pour.check(version::digest(&file.version, size_bytes));
-        let (ingested, poured) = tokio::join!(self.velod.ingest_sized(size_bytes, reader), pour.run());
+        let (writer, reader) = Pour::new(chunks, &file.url).map_err(pipe)?;
+        let writer = writer.check(version::digest(&file.version, size_bytes));
+        let (ingested, written) = tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.run());
         if let Some(error) = failure.lock().take() {
             return Err(error);
         }
-        poured?;
+        written?;
         let blob = ingested?.blob;
-        let Laid { segments, vouches } = std::mem::take(&mut *laid.lock());
-        let (mapping, signed) = self.mappings.sign_mapping(file, blob, size_bytes, vouches);
-        self.mappings.keep_mapping(&key, &signed).await?;
+        let Assembly { segments, attestations } = std::mem::take(&mut *assembly.lock());
+        let (mapping, signed) = self.mappings.sign(file, blob, size_bytes, attestations);
+        self.mappings.store(&key, &signed).await?;
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            this.mappings.tell_witnesses(&key, signed).await;
-            tokio::time::sleep(KEPT).await;
+            this.mappings.send_to_witnesses(&key, signed).await;
+            tokio::time::sleep(SEGMENT_RETENTION).await;
             let _ = this.velod.forget(segments).await;
         });
         Ok(mapping)
     }
 
     /// Opens a fetched segment. Returns `None` if it has been deleted since.
-    async fn content(&self, mapping: &Mapping) -> Result<Option<Content>, VelodError> {
+    async fn open_segment(&self, mapping: &Mapping) -> Result<Option<OpenSegment>, VelodError> {
         match self.velod.open(mapping.blob, false).await {
             Ok((file, offset_bytes, size_bytes, true)) => {
-                Ok(Some(Content { file: Arc::new(file.into()), offset_bytes, size_bytes }))
+                Ok(Some(OpenSegment { file: Arc::new(file.into()), offset_bytes, size_bytes }))
             }
             Ok(_) => Ok(None),
             Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => Ok(None),
@@ -176,36 +176,37 @@ impl Assembler {
     }
 
     /// Streams the segments in order while later ones are fetched. `failure` receives the original error.
-    fn laid_in_order(
+    fn stream_segments(
         self: &Arc<Self>,
         segments: impl Iterator<Item = SourceFile> + Send + 'static,
         token: Option<String>,
-        done: &Arc<AtomicU64>,
-        laid: &Arc<Mutex<Laid>>,
+        done_bytes: &Arc<AtomicU64>,
+        assembly: &Arc<Mutex<Assembly>>,
         failure: &Arc<Mutex<Option<ImportError>>>,
     ) -> Chunks {
-        let (this, done, laid, failure) =
-            (Arc::clone(self), Arc::clone(done), Arc::clone(laid), Arc::clone(failure));
+        let (this, done_bytes, assembly, failure) =
+            (Arc::clone(self), Arc::clone(done_bytes), Arc::clone(assembly), Arc::clone(failure));
         let fetching = this.clone();
         let contents = futures_util::stream::iter(segments).map(move |segment| {
-            let (this, token, done) = (Arc::clone(&fetching), token.clone(), Arc::clone(&done));
+            let (this, token, done_bytes) = (Arc::clone(&fetching), token.clone(), Arc::clone(&done_bytes));
             async move {
-                let own = AtomicU64::new(0);
-                for _ in 0..TRIES {
-                    let mapping = this.dispatcher.bring(&segment, token.as_deref(), &own).await?;
-                    if this.puller.have_here(&mapping, &own).await?
-                        && let Some(content) = this.content(&mapping).await?
+                let segment_bytes = AtomicU64::new(0);
+                for _ in 0..MAX_ATTEMPTS {
+                    let mapping =
+                        this.dispatcher.download(&segment, token.as_deref(), &segment_bytes).await?;
+                    if this.puller.pull(&mapping, &segment_bytes).await?
+                        && let Some(content) = this.open_segment(&mapping).await?
                     {
-                        done.fetch_add(mapping.size_bytes, Ordering::Relaxed);
+                        done_bytes.fetch_add(mapping.size_bytes, Ordering::Relaxed);
                         return Ok((mapping, content));
                     }
                 }
                 Err(ImportError::Lost(segment.url))
             }
         });
-        let ahead = if self.cluster.reachable().is_empty() { AHEAD_ALONE } else { AHEAD };
-        let laying = contents.buffered(ahead).map_ok(move |(mapping, content)| {
-            laid.lock().add(mapping);
+        let ahead = if self.cluster.reachable().is_empty() { SINGLE_NODE_PREFETCH } else { AHEAD };
+        let joined = contents.buffered(ahead).map_ok(move |(mapping, content)| {
+            assembly.lock().add(mapping);
             content.chunks()
         });
         let failed = move |error: ImportError| {
@@ -213,7 +214,7 @@ impl Assembler {
             *failure.lock() = Some(error);
             RemoteError::Failed { url: String::new(), why: reason }
         };
-        laying.try_flatten().map_err(failed).boxed()
+        joined.try_flatten().map_err(failed).boxed()
     }
 }
 
@@ -229,7 +230,7 @@ mod tests {
 
     /// A server of `one|two|`, in ranges of four bytes. The first is held back until there is a permit.
     async fn server(first: Arc<Semaphore>) -> String {
-        let answer = move |headers: axum::http::HeaderMap| {
+        let handler = move |headers: axum::http::HeaderMap| {
             let first = Arc::clone(&first);
             async move {
                 let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
@@ -240,18 +241,18 @@ mod tests {
                     }
                     _ => ("two|", "bytes 4-7/8"),
                 };
-                let about = [(header::CONTENT_RANGE, range), (header::ETAG, "\"a\"")];
-                (StatusCode::PARTIAL_CONTENT, about, content)
+                let response_headers = [(header::CONTENT_RANGE, range), (header::ETAG, "\"a\"")];
+                (StatusCode::PARTIAL_CONTENT, response_headers, content)
             }
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}/file", listener.local_addr().expect("its address"));
-        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         url
     }
 
     #[tokio::test]
-    async fn a_segment_may_be_deleted_before_its_turn_comes() {
+    async fn a_segment_may_be_deleted_before_it_is_joined() {
         let (nodes, _net) = crate::tests::cluster(1, None).await;
         let (node, first) = (&nodes[0], Arc::new(Semaphore::new(0)));
         let url = format!("{}?X-Amz-Signature=secret", server(Arc::clone(&first)).await);
@@ -261,20 +262,20 @@ mod tests {
         let segments = [(0, 4), (4, 8)]
             .map(|part| SourceFile { part: Some(part), size_bytes: Some(4), ..whole.clone() })
             .into_iter();
-        let done = Arc::new(AtomicU64::new(0));
-        let (services, counted) = (Arc::clone(&node.services), Arc::clone(&done));
+        let done_bytes = Arc::new(AtomicU64::new(0));
+        let (services, counted) = (Arc::clone(&node.services), Arc::clone(&done_bytes));
         let assembling = tokio::spawn(async move {
             services.imports.in_flight.assembler.assemble(&file, segments, None, &counted).await
         });
-        crate::tests::until("the second is there", || done.load(Ordering::Relaxed) == 4).await;
+        crate::tests::until("the second is there", || done_bytes.load(Ordering::Relaxed) == 4).await;
         // The import of another file with the same segment would delete it like this.
         assert!(lock(&node.velod.state).blobs.remove(&BlobId::of(b"two|")).is_some());
         // Enough permits for retries.
         first.add_permits(100);
-        let mapping = assembling.await.expect("no panic").expect("both are laid");
+        let mapping = assembling.await.expect("no panic").expect("both are joined");
         assert_eq!(mapping.blob, BlobId::of(b"one|two|"));
-        let book = lock(&node.velod.state).book.clone();
-        let mappings = book.iter().filter(|((table, _), _)| table == "urls").map(|(_, value)| value);
+        let metadata = lock(&node.velod.state).book.clone();
+        let mappings = metadata.iter().filter(|((table, _), _)| table == "urls").map(|(_, value)| value);
         let mappings: Vec<_> = mappings.map(|value| String::from_utf8_lossy(value)).collect();
         assert_eq!(mappings.len(), 3, "the file and its segments");
         assert!(mappings.iter().all(|mapping| !mapping.contains("secret")), "{mappings:?}");

@@ -24,9 +24,9 @@ use crate::remote::{RemoteError, redact_url};
 use crate::velod::Velod;
 
 /// Maximum number of nodes that are tried for a cross-check.
-const ASKED: usize = 2;
+const MAX_CANDIDATES: usize = 2;
 /// Timeout of one cross-check.
-const LOOK: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Requests cross-checks of this node's downloads, and performs them for other nodes.
 pub(super) struct CrossChecker {
@@ -36,7 +36,7 @@ pub(super) struct CrossChecker {
     cluster: Arc<Cluster>,
     sources: Arc<Sources>,
     mappings: Arc<Mappings>,
-    second_look: Mutex<SecondLook>,
+    sampler: Mutex<SecondLook>,
 }
 
 impl CrossChecker {
@@ -48,12 +48,12 @@ impl CrossChecker {
             cluster,
             sources,
             mappings,
-            second_look: Mutex::default(),
+            sampler: Mutex::default(),
         })
     }
 
     /// Requests a cross-check from another node. Returns its attestation if it sampled any piece.
-    pub(super) async fn second(
+    pub(super) async fn request(
         &self,
         file: &SourceFile,
         token: Option<String>,
@@ -63,20 +63,23 @@ impl CrossChecker {
             return Ok(None);
         }
         let outboard = self.velod.outboard(blob).await?.unwrap_or_default();
-        for node in in_order(&file.key(), self.cluster.reachable()).into_iter().take(ASKED) {
+        for node in in_order(&file.key(), self.cluster.reachable()).into_iter().take(MAX_CANDIDATES) {
             if self.peers.ask(node, &PeerRequest::Clock, SIGN_OF_LIFE).await.is_err() {
                 continue;
             }
-            let ask = PeerRequest::Second {
+            let request = PeerRequest::Second {
                 file: file.clone(),
                 token: token.clone(),
                 blob,
                 outboard: outboard.clone(),
             };
-            match self.peers.ask(node, &ask, LOOK).await {
-                Ok(PeerResponse::Second(Second::Same(vouch))) => return Ok(vouch),
+            match self.peers.ask(node, &request, TIMEOUT).await {
+                Ok(PeerResponse::Second(Second::Same(attestation))) => return Ok(attestation),
                 Ok(PeerResponse::Second(Second::Differs)) => {
-                    return Err(ImportError::Differs { url: file.url.clone(), node: node.short() });
+                    return Err(ImportError::CrossCheckMismatch {
+                        url: file.url.clone(),
+                        node: node.short(),
+                    });
                 }
                 Ok(PeerResponse::Second(Second::Unable(reason))) => {
                     let url = redact_url(&file.url);
@@ -89,7 +92,7 @@ impl CrossChecker {
     }
 
     /// Downloads a sample of a file's pieces, and compares it with another node's blob.
-    pub(crate) async fn look_too(
+    pub(crate) async fn check(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<String>,
@@ -108,11 +111,11 @@ impl CrossChecker {
             let _ = getrandom::fill(&mut bytes);
             u64::from_le_bytes(bytes)
         };
-        let chosen = self.second_look.lock().choose(pieces.count(), random);
+        let chosen = self.sampler.lock().choose(pieces.count(), random);
         for index in &chosen {
             // The requester times out too, and this handler occupies one of the few slots for peer requests.
             let read = self.read_piece(file, token.clone(), pieces.range(*index));
-            let read = tokio::time::timeout(LOOK, read).await;
+            let read = tokio::time::timeout(TIMEOUT, read).await;
             let read = read.unwrap_or_else(|_| Err(RemoteError::Silent(file.url.clone())));
             let same = read.map(|bytes| match &outboard {
                 Some(outboard) => chaining_value(*index, &bytes) == outboard.values()[*index as usize],
@@ -124,7 +127,7 @@ impl CrossChecker {
                 Err(error) => return Second::Unable(error.to_string()),
             }
         }
-        Second::Same((!chosen.is_empty()).then(|| self.mappings.vouch(file, blob, chosen.len() as u64)))
+        Second::Same((!chosen.is_empty()).then(|| self.mappings.attest(file, blob, chosen.len() as u64)))
     }
 
     async fn read_piece(
@@ -155,88 +158,84 @@ mod tests {
     use velo_proto::questions::Version;
 
     /// Starts a server whose file has other bytes while the flag is set.
-    async fn server(lies: Arc<AtomicBool>) -> String {
-        let answer = move || {
-            let content: &[u8] = if lies.load(Ordering::Relaxed) { b"wrong" } else { b"right" };
-            let about = [(header::CONTENT_RANGE, "bytes 0-4/5"), (header::ETAG, "\"a\"")];
-            std::future::ready((StatusCode::PARTIAL_CONTENT, about, content))
+    async fn server(is_corrupt: Arc<AtomicBool>) -> String {
+        let handler = move || {
+            let content: &[u8] = if is_corrupt.load(Ordering::Relaxed) { b"wrong" } else { b"right" };
+            let headers = [(header::CONTENT_RANGE, "bytes 0-4/5"), (header::ETAG, "\"a\"")];
+            std::future::ready((StatusCode::PARTIAL_CONTENT, headers, content))
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}/file", listener.local_addr().expect("its address"));
-        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         url
     }
 
     #[tokio::test]
-    async fn a_second_node_vouches_for_what_it_has_read_and_tells_where_it_differs() {
+    async fn a_cross_check_attests_equal_bytes_and_reports_different_ones() {
         let (nodes, _net) = crate::tests::cluster(3, None).await;
-        let (services, lies) = (&nodes[0].services, Arc::new(AtomicBool::new(false)));
-        let (url, version) = (server(Arc::clone(&lies)).await, Version::Tag("\"a\"".to_owned()));
+        let (services, is_corrupt) = (&nodes[0].services, Arc::new(AtomicBool::new(false)));
+        let (url, version) = (server(Arc::clone(&is_corrupt)).await, Version::Tag("\"a\"".to_owned()));
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let blob = BlobId::of(b"right");
         // One piece in a hundred is sampled, so 199 attempts include at least one.
-        let mut vouch = None;
+        let mut attestation = None;
         for _ in 0..199 {
-            vouch = vouch.or(services
+            attestation = attestation.or(services
                 .imports
                 .cross_checker
-                .second(&file, None, blob)
+                .request(&file, None, blob)
                 .await
                 .expect("it is the same"));
         }
-        let vouch = vouch.expect("somebody has looked");
-        let (mapping, signed) = services.imports.mappings.sign_mapping(&file, blob, 5, vec![vouch.clone()]);
-        assert_eq!(nodes[1].services.imports.mappings.believed(&signed, &file.key()), Ok(mapping));
+        let attestation = attestation.expect("a piece was sampled");
+        let (mapping, signed) = services.imports.mappings.sign(&file, blob, 5, vec![attestation.clone()]);
+        assert_eq!(nodes[1].services.imports.mappings.verify(&signed, &file.key()), Ok(mapping));
         let (_, false_claim) =
-            services.imports.mappings.sign_mapping(&file, BlobId::of(b"wrong"), 5, vec![vouch]);
+            services.imports.mappings.sign(&file, BlobId::of(b"wrong"), 5, vec![attestation]);
         let reason = nodes[1]
             .services
             .imports
             .mappings
-            .believed(&false_claim, &file.key())
+            .verify(&false_claim, &file.key())
             .expect_err("another content");
         assert!(reason.contains("confirmed different content"), "{reason}");
 
-        lies.store(true, Ordering::Relaxed);
-        let mut told = None;
+        is_corrupt.store(true, Ordering::Relaxed);
+        let mut error = None;
         for _ in 0..398 {
-            told = told.or(services.imports.cross_checker.second(&file, None, blob).await.err());
+            error = error.or(services.imports.cross_checker.request(&file, None, blob).await.err());
         }
-        assert!(matches!(told, Some(ImportError::Differs { .. })), "{told:?}");
+        assert!(matches!(error, Some(ImportError::CrossCheckMismatch { .. })), "{error:?}");
     }
 
     #[tokio::test]
-    async fn what_a_revoked_node_has_read_or_looked_at_counts_no_longer() {
+    async fn mappings_and_attestations_of_a_revoked_node_are_rejected() {
         let (nodes, _net) = crate::tests::cluster(3, None).await;
-        let (services, out) = (&nodes[0].services, &nodes[2].services);
+        let (services, revoked) = (&nodes[0].services, &nodes[2].services);
         let (url, version) = ("http://127.0.0.1:9/file".to_owned(), Version::Tag("\"a\"".to_owned()));
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let (key, blob) = (file.key(), BlobId::of(b"right"));
-        let vouch = out.imports.mappings.vouch(&file, blob, 1);
+        let attestation = revoked.imports.mappings.attest(&file, blob, 1);
         // The revoked node downloaded a segment of a file that another node assembled.
         let segment = SourceFile { part: Some((0, 3)), size_bytes: Some(3), ..file.clone() };
-        let segment = out.imports.mappings.vouch(&segment, BlobId::of(b"rig"), 1);
-        let (_, joined) = services.imports.mappings.sign_mapping(&file, blob, 5, vec![segment]);
-        let (mapping, read) = out.imports.mappings.sign_mapping(&file, blob, 5, vec![]);
-        let (_, looked_at) = services.imports.mappings.sign_mapping(&file, blob, 5, vec![vouch]);
+        let segment = revoked.imports.mappings.attest(&segment, BlobId::of(b"rig"), 1);
+        let (_, joined) = services.imports.mappings.sign(&file, blob, 5, vec![segment]);
+        let (mapping, read) = revoked.imports.mappings.sign(&file, blob, 5, vec![]);
+        let (_, attested) = services.imports.mappings.sign(&file, blob, 5, vec![attestation]);
         let files = [("name".to_owned(), file)];
         let listing = services.imports.mappings.listing_key(&files);
-        assert!(services.imports.mappings.believed(&looked_at, &key).is_ok());
-        assert!(services.imports.mappings.believed(&joined, &key).is_ok());
+        assert!(services.imports.mappings.verify(&attested, &key).is_ok());
+        assert!(services.imports.mappings.verify(&joined, &key).is_ok());
         services.imports.accept_mapping(&read).await.expect("it is a member");
-        assert_eq!(services.imports.mappings.mapping(&key).await, Some((mapping, read.clone())));
+        assert_eq!(services.imports.mappings.get(&key).await, Some((mapping, read.clone())));
 
         services.admission.revoke(nodes[2].id()).await.expect("revoked");
-        assert_eq!(services.imports.mappings.mapping(&key).await, None, "also what was heard before");
-        for signed in [&read, &looked_at, &joined] {
-            let reason = services.imports.mappings.believed(signed, &key).expect_err("it is revoked");
+        assert_eq!(services.imports.mappings.get(&key).await, None, "cached mappings are rejected too");
+        for signed in [&read, &attested, &joined] {
+            let reason = services.imports.mappings.verify(signed, &key).expect_err("it is revoked");
             assert!(reason.contains("is revoked"), "{reason}");
         }
         assert!(services.imports.accept_mapping(&read).await.is_err());
-        assert_ne!(
-            services.imports.mappings.listing_key(&files),
-            listing,
-            "directories are put together anew"
-        );
+        assert_ne!(services.imports.mappings.listing_key(&files), listing, "trees are rebuilt");
     }
 }

@@ -19,72 +19,72 @@ use velo_proto::readers::{ANSWER, Following, Said, Step};
 use velo_socket::ErrorCode;
 
 use super::ImportError;
-use super::download::{Downloader, NO_CONNECTION_SENT};
+use super::download::{Downloader, NO_CONNECTION_WIRE_TEXT};
 use super::mapping::{Mapping, Mappings};
 use super::sealed::{is_sealed, seal};
 use crate::cluster::Cluster;
 use crate::peers::{PeerError, Peers};
-use crate::remote::{NO_CONNECTION, note_waiting, redact_url, server};
+use crate::remote::{NO_CONNECTION, record_delay, redact_url, server};
 use crate::velod::VelodError;
 
 /// Identifies [`RemoteError::Denied`](crate::remote::RemoteError) in the error text from another node of any
 /// release.
-const REFUSED: &str = "may not be read";
+const DENIED_TEXT: &str = "may not be read";
 /// Time for which a node without access to a server is skipped. It may get credentials or a route later.
-const REMEMBERED: Duration = Duration::from_secs(120);
+const SKIP_DURATION: Duration = Duration::from_secs(120);
 /// Maximum number of skipped pairs of server and node.
-const MOST: usize = 4096;
+const MAX_SKIPPED: usize = 4096;
 
 /// Nodes that recently could not access a server that another node could access.
 #[derive(Debug, Default)]
-pub(super) struct Refused(Mutex<HashMap<(String, NodeId), Instant>>);
+pub(super) struct SkippedNodes(Mutex<HashMap<(String, NodeId), Instant>>);
 
-impl Refused {
-    fn add(&self, place: &str, node: NodeId) {
-        let mut refused = self.0.lock();
-        if refused.len() >= MOST {
-            refused.retain(|_, since| since.elapsed() < REMEMBERED);
+impl SkippedNodes {
+    fn add(&self, host: &str, node: NodeId) {
+        let mut skipped = self.0.lock();
+        if skipped.len() >= MAX_SKIPPED {
+            skipped.retain(|_, since| since.elapsed() < SKIP_DURATION);
         }
-        if refused.len() < MOST {
-            refused.insert((place.to_owned(), node), Instant::now());
+        if skipped.len() < MAX_SKIPPED {
+            skipped.insert((host.to_owned(), node), Instant::now());
         }
     }
 
-    fn contains(&self, place: &str, node: NodeId) -> bool {
-        self.0.lock().get(&(place.to_owned(), node)).is_some_and(|since| since.elapsed() < REMEMBERED)
+    fn contains(&self, host: &str, node: NodeId) -> bool {
+        self.0.lock().get(&(host.to_owned(), node)).is_some_and(|since| since.elapsed() < SKIP_DURATION)
     }
 }
 
 impl ImportError {
     /// Whether the server denied access to the nodes that tried.
-    pub(crate) fn is_refusal(&self) -> bool {
-        matches!(self, Self::Elsewhere { why, .. } if is_refusal(why))
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self, Self::Download { reason: why, .. } if is_denied(why))
     }
 }
 
 /// Whether an error text reports denied access.
-fn is_refusal(reason: &str) -> bool {
-    reason.contains(REFUSED)
+fn is_denied(reason: &str) -> bool {
+    reason.contains(DENIED_TEXT)
 }
 
 /// Whether a failure is specific to one node, so that another node may succeed.
-fn is_of_the_node(reason: &str) -> bool {
-    is_refusal(reason) || reason.contains(NO_CONNECTION)
+fn is_node_specific(reason: &str) -> bool {
+    is_denied(reason) || reason.contains(NO_CONNECTION)
 }
 
 /// The nodes that failed to download a file, and the reason.
 #[derive(Debug, Default)]
 struct Failures {
     nodes: Vec<String>,
-    why: String,
+    reason: String,
 }
 
 impl Failures {
     /// Keeps the first reason, and lists all nodes with the same kind of failure.
     fn add(&mut self, node: String, reason: String) {
         if self.nodes.is_empty() {
-            self.why = reason;
-        } else if is_refusal(&self.why) != is_refusal(&reason) {
+            self.reason = reason;
+        } else if is_denied(&self.reason) != is_denied(&reason) {
             return;
         }
         self.nodes.push(node);
@@ -92,9 +92,9 @@ impl Failures {
 
     fn into_error(self, file: &SourceFile) -> ImportError {
         if self.nodes.is_empty() {
-            return ImportError::Nobody(file.url.clone());
+            return ImportError::NoDownloader(file.url.clone());
         }
-        ImportError::Elsewhere { node: self.nodes.join(", "), why: self.why }
+        ImportError::Download { node: self.nodes.join(", "), reason: self.reason }
     }
 }
 
@@ -105,7 +105,7 @@ pub(super) struct Dispatcher {
     cluster: Arc<Cluster>,
     mappings: Arc<Mappings>,
     downloader: Arc<Downloader>,
-    refused: Refused,
+    skipped: SkippedNodes,
 }
 
 impl Dispatcher {
@@ -120,77 +120,78 @@ impl Dispatcher {
             cluster,
             mappings,
             downloader,
-            refused: Refused::default(),
+            skipped: SkippedNodes::default(),
         })
     }
 
-    /// Waits until a member has downloaded one version of a file or segment. `read` receives the progress in
-    /// bytes.
-    pub(crate) async fn bring(
+    /// Waits until a member has downloaded one version of a file or segment. `progress_bytes` receives the
+    /// progress in bytes.
+    pub(crate) async fn download(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<&str>,
-        read: &AtomicU64,
+        progress_bytes: &AtomicU64,
     ) -> Result<Mapping, ImportError> {
         let (file, token) = &seal(file, token);
         let key = file.key();
-        if let Some((mapping, _)) = self.mappings.mapping(&key).await
-            && self.mappings.is_somewhere(&mapping).await
+        if let Some((mapping, _)) = self.mappings.get(&key).await
+            && self.mappings.has_holder(&mapping).await
         {
             return Ok(mapping);
         }
-        let (place, refused) = (server(&file.url), &self.refused);
+        let (host, skipped) = (server(&file.url), &self.skipped);
         let mut nodes = self.cluster.reachable();
         nodes.push(self.node);
-        let able: Vec<NodeId> =
-            nodes.iter().copied().filter(|node| !refused.contains(&place, *node)).collect();
-        if !able.is_empty() {
-            nodes = able;
+        let eligible: Vec<NodeId> =
+            nodes.iter().copied().filter(|node| !skipped.contains(&host, *node)).collect();
+        if !eligible.is_empty() {
+            nodes = eligible;
         }
         let size_bytes = file.size_bytes.unwrap_or(0);
-        let mut following =
+        let mut failover =
             Following::new(Instant::now().into_std(), &key, size_bytes, nodes).asked_by(self.node);
-        let (mut failures, mut passed_over) = (Failures::default(), Vec::new());
+        let (mut failures, mut failed_nodes) = (Failures::default(), Vec::new());
         loop {
-            let node = following.reader();
+            let node = failover.reader();
             let mut failed = |reason: String| {
-                if is_of_the_node(&reason) {
-                    passed_over.push(node);
+                if is_node_specific(&reason) {
+                    failed_nodes.push(node);
                 }
                 // Nodes of 0.1.0 do not understand sealed URLs.
-                let others_may = is_of_the_node(&reason) || is_sealed(token.as_deref()) && node != self.node;
+                let others_may_succeed =
+                    is_node_specific(&reason) || is_sealed(token.as_deref()) && node != self.node;
                 failures.add(self.name_and_id(&node), reason);
-                if others_may { Said::Refused } else { Said::Failed }
+                if others_may_succeed { Said::Refused } else { Said::Failed }
             };
-            let answer = if node == self.node {
-                Ok(PeerResponse::Fetching(self.downloader.fetching(file, token.clone(), true).await))
+            let response = if node == self.node {
+                Ok(PeerResponse::Fetching(self.downloader.start_or_poll(file, token.clone(), true).await))
             } else {
-                let ask = PeerRequest::Fetch { file: file.clone(), token: token.clone() };
-                self.peers.ask(node, &ask, ANSWER).await
+                let request = PeerRequest::Fetch { file: file.clone(), token: token.clone() };
+                self.peers.ask(node, &request, ANSWER).await
             };
-            let said = match answer {
+            let outcome = match response {
                 Ok(PeerResponse::Fetching(Fetching::Done(signed))) => {
-                    match self.mappings.believed(&signed, &key) {
+                    match self.mappings.verify(&signed, &key) {
                         Ok(mapping) => {
-                            self.mappings.keep_mapping(&key, &signed).await?;
-                            passed_over.into_iter().for_each(|node| refused.add(&place, node));
+                            self.mappings.store(&key, &signed).await?;
+                            failed_nodes.into_iter().for_each(|node| skipped.add(&host, node));
                             return Ok(mapping);
                         }
                         Err(reason) => failed(reason),
                     }
                 }
                 Ok(PeerResponse::Fetching(Fetching::Failed(reason))) => {
-                    failed(reason.replace(NO_CONNECTION_SENT, NO_CONNECTION))
+                    failed(reason.replace(NO_CONNECTION_WIRE_TEXT, NO_CONNECTION))
                 }
                 Ok(PeerResponse::Fetching(Fetching::InSegments)) => Said::Declined,
                 Ok(PeerResponse::Fetching(Fetching::Waiting { read_bytes, why: reason, seconds })) => {
-                    read.fetch_max(read_bytes, Ordering::Relaxed);
-                    note_waiting(&file.url, &reason, Duration::from_secs(seconds.into()));
+                    progress_bytes.fetch_max(read_bytes, Ordering::Relaxed);
+                    record_delay(&file.url, &reason, Duration::from_secs(seconds.into()));
                     Said::Waiting
                 }
                 Ok(PeerResponse::Fetching(Fetching::Queued(bytes))) => Said::Queued(bytes),
                 Ok(PeerResponse::Fetching(Fetching::Reading(bytes))) => {
-                    read.fetch_max(bytes, Ordering::Relaxed);
+                    progress_bytes.fetch_max(bytes, Ordering::Relaxed);
                     Said::Reading(bytes)
                 }
                 Err(PeerError::Unreachable(_, VelodError::Refused(error)))
@@ -200,13 +201,13 @@ impl Dispatcher {
                 }
                 Ok(_) | Err(_) => Said::Nothing,
             };
-            match following.heard(Instant::now().into_std(), said) {
-                Step::PeerRequest(pause) => tokio::time::sleep(pause).await,
+            match failover.heard(Instant::now().into_std(), outcome) {
+                Step::PeerRequest(delay) => tokio::time::sleep(delay).await,
                 Step::GiveUp => return Err(failures.into_error(file)),
             }
-            if following.reader() != node {
+            if failover.reader() != node {
                 let url = redact_url(&file.url);
-                tracing::info!(node = %node.short(), next = %following.reader().short(), url, "passing the download to the next node");
+                tracing::info!(node = %node.short(), next = %failover.reader().short(), url, "passing the download to the next node");
             }
         }
     }
@@ -233,7 +234,7 @@ mod tests {
 
     /// Starts a server that denies the given number of requests, and then responds with the request path.
     async fn server(refusals: Arc<AtomicU64>) -> String {
-        let answer = move |uri: axum::http::Uri| {
+        let handler = move |uri: axum::http::Uri| {
             let left =
                 refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             let status = if left.is_ok() { StatusCode::FORBIDDEN } else { StatusCode::OK };
@@ -241,7 +242,7 @@ mod tests {
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}", listener.local_addr().expect("its address"));
-        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         url
     }
 
@@ -257,26 +258,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_may_not_read_it_passes_it_on_and_is_remembered() {
+    async fn a_denied_node_fails_over_and_is_skipped_later() {
         let (nodes, _net) = crate::tests::cluster(3, None).await;
         let (services, refusals) = (&nodes[0].services, Arc::new(AtomicU64::new(2)));
         let server = server(Arc::clone(&refusals)).await;
-        let bring = async |path: &str| {
+        let download = async |path: &str| {
             let file = file(&server, path);
-            services.imports.dispatcher.bring(&file, None, &AtomicU64::new(0)).await?;
-            let (_, signed) = services.imports.mappings.mapping(&file.key()).await.expect("it is known now");
+            services.imports.dispatcher.download(&file, None, &AtomicU64::new(0)).await?;
+            let (_, signed) = services.imports.mappings.get(&file.key()).await.expect("it is known now");
             Ok::<_, ImportError>(signed.signer)
         };
-        let reader = bring("/first").await.expect("the third may read it");
+        let reader = download("/first").await.expect("the third may read it");
         for path in ["/a", "/b", "/c", "/d", "/e", "/f"] {
-            assert_eq!(bring(path).await.expect("it is read"), reader, "nobody else is asked");
+            assert_eq!(download(path).await.expect("it is read"), reader, "the other nodes are skipped");
         }
 
         refusals.store(u64::MAX, Ordering::Relaxed);
-        let error = bring("/g").await.expect_err("nobody may read it");
-        let said = error.to_string();
-        assert!(error.is_refusal(), "{error:?}");
-        assert!(said.contains(&reader.short()) && said.contains("credentials"), "{said}");
+        let error = download("/g").await.expect_err("nobody may read it");
+        let message = error.to_string();
+        assert!(error.is_denied(), "{error:?}");
+        assert!(message.contains(&reader.short()) && message.contains("credentials"), "{message}");
     }
 
     #[tokio::test]
@@ -289,7 +290,7 @@ mod tests {
             .services
             .imports
             .dispatcher
-            .bring(&file, None, &AtomicU64::new(0))
+            .download(&file, None, &AtomicU64::new(0))
             .await
             .expect("it is read");
         for node in &nodes {
@@ -301,16 +302,16 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_and_a_missing_way_are_known_by_their_words() {
+    fn denials_and_connection_errors_are_recognised_by_their_text() {
         let (url, reason) = ("s3://bucket/key".to_owned(), "access is denied".to_owned());
         let broken =
             |reason: &str| RemoteError::Broken { url: url.clone(), why: reason.to_owned() }.to_string();
-        let no_way = broken(&format!("{NO_CONNECTION} (refused)"));
-        assert!(is_of_the_node(&no_way) && !is_refusal(&no_way));
-        assert!(!is_of_the_node(&broken("it ended early")));
-        assert!(is_refusal(&RemoteError::Denied { url: url.clone(), why: reason.clone() }.to_string()));
-        assert!(!is_refusal(&RemoteError::Archived { url: url.clone(), why: reason.clone() }.to_string()));
-        assert!(!is_refusal(&RemoteError::Failed { url: url.clone(), why: reason }.to_string()));
-        assert!(!is_refusal(&RemoteError::Absent(url).to_string()));
+        let no_route = broken(&format!("{NO_CONNECTION} (refused)"));
+        assert!(is_node_specific(&no_route) && !is_denied(&no_route));
+        assert!(!is_node_specific(&broken("it ended early")));
+        assert!(is_denied(&RemoteError::Denied { url: url.clone(), why: reason.clone() }.to_string()));
+        assert!(!is_denied(&RemoteError::Archived { url: url.clone(), why: reason.clone() }.to_string()));
+        assert!(!is_denied(&RemoteError::Failed { url: url.clone(), why: reason }.to_string()));
+        assert!(!is_denied(&RemoteError::Absent(url).to_string()));
     }
 }

@@ -18,37 +18,39 @@ use velo_socket::Ingested;
 use super::cross_check::CrossChecker;
 use super::list::Sources;
 use super::mapping::Mappings;
-use super::{ImportError, caught, version};
+use super::{ImportError, catch_panic, version};
 use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::remote::NO_CONNECTION;
-use crate::remote::{Digest, Pour, Remote, RemoteError, begun, redact_url, server, waiting_for};
+use crate::remote::{
+    Digest, Pour, Remote, RemoteError, await_first_chunk, current_delay, redact_url, server,
+};
 use crate::velod::{Velod, VelodError};
 
 /// Time for which a failure is kept, so that all polling nodes receive it.
-const REMEMBERED: Duration = Duration::from_secs(3);
+const FAILURE_TTL: Duration = Duration::from_secs(3);
 /// Maximum number of running and queued downloads.
-const MOST: usize = 64;
+const MAX_DOWNLOADS: usize = 64;
 /// [`NO_CONNECTION`] between nodes. Nodes of all releases match on this text, so it must not change.
-pub(super) const NO_CONNECTION_SENT: &str = "no connection comes about";
+pub(super) const NO_CONNECTION_WIRE_TEXT: &str = "no connection comes about";
 
 /// The state of one download.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
-    begun: AtomicBool,
+pub(super) struct Download {
+    started: AtomicBool,
     read_bytes: Arc<AtomicU64>,
     /// The progress at the previous poll.
-    told_bytes: AtomicU64,
-    failed: Mutex<Option<(Instant, String)>>,
+    reported_bytes: AtomicU64,
+    failure: Mutex<Option<(Instant, String)>>,
 }
 
-impl Reading {
+impl Download {
     /// Reports the progress, with the reason for a retry delay if nothing has arrived since the previous
     /// poll.
     fn progress(&self, url: &str) -> Fetching {
         let read_bytes = self.read_bytes.load(Ordering::Relaxed);
-        let stands = self.told_bytes.swap(read_bytes, Ordering::Relaxed) == read_bytes;
-        match waiting_for(&server(url)).filter(|_| stands) {
+        let is_stalled = self.reported_bytes.swap(read_bytes, Ordering::Relaxed) == read_bytes;
+        match current_delay(&server(url)).filter(|_| is_stalled) {
             Some((reason, left)) => {
                 Fetching::Waiting { read_bytes, why: reason, seconds: left.as_secs() as u32 + 1 }
             }
@@ -65,9 +67,9 @@ pub(super) struct Downloader {
     sources: Arc<Sources>,
     mappings: Arc<Mappings>,
     cross_checker: Arc<CrossChecker>,
-    readings: Mutex<HashMap<Key, Arc<Reading>>>,
+    downloads: Mutex<HashMap<Key, Arc<Download>>>,
     /// Limits buffered data, with one permit for each KiB.
-    turns: Semaphore,
+    buffer_permits: Semaphore,
 }
 
 impl Downloader {
@@ -84,94 +86,95 @@ impl Downloader {
             sources,
             mappings,
             cross_checker,
-            readings: Mutex::default(),
-            turns: Semaphore::new((READ_BYTES >> 10) as usize),
+            downloads: Mutex::default(),
+            buffer_permits: Semaphore::new((READ_BYTES >> 10) as usize),
         })
     }
 
     /// Returns the state of a download, and starts it if necessary. A large file is downloaded without
-    /// segments only for a local request (`own`), which happens on a single node.
-    pub(crate) async fn fetching(
+    /// segments only for a local request (`is_local`), which happens on a single node.
+    pub(crate) async fn start_or_poll(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<String>,
-        own: bool,
+        is_local: bool,
     ) -> Fetching {
         let key = file.key();
-        let begun = self.readings.lock().get(&key).cloned();
-        if begun.is_none()
-            && let Some((mapping, signed)) = self.mappings.mapping(&key).await
-            && self.mappings.is_somewhere(&mapping).await
+        let existing = self.downloads.lock().get(&key).cloned();
+        if existing.is_none()
+            && let Some((mapping, signed)) = self.mappings.get(&key).await
+            && self.mappings.has_holder(&mapping).await
         {
             return Fetching::Done(signed);
         }
-        if !own && super::segments::segments(file).is_some() {
+        if !is_local && super::segments::segments(file).is_some() {
             return Fetching::InSegments;
         }
-        let mut readings = self.readings.lock();
-        if let Some(reading) = readings.get(&key) {
-            let failed = reading.failed.lock().clone();
+        let mut downloads = self.downloads.lock();
+        if let Some(state) = downloads.get(&key) {
+            let failed = state.failure.lock().clone();
             return match failed {
-                None if reading.begun.load(Ordering::Relaxed) => reading.progress(&file.url),
-                None => Fetching::Queued(self.read_by_now(&readings)),
-                Some((_, reason)) => Fetching::Failed(reason.replace(NO_CONNECTION, NO_CONNECTION_SENT)),
+                None if state.started.load(Ordering::Relaxed) => state.progress(&file.url),
+                None => Fetching::Queued(self.total_read_bytes(&downloads)),
+                Some((_, reason)) => Fetching::Failed(reason.replace(NO_CONNECTION, NO_CONNECTION_WIRE_TEXT)),
             };
         }
-        if readings.len() >= MOST {
-            return Fetching::Queued(self.read_by_now(&readings));
+        if downloads.len() >= MAX_DOWNLOADS {
+            return Fetching::Queued(self.total_read_bytes(&downloads));
         }
-        let reading = Arc::new(Reading::default());
-        readings.insert(key, Arc::clone(&reading));
-        drop(readings);
+        let state = Arc::new(Download::default());
+        downloads.insert(key, Arc::clone(&state));
+        drop(downloads);
         let (this, file) = (Arc::clone(self), file.clone());
         tokio::spawn(async move {
-            if let Err(error) = caught(&file.url, this.read_for_all(&key, &file, token, &reading)).await {
+            if let Err(error) = catch_panic(&file.url, this.download(&key, &file, token, &state)).await {
                 tracing::warn!(%error, url = redact_url(&file.url), "cannot download a file for the cluster");
-                *reading.failed.lock() = Some((Instant::now(), error.to_string()));
-                tokio::time::sleep(REMEMBERED).await;
+                *state.failure.lock() = Some((Instant::now(), error.to_string()));
+                tokio::time::sleep(FAILURE_TTL).await;
             }
-            this.readings.lock().remove(&key);
+            this.downloads.lock().remove(&key);
         });
         Fetching::Queued(0)
     }
 
     /// Returns the bytes of all finished and running downloads.
-    fn read_by_now(&self, readings: &HashMap<Key, Arc<Reading>>) -> u64 {
-        let now: u64 = readings.values().map(|reading| reading.read_bytes.load(Ordering::Relaxed)).sum();
+    fn total_read_bytes(&self, downloads: &HashMap<Key, Arc<Download>>) -> u64 {
+        let now: u64 = downloads.values().map(|state| state.read_bytes.load(Ordering::Relaxed)).sum();
         self.metrics.origin_read_bytes.get() + now
     }
 
-    async fn read_for_all(
+    async fn download(
         self: &Arc<Self>,
         key: &Key,
         file: &SourceFile,
         token: Option<String>,
-        reading: &Reading,
+        state: &Download,
     ) -> Result<(), ImportError> {
         let since = Instant::now();
         let remote = self.sources.remote(file, token.clone())?;
-        let most_held = RANGES as u64 * RANGE_BYTES;
-        let held_kib = file.size_bytes.map_or(most_held, |size| size.min(most_held)).div_ceil(1024) as u32;
+        let max_buffer_bytes = RANGES as u64 * RANGE_BYTES;
+        let buffer_kib =
+            file.size_bytes.map_or(max_buffer_bytes, |size| size.min(max_buffer_bytes)).div_ceil(1024) as u32;
         // Start without a permit after the timeout, because earlier downloads can be arbitrarily slow.
-        let turn = tokio::time::timeout(TAKE_OVER, self.turns.acquire_many(held_kib)).await;
-        reading.begun.store(true, Ordering::Relaxed);
+        let permit = tokio::time::timeout(TAKE_OVER, self.buffer_permits.acquire_many(buffer_kib)).await;
+        state.started.store(true, Ordering::Relaxed);
         let ingested = match file.size_bytes {
-            Some(size_bytes) => self.read_sized(file, &remote, size_bytes, &reading.read_bytes).await,
-            None => self.read_unsized(file, &remote, &reading.read_bytes).await,
+            Some(size_bytes) => self.read_sized(file, &remote, size_bytes, &state.read_bytes).await,
+            None => self.read_unsized(file, &remote, &state.read_bytes).await,
         };
-        drop(turn);
-        self.metrics.origin_read_bytes.inc_by(reading.read_bytes.load(Ordering::Relaxed));
+        drop(permit);
+        self.metrics.origin_read_bytes.inc_by(state.read_bytes.load(Ordering::Relaxed));
         let Ingested { blob, size_bytes } = ingested?;
         self.metrics.origin_needed_bytes.inc_by(size_bytes);
-        let vouch = self.cross_checker.second(file, token, blob).await?;
+        let attestation = self.cross_checker.request(file, token, blob).await?;
         let (url, ms) = (redact_url(&file.url), since.elapsed().as_millis() as u64);
-        let vouched = vouch.as_ref().map(|vouch| vouch.signer.short());
-        tracing::info!(url, %blob, bytes = size_bytes, ms, vouched, "read for the cluster");
+        let checked_by = attestation.as_ref().map(|attestation| attestation.signer.short());
+        tracing::info!(url, %blob, bytes = size_bytes, ms, vouched = checked_by, "read for the cluster");
         // The mapping of the assembled file must name the nodes that downloaded its segments.
-        let own = file.part.map(|_| self.mappings.vouch(file, blob, Pieces::new(size_bytes).count()));
+        let own = file.part.map(|_| self.mappings.attest(file, blob, Pieces::new(size_bytes).count()));
         let (_, signed) =
-            self.mappings.sign_mapping(file, blob, size_bytes, own.into_iter().chain(vouch).collect());
-        self.mappings.keep_mapping(key, &signed).await?;
+            self.mappings.sign(file, blob, size_bytes, own.into_iter().chain(attestation).collect());
+        self.mappings.store(key, &signed).await?;
         Ok(())
     }
 
@@ -185,20 +188,20 @@ impl Downloader {
         let (expected, read_bytes) = (version::expected(&file.version), Arc::clone(read_bytes));
         let (chunks, digest) = match file.part {
             Some((start, end)) => {
-                (begun(remote.read_part(start..end, expected, read_bytes)).await?, Digest::none())
+                (await_first_chunk(remote.read_part(start..end, expected, read_bytes)).await?, Digest::none())
             }
             None => {
                 // A server without range support may reject a range request.
-                let in_parts = Some(size_bytes).filter(|_| file.ranges);
-                let chunks = remote.read(in_parts, expected, read_bytes).await?;
+                let ranged_size = Some(size_bytes).filter(|_| file.ranges);
+                let chunks = remote.read(ranged_size, expected, read_bytes).await?;
                 (chunks, version::digest(&file.version, size_bytes))
             }
         };
         let pipe = |error: std::io::Error| VelodError::Down(error.to_string());
-        let (pour, reader) = Pour::new(chunks, remote.url()).map_err(pipe)?;
-        let (ingested, poured) =
-            tokio::join!(self.velod.ingest_sized(size_bytes, reader), pour.check(digest).run());
-        poured?;
+        let (writer, reader) = Pour::new(chunks, remote.url()).map_err(pipe)?;
+        let (ingested, written) =
+            tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.check(digest).run());
+        written?;
         Ok(ingested?)
     }
 
@@ -214,15 +217,20 @@ impl Downloader {
             why: format!("it cannot be kept in the data directory while its size is not known: {error}"),
         };
         let mut chunks = remote.read(None, version::expected(&file.version), Arc::clone(read_bytes)).await?;
-        let mut kept = tempfile::tempfile_in(self.cluster.files.data_dir()).map_err(failed)?;
+        let mut temporary = tempfile::tempfile_in(self.cluster.files.data_dir()).map_err(failed)?;
         let mut size_bytes = 0;
         while let Some(chunk) = chunks.try_next().await? {
             size_bytes += chunk.len() as u64;
-            let written = tokio::task::spawn_blocking(move || kept.write_all(&chunk).map(|()| kept));
-            kept = written.await.map_err(std::io::Error::other).and_then(|kept| kept).map_err(failed)?;
+            let written =
+                tokio::task::spawn_blocking(move || temporary.write_all(&chunk).map(|()| temporary));
+            temporary = written
+                .await
+                .map_err(std::io::Error::other)
+                .and_then(|temporary| temporary)
+                .map_err(failed)?;
         }
-        kept.rewind().map_err(failed)?;
-        Ok(self.velod.ingest_sized(size_bytes, kept.into()).await?)
+        temporary.rewind().map_err(failed)?;
+        Ok(self.velod.ingest_sized(size_bytes, temporary.into()).await?)
     }
 }
 
@@ -237,31 +245,31 @@ mod tests {
     use velo_proto::readers::in_order;
 
     #[tokio::test]
-    async fn a_node_without_a_way_to_the_origin_passes_it_on_and_is_remembered() {
+    async fn a_node_without_a_route_fails_over_and_is_skipped_later() {
         let (nodes, _net) = cluster(3, None).await;
         let services = &nodes[0].services;
-        let server = serve(|asked| file(&asked, b"x", &[(header::ETAG, "\"a\"")])).await;
+        let server = serve(|request| file(&request, b"x", &[(header::ETAG, "\"a\"")])).await;
         let source = |path: &str| {
             let (url, version) = (format!("{server}{path}"), Version::Tag("\"a\"".to_owned()));
             SourceFile { url, version, size_bytes: Some(1), ranges: false, part: None }
         };
-        let bring = async |path: &str| {
+        let download = async |path: &str| {
             let file = source(path);
-            services.imports.dispatcher.bring(&file, None, &AtomicU64::new(0)).await?;
-            let (_, signed) = services.imports.mappings.mapping(&file.key()).await.expect("it is known now");
+            services.imports.dispatcher.download(&file, None, &AtomicU64::new(0)).await?;
+            let (_, signed) = services.imports.mappings.get(&file.key()).await.expect("it is known now");
             Ok::<_, ImportError>(signed.signer)
         };
         // The first two candidates report that they cannot connect.
         let key = source("/first").key();
-        let able = in_order(&key, nodes.iter().map(Node::id).collect())[2];
-        for node in nodes.iter().filter(|node| node.id() != able) {
+        let connected = in_order(&key, nodes.iter().map(Node::id).collect())[2];
+        for node in nodes.iter().filter(|node| node.id() != connected) {
             let failed = Mutex::new(Some((Instant::now(), format!("{NO_CONNECTION} (refused)"))));
-            let reading = Reading { failed, ..Reading::default() };
-            node.services.imports.downloader.readings.lock().insert(key, Arc::new(reading));
+            let state = Download { failure: failed, ..Download::default() };
+            node.services.imports.downloader.downloads.lock().insert(key, Arc::new(state));
         }
-        assert_eq!(bring("/first").await.expect("the third has a way"), able);
+        assert_eq!(download("/first").await.expect("the third can connect"), connected);
         for path in ["/a", "/b", "/c", "/d", "/e", "/f"] {
-            assert_eq!(bring(path).await.expect("it is read"), able, "nobody else is asked");
+            assert_eq!(download(path).await.expect("it is read"), connected, "the other nodes are skipped");
         }
     }
 }

@@ -14,36 +14,36 @@ use velo_proto::questions::SourceFile;
 
 use super::list::{Directory, Listing, Source};
 use super::tree::build_tree;
-use super::{ImportError, Imports, caught, version};
-use crate::remote::{Edition, Expected, redact_url, server, waiting_for};
+use super::{ImportError, Imports, catch_panic, version};
+use crate::remote::{Expected, Validator, current_delay, redact_url, server};
 use crate::velod::VelodError;
 use velo_api::{LeftOut, SnapshotView};
 
 /// Number of files that one import fetches concurrently. All nodes use the same order, so that finished files
 /// spread while the next ones are downloaded.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_FILES: usize = 8;
 /// Time without a status request after which an import is cancelled.
-const UNWANTED: Duration = Duration::from_secs(60);
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of imports above which finished ones are dropped.
-const MOST: usize = 256;
+const MAX_IMPORTS: usize = 256;
 /// Maximum number of downloads of a file whose holders disappear before it reaches this node.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 /// Interval between checks whether an import is still wanted.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Identifies [`RemoteError::Changed`](crate::remote::RemoteError) in the error text from another node of any
 /// release.
-const CHANGED: &str = "was changed while it was read";
+const CHANGED_TEXT: &str = "was changed while it was read";
 /// Maximum number of restarts for a file that changes during its download.
-const MOST_CHANGES: u32 = 4;
+const MAX_RESTARTS: u32 = 4;
 /// Delay before the first restart, so that the writer can finish. It doubles each time.
-const CHANGE_PAUSE: Duration = Duration::from_millis(250);
+const RESTART_DELAY: Duration = Duration::from_millis(250);
 /// Number of consecutive failures after which an unresponsive server fails the import.
-const MOST_UNANSWERED: usize = 8;
+const MAX_CONSECUTIVE_FAILURES: usize = 8;
 /// Number of failures without any success after which the import fails.
-const MOST_REFUSED: usize = 64;
+const MAX_INITIAL_FAILURES: usize = 64;
 
 /// A file that has reached this node's store.
-struct Brought {
+struct FetchedFile {
     content: Named,
     /// Whether it is the version that was listed.
     as_listed: bool,
@@ -64,48 +64,48 @@ pub(crate) struct Import {
     left_out: Mutex<Vec<LeftOut>>,
     notes: Mutex<Vec<String>>,
     snapshot: Mutex<Option<SnapshotView>>,
-    parts: Mutex<Vec<Arc<AtomicU64>>>,
+    file_progress: Mutex<Vec<Arc<AtomicU64>>>,
     ended: Mutex<Option<Result<ObjectId, ImportError>>>,
-    asked: Mutex<Instant>,
+    last_polled: Mutex<Instant>,
 }
 
 impl Import {
     pub(crate) fn new(number: u64, source: &Source) -> Self {
-        let of_the_hub = source.url.starts_with("hf://");
+        let is_hub_url = source.url.starts_with("hf://");
         Self {
             number,
             url: source.url.clone(),
-            server: server(if of_the_hub { &source.hub.endpoint } else { &source.url }),
+            server: server(if is_hub_url { &source.hub.endpoint } else { &source.url }),
             left_out: Mutex::default(),
             notes: Mutex::default(),
             snapshot: Mutex::default(),
             files: Default::default(),
             total_bytes: AtomicU64::new(0),
-            parts: Mutex::default(),
+            file_progress: Mutex::default(),
             ended: Mutex::default(),
-            asked: Mutex::new(Instant::now()),
+            last_polled: Mutex::new(Instant::now()),
         }
     }
 
     /// Sets the result, unless the import already has one.
-    pub(crate) fn end(&self, how: Result<ObjectId, ImportError>) {
-        self.ended.lock().get_or_insert(how);
+    pub(crate) fn end(&self, result: Result<ObjectId, ImportError>) {
+        self.ended.lock().get_or_insert(result);
     }
 
     /// Returns the progress. Bytes that are downloaded and then transferred count once.
     pub(crate) fn done_bytes(&self) -> u64 {
-        self.parts.lock().iter().map(|part| part.load(Ordering::Relaxed)).sum()
+        self.file_progress.lock().iter().map(|part| part.load(Ordering::Relaxed)).sum()
     }
 
     /// Returns the result, if any. Each call keeps a running import alive.
     pub(crate) fn ended(&self) -> Option<Result<ObjectId, ImportError>> {
-        *self.asked.lock() = Instant::now();
+        *self.last_polled.lock() = Instant::now();
         self.ended.lock().clone()
     }
 
     /// Describes the current retry delay of the server, for the user.
     pub(crate) fn waiting(&self) -> Option<String> {
-        let (reason, left) = waiting_for(&self.server)?;
+        let (reason, left) = current_delay(&self.server)?;
         Some(format!("waiting for {}: {reason}; next try in {} s", self.server, left.as_secs() + 1))
     }
 
@@ -129,19 +129,19 @@ impl Import {
         self.notes.lock().push(format!("{}: {reason}", redact_url(&self.url)));
     }
 
-    fn leave_out(&self, url: &str, reason: &str) {
+    fn skip_file(&self, url: &str, reason: &str) {
         let name = redact_url(url);
         let reason = reason.strip_prefix(&name).unwrap_or(reason).trim_start_matches([':', ' ']).to_owned();
         self.left_out.lock().push(LeftOut { name, why: reason });
     }
 
-    fn is_unwanted(&self) -> bool {
-        self.asked.lock().elapsed() >= UNWANTED
+    fn is_abandoned(&self) -> bool {
+        self.last_polled.lock().elapsed() >= ABANDON_TIMEOUT
     }
 
-    fn part(&self) -> Arc<AtomicU64> {
+    fn add_progress_counter(&self) -> Arc<AtomicU64> {
         let part = Arc::new(AtomicU64::new(0));
-        self.parts.lock().push(Arc::clone(&part));
+        self.file_progress.lock().push(Arc::clone(&part));
         part
     }
 }
@@ -153,7 +153,7 @@ impl Imports {
 
     /// Cancels an import. Finished files stay in the store.
     pub(crate) fn give_up(&self, import: &Import) {
-        import.end(Err(ImportError::Unwanted(import.url.clone())));
+        import.end(Err(ImportError::Cancelled(import.url.clone())));
     }
 
     /// Starts importing a URL into this node's store.
@@ -162,7 +162,7 @@ impl Imports {
         let mut imports = self.imports.lock();
         let number = imports.last_key_value().map_or(1, |(last, _)| last + 1);
         let import = Arc::new(Import::new(number, &source));
-        if imports.len() >= MOST {
+        if imports.len() >= MAX_IMPORTS {
             let ended =
                 imports.iter().find(|(_, import)| import.ended.lock().is_some()).map(|(number, _)| *number);
             ended.map(|number| imports.remove(&number));
@@ -171,14 +171,14 @@ impl Imports {
         drop(imports);
         let (this, running) = (Arc::clone(self), Arc::clone(&import));
         tokio::spawn(async move {
-            let given_up = async {
-                while !running.is_unwanted() && running.ended.lock().is_none() {
+            let cancelled = async {
+                while !running.is_abandoned() && running.ended.lock().is_none() {
                     tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
-                ended = caught(&source.url, this.run_import(&source, &running)) => running.end(ended),
-                () = given_up => this.give_up(&running),
+                ended = catch_panic(&source.url, this.run_import(&source, &running)) => running.end(ended),
+                () = cancelled => this.give_up(&running),
             }
         });
         import
@@ -189,20 +189,20 @@ impl Imports {
         let (listing, snapshot) = self.sources.list(source).await?;
         *import.snapshot.lock() = snapshot;
         let content = match listing {
-            Listing::Many(directory) => return self.bring_all(directory, token, import).await,
-            Listing::One(file) => {
+            Listing::Directory(directory) => return self.fetch_directory(directory, token, import).await,
+            Listing::File(file) => {
                 import.files[0].store(1, Ordering::Relaxed);
                 import.total_bytes.store(file.size_bytes.unwrap_or(0), Ordering::Relaxed);
                 if version::expected(&file.version) == Expected::Nothing {
                     import.note_unknown_version();
                 }
-                self.part(&file, token, import).await?.content
+                self.fetch_file(&file, token, import).await?.content
             }
             Listing::Content(content) => {
                 import.files[0].store(1, Ordering::Relaxed);
                 import.note_unknown_version();
-                let content = self.take(content).await?;
-                import.part().store(content.size_bytes, Ordering::Relaxed);
+                let content = self.store_bytes(content).await?;
+                import.add_progress_counter().store(content.size_bytes, Ordering::Relaxed);
                 import.files[1].store(1, Ordering::Relaxed);
                 content
             }
@@ -212,7 +212,7 @@ impl Imports {
     }
 
     /// Fetches all readable files of a directory, and builds their tree.
-    async fn bring_all(
+    async fn fetch_directory(
         self: &Arc<Self>,
         directory: Directory,
         token: Option<&str>,
@@ -226,115 +226,118 @@ impl Imports {
         import.total_bytes.store(total, Ordering::Relaxed);
         let listing = self.mappings.listing_key(&files);
         // Reuse the tree of an earlier import only if all its files are still here.
-        if let Some(tree) = self.mappings.known_tree(&listing).await
-            && self.puller.tree_is_here(tree).await
+        if let Some(tree) = self.mappings.stored_tree(&listing).await
+            && self.puller.has_complete_tree(tree).await
         {
             return Ok(tree);
         }
         let mut parts = futures_util::stream::iter(files)
             .map(|(path, file)| async move {
-                let brought = self.part(&file, token, import).await;
-                (path, file.url, brought)
+                let fetched = self.fetch_file(&file, token, import).await;
+                (path, file.url, fetched)
             })
-            .buffered(AT_ONCE);
-        let (mut read, mut as_listed, mut first, mut in_vain) = (Vec::new(), true, None, 0);
-        while let Some((path, url, brought)) = parts.next().await {
-            match brought {
-                Ok(brought) => {
-                    as_listed &= brought.as_listed;
-                    in_vain = 0;
-                    read.push((path, brought.content));
+            .buffered(MAX_CONCURRENT_FILES);
+        let (mut read, mut as_listed, mut first_error, mut failures) = (Vec::new(), true, None, 0);
+        while let Some((path, url, fetched)) = parts.next().await {
+            match fetched {
+                Ok(fetched) => {
+                    as_listed &= fetched.as_listed;
+                    failures = 0;
+                    read.push((path, fetched.content));
                 }
                 Err(error) => {
-                    in_vain += usize::from(!error.is_about_one_file());
-                    let is_hopeless = match &error {
-                        ImportError::Velod(_) | ImportError::Unwanted(_) => true,
-                        error if error.is_passing() => in_vain >= MOST_UNANSWERED,
-                        _ => read.is_empty() && in_vain >= MOST_REFUSED,
+                    failures += usize::from(!error.is_about_one_file());
+                    let is_fatal = match &error {
+                        ImportError::Velod(_) | ImportError::Cancelled(_) => true,
+                        error if error.is_transient() => failures >= MAX_CONSECUTIVE_FAILURES,
+                        _ => read.is_empty() && failures >= MAX_INITIAL_FAILURES,
                     };
-                    if is_hopeless {
+                    if is_fatal {
                         return Err(error);
                     }
                     as_listed = false;
-                    import.leave_out(&url, &error.to_string());
-                    first.get_or_insert(error);
+                    import.skip_file(&url, &error.to_string());
+                    first_error.get_or_insert(error);
                 }
             }
         }
-        if let Some(error) = first.filter(|_| read.is_empty()) {
+        if let Some(error) = first_error.filter(|_| read.is_empty()) {
             return Err(error);
         }
         let tree = build_tree(&self.velod, &import.url, read).await?;
         if as_listed {
-            self.mappings.keep_tree(&listing, tree.blob).await?;
+            self.mappings.store_tree(&listing, tree.blob).await?;
         }
         Ok(tree)
     }
 
     /// Fetches one file to this node. Restarts if the file changes meanwhile.
-    async fn part(
+    async fn fetch_file(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<&str>,
         import: &Import,
-    ) -> Result<Brought, ImportError> {
-        let (done, mut file, mut changes) = (import.part(), file.clone(), 0);
+    ) -> Result<FetchedFile, ImportError> {
+        let (done_bytes, mut file, mut restarts) = (import.add_progress_counter(), file.clone(), 0);
         let mut seen = vec![file.version.clone()];
-        let brought = loop {
-            let error = match self.bring_here(&file, token, &done).await {
-                Ok(content) => break Brought { content, as_listed: changes == 0 },
-                Err(error @ (ImportError::Velod(_) | ImportError::Unwanted(_))) => return Err(error),
+        let fetched = loop {
+            let error = match self.fetch_version(&file, token, &done_bytes).await {
+                Ok(content) => break FetchedFile { content, as_listed: restarts == 0 },
+                Err(error @ (ImportError::Velod(_) | ImportError::Cancelled(_))) => return Err(error),
                 Err(error) => error,
             };
             // The content of a digest does not change.
             if file.version.tells_digest() {
                 return Err(error);
             }
-            if changes == MOST_CHANGES {
+            if restarts == MAX_RESTARTS {
                 // Load-balanced servers can report different ETags for one file. A single response is still
                 // consistent.
                 let remote = self.sources.remote(&file, token.map(str::to_owned))?;
                 let content = remote.content().await?.ok_or(error)?;
-                break Brought { content: self.take(content).await?, as_listed: false };
+                break FetchedFile { content: self.store_bytes(content).await?, as_listed: false };
             }
             // Errors of other nodes arrive only as text, so probe the server for a new version.
-            match self.sources.look(&file.url, token.map(str::to_owned)).await? {
-                Listing::One(now) if !seen.contains(&now.version) => {
-                    seen.push(now.version.clone());
-                    file = now;
+            match self.sources.probe(&file.url, token.map(str::to_owned)).await? {
+                Listing::File(current) if !seen.contains(&current.version) => {
+                    seen.push(current.version.clone());
+                    file = current;
                 }
                 // A version that reappears indicates load-balanced servers. Use a single response from one of
                 // them.
-                Listing::One(now) if error.to_string().contains(CHANGED) => {
-                    file =
-                        SourceFile { version: version::described(&Edition::default()), ranges: false, ..now };
+                Listing::File(current) if error.to_string().contains(CHANGED_TEXT) => {
+                    file = SourceFile {
+                        version: version::from_validator(&Validator::default()),
+                        ranges: false,
+                        ..current
+                    };
                 }
                 Listing::Content(content) => {
-                    break Brought { content: self.take(content).await?, as_listed: false };
+                    break FetchedFile { content: self.store_bytes(content).await?, as_listed: false };
                 }
-                Listing::One(_) | Listing::Many(_) => return Err(error),
+                Listing::File(_) | Listing::Directory(_) => return Err(error),
             }
             tracing::info!(
                 url = redact_url(&file.url),
                 "a file changed during its download; restarting the download"
             );
-            tokio::time::sleep(CHANGE_PAUSE * 2u32.pow(changes)).await;
-            changes += 1;
+            tokio::time::sleep(RESTART_DELAY * 2u32.pow(restarts)).await;
+            restarts += 1;
         };
-        done.store(brought.content.size_bytes, Ordering::Relaxed);
+        done_bytes.store(fetched.content.size_bytes, Ordering::Relaxed);
         import.files[1].fetch_add(1, Ordering::Relaxed);
-        Ok(brought)
+        Ok(fetched)
     }
 
-    async fn bring_here(
+    async fn fetch_version(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<&str>,
-        done: &AtomicU64,
+        done_bytes: &AtomicU64,
     ) -> Result<Named, ImportError> {
-        for _ in 0..TRIES {
-            let mapping = self.in_flight.obtain(file, token, done).await?;
-            if self.puller.have_here(&mapping, done).await? {
+        for _ in 0..MAX_ATTEMPTS {
+            let mapping = self.in_flight.fetch(file, token, done_bytes).await?;
+            if self.puller.pull(&mapping, done_bytes).await? {
                 return Ok(Named { blob: mapping.blob, size_bytes: mapping.size_bytes });
             }
         }
@@ -342,7 +345,7 @@ impl Imports {
     }
 
     /// Stores a small file that is already in memory.
-    async fn take(&self, content: Bytes) -> Result<Named, VelodError> {
+    async fn store_bytes(&self, content: Bytes) -> Result<Named, VelodError> {
         let ingested = self.velod.ingest_bytes(BlobId::of(&content), content.to_vec()).await?;
         Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })
     }

@@ -1,4 +1,5 @@
-//! Combines requests of this node for the same file: one request fetches it, and the others wait for the result.
+//! Combines requests of this node for the same file: one request fetches it, and the others wait for the
+//! result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,32 +15,32 @@ use velo_proto::readers::Key;
 use super::assemble::Assembler;
 use super::dispatch::Dispatcher;
 use super::mapping::Mapping;
-use super::{ImportError, caught};
+use super::{ImportError, catch_panic};
 use crate::cluster::Cluster;
 
 /// Interval at which a waiting caller renews its interest and reads the progress.
-const SAID: Duration = Duration::from_millis(200);
+const RENEW_INTERVAL: Duration = Duration::from_millis(200);
 /// Time without a waiting caller after which a fetch is abandoned. Finished segments stay cached.
-const UNWANTED: Duration = Duration::from_secs(30);
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that a fetch continues after a part was requested, because a reader may pause.
 const LINGER: Duration = Duration::from_secs(120);
 
 /// Maximum time for which a digest mismatch is cached. It is never cached for longer than the download took.
-const REMEMBERED: Duration = Duration::from_secs(300);
+const MAX_MISMATCH_TTL: Duration = Duration::from_secs(300);
 
 /// A file that is being fetched.
 #[derive(Debug)]
-pub(super) struct Arrival {
+pub(super) struct PendingFile {
     in_segments: bool,
-    done: Arc<AtomicU64>,
-    wanted: Mutex<Instant>,
-    ended: watch::Sender<Option<Result<Mapping, ImportError>>>,
+    done_bytes: Arc<AtomicU64>,
+    wanted_until: Mutex<Instant>,
+    result: watch::Sender<Option<Result<Mapping, ImportError>>>,
 }
 
-impl Arrival {
+impl PendingFile {
     /// Extends the callers' interest in the file.
-    fn want(&self, until: Instant) {
-        let mut wanted = self.wanted.lock();
+    fn keep_alive(&self, until: Instant) {
+        let mut wanted = self.wanted_until.lock();
         *wanted = until.max(*wanted);
     }
 }
@@ -49,7 +50,7 @@ pub(crate) struct InFlight {
     cluster: Arc<Cluster>,
     dispatcher: Arc<Dispatcher>,
     pub(super) assembler: Arc<Assembler>,
-    arrivals: Mutex<HashMap<Key, Arc<Arrival>>>,
+    files: Mutex<HashMap<Key, Arc<PendingFile>>>,
 }
 
 impl InFlight {
@@ -58,88 +59,93 @@ impl InFlight {
         dispatcher: Arc<Dispatcher>,
         assembler: Arc<Assembler>,
     ) -> Arc<Self> {
-        Arc::new(Self { cluster, dispatcher, assembler, arrivals: Mutex::default() })
+        Arc::new(Self { cluster, dispatcher, assembler, files: Mutex::default() })
     }
 
-    /// Waits until a member has the complete file, and returns its mapping. `done` receives the progress in
-    /// bytes.
-    pub(crate) async fn obtain(
+    /// Waits until a member has the complete file, and returns its mapping. `done_bytes` receives the
+    /// progress in bytes.
+    pub(crate) async fn fetch(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<&str>,
-        done: &AtomicU64,
+        done_bytes: &AtomicU64,
     ) -> Result<Mapping, ImportError> {
         // Segments divide the work among nodes, so a single node does not need them.
-        let arrival = self.arrival(file, token, !self.cluster.reachable().is_empty());
-        let mut ended = arrival.ended.subscribe();
+        let pending = self.get_or_start(file, token, !self.cluster.reachable().is_empty());
+        let mut result = pending.result.subscribe();
         loop {
-            arrival.want(Instant::now());
-            done.fetch_max(arrival.done.load(Ordering::Relaxed), Ordering::Relaxed);
-            if let Some(ended) = ended.borrow_and_update().clone() {
-                return ended;
+            pending.keep_alive(Instant::now());
+            done_bytes.fetch_max(pending.done_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
+            if let Some(result) = result.borrow_and_update().clone() {
+                return result;
             }
-            let _ = tokio::time::timeout(SAID, ended.changed()).await;
+            let _ = tokio::time::timeout(RENEW_INTERVAL, result.changed()).await;
         }
     }
 
     /// Whether a file is being fetched in segments. Returns `None` if it is not being fetched.
-    pub(super) fn comes_in_segments(&self, key: &Key) -> Option<bool> {
-        self.arrivals.lock().get(key).map(|arrival| arrival.in_segments)
+    pub(super) fn is_segmented(&self, key: &Key) -> Option<bool> {
+        self.files.lock().get(key).map(|pending| pending.in_segments)
     }
 
     /// Fetches a file in segments in the background, for [`LINGER`] from now.
-    pub(super) fn bring_behind(self: &Arc<Self>, file: &SourceFile) {
-        let arrival = self.arrival(file, None, true);
-        arrival.want(Instant::now() + (LINGER - UNWANTED));
+    pub(super) fn fetch_in_background(self: &Arc<Self>, file: &SourceFile) {
+        let pending = self.get_or_start(file, None, true);
+        pending.keep_alive(Instant::now() + (LINGER - ABANDON_TIMEOUT));
     }
 
-    fn arrival(self: &Arc<Self>, file: &SourceFile, token: Option<&str>, in_segments: bool) -> Arc<Arrival> {
+    fn get_or_start(
+        self: &Arc<Self>,
+        file: &SourceFile,
+        token: Option<&str>,
+        in_segments: bool,
+    ) -> Arc<PendingFile> {
         let key = file.key();
-        let mut arrivals = self.arrivals.lock();
-        if let Some(arrival) = arrivals.get(&key) {
-            return Arc::clone(arrival);
+        let mut files = self.files.lock();
+        if let Some(pending) = files.get(&key) {
+            return Arc::clone(pending);
         }
         let segments = super::segments::segments(file).filter(|_| in_segments);
-        let arrival = Arc::new(Arrival {
+        let pending = Arc::new(PendingFile {
             in_segments: segments.is_some(),
-            done: Arc::default(),
-            wanted: Mutex::new(Instant::now()),
-            ended: watch::Sender::new(None),
+            done_bytes: Arc::default(),
+            wanted_until: Mutex::new(Instant::now()),
+            result: watch::Sender::new(None),
         });
-        arrivals.insert(key, Arc::clone(&arrival));
-        drop(arrivals);
+        files.insert(key, Arc::clone(&pending));
+        drop(files);
         let (this, file, token) = (Arc::clone(self), file.clone(), token.map(str::to_owned));
-        let (coming, begun) = (Arc::clone(&arrival), Instant::now());
+        let (task_state, started) = (Arc::clone(&pending), Instant::now());
         tokio::spawn(async move {
-            let unwanted = async {
-                while coming.wanted.lock().elapsed() < UNWANTED {
-                    tokio::time::sleep(SAID * 5).await;
+            let abandoned = async {
+                while task_state.wanted_until.lock().elapsed() < ABANDON_TIMEOUT {
+                    tokio::time::sleep(RENEW_INTERVAL * 5).await;
                 }
             };
-            let bringing = async {
+            let fetch = async {
                 match segments {
                     Some(segments) => {
-                        this.assembler.assemble(&file, segments, token.clone(), &coming.done).await
+                        this.assembler.assemble(&file, segments, token.clone(), &task_state.done_bytes).await
                     }
-                    None => this.dispatcher.bring(&file, token.as_deref(), &coming.done).await,
+                    None => this.dispatcher.download(&file, token.as_deref(), &task_state.done_bytes).await,
                 }
             };
-            let ended = tokio::select! {
-                ended = caught(&file.url, bringing) => ended,
-                () = unwanted => Err(ImportError::Unwanted(file.url.clone())),
+            let result = tokio::select! {
+                result = catch_panic(&file.url, fetch) => result,
+                () = abandoned => Err(ImportError::Cancelled(file.url.clone())),
             };
-            if ended.as_ref().is_err_and(ImportError::is_damage) {
+            if result.as_ref().is_err_and(ImportError::is_digest_mismatch) {
                 // Cache the error, or every retry of a client would download a large file again.
-                coming.ended.send_replace(Some(ended));
-                tokio::time::sleep(begun.elapsed().min(REMEMBERED)).await;
-                this.arrivals.lock().remove(&key);
+                task_state.result.send_replace(Some(result));
+                tokio::time::sleep(started.elapsed().min(MAX_MISMATCH_TTL)).await;
+                this.files.lock().remove(&key);
                 return;
             }
             // Remove the entry first, so that a later caller checks again whether the content is available.
-            this.arrivals.lock().remove(&key);
-            coming.ended.send_replace(Some(ended));
+            this.files.lock().remove(&key);
+            task_state.result.send_replace(Some(result));
         });
-        arrival
+        pending
     }
 }
 
@@ -149,16 +155,16 @@ mod tests {
     use velo_proto::questions::Version;
 
     use super::*;
-    use crate::remote::{DAMAGED, mock};
+    use crate::remote::{DAMAGED_TEXT, mock};
 
     #[tokio::test]
-    async fn it_is_remembered_for_a_while_that_a_file_is_damaged() {
+    async fn a_digest_mismatch_is_cached() {
         let (nodes, _net) = crate::tests::cluster(1, None).await;
         let imports = &nodes[0].services.imports;
-        let server = mock::serve(|question| {
+        let server = mock::serve(|request| {
             // The error is cached for as long as the download took.
             std::thread::sleep(Duration::from_secs(1));
-            mock::file(&question, b"damaged", &[])
+            mock::file(&request, b"damaged", &[])
         });
         let file = SourceFile {
             url: format!("{}/file", server.await),
@@ -168,10 +174,10 @@ mod tests {
             part: None,
         };
         let error =
-            imports.in_flight.obtain(&file, None, &AtomicU64::new(0)).await.expect_err("it is damaged");
-        assert!(error.to_string().contains(DAMAGED), "{error}");
+            imports.in_flight.fetch(&file, None, &AtomicU64::new(0)).await.expect_err("it is damaged");
+        assert!(error.to_string().contains(DAMAGED_TEXT), "{error}");
         assert!(
-            imports.in_flight.arrivals.lock().contains_key(&file.key()),
+            imports.in_flight.files.lock().contains_key(&file.key()),
             "the next request would read it again"
         );
     }

@@ -14,9 +14,9 @@ use crate::peers::{ASK_TIMEOUT, Peers};
 use crate::remote::Limit;
 
 /// Content of a pseudo blob. Downloading nodes register in the directory as fetching it.
-const READING: &[u8] = b"velo: the share of the limits of origin";
+const MARKER_BLOB: &[u8] = b"velo: the share of the limits of origin";
 /// Interval between updates of the share.
-const EVERY: Duration = Duration::from_secs(2);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps this node's share of the cluster's download limits up to date.
 pub(crate) struct LimitShare {
@@ -38,9 +38,9 @@ impl LimitShare {
             let members = self.cluster.reachable().len() + 1;
             // Without a count, assume that all members are downloading.
             let is_shared = members > 1 && self.limit.is_used();
-            let reading = if is_shared { self.count_reading().await } else { None };
-            self.limit.share_among(reading.unwrap_or(members).min(members));
-            tokio::time::sleep(EVERY).await;
+            let downloaders = if is_shared { self.count_downloaders().await } else { None };
+            self.limit.share_among(downloaders.unwrap_or(members).min(members));
+            tokio::time::sleep(UPDATE_INTERVAL).await;
         }
     }
 
@@ -48,23 +48,23 @@ impl LimitShare {
     /// its list may be truncated.
     ///
     /// This is an ordinary directory lookup, so index holders of earlier releases support it too.
-    async fn count_reading(&self) -> Option<usize> {
-        let keys = vec![Key::of(&BlobId::of(READING))];
+    async fn count_downloaders(&self) -> Option<usize> {
+        let keys = vec![Key::of(&BlobId::of(MARKER_BLOB))];
         let indexers = self.directory.indexers(keys[0]);
         let keys = &keys;
-        let asked = indexers.into_iter().map(|node| async move {
+        let lookups = indexers.into_iter().map(|node| async move {
             if node == self.node {
                 return Some(self.directory.named(node, keys, true, EVERYBODY));
             }
-            let ask = PeerRequest::Find { keys: keys.clone(), pulling: true, most: EVERYBODY as u16 };
-            match self.peers.ask(node, &ask, ASK_TIMEOUT).await {
+            let request = PeerRequest::Find { keys: keys.clone(), pulling: true, most: EVERYBODY as u16 };
+            match self.peers.ask(node, &request, ASK_TIMEOUT).await {
                 Ok(PeerResponse::Named(named)) => Some(named),
                 _ => None,
             }
         });
-        let answers: Vec<Named> = join_all(asked).await.into_iter().flatten().collect();
-        let most = answers.iter().map(|named| named.nodes().len() + 1).max()?;
-        (most < EVERYBODY).then_some(most)
+        let responses: Vec<Named> = join_all(lookups).await.into_iter().flatten().collect();
+        let max = responses.iter().map(|named| named.nodes().len() + 1).max()?;
+        (max < EVERYBODY).then_some(max)
     }
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use crate::tests::cluster;
 
     #[tokio::test]
-    async fn only_those_who_read_share_the_limits() {
+    async fn only_downloading_nodes_share_the_limits() {
         let (nodes, _net) = cluster(5, None).await;
         // Synchronise the member lists, so that all nodes choose the same index holders.
         for (one, other) in
@@ -81,10 +81,10 @@ mod tests {
         {
             nodes[one].services.sync.sync_with(nodes[other].id()).await.expect("synced");
         }
-        for (reader, reading) in [(0, 1), (1, 2), (0, 2), (2, 3)] {
+        for (reader, downloaders) in [(0, 1), (1, 2), (0, 2), (2, 3)] {
             assert_eq!(
-                nodes[reader].services.imports.limit_share.count_reading().await,
-                Some(reading),
+                nodes[reader].services.imports.limit_share.count_downloaders().await,
+                Some(downloaders),
                 "node {reader}"
             );
         }

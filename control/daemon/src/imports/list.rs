@@ -10,20 +10,21 @@ use velo_object::tree::{check_path, is_under};
 use velo_proto::questions::{SourceFile, Version};
 
 use super::{sealed, version};
-use crate::hub::client::{Found, HubClient, HubFile, Repo, Upstream, View, within};
+use crate::hub::client::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
 use crate::remote::{
-    Counting, Edition, Location, Looked, Object, Places, Remote, RemoteError, explained, patiently,
+    Location, Metering, Object, Places, ProbeResult, Remote, RemoteError, Validator, explained, patiently,
     redact_url,
 };
 use velo_api::{LeftOut, PathFilter, SnapshotFile, SnapshotView};
 
 /// Maximum number of files in one import.
-const MOST_FILES: usize = 100_000;
+const MAX_FILES: usize = 100_000;
 
 /// A URL to import, with its credentials and filter.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
-    /// `s3://BUCKET/KEY`, `gs://BUCKET/KEY`, `az://CONTAINER/KEY`, `http(s)://…`, `hf://ORG/MODEL[@REVISION][/PATH]`.
+    /// `s3://BUCKET/KEY`, `gs://BUCKET/KEY`, `az://CONTAINER/KEY`, `http(s)://…`,
+    /// `hf://ORG/MODEL[@REVISION][/PATH]`.
     pub(crate) url: String,
     /// The hub behind `hf://`.
     pub(crate) hub: Upstream,
@@ -35,10 +36,10 @@ pub(crate) struct Source {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Listing {
     /// A single file.
-    One(SourceFile),
+    File(SourceFile),
     /// The content of a small file whose server reports no version or no size.
     Content(Bytes),
-    Many(Directory),
+    Directory(Directory),
 }
 
 /// The listing of an external directory.
@@ -57,13 +58,13 @@ fn no_match(url: &str) -> RemoteError {
 /// Lists and opens external files on web servers, in buckets and on the hub.
 pub(crate) struct Sources {
     pub(crate) places: Places,
-    counting: Counting,
+    metering: Metering,
     hub_client: Arc<HubClient>,
 }
 
 impl Sources {
-    pub(super) fn new(places: Places, counting: Counting, hub_client: Arc<HubClient>) -> Arc<Self> {
-        Arc::new(Self { places, counting, hub_client })
+    pub(super) fn new(stores: Places, metering: Metering, hub_client: Arc<HubClient>) -> Arc<Self> {
+        Arc::new(Self { places: stores, metering, hub_client })
     }
 
     /// Lists the current files of a URL. For a hub repository, also returns its commit and ETags.
@@ -76,13 +77,13 @@ impl Sources {
                 snapshot = Some(named);
                 listing
             }
-            Some(("http" | "https", _)) => self.look(url, source.hub.token.clone()).await?,
+            Some(("http" | "https", _)) => self.probe(url, source.hub.token.clone()).await?,
             _ => {
                 let reason = "write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
                 return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {reason}")));
             }
         };
-        if let Listing::Many(Directory { files, .. }) = &mut listing
+        if let Listing::Directory(Directory { files, .. }) = &mut listing
             && !files.is_empty()
         {
             files.retain(|(path, _)| source.filter.selects(path.as_bytes(), false));
@@ -91,8 +92,8 @@ impl Sources {
             }
         }
         match &listing {
-            Listing::Many(found) if found.files.len() > MOST_FILES => Err(too_many_files(url)),
-            Listing::Many(found) if found.files.is_empty() => Err(match found.left_out.first() {
+            Listing::Directory(found) if found.files.len() > MAX_FILES => Err(too_many_files(url)),
+            Listing::Directory(found) if found.files.is_empty() => Err(match found.left_out.first() {
                 Some(first) => RemoteError::Failed { url: first.name.clone(), why: first.why.clone() },
                 None => RemoteError::Absent(url.to_owned()),
             }),
@@ -102,26 +103,26 @@ impl Sources {
 
     /// Returns a reader for an external file.
     pub(super) fn remote(&self, file: &SourceFile, token: Option<String>) -> Result<Remote, RemoteError> {
-        let (url, token) = sealed::open(&file.url, token);
-        let place = match self.places.place(&url, token)? {
+        let (url, token) = sealed::unseal(&file.url, token);
+        let location = match self.places.locate(&url, token)? {
             // Only hub files have digests, and requests for them count against its rate limit.
-            Location::Http(place) if file.version.tells_digest() => {
-                Location::Http(place.counted(&self.counting))
+            Location::Http(location) if file.version.tells_digest() => {
+                Location::Http(location.metered(&self.metering))
             }
-            place => place,
+            location => location,
         };
-        Ok(Remote { place, limit: Arc::clone(&self.places.limit) })
+        Ok(Remote { place: location, limit: Arc::clone(&self.places.limit) })
     }
 
     /// Finds the current version of one file on a web server or in a bucket.
-    pub(super) async fn look(&self, url: &str, token: Option<String>) -> Result<Listing, RemoteError> {
-        let remote = Remote { place: self.places.place(url, token)?, limit: Arc::clone(&self.places.limit) };
-        Ok(match patiently(|| remote.look()).await? {
-            Looked::Content(content) => Listing::Content(content),
-            Looked::File { edition, ranges } => Listing::One(SourceFile {
+    pub(super) async fn probe(&self, url: &str, token: Option<String>) -> Result<Listing, RemoteError> {
+        let remote = Remote { place: self.places.locate(url, token)?, limit: Arc::clone(&self.places.limit) };
+        Ok(match patiently(|| remote.probe()).await? {
+            ProbeResult::Content(content) => Listing::Content(content),
+            ProbeResult::File { validator, ranges } => Listing::File(SourceFile {
                 url: url.to_owned(),
-                version: version::described(&edition),
-                size_bytes: edition.size_bytes,
+                version: version::from_validator(&validator),
+                size_bytes: validator.size_bytes,
                 ranges,
                 part: None,
             }),
@@ -133,31 +134,31 @@ impl Sources {
         let key = url.strip_prefix(&bucket).and_then(|key| key.strip_prefix('/')).unwrap_or_default();
         let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
         if folder == key {
-            return Ok(Listing::Many(directory(
+            return Ok(Listing::Directory(directory(
                 &bucket,
                 &folder,
-                self.objects(url, &folder, MOST_FILES).await?,
+                self.objects(url, &folder, MAX_FILES).await?,
             )));
         }
-        let one = match self.look(url, None).await {
+        let one = match self.probe(url, None).await {
             // Some programs mark a folder by an empty object with its name.
-            Ok(Listing::One(file)) if file.size_bytes == Some(0) => Some(Listing::One(file)),
+            Ok(Listing::File(file)) if file.size_bytes == Some(0) => Some(Listing::File(file)),
             Err(RemoteError::Absent(_)) => None,
-            looked => return looked,
+            probed => return probed,
         };
-        let found = directory(&bucket, &folder, self.objects(url, &folder, MOST_FILES).await?);
-        Ok(one.filter(|_| found.files.is_empty()).unwrap_or(Listing::Many(found)))
+        let found = directory(&bucket, &folder, self.objects(url, &folder, MAX_FILES).await?);
+        Ok(one.filter(|_| found.files.is_empty()).unwrap_or(Listing::Directory(found)))
     }
 
     /// The objects under a prefix.
-    async fn objects(&self, url: &str, prefix: &str, most: usize) -> Result<Vec<Object>, RemoteError> {
+    async fn objects(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
         if let (Some(bucket), _) = self.places.bucket(url)? {
-            return bucket.list(prefix, most).await;
+            return bucket.list(prefix, max).await;
         }
         let (store, path) = self.places.open(url)?;
         let (mut objects, mut found) = (Vec::new(), store.list(Some(&path)));
         while let Some(meta) = found.try_next().await.map_err(|error| explained(url, &error))? {
-            if objects.len() > most {
+            if objects.len() > max {
                 break;
             }
             objects.push(Object {
@@ -175,7 +176,7 @@ impl Sources {
 /// skipped, so that they do not fail the import.
 fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     let mut found = Directory::default();
-    let mut leave_out = |key: &str, reason: String| {
+    let mut skip = |key: &str, reason: String| {
         found.left_out.push(LeftOut { name: redact_url(&format!("{bucket}/{key}")), why: reason });
     };
     let mut named = Vec::new();
@@ -185,18 +186,18 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
         if path.is_empty() || (path.ends_with('/') && object.size_bytes == 0) {
             continue;
         }
-        match unusable(path) {
+        match invalid_path_reason(path) {
             None => named.push((path.to_owned(), object)),
-            Some(reason) => leave_out(&object.key, reason),
+            Some(reason) => skip(&object.key, reason),
         }
     }
     named.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
-    for (at, (path, object)) in named.iter().enumerate() {
+    for (index, (path, object)) in named.iter().enumerate() {
         // In this order, the entries below a path follow it directly.
-        if named.get(at + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
+        if named.get(index + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
             // Other programs mark a folder by an empty object without the slash.
             if object.size_bytes > 0 {
-                leave_out(
+                skip(
                     &object.key,
                     "other objects have this name as their prefix: a directory cannot be a file, too"
                         .to_owned(),
@@ -224,11 +225,11 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
 }
 
 fn too_many_files(url: &str) -> RemoteError {
-    RemoteError::Url(format!("{url} has more than {MOST_FILES} files: name a part of it"))
+    RemoteError::Url(format!("{url} has more than {MAX_FILES} files: name a part of it"))
 }
 
 /// Returns the reason why a path is not allowed in a tree, if any.
-fn unusable(path: &str) -> Option<String> {
+fn invalid_path_reason(path: &str) -> Option<String> {
     check_path(path.as_bytes()).err().map(|reason| format!("the file name is not valid: {reason}"))
 }
 
@@ -244,7 +245,7 @@ impl Sources {
         let bad = || {
             RemoteError::Url(format!("`{url}` names no repository: write hf://ORG/MODEL[@REVISION][/PATH]"))
         };
-        let (repo, place) = Repo::parse(rest).ok_or_else(bad)?;
+        let (repo, location) = Repo::parse(rest).ok_or_else(bad)?;
         let client = &self.hub_client;
         // The real hub may have an unrelated repository with the same id.
         if let Some(name) = client.namespace.name(&repo) {
@@ -253,8 +254,8 @@ impl Sources {
             );
             return Err(RemoteError::Url(reason));
         }
-        let found = patiently(async || Ok(client.find(upstream, &repo, &place).await?)).await?;
-        let Found { revision, commit, path } = found;
+        let found = patiently(async || Ok(client.find(upstream, &repo, &location).await?)).await?;
+        let ResolvedPath { revision, commit, path } = found;
         let view = View { hub: upstream, repo: &repo, commit: &commit };
         let mut snapshot = SnapshotView {
             kind: repo.kind.to_owned(),
@@ -273,11 +274,11 @@ impl Sources {
         {
             client.prepare_offline(view, false).await;
             snapshot.files.push(named("", &file));
-            return Ok((Listing::One(upstream.source(&repo, &commit, &file)), snapshot));
+            return Ok((Listing::File(upstream.source(&repo, &commit, &file)), snapshot));
         }
         let tree = patiently(async || Ok(client.tree(view, &path).await?)).await?;
         let mut selected: Vec<_> =
-            tree.files.iter().filter_map(|file| Some((within(&path, &file.path)?, file))).collect();
+            tree.files.iter().filter_map(|file| Some((relative_path(&path, &file.path)?, file))).collect();
         let listed = selected.len();
         selected.retain(|(path, _)| filter.selects(path.as_bytes(), false));
         if selected.is_empty() && listed > 0 {
@@ -286,7 +287,7 @@ impl Sources {
         // Access to some files must not vouch for the others.
         let is_whole = path.is_empty() && selected.len() == listed;
         let paths: Vec<String> = selected.iter().map(|(_, file)| file.path.clone()).collect();
-        if paths.len() > MOST_FILES {
+        if paths.len() > MAX_FILES {
             return Err(too_many_files(url));
         }
         let mut unreadable = client.check_all(view, paths, is_whole).await?;
@@ -294,25 +295,25 @@ impl Sources {
         let mut found = Directory::default();
         for (path, file) in selected {
             let source = upstream.source(&repo, &commit, file);
-            match unusable(path).or_else(|| unreadable.remove(&file.path)) {
+            match invalid_path_reason(path).or_else(|| unreadable.remove(&file.path)) {
                 None => {
                     snapshot.files.push(named(path, file));
                     found.files.push((path.to_owned(), source));
                 }
-                Some(why) => found.left_out.push(LeftOut { name: redact_url(&source.url), why }),
+                Some(problem) => found.left_out.push(LeftOut { name: redact_url(&source.url), why: problem }),
             }
         }
-        Ok((Listing::Many(found), snapshot))
+        Ok((Listing::Directory(found), snapshot))
     }
 }
 
 /// Describes an S3 object by its response headers. Returns `None` without a strong ETag and a size.
 pub(crate) fn s3_object(url: String, headers: &HeaderMap) -> Option<SourceFile> {
-    let said = Edition::of(headers);
-    let edition = Edition { modified: None, ..said };
-    edition.strong()?;
-    let version = version::described(&edition);
-    Some(SourceFile { url, version, size_bytes: Some(edition.size_bytes?), ranges: true, part: None })
+    let reported = Validator::from_headers(headers);
+    let validator = Validator { modified: None, ..reported };
+    validator.strong_etag()?;
+    let version = version::from_validator(&validator);
+    Some(SourceFile { url, version, size_bytes: Some(validator.size_bytes?), ranges: true, part: None })
 }
 
 #[cfg(test)]
@@ -320,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unusual_object_does_not_stand_in_the_way_of_its_neighbours() {
+    fn invalid_keys_are_skipped_without_failing_the_listing() {
         let object = |(key, size_bytes): (&str, u64)| Object {
             key: key.to_owned(),
             size_bytes,

@@ -30,17 +30,17 @@ use crate::velod::{Velod, VelodError};
 const TABLE: &str = "urls";
 
 /// Maximum number of mappings in memory.
-const MOST_READ: usize = 1000;
+const MAX_CACHED: usize = 1000;
 /// Number of other members that store the mapping of a large file.
 const WITNESSES: usize = 2;
 /// Timeout of a request to a witness.
-const ANSWER: Duration = Duration::from_secs(2);
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cache of mappings with verified signatures. A client reads a large file with hundreds of requests.
 #[derive(Debug, Default)]
-pub(super) struct Checked(Mutex<Bounded<Key, (Mapping, Signed), MOST_READ>>);
+pub(super) struct MappingCache(Mutex<Bounded<Key, (Mapping, Signed), MAX_CACHED>>);
 
-impl Checked {
+impl MappingCache {
     fn put(&self, key: &Key, found: &(Mapping, Signed)) {
         self.0.lock().insert(*key, found.clone());
     }
@@ -48,7 +48,7 @@ impl Checked {
 
 /// A node's signed statement that it downloaded pieces of a file, and that they match a blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Vouch {
+pub(crate) struct Attestation {
     pub(crate) cluster: [u8; 32],
     /// The key of the file version or segment.
     pub(crate) key: Key,
@@ -59,7 +59,7 @@ pub(crate) struct Vouch {
     pub(crate) pieces: u32,
 }
 
-impl Statement for Vouch {
+impl Statement for Attestation {
     const DOMAIN: &'static str = "velo second look at a URL, version 1";
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Mappings {
     cluster: Arc<Cluster>,
     directory: Arc<dyn Holders>,
     urls: Arc<Urls>,
-    checked: Checked,
+    cache: MappingCache,
 }
 
 impl Mappings {
@@ -81,35 +81,35 @@ impl Mappings {
             cluster,
             directory,
             urls,
-            checked: Checked::default(),
+            cache: MappingCache::default(),
         })
     }
 
     /// Returns the locally stored mapping of a file version, if it is still trusted.
-    pub(crate) async fn mapping(&self, key: &Key) -> Option<(Mapping, Signed)> {
-        let known = self.checked.0.lock().get(key).cloned();
-        if let Some((mapping, signed)) = known
+    pub(crate) async fn get(&self, key: &Key) -> Option<(Mapping, Signed)> {
+        let cached = self.cache.0.lock().get(key).cloned();
+        if let Some((mapping, signed)) = cached
             && [&signed]
                 .into_iter()
                 .chain(&mapping.vouches)
-                .all(|said| self.check_signer(&said.signer).is_ok())
+                .all(|statement| self.check_signer(&statement.signer).is_ok())
         {
             return Some((mapping, signed));
         }
         let value = self.velod.metadata_get(TABLE, key).await.ok()??;
         let signed: Signed = postcard::from_bytes(&value).ok()?;
-        let found = (self.believed(&signed, key).ok()?, signed);
-        self.checked.put(key, &found);
+        let found = (self.verify(&signed, key).ok()?, signed);
+        self.cache.put(key, &found);
         Some(found)
     }
 
     /// Verifies that a mapping is for `key` and has only trusted signatures.
-    pub(super) fn believed(&self, signed: &Signed, key: &Key) -> Result<Mapping, String> {
+    pub(super) fn verify(&self, signed: &Signed, key: &Key) -> Result<Mapping, String> {
         let mapping: Mapping = signed.open().map_err(|error| error.to_string())?;
         let (signer, file) = (signed.signer, &mapping.file);
         self.check_signer(&signer)?;
         if mapping.cluster != self.cluster.id || file.key() != *key {
-            return Err(format!("node {} signed an answer to a different request", signer.short()));
+            return Err(format!("node {} signed a mapping for a different file", signer.short()));
         }
         if file.size_bytes.is_some_and(|size| size != mapping.size_bytes) {
             return Err(format!(
@@ -118,8 +118,11 @@ impl Mappings {
                 redact_url(&file.url)
             ));
         }
-        mapping.vouches.iter().try_for_each(|vouch| self.check_vouch(vouch, file, mapping.blob))?;
-        self.urls.remember(mapping.blob, mapping.size_bytes, &file.url);
+        mapping
+            .vouches
+            .iter()
+            .try_for_each(|attestation| self.verify_attestation(attestation, file, mapping.blob))?;
+        self.urls.insert(mapping.blob, mapping.size_bytes, &file.url);
         Ok(mapping)
     }
 
@@ -138,30 +141,30 @@ impl Mappings {
     }
 
     /// Creates a mapping with this node's signature.
-    pub(super) fn sign_mapping(
+    pub(super) fn sign(
         &self,
         file: &SourceFile,
         blob: BlobId,
         size_bytes: u64,
-        vouches: Vec<Signed>,
+        attestations: Vec<Signed>,
     ) -> (Mapping, Signed) {
-        self.urls.remember(blob, size_bytes, &file.url);
+        self.urls.insert(blob, size_bytes, &file.url);
         let (cluster, file) = (self.cluster.id, file.clone());
-        let mapping = Mapping { cluster, file, blob, size_bytes, read_ms: now_ms(), vouches };
+        let mapping = Mapping { cluster, file, blob, size_bytes, read_ms: now_ms(), vouches: attestations };
         let signed = self.cluster.identity.load().signer.sign(&mapping);
         (mapping, signed)
     }
 
     /// Verifies and stores a mapping that a member has pushed.
-    pub(crate) async fn accept_mapping(&self, signed: &Signed) -> Result<(), String> {
+    pub(crate) async fn accept(&self, signed: &Signed) -> Result<(), String> {
         let key = signed.open::<Mapping>().map_err(|error| error.to_string())?.file.key();
-        self.believed(signed, &key)?;
-        self.keep_mapping(&key, signed).await.map_err(|error| error.to_string())
+        self.verify(signed, &key)?;
+        self.store(&key, signed).await.map_err(|error| error.to_string())
     }
 
-    pub(super) async fn keep_mapping(&self, key: &Key, signed: &Signed) -> Result<(), VelodError> {
+    pub(super) async fn store(&self, key: &Key, signed: &Signed) -> Result<(), VelodError> {
         self.velod.metadata_put(TABLE, key, postcard::to_stdvec(signed).ok()).await?;
-        self.checked.0.lock().remove(key);
+        self.cache.0.lock().remove(key);
         Ok(())
     }
 
@@ -180,52 +183,60 @@ impl Mappings {
     }
 
     /// Returns the tree that was built from a listing earlier.
-    pub(super) async fn known_tree(&self, listing: &Key) -> Option<ObjectId> {
+    pub(super) async fn stored_tree(&self, listing: &Key) -> Option<ObjectId> {
         let value = self.velod.metadata_get(TABLE, listing).await.ok()??;
         let blob = BlobId::from_bytes(value.try_into().ok()?);
         Some(ObjectId { kind: ObjectKind::Tree, blob })
     }
 
-    pub(super) async fn keep_tree(&self, listing: &Key, tree: BlobId) -> Result<(), VelodError> {
+    pub(super) async fn store_tree(&self, listing: &Key, tree: BlobId) -> Result<(), VelodError> {
         self.velod.metadata_put(TABLE, listing, Some(tree.as_bytes().to_vec())).await
     }
 
     /// Removes untrusted mappings, and the oldest ones if there are too many.
-    pub(crate) async fn forget_mappings(&self) {
+    pub(crate) async fn expire(&self) {
         let Ok(entries) = self.velod.metadata_scan(TABLE).await else { return };
         let entries = entries.iter().map(|(key, value)| (&key[..], &value[..]));
-        let gone = mapping::forgettable(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
+        let expired = mapping::forgettable(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
         // Failed deletions are repeated in the next pass.
-        self.velod.metadata_put_all(TABLE, gone.into_iter().map(|key| (key.to_vec(), None)).collect()).await;
+        self.velod
+            .metadata_put_all(TABLE, expired.into_iter().map(|key| (key.to_vec(), None)).collect())
+            .await;
     }
 
     /// Signs an attestation for a file or segment.
-    pub(super) fn vouch(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
+    pub(super) fn attest(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
         let (cluster, key, part) = (self.cluster.id, file.key(), file.part);
         let pieces = u32::try_from(pieces).unwrap_or(u32::MAX);
-        self.cluster.identity.load().signer.sign(&Vouch { cluster, key, part, blob, pieces })
+        self.cluster.identity.load().signer.sign(&Attestation { cluster, key, part, blob, pieces })
     }
 
     /// Verifies an attestation for a file or one of its segments.
-    pub(super) fn check_vouch(&self, vouch: &Signed, file: &SourceFile, blob: BlobId) -> Result<(), String> {
-        let (signer, said) = (vouch.signer, vouch.open::<Vouch>().map_err(|error| error.to_string())?);
+    pub(super) fn verify_attestation(
+        &self,
+        attestation: &Signed,
+        file: &SourceFile,
+        blob: BlobId,
+    ) -> Result<(), String> {
+        let (signer, statement) =
+            (attestation.signer, attestation.open::<Attestation>().map_err(|error| error.to_string())?);
         self.check_signer(&signer)?;
-        let of_this = SourceFile { part: said.part, ..file.clone() }.key() == said.key;
-        let same = said.part != file.part || said.blob == blob;
-        if said.cluster == self.cluster.id && of_this && same {
+        let same_file = SourceFile { part: statement.part, ..file.clone() }.key() == statement.key;
+        let same = statement.part != file.part || statement.blob == blob;
+        if statement.cluster == self.cluster.id && same_file && same {
             return Ok(());
         }
         Err(format!("node {} confirmed different content", signer.short()))
     }
 
     /// Whether this node or another member has the complete blob.
-    pub(super) async fn is_somewhere(self: &Arc<Self>, mapping: &Mapping) -> bool {
-        let here = self.velod.stat(vec![mapping.blob]).await.unwrap_or_default();
-        if here.iter().flatten().any(|stat| stat.complete) {
+    pub(super) async fn has_holder(self: &Arc<Self>, mapping: &Mapping) -> bool {
+        let local = self.velod.stat(vec![mapping.blob]).await.unwrap_or_default();
+        if local.iter().flatten().any(|stat| stat.complete) {
             return true;
         }
-        let mut answers = self.directory.search(&[mapping.blob], Purpose::Show);
-        while let Some((_, holdings)) = answers.recv().await {
+        let mut responses = self.directory.search(&[mapping.blob], Purpose::Show);
+        while let Some((_, holdings)) = responses.recv().await {
             if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
                 return true;
             }
@@ -234,13 +245,17 @@ impl Mappings {
     }
 
     /// Fetches the mapping of a large file from its witnesses.
-    pub(super) async fn witnessed(self: &Arc<Self>, key: &Key, file: &SourceFile) -> Option<Mapping> {
+    pub(super) async fn fetch_from_witnesses(
+        self: &Arc<Self>,
+        key: &Key,
+        file: &SourceFile,
+    ) -> Option<Mapping> {
         for node in self.witnesses(key) {
-            let ask = PeerRequest::Fetch { file: file.clone(), token: None };
+            let request = PeerRequest::Fetch { file: file.clone(), token: None };
             if let Ok(PeerResponse::Fetching(Fetching::Done(signed))) =
-                self.peers.ask(node, &ask, ANSWER).await
-                && let Ok(mapping) = self.believed(&signed, key)
-                && self.keep_mapping(key, &signed).await.is_ok()
+                self.peers.ask(node, &request, WITNESS_TIMEOUT).await
+                && let Ok(mapping) = self.verify(&signed, key)
+                && self.store(key, &signed).await.is_ok()
             {
                 return Some(mapping);
             }
@@ -249,9 +264,9 @@ impl Mappings {
     }
 
     /// Sends a mapping to its witnesses.
-    pub(super) async fn tell_witnesses(&self, key: &Key, signed: Signed) {
+    pub(super) async fn send_to_witnesses(&self, key: &Key, signed: Signed) {
         for node in self.witnesses(key) {
-            let _ = self.peers.ask(node, &PeerRequest::Mapped(signed.clone()), ANSWER).await;
+            let _ = self.peers.ask(node, &PeerRequest::Mapped(signed.clone()), WITNESS_TIMEOUT).await;
         }
     }
 
@@ -262,16 +277,16 @@ impl Mappings {
     }
 
     /// Signs and distributes the mapping of a file that was uploaded through this node.
-    pub(crate) async fn remember(
+    pub(crate) async fn record_upload(
         self: &Arc<Self>,
         file: &SourceFile,
         content: Named,
     ) -> Result<(), VelodError> {
         let (key, Named { blob, size_bytes }) = (file.key(), content);
-        let (_, signed) = self.sign_mapping(file, blob, size_bytes, Vec::new());
-        self.keep_mapping(&key, &signed).await?;
+        let (_, signed) = self.sign(file, blob, size_bytes, Vec::new());
+        self.store(&key, &signed).await?;
         let this = Arc::clone(self);
-        tokio::spawn(async move { this.tell_witnesses(&key, signed).await });
+        tokio::spawn(async move { this.send_to_witnesses(&key, signed).await });
         Ok(())
     }
 }

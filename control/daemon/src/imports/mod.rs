@@ -46,7 +46,7 @@ use velo_socket::ErrorCode;
 pub(crate) use import::Import;
 pub(crate) use list::{Source, s3_object};
 pub(crate) use partial::Part;
-pub(crate) use tree::{MakeError, TreeMaker};
+pub(crate) use tree::{TreeWriteError, TreeWriter};
 pub(crate) use urls::Urls;
 
 use self::assemble::Assembler;
@@ -60,8 +60,8 @@ use self::mapping::Mappings;
 use self::pull::Puller;
 use crate::cluster::Cluster;
 use crate::directory::Holders;
-use crate::hub::client::{HubClient, HubTurns, Known};
-use crate::remote::{Counting, DAMAGED, NO_CONNECTION, Places, RemoteError, redact_url};
+use crate::hub::client::{ClusterBudget, HubClient, RecordStore};
+use crate::remote::{DAMAGED_TEXT, Metering, NO_CONNECTION, Places, RemoteError, redact_url};
 use crate::transfers::Jobs;
 use crate::velod::{Velod, VelodError};
 
@@ -72,17 +72,14 @@ pub(crate) enum ImportError {
     #[error(transparent)]
     Remote(#[from] RemoteError),
     /// The nodes that were assigned the download reported a failure.
-    #[error("{why} (reported by node {node})")]
-    Elsewhere {
-        node: String,
-        why: String,
-    },
+    #[error("{reason} (reported by node {node})")]
+    Download { node: String, reason: String },
     /// The cross-check found different bytes.
     #[error(
         "{} sent different bytes to node {node} and to this node: the file is changing, or is altered in transit; try again",
         redact_url(url)
     )]
-    Differs {
+    CrossCheckMismatch {
         url: String,
         /// The node that performed the cross-check.
         node: String,
@@ -92,34 +89,31 @@ pub(crate) enum ImportError {
     Lost(String),
     /// No member accepted the download.
     #[error("no reachable node can download {}", redact_url(.0))]
-    Nobody(String),
+    NoDownloader(String),
     /// velod failed.
     #[error(transparent)]
     Velod(#[from] VelodError),
     /// The files do not form a valid tree.
-    #[error("the files of {} do not form a valid directory: {why}", redact_url(url))]
-    Tree {
-        url: String,
-        why: String,
-    },
+    #[error("the files of {} do not form a valid directory: {reason}", redact_url(url))]
+    Tree { url: String, reason: String },
     /// The import was cancelled or abandoned.
     #[error("stopped: no client is waiting for {} any more", redact_url(.0))]
-    Unwanted(String),
+    Cancelled(String),
 }
 
 impl ImportError {
     /// Whether the error concerns only one file, and not its server.
     fn is_about_one_file(&self) -> bool {
         use RemoteError::{Absent, Archived, Changed, Damaged, Url};
-        let Self::Remote(error) = self else { return matches!(self, Self::Differs { .. }) };
+        let Self::Remote(error) = self else { return matches!(self, Self::CrossCheckMismatch { .. }) };
         matches!(error, Absent(_) | Archived { .. } | Changed(_) | Damaged(_) | Url(_))
     }
 
     /// Whether a download on any node did not match its digest.
-    fn is_damage(&self) -> bool {
+    fn is_digest_mismatch(&self) -> bool {
         match self {
             Self::Remote(error) => matches!(error, RemoteError::Damaged(_)),
-            Self::Elsewhere { why: reason, .. } => reason.contains(DAMAGED),
+            Self::Download { reason, .. } => reason.contains(DAMAGED_TEXT),
             _ => false,
         }
     }
@@ -128,27 +122,30 @@ impl ImportError {
         match self {
             Self::Remote(error) => error.code(),
             Self::Velod(VelodError::Refused(error)) => error.code,
-            error if error.is_refusal() => ErrorCode::Denied,
-            Self::Differs { .. } => ErrorCode::Conflict,
+            error if error.is_denied() => ErrorCode::Denied,
+            Self::CrossCheckMismatch { .. } => ErrorCode::Conflict,
             Self::Tree { .. } => ErrorCode::Invalid,
-            Self::Unwanted(_) => ErrorCode::Cancelled,
+            Self::Cancelled(_) => ErrorCode::Cancelled,
             _ => ErrorCode::Unreachable,
         }
     }
 
     /// Whether the server stayed unreachable or busy through all retries.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         use RemoteError::{Broken, Busy, Silent, Stalled};
         match self {
             Self::Remote(error) => matches!(error, Broken { .. } | Busy { .. } | Silent(_) | Stalled(_)),
-            Self::Elsewhere { why: reason, .. } => reason.contains(NO_CONNECTION),
+            Self::Download { reason, .. } => reason.contains(NO_CONNECTION),
             _ => false,
         }
     }
 }
 
 /// Converts a panic into an error, so that callers who wait for the result do not hang.
-async fn caught<T>(url: &str, work: impl Future<Output = Result<T, ImportError>>) -> Result<T, ImportError> {
+async fn catch_panic<T>(
+    url: &str,
+    work: impl Future<Output = Result<T, ImportError>>,
+) -> Result<T, ImportError> {
     let fault = |_| {
         let reason = "velo-control had an internal error: see its log".to_owned();
         Err(RemoteError::Failed { url: url.to_owned(), why: reason }.into())
@@ -163,7 +160,7 @@ pub(crate) struct Imports {
     /// The URL of the configured Hugging Face hub.
     pub(crate) hub: String,
     pub(crate) hub_client: Arc<HubClient>,
-    hub_turns: Arc<HubTurns>,
+    hub_budget: Arc<ClusterBudget>,
     pub(crate) urls: Arc<Urls>,
     pub(crate) sources: Arc<Sources>,
     pub(crate) mappings: Arc<Mappings>,
@@ -180,15 +177,15 @@ impl Imports {
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
         transfers: impl Jobs + 'static,
-        places: Places,
+        stores: Places,
         hub: String,
         hub_config: &velo_config::Hub,
     ) -> Self {
         let (velod, directory, urls) = (cluster.peers().velod, Arc::new(directory), Arc::<Urls>::default());
-        let hub_turns = Arc::new(HubTurns::new(cluster.clone()));
-        let hub_client = Arc::new(HubClient::new(Known::new(cluster.clone()), hub_config));
-        let limit_share = LimitShare::new(cluster.clone(), directory.clone(), places.limit.clone());
-        let sources = Sources::new(places, Counting::new(hub_turns.clone()), hub_client.clone());
+        let hub_budget = Arc::new(ClusterBudget::new(cluster.clone()));
+        let hub_client = Arc::new(HubClient::new(RecordStore::new(cluster.clone()), hub_config));
+        let limit_share = LimitShare::new(cluster.clone(), directory.clone(), stores.limit.clone());
+        let sources = Sources::new(stores, Metering::new(hub_budget.clone()), hub_client.clone());
         let mappings = Mappings::new(cluster.clone(), directory, urls.clone());
         let cross_checker = CrossChecker::new(cluster.clone(), sources.clone(), mappings.clone());
         let downloader =
@@ -202,7 +199,7 @@ impl Imports {
             imports: Mutex::default(),
             hub,
             hub_client,
-            hub_turns,
+            hub_budget,
             urls,
             sources,
             mappings,
@@ -215,14 +212,14 @@ impl Imports {
         }
     }
 
-    /// Handles a request to download a file. See [`Downloader::fetching`].
+    /// Handles a request to download a file. See [`Downloader::start_or_poll`].
     pub(crate) async fn fetching(
         &self,
         file: &SourceFile,
         token: Option<String>,
         is_local: bool,
     ) -> Fetching {
-        self.downloader.fetching(file, token, is_local).await
+        self.downloader.start_or_poll(file, token, is_local).await
     }
 
     /// Handles a member's request to cross-check its download.
@@ -233,24 +230,24 @@ impl Imports {
         blob: BlobId,
         outboard: &[u8],
     ) -> Second {
-        self.cross_checker.look_too(file, token, blob, outboard).await
+        self.cross_checker.check(file, token, blob, outboard).await
     }
 
     /// Verifies and stores a mapping that a member has pushed.
     pub(crate) async fn accept_mapping(&self, signed: &Signed) -> Result<(), String> {
-        self.mappings.accept_mapping(signed).await
+        self.mappings.accept(signed).await
     }
 
     /// Removes untrusted and surplus mappings.
     pub(crate) async fn forget_mappings(&self) {
-        self.mappings.forget_mappings().await;
+        self.mappings.expire().await;
     }
 
     /// Handles a member's request about hub records or the hub's rate limit.
-    pub(crate) async fn answer_hub(&self, question: HubRequest) -> HubResponse {
-        match question {
-            HubRequest::Known(_) | HubRequest::Keep(..) => self.hub_client.known.answer(question).await,
-            HubRequest::Turn { .. } | HubRequest::Heard { .. } => self.hub_turns.answer(question),
+    pub(crate) async fn answer_hub(&self, request: HubRequest) -> HubResponse {
+        match request {
+            HubRequest::Known(_) | HubRequest::Keep(..) => self.hub_client.records.handle(request).await,
+            HubRequest::Turn { .. } | HubRequest::Heard { .. } => self.hub_budget.handle(request),
         }
     }
 }

@@ -25,37 +25,41 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    pub(crate) fn whole(mapping: &Mapping) -> Self {
+    pub(crate) fn complete_file(mapping: &Mapping) -> Self {
         Self { blob: mapping.blob, bytes: 0..mapping.size_bytes }
     }
 }
 
 impl Imports {
-    /// Returns the blob that holds the byte `at` of a file. The rest of the file is imported in the
+    /// Returns the blob that holds the byte `offset` of a file. The rest of the file is imported in the
     /// background while parts of it are requested.
-    pub(crate) async fn part_at(self: &Arc<Self>, file: &SourceFile, at: u64) -> Result<Part, ImportError> {
+    pub(crate) async fn part_at(
+        self: &Arc<Self>,
+        file: &SourceFile,
+        offset: u64,
+    ) -> Result<Part, ImportError> {
         let key = file.key();
-        if let Some((mapping, _)) = self.mappings.mapping(&key).await
-            && self.mappings.is_somewhere(&mapping).await
+        if let Some((mapping, _)) = self.mappings.get(&key).await
+            && self.mappings.has_holder(&mapping).await
         {
-            return Ok(Part::whole(&mapping));
+            return Ok(Part::complete_file(&mapping));
         }
-        let number = at / segment_bytes(file.size_bytes.unwrap_or(0));
+        let number = offset / segment_bytes(file.size_bytes.unwrap_or(0));
         let parts = segments(file).filter(|_| !file.version.tells_digest());
         let segment = parts.and_then(|mut parts| parts.nth(usize::try_from(number).ok()?));
-        let unread = AtomicU64::new(0);
-        let Some(segment) = segment.filter(|_| self.in_flight.comes_in_segments(&key) != Some(false)) else {
-            return Ok(Part::whole(&self.in_flight.obtain(file, None, &unread).await?));
+        let unused_progress = AtomicU64::new(0);
+        let Some(segment) = segment.filter(|_| self.in_flight.is_segmented(&key) != Some(false)) else {
+            return Ok(Part::complete_file(&self.in_flight.fetch(file, None, &unused_progress).await?));
         };
         // A running import has already queried the witnesses.
-        if self.in_flight.comes_in_segments(&key).is_none()
-            && let Some(mapping) = self.mappings.witnessed(&key, file).await
-            && self.mappings.is_somewhere(&mapping).await
+        if self.in_flight.is_segmented(&key).is_none()
+            && let Some(mapping) = self.mappings.fetch_from_witnesses(&key, file).await
+            && self.mappings.has_holder(&mapping).await
         {
-            return Ok(Part::whole(&mapping));
+            return Ok(Part::complete_file(&mapping));
         }
-        let mapping = self.dispatcher.bring(&segment, None, &unread).await?;
-        self.in_flight.bring_behind(file);
+        let mapping = self.dispatcher.download(&segment, None, &unused_progress).await?;
+        self.in_flight.fetch_in_background(file);
         let start = segment.part.map_or(0, |(start, _)| start);
         Ok(Part { blob: mapping.blob, bytes: start..start + mapping.size_bytes })
     }
@@ -76,29 +80,29 @@ mod tests {
     const SIZE: usize = 65 << 20;
 
     #[tokio::test]
-    async fn a_part_is_read_before_those_in_front_of_it_and_never_of_another_version() {
+    async fn a_requested_segment_comes_first_and_versions_are_not_mixed() {
         let (nodes, _net) = crate::tests::cluster(1, None).await;
         let (content, replaced) = (Arc::new(vec![b'a'; SIZE]), Arc::new(AtomicBool::new(false)));
         let (now, first) = (Arc::clone(&replaced), Arc::new(AtomicBool::new(false)));
         let touched = Arc::clone(&first);
-        let url = serve(move |asked| {
+        let url = serve(move |request| {
             let tag = if now.load(Ordering::Relaxed) { "\"b\"" } else { "\"a\"" };
-            if asked.header(header::RANGE).starts_with("bytes=0-") {
+            if request.header(header::RANGE).starts_with("bytes=0-") {
                 touched.store(true, Ordering::Relaxed);
                 // The first segment is unavailable until the file is replaced.
                 if !now.load(Ordering::Relaxed) {
                     return StatusCode::SERVICE_UNAVAILABLE.into_response();
                 }
             }
-            file(&asked, &content, &[(header::ETAG, tag)])
+            file(&request, &content, &[(header::ETAG, tag)])
         });
         let (url, version) = (format!("{}/weights", url.await), Version::Tag("\"a\"".to_owned()));
         let source = SourceFile { url, version, size_bytes: Some(SIZE as u64), ranges: true, part: None };
         let imports = &nodes[0].services.imports;
-        let last = imports.part_at(&source, SIZE as u64 - 1).await.expect("its answers are of one version");
+        let last = imports.part_at(&source, SIZE as u64 - 1).await.expect("the version is unchanged");
         assert_eq!(last.bytes, 64 << 20..SIZE as u64);
         assert_eq!(lock(&nodes[0].velod.state).blobs[&last.blob].len(), 1 << 20);
-        crate::tests::until("the rest is asked for", || first.load(Ordering::Relaxed)).await;
+        crate::tests::until("the rest is requested", || first.load(Ordering::Relaxed)).await;
         replaced.store(true, Ordering::Relaxed);
         let error = imports.part_at(&source, 0).await.expect_err("it is another file now");
         assert!(error.to_string().contains("was changed while it was read"), "{error}");

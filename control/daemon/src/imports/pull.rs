@@ -15,9 +15,9 @@ use crate::transfers::progress::Ended;
 use crate::velod::{Velod, VelodError};
 
 /// Maximum wait for a member that serves the content.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between progress reports of a job.
-const LOOK: Duration = Duration::from_millis(50);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the transfers of imported content to this node.
 pub(super) struct Puller {
@@ -33,19 +33,19 @@ impl Puller {
 
     /// Fetches a blob from its holders. Returns false if the job was cancelled or no complete copy remains,
     /// for example because the downloading node died.
-    pub(super) async fn have_here(
+    pub(super) async fn pull(
         self: &Arc<Self>,
         mapping: &Mapping,
-        done: &AtomicU64,
+        done_bytes: &AtomicU64,
     ) -> Result<bool, VelodError> {
-        let here = self.velod.stat(vec![mapping.blob]).await?;
-        if here.iter().flatten().any(|stat| stat.complete) {
+        let local = self.velod.stat(vec![mapping.blob]).await?;
+        if local.iter().flatten().any(|stat| stat.complete) {
             return Ok(true);
         }
         let root = ObjectId { kind: ObjectKind::Blob, blob: mapping.blob };
         let job = self.transfers.bring(root, Some(mapping.size_bytes), Priority::Normal).await?;
-        let mut progress = self.transfers.follow(job, LOOK).await?;
-        let (mut looked, mut misses) = (Instant::now(), 0);
+        let mut progress = self.transfers.follow(job, PROGRESS_INTERVAL).await?;
+        let (mut checked_at, mut misses) = (Instant::now(), 0);
         loop {
             match progress.goes_on().await {
                 Ok(true) => {}
@@ -54,18 +54,18 @@ impl Puller {
                 Err(Ended::Cancelled) => return Ok(false),
                 Err(Ended::Velod(error)) => return Err(error),
             }
-            done.fetch_max(progress.done_bytes(), Ordering::Relaxed);
+            done_bytes.fetch_max(progress.done_bytes(), Ordering::Relaxed);
             // Partial holders cannot finish the job without a complete copy.
-            if progress.idle().min(looked.elapsed()) >= LOOK_AGAIN {
+            if progress.idle().min(checked_at.elapsed()) >= LOOK_AGAIN {
                 // A busy holder may not respond, so one miss is not enough.
-                misses = if self.mappings.is_somewhere(mapping).await { 0 } else { misses + 1 };
+                misses = if self.mappings.has_holder(mapping).await { 0 } else { misses + 1 };
                 if misses >= 2 {
                     progress.cancel().await;
                     return Ok(false);
                 }
-                looked = Instant::now();
+                checked_at = Instant::now();
             }
-            if progress.waited() >= PATIENCE {
+            if progress.waited() >= SOURCE_TIMEOUT {
                 progress.cancel().await;
                 let message = format!("no member serves {} any more: try again", mapping.blob);
                 return Err(velo_socket::Error { code: velo_socket::ErrorCode::TimedOut, message }.into());
@@ -73,7 +73,7 @@ impl Puller {
         }
     }
 
-    pub(super) async fn tree_is_here(&self, tree: ObjectId) -> bool {
+    pub(super) async fn has_complete_tree(&self, tree: ObjectId) -> bool {
         let holding = self.transfers.tree_holdings(&[tree.blob]).await;
         holding.iter().flatten().any(|holding| holding.complete == holding.total)
     }

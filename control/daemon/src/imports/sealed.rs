@@ -1,16 +1,17 @@
 //! Removes secrets from URLs that are stored or passed on. Only the readers of a file get them.
 //!
-//! Every member that asks for a URL signs, stores and forwards records about it ([`Mapping`](super::mapping::Mapping)). They must not contain a
-//! password or the signature of a presigned URL. Therefore a record names the URL with a hash in place of its secrets, and the full URL travels
-//! with the bearer token, which nobody stores. A node of release 0.1.0 cannot read a file with such a token and says so; then the asking node
-//! reads the file itself.
+//! Every member that asks for a URL signs, stores and forwards records about it
+//! ([`Mapping`](super::mapping::Mapping)). They must not contain a password or the signature of a presigned
+//! URL. Therefore a record names the URL with a hash in place of its secrets, and the full URL travels with
+//! the bearer token, which nobody stores. A node of release 0.1.0 cannot read a file with such a token and
+//! says so; then the asking node reads the file itself.
 
 use reqwest::Url;
 use velo_proto::questions::SourceFile;
 
 /// Prefix of a token that contains the full URL. It is invalid in a header, so such a token cannot be sent by
 /// mistake.
-const MARK: char = '\n';
+const SEPARATOR: char = '\n';
 
 /// Moves the secrets of a file's URL into the token.
 pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Option<String>) {
@@ -27,13 +28,13 @@ pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Optio
     // Neither can fail for a URL that has a host.
     let _ = (url.set_username(""), url.set_password(None));
     url.set_query(Some(&named));
-    let token = format!("{MARK}{}{MARK}{}", file.url, token.unwrap_or_default());
+    let token = format!("{SEPARATOR}{}{SEPARATOR}{}", file.url, token.unwrap_or_default());
     (SourceFile { url: url.into(), ..file.clone() }, Some(token))
 }
 
 /// Reverses [`seal`]: returns the full URL and the bearer token.
-pub(super) fn open(url: &str, token: Option<String>) -> (String, Option<String>) {
-    let full = token.as_deref().and_then(|token| token.strip_prefix(MARK)?.split_once(MARK));
+pub(super) fn unseal(url: &str, token: Option<String>) -> (String, Option<String>) {
+    let full = token.as_deref().and_then(|token| token.strip_prefix(SEPARATOR)?.split_once(SEPARATOR));
     match full {
         Some((url, token)) => (url.to_owned(), Some(token.to_owned()).filter(|token| !token.is_empty())),
         None => (url.to_owned(), token),
@@ -42,7 +43,7 @@ pub(super) fn open(url: &str, token: Option<String>) -> (String, Option<String>)
 
 /// Whether a token contains the full URL.
 pub(super) fn is_sealed(token: Option<&str>) -> bool {
-    token.is_some_and(|token| token.starts_with(MARK))
+    token.is_some_and(|token| token.starts_with(SEPARATOR))
 }
 
 fn has_user(url: &Url) -> bool {
@@ -60,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_in_the_token_alone_and_files_keep_their_difference() {
+    fn secrets_move_to_the_token_and_keys_stay_distinct() {
         let urls = [
             "https://host/a",
             "https://host/a?X-Amz-Signature=secret",
@@ -74,7 +75,7 @@ mod tests {
             for token in [None, Some("token")] {
                 let (named, with) = seal(&file(url), token);
                 assert!(!named.url.contains("secret") && !named.url.contains('@'), "{}", named.url);
-                assert_eq!(open(&named.url, with.clone()), (url.to_owned(), token.map(str::to_owned)));
+                assert_eq!(unseal(&named.url, with.clone()), (url.to_owned(), token.map(str::to_owned)));
                 assert_eq!(seal(&named, with.as_deref()), (named.clone(), with), "once is enough");
                 keys.insert(named.key());
             }

@@ -9,7 +9,7 @@ use axum::response::IntoResponse as _;
 use velo_object::ObjectId;
 use velo_proto::questions::{SourceFile, Version};
 
-use super::{Import, ImportError, Source, caught};
+use super::{Import, ImportError, Source, catch_panic};
 use crate::hub::client::Upstream;
 use crate::lock;
 use crate::remote::mock::{chunked, file, serve};
@@ -22,8 +22,8 @@ async fn import(node: &Node, url: String, hub: &str) -> (Arc<Import>, Result<Obj
     let hub = Upstream { endpoint: hub.to_owned(), token: None };
     let import = node.services.imports.import(Source { url, hub, filter: Default::default() });
     loop {
-        if let Some(ended) = import.ended() {
-            return (import, ended);
+        if let Some(result) = import.ended() {
+            return (import, result);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -34,49 +34,50 @@ fn content(node: &Node, id: &ObjectId) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_file_that_is_replaced_while_it_is_read_comes_whole_in_its_new_version() {
+async fn a_file_that_is_replaced_during_its_download_arrives_in_the_new_version() {
     let (nodes, _net) = cluster(1, None).await;
-    let url = serve(|asked| {
-        let (letter, day) = if asked.before < 3 { (b'a', "01") } else { (b'b', "02") };
+    let url = serve(|request| {
+        let (letter, day) = if request.before < 3 { (b'a', "01") } else { (b'b', "02") };
         let modified = format!("Thu, {day} Jan 2026 00:00:00 GMT");
-        file(&asked, &vec![letter; SIZE], &[(header::LAST_MODIFIED, &modified)])
+        file(&request, &vec![letter; SIZE], &[(header::LAST_MODIFIED, &modified)])
     });
-    let (_, ended) = import(&nodes[0], format!("{}/weights", url.await), "").await;
-    assert!(content(&nodes[0], &ended.expect("it is read")) == vec![b'b'; SIZE], "one version");
+    let (_, result) = import(&nodes[0], format!("{}/weights", url.await), "").await;
+    assert!(content(&nodes[0], &result.expect("it is read")) == vec![b'b'; SIZE], "one version");
 }
 
 #[tokio::test]
-async fn a_file_that_never_stays_the_same_is_named_and_leaves_nothing() {
+async fn a_constantly_changing_file_fails_and_stores_nothing() {
     let (nodes, _net) = cluster(1, None).await;
-    let url = serve(|asked| {
-        let tag = format!("\"{}\"", asked.before);
-        file(&asked, &vec![asked.before as u8; SIZE], &[(header::ETAG, &tag)])
+    let url = serve(|request| {
+        let tag = format!("\"{}\"", request.before);
+        file(&request, &vec![request.before as u8; SIZE], &[(header::ETAG, &tag)])
     });
     let url = format!("{}/weights", url.await);
-    let (_, ended) = import(&nodes[0], url.clone(), "").await;
-    let reason = ended.expect_err("no version can be read").to_string();
+    let (_, result) = import(&nodes[0], url.clone(), "").await;
+    let reason = result.expect_err("no version can be read").to_string();
     assert!(reason.contains(&url) && reason.contains("changed while it was read"), "{reason}");
     assert!(lock(&nodes[0].velod.state).blobs.is_empty());
 }
 
 #[tokio::test]
-async fn a_small_file_with_another_tag_in_each_answer_is_read_all_the_same() {
+async fn a_small_file_with_unstable_etags_is_imported() {
     let (nodes, _net) = cluster(1, None).await;
-    let url = serve(|asked| file(&asked, b"weights", &[(header::ETAG, &format!("\"{}\"", asked.before))]));
-    let (_, ended) = import(&nodes[0], url.await, "").await;
-    assert_eq!(content(&nodes[0], &ended.expect("it is read")), b"weights");
+    let url =
+        serve(|request| file(&request, b"weights", &[(header::ETAG, &format!("\"{}\"", request.before))]));
+    let (_, result) = import(&nodes[0], url.await, "").await;
+    assert_eq!(content(&nodes[0], &result.expect("it is read")), b"weights");
 }
 
 #[tokio::test]
-async fn a_file_whose_servers_give_it_different_tags_comes_in_one_answer() {
+async fn alternating_etags_fall_back_to_a_single_response() {
     let (nodes, _net) = cluster(1, None).await;
     for size in [7, SIZE] {
-        let url = serve(move |asked| {
-            let tag = ["\"a\"", "\"b\""][asked.before % 2];
-            file(&asked, &vec![7; size], &[(header::ETAG, tag)])
+        let url = serve(move |request| {
+            let tag = ["\"a\"", "\"b\""][request.before % 2];
+            file(&request, &vec![7; size], &[(header::ETAG, tag)])
         });
-        let (_, ended) = import(&nodes[0], url.await, "").await;
-        assert!(content(&nodes[0], &ended.expect("it is read")) == vec![7; size], "{size} bytes");
+        let (_, result) = import(&nodes[0], url.await, "").await;
+        assert!(content(&nodes[0], &result.expect("it is read")) == vec![7; size], "{size} bytes");
     }
 }
 
@@ -84,19 +85,19 @@ async fn a_file_whose_servers_give_it_different_tags_comes_in_one_answer() {
 async fn a_large_file_is_read_from_a_server_that_refuses_ranges() {
     let (nodes, _net) = cluster(1, None).await;
     for refusal in [StatusCode::NOT_IMPLEMENTED, StatusCode::BAD_REQUEST, StatusCode::RANGE_NOT_SATISFIABLE] {
-        let url = serve(move |asked| match asked.headers.contains_key(header::RANGE) {
+        let url = serve(move |request| match request.headers.contains_key(header::RANGE) {
             true => refusal.into_response(),
-            false => file(&asked, &vec![7; SIZE], &[(header::ETAG, "\"a\"")]),
+            false => file(&request, &vec![7; SIZE], &[(header::ETAG, "\"a\"")]),
         });
-        let (_, ended) = import(&nodes[0], url.await, "").await;
-        assert!(content(&nodes[0], &ended.expect("it is read")) == vec![7; SIZE], "{refusal}");
+        let (_, result) = import(&nodes[0], url.await, "").await;
+        assert!(content(&nodes[0], &result.expect("it is read")) == vec![7; SIZE], "{refusal}");
     }
 }
 
 #[tokio::test]
-async fn whoever_waits_for_something_hears_of_a_panic() {
-    let ended: Result<(), _> = caught("http://a.test/x", async { panic!("a fault of the test") }).await;
-    let reason = ended.expect_err("it has not ended well").to_string();
+async fn a_panic_becomes_an_error() {
+    let result: Result<(), _> = catch_panic("http://a.test/x", async { panic!("a fault of the test") }).await;
+    let reason = result.expect_err("it has not ended well").to_string();
     assert!(reason.contains("http://a.test/x") && reason.contains("its log"), "{reason}");
 }
 
@@ -106,19 +107,19 @@ async fn a_file_of_unknown_length_is_read_however_large_it_is() {
     let (nodes, _net) = cluster(1, None).await;
     for (length, notes) in [(SIZE, 1), (5, 1)] {
         let url = serve(move |_| chunked(&LARGE[..length])).await;
-        let (import, ended) = import(&nodes[0], url, "").await;
-        assert!(content(&nodes[0], &ended.expect("it is read")) == LARGE[..length]);
+        let (import, result) = import(&nodes[0], url, "").await;
+        assert!(content(&nodes[0], &result.expect("it is read")) == LARGE[..length]);
         assert_eq!(import.notes().len(), notes, "the user learns that nothing names its version");
     }
 }
 
 #[tokio::test]
-async fn what_cannot_be_read_of_a_directory_is_left_out_by_name() {
+async fn unreadable_files_are_skipped_and_reported() {
     let (nodes, _net) = cluster(1, None).await;
-    let asked_files = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked_files);
-    let hub = serve(move |asked| {
-        let text = asked.target.as_str();
+    let file_requests = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&file_requests);
+    let hub = serve(move |request| {
+        let text = request.target.as_str();
         if text.contains("/revision/") {
             return "{\"sha\": \"c0\"}".into_response();
         }
@@ -130,28 +131,28 @@ async fn what_cannot_be_read_of_a_directory_is_left_out_by_name() {
         count.fetch_add(1, Ordering::Relaxed);
         match text.ends_with("/b") {
             true => (StatusCode::FORBIDDEN, [("x-error-message", "b is gated")]).into_response(),
-            false => file(&asked, b"x", &[]),
+            false => file(&request, b"x", &[]),
         }
     });
     let hub = hub.await;
-    let (first, ended) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
+    let (first, result) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
     let left_out = first.left_out();
     let [gated, long] = left_out.as_slice() else { panic!("{left_out:?}") };
     assert!(long.name.ends_with("xxx") && long.why.contains("the file name is not valid"), "{long:?}");
     assert!(gated.name.ends_with("/b") && gated.why.contains("b is gated"), "{gated:?}");
     let tree =
-        velo_object::Tree::parse(content(&nodes[0], &ended.expect("the rest is read"))).expect("a tree");
+        velo_object::Tree::parse(content(&nodes[0], &result.expect("the rest is read"))).expect("a tree");
     assert_eq!(tree.len(), 2);
 
     // An incomplete tree is not reused by the next import.
-    let before = asked_files.load(Ordering::Relaxed);
+    let before = file_requests.load(Ordering::Relaxed);
     let (second, _) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
     assert_eq!(second.left_out(), left_out);
-    assert!(asked_files.load(Ordering::Relaxed) > before);
+    assert!(file_requests.load(Ordering::Relaxed) > before);
 }
 
 #[test]
-fn a_digest_names_a_file_wherever_it_lies_and_a_tag_only_there() {
+fn keys_depend_on_the_url_unless_there_is_a_digest() {
     let file = |url: &str, version| SourceFile {
         url: url.to_owned(),
         version,

@@ -11,7 +11,7 @@ use crate::velod::{Velod, VelodError};
 
 /// An error when building a tree.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MakeError {
+pub(crate) enum TreeWriteError {
     /// The entries do not form a valid tree.
     #[error(transparent)]
     Tree(#[from] TreeError),
@@ -21,23 +21,30 @@ pub(crate) enum MakeError {
 }
 
 /// Builds a tree entry by entry, and stores its packs and table unpinned.
-pub(crate) struct TreeMaker<'a> {
+pub(crate) struct TreeWriter<'a> {
     velod: &'a Velod,
     builder: TreeBuilder,
     packs: PackBuilder,
-    open: Vec<u8>,
-    closed: Vec<Vec<u8>>,
-    made: Vec<Named>,
+    open_pack: Vec<u8>,
+    closed_packs: Vec<Vec<u8>>,
+    stored_packs: Vec<Named>,
 }
 
-impl<'a> TreeMaker<'a> {
+impl<'a> TreeWriter<'a> {
     pub(crate) fn new(velod: &'a Velod) -> Self {
         let (builder, packs) = (TreeBuilder::new(), PackBuilder::new());
-        Self { velod, builder, packs, open: Vec::new(), closed: Vec::new(), made: Vec::new() }
+        Self {
+            velod,
+            builder,
+            packs,
+            open_pack: Vec::new(),
+            closed_packs: Vec::new(),
+            stored_packs: Vec::new(),
+        }
     }
 
     /// Adds the next entry in tree order. `small` is its content if it belongs in a pack.
-    pub(crate) async fn add(&mut self, entry: &Entry<'_>, small: &[u8]) -> Result<(), MakeError> {
+    pub(crate) async fn add(&mut self, entry: &Entry<'_>, small: &[u8]) -> Result<(), TreeWriteError> {
         if entry.kind == EntryKind::Directory {
             self.builder.directory(entry.path, entry.mtime_ns)?;
         } else {
@@ -46,7 +53,7 @@ impl<'a> TreeMaker<'a> {
         }
         self.builder.readable_by(entry.readers);
         if entry.is_packed() {
-            let (open, closed) = (&mut self.open, &mut self.closed);
+            let (open, closed) = (&mut self.open_pack, &mut self.closed_packs);
             self.packs.push(entry.blob, small, |step| pack_step(open, closed, step)).unwrap_or_default();
             self.store_packs().await?;
         }
@@ -54,18 +61,18 @@ impl<'a> TreeMaker<'a> {
     }
 
     async fn store_packs(&mut self) -> Result<(), VelodError> {
-        for pack in self.closed.drain(..) {
-            self.made.push(store(self.velod, pack).await?);
+        for pack in self.closed_packs.drain(..) {
+            self.stored_packs.push(store(self.velod, pack).await?);
         }
         Ok(())
     }
 
     /// Stores the last pack and the table, and returns the tree's id.
-    pub(crate) async fn finish(mut self) -> Result<ObjectId, MakeError> {
-        let (open, closed) = (&mut self.open, &mut self.closed);
+    pub(crate) async fn finish(mut self) -> Result<ObjectId, TreeWriteError> {
+        let (open, closed) = (&mut self.open_pack, &mut self.closed_packs);
         std::mem::take(&mut self.packs).finish(|step| pack_step(open, closed, step)).unwrap_or_default();
         self.store_packs().await?;
-        let tree = self.builder.finish(&self.made)?;
+        let tree = self.builder.finish(&self.stored_packs)?;
         let blob = store(self.velod, tree.into_bytes()).await?.blob;
         Ok(ObjectId { kind: ObjectKind::Tree, blob })
     }
@@ -77,13 +84,13 @@ pub(super) async fn build_tree(
     url: &str,
     mut files: Vec<(String, Named)>,
 ) -> Result<ObjectId, ImportError> {
-    let wrong = |reason: String| ImportError::Tree { url: url.to_owned(), why: reason };
-    let failed = |error: MakeError| match error {
-        MakeError::Tree(error) => wrong(error.to_string()),
-        MakeError::Velod(error) => error.into(),
+    let wrong = |reason: String| ImportError::Tree { url: url.to_owned(), reason };
+    let failed = |error: TreeWriteError| match error {
+        TreeWriteError::Tree(error) => wrong(error.to_string()),
+        TreeWriteError::Velod(error) => error.into(),
     };
     files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
-    let mut maker = TreeMaker::new(velod);
+    let mut writer = TreeWriter::new(velod);
     for (path, Named { blob, size_bytes }) in &files {
         let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);
         let entry = Entry { path, kind, blob: *blob, size_bytes: *size_bytes, mtime_ns: 0, readers };
@@ -93,9 +100,9 @@ pub(super) async fn build_tree(
         } else {
             Vec::new()
         };
-        maker.add(&entry, &small).await.map_err(failed)?;
+        writer.add(&entry, &small).await.map_err(failed)?;
     }
-    maker.finish().await.map_err(failed)
+    writer.finish().await.map_err(failed)
 }
 
 fn pack_step(

@@ -7,17 +7,17 @@ use crate::bounded::Bounded;
 use crate::remote::redact_url;
 
 /// Capacity of the cache. The live view shows fewer transfers.
-const MOST: usize = 1000;
+const MAX_URLS: usize = 1000;
 /// Smaller files get no label: the live view sums up small transfers without a name in one line.
-const LEAST_BYTES: u64 = 1_000_000;
+const MIN_BYTES: u64 = 1_000_000;
 
 /// Redacted URLs by blob.
 #[derive(Debug, Default)]
-pub(crate) struct Urls(Mutex<Bounded<BlobId, String, MOST>>);
+pub(crate) struct Urls(Mutex<Bounded<BlobId, String, MAX_URLS>>);
 
 impl Urls {
-    pub(super) fn remember(&self, blob: BlobId, size_bytes: u64, url: &str) {
-        if size_bytes >= LEAST_BYTES {
+    pub(super) fn insert(&self, blob: BlobId, size_bytes: u64, url: &str) {
+        if size_bytes >= MIN_BYTES {
             self.0.lock().insert(blob, redact_url(url));
         }
     }
@@ -34,8 +34,8 @@ mod tests {
     #[test]
     fn large_files_have_their_url_without_its_secrets() {
         let (urls, [large, small]) = (Urls::default(), [1, 2].map(|byte| BlobId::from_bytes([byte; 32])));
-        urls.remember(large, LEAST_BYTES, "https://user:secret@host/weights?signature=secret");
-        urls.remember(small, 10, "https://host/config.json");
+        urls.insert(large, MIN_BYTES, "https://user:secret@host/weights?signature=secret");
+        urls.insert(small, 10, "https://host/config.json");
         let label = urls.of(&large).expect("it is large");
         assert!(label.contains("host/weights") && !label.contains("secret"), "{label}");
         assert_eq!(urls.of(&small), None);

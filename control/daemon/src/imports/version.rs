@@ -3,37 +3,37 @@
 use velo_proto::questions::Version;
 
 use crate::now_ms;
-use crate::remote::{Digest, Edition, Expected};
+use crate::remote::{Digest, Expected, Validator};
 
 /// Time window in which a file without a validator counts as unchanged, so that concurrent imports share one
 /// download.
-const SAME_FOR_MS: u64 = 10_000;
+const UNVERSIONED_WINDOW_MS: u64 = 10_000;
 /// Prefix of a version that is based on `Last-Modified`.
 const MODIFIED: &str = "modified ";
 
 /// Converts a server's validator into a version.
-pub(crate) fn described(edition: &Edition) -> Version {
-    if let Some(etag) = edition.strong() {
+pub(crate) fn from_validator(validator: &Validator) -> Version {
+    if let Some(etag) = validator.strong_etag() {
         return Version::Tag(etag.to_owned());
     }
-    if edition.etag.is_none() && edition.modified.is_none() {
-        return Version::Seen(format!("looked at in span {}", now_ms() / SAME_FOR_MS));
+    if validator.etag.is_none() && validator.modified.is_none() {
+        return Version::Seen(format!("looked at in span {}", now_ms() / UNVERSIONED_WINDOW_MS));
     }
-    let modified = edition.modified.as_ref().map(|modified| format!("{MODIFIED}{modified}"));
-    let size = edition.size_bytes.map(|size| format!("{size} bytes"));
-    let parts: Vec<_> = [modified, size, edition.etag.clone()].into_iter().flatten().collect();
+    let modified = validator.modified.as_ref().map(|modified| format!("{MODIFIED}{modified}"));
+    let size = validator.size_bytes.map(|size| format!("{size} bytes"));
+    let parts: Vec<_> = [modified, size, validator.etag.clone()].into_iter().flatten().collect();
     Version::Seen(parts.join("; "))
 }
 
 /// Returns the check that ties all responses to this version.
 pub(super) fn expected(version: &Version) -> Expected {
-    let edition = match version {
+    let validator = match version {
         Version::Sha256(_) | Version::Git(_) => return Expected::Hash,
-        Version::Tag(tag) => Edition { etag: Some(tag.clone()), ..Edition::default() },
-        Version::Seen(text) => seen(text),
+        Version::Tag(tag) => Validator { etag: Some(tag.clone()), ..Validator::default() },
+        Version::Seen(text) => parse_validator(text),
     };
-    let is_known = edition.etag.is_some() || edition.modified.is_some();
-    if is_known { Expected::Edition(edition) } else { Expected::Nothing }
+    let is_known = validator.etag.is_some() || validator.modified.is_some();
+    if is_known { Expected::Validator(validator) } else { Expected::Nothing }
 }
 
 /// Returns the digest that the content must match.
@@ -46,23 +46,23 @@ pub(super) fn digest(version: &Version, size_bytes: u64) -> Digest {
 }
 
 /// Parses the text of [`Version::Seen`].
-fn seen(text: &str) -> Edition {
-    let mut edition = Edition::default();
+fn parse_validator(text: &str) -> Validator {
+    let mut validator = Validator::default();
     let mut rest = text;
     if let Some(after) = rest.strip_prefix(MODIFIED) {
         let (modified, after) = after.split_once("; ").unwrap_or((after, ""));
-        (edition.modified, rest) = (Some(modified.to_owned()), after);
+        (validator.modified, rest) = (Some(modified.to_owned()), after);
     }
     let (size, after) = rest.split_once("; ").unwrap_or((rest, ""));
     if let Some(size) = size.strip_suffix(" bytes").and_then(|size| size.parse().ok()) {
-        (edition.size_bytes, rest) = (Some(size), after);
+        (validator.size_bytes, rest) = (Some(size), after);
     }
     if rest.starts_with("W/") {
-        edition.etag = Some(rest.to_owned());
+        validator.etag = Some(rest.to_owned());
     } else if httpdate::parse_http_date(rest).is_ok() {
-        edition.modified = Some(rest.to_owned());
+        validator.modified = Some(rest.to_owned());
     }
-    edition
+    validator
 }
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
     const DAY: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
 
     #[test]
-    fn a_version_remembers_what_its_server_said() {
+    fn validators_round_trip_through_versions() {
         let text = |text: &str| Some(text.to_owned());
         let tag = "W/\"a; 3 bytes\"";
         for (etag, modified, size_bytes) in [
@@ -82,20 +82,20 @@ mod tests {
             (None, text(DAY), Some(24)),
             (None, text(DAY), None),
         ] {
-            let edition = Edition { etag, modified, size_bytes };
-            assert_eq!(expected(&described(&edition)), Expected::Edition(edition));
+            let validator = Validator { etag, modified, size_bytes };
+            assert_eq!(expected(&from_validator(&validator)), Expected::Validator(validator));
         }
-        let strong = Edition { etag: text("\"a\""), modified: text(DAY), size_bytes: Some(24) };
-        assert_eq!(described(&strong), Version::Tag("\"a\"".to_owned()));
+        let strong = Validator { etag: text("\"a\""), modified: text(DAY), size_bytes: Some(24) };
+        assert_eq!(from_validator(&strong), Version::Tag("\"a\"".to_owned()));
     }
 
     #[test]
     fn versions_of_older_nodes_are_understood() {
         let expected = |text: &str| expected(&Version::Seen(text.to_owned()));
-        let dated = Edition { modified: Some(DAY.to_owned()), ..Edition::default() };
-        assert_eq!(expected(DAY), Expected::Edition(dated));
-        let tagged = Edition { etag: Some("W/\"a\"".to_owned()), ..Edition::default() };
-        assert_eq!(expected("W/\"a\""), Expected::Edition(tagged));
+        let dated = Validator { modified: Some(DAY.to_owned()), ..Validator::default() };
+        assert_eq!(expected(DAY), Expected::Validator(dated));
+        let tagged = Validator { etag: Some("W/\"a\"".to_owned()), ..Validator::default() };
+        assert_eq!(expected("W/\"a\""), Expected::Validator(tagged));
         assert_eq!(expected("looked at in minute 9"), Expected::Nothing);
         assert_eq!(expected("2026-01-01T00:00:00+00:00"), Expected::Nothing);
     }

@@ -1,7 +1,8 @@
 //! Reads S3 buckets with directly signed HTTP requests.
 //!
-//! `object_store` finds the credentials and writes objects. It is not used for reading, because it rejects keys that S3 allows (`a//b`), hides the
-//! marker object `a/` of a folder behind the name `a`, and does not report why a service refuses a request or how long it asks to wait.
+//! `object_store` finds the credentials and writes objects. It is not used for reading, because it rejects
+//! keys that S3 allows (`a//b`), hides the marker object `a/` of a folder behind the name `a`, and does not
+//! report why a service refuses a request or how long it asks to wait.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use super::xml::Element;
 use super::{HttpFile, RemoteError, explained, patiently};
 
 /// Maximum size of a listing page: 1,000 keys of 1,000 characters, each escaped as an XML entity.
-const MOST_PAGE_BYTES: usize = 16 << 20;
+const MAX_PAGE_BYTES: usize = 16 << 20;
 
 /// Characters that S3 signatures percent-encode: all but letters, digits and `-._~`.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -60,8 +61,8 @@ impl Bucket {
             let value = text(key).unwrap_or_default().to_ascii_lowercase();
             ["1", "true", "on", "yes", "y", "requester"].contains(&value.as_str())
         };
-        let own_key = "aws_sse_customer_key_base64".parse().ok().and_then(text);
-        if is_set(AmazonS3ConfigKey::S3Express) || own_key.is_some() {
+        let customer_key = "aws_sse_customer_key_base64".parse().ok().and_then(text);
+        if is_set(AmazonS3ConfigKey::S3Express) || customer_key.is_some() {
             return None;
         }
         let region = text(AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
@@ -96,7 +97,7 @@ impl Bucket {
     }
 
     /// Returns the request target for an object, or for the bucket if `key` is empty.
-    pub(super) fn place(
+    pub(super) fn target(
         self: &Arc<Self>,
         key: &str,
         parameters: &[(String, String)],
@@ -116,7 +117,7 @@ impl Bucket {
 
     /// Forwards a client's read request for an object, or for the bucket if `key` is empty. Returns error
     /// responses too.
-    pub(crate) async fn ask(
+    pub(crate) async fn forward_read(
         self: &Arc<Self>,
         method: &Method,
         key: &str,
@@ -125,14 +126,14 @@ impl Bucket {
     ) -> Result<Response, RemoteError> {
         let names = [RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
         let checksums = HeaderName::from_static("x-amz-checksum-mode");
-        let handed_on = names.into_iter().chain([checksums]);
-        let handed_on = handed_on.filter_map(|name| Some((name.clone(), headers.get(&name)?.clone())));
-        self.place(key, parameters)?.send(method.clone(), handed_on.collect()).await
+        let forwarded = names.into_iter().chain([checksums]);
+        let forwarded = forwarded.filter_map(|name| Some((name.clone(), headers.get(&name)?.clone())));
+        self.target(key, parameters)?.send(method.clone(), forwarded.collect()).await
     }
 
     /// Adds the signature to the headers. S3 requires all `x-amz-*` headers to be signed. `sha256` is the
     /// digest of the body, if any.
-    pub(super) async fn signed(
+    pub(super) async fn signed_headers(
         &self,
         method: &Method,
         (address, url): (&str, &str),
@@ -162,12 +163,8 @@ impl Bucket {
         Ok(headers)
     }
 
-    /// Lists the objects under a prefix in key order. Stops after the page that exceeds `most` objects.
-    pub(crate) async fn list(
-        self: &Arc<Self>,
-        prefix: &str,
-        most: usize,
-    ) -> Result<Vec<Object>, RemoteError> {
+    /// Lists the objects under a prefix in key order. Stops after the page that exceeds `max` objects.
+    pub(crate) async fn list(self: &Arc<Self>, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
         let (mut objects, mut next) = (Vec::new(), None::<String>);
         loop {
             let mut address =
@@ -177,22 +174,22 @@ impl Bucket {
             }
             let url = format!("s3://{}/{prefix}", self.name);
             let page = HttpFile::in_bucket(url, address, Arc::<Self>::clone(self));
-            let body = patiently(|| page.text(MOST_PAGE_BYTES)).await?;
+            let body = patiently(|| page.text(MAX_PAGE_BYTES)).await?;
             let wrong = || {
                 RemoteError::Failed {
                 url: page.url().to_owned(),
-                why: "the answer is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
+                why: "the response is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
             }
             };
             let list =
                 Element::parse(&body).filter(|list| list.name() == "ListBucketResult").ok_or_else(wrong)?;
             for object in list.all("Contents") {
-                objects.push(Object::read(object).ok_or_else(wrong)?);
+                objects.push(Object::parse(object).ok_or_else(wrong)?);
             }
             let token =
                 list.get("NextContinuationToken").filter(|token| !token.is_empty()).map(str::to_owned);
             // A repeated token would loop forever.
-            if token.is_none() || token == next || objects.len() > most {
+            if token.is_none() || token == next || objects.len() > max {
                 return Ok(objects);
             }
             next = token;
@@ -208,12 +205,12 @@ impl RequestSigner for Bucket {
         file: &HttpFile,
         headers: HeaderMap,
     ) -> Result<HeaderMap, RemoteError> {
-        self.signed(method, (&file.address, file.url()), headers, None).await
+        self.signed_headers(method, (&file.address, file.url()), headers, None).await
     }
 }
 
 impl Object {
-    fn read(object: &Element) -> Option<Self> {
+    fn parse(object: &Element) -> Option<Self> {
         // Some services omit the quotes of an ETag in listings.
         let etag =
             object.get("ETag").map(|etag| etag.trim().trim_matches('"')).filter(|etag| !etag.is_empty());
@@ -244,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_is_where_its_settings_say() {
+    fn the_base_url_follows_the_settings() {
         let base = |endpoint, hosted| {
             bucket(endpoint, |settings| settings.with_virtual_hosted_style_request(hosted))
                 .map(|bucket| bucket.base)
@@ -256,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_but_steps_in_the_path_can_be_asked_for() {
+    fn all_keys_without_dot_segments_can_be_requested() {
         let bucket = Arc::new(bucket("http://h", |settings| settings).expect("a bucket"));
         let address = |key: &str| format!("{:?}", bucket.file(key).map(|file| file.address.clone()));
         assert_eq!(address("a//b c/\u{1}?é"), "Ok(\"http://h/b/a//b%20c/%01%3F%C3%A9\")");
@@ -264,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_gets_no_credentials_may_not_read_and_others_may() {
+    fn missing_credentials_count_as_denied_access() {
         use object_store::Error;
         let source = || "the web identity has expired".into();
         let path = "role".to_owned();
@@ -281,9 +278,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_list_has_all_pages_and_each_request_is_signed() {
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let seen = Arc::clone(&asked);
-        let answer = move |uri: Uri, headers: HeaderMap| {
+        let queries = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&queries);
+        let handler = move |uri: Uri, headers: HeaderMap| {
             let signature =
                 headers.get("authorization").and_then(|value| value.to_str().ok()).unwrap_or_default();
             assert!(signature.contains("Credential=key/"), "{signature}");
@@ -299,12 +296,12 @@ mod tests {
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let endpoint = format!("http://{}", listener.local_addr().expect("its address"));
-        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         let bucket = Arc::new(bucket(&endpoint, |settings| settings).expect("a bucket"));
         let objects = bucket.list("m/", 100).await.expect("a list");
         let keys: Vec<_> = objects.iter().map(|object| object.key.as_str()).collect();
         assert_eq!(keys, ["m/a&/", "m//b"]);
         assert_eq!((objects[0].size_bytes, objects[0].etag.as_deref()), (3, Some("\"t\"")));
-        assert_eq!(asked.lock().len(), 2);
+        assert_eq!(queries.lock().len(), 2);
     }
 }

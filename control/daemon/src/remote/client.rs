@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use reqwest::Client;
 
-use super::{CONNECT, FIRST_BYTE, RemoteError, provide_tls};
+use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, provide_tls};
 
 /// Marks the error of a server that this node cannot connect to.
 pub(crate) const NO_CONNECTION: &str = "the connection failed";
@@ -16,18 +16,21 @@ pub(crate) fn client() -> &'static Client {
         provide_tls();
         let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
         // A `Referer` would reveal the secrets of the URL to the target of a redirect.
-        let client = Client::builder().connect_timeout(CONNECT).read_timeout(FIRST_BYTE).referer(false);
+        let client = Client::builder()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(FIRST_BYTE_TIMEOUT)
+            .referer(false);
         client.user_agent(agent).build().expect("a client without certificates of its own")
     })
 }
 
 /// Returns the shared client that does not follow redirects.
-pub(crate) fn still_client() -> &'static Client {
+pub(crate) fn no_redirect_client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
         provide_tls();
         let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
-        let client = Client::builder().connect_timeout(CONNECT).read_timeout(FIRST_BYTE);
+        let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(FIRST_BYTE_TIMEOUT);
         let client = client.redirect(reqwest::redirect::Policy::none()).referer(false).user_agent(agent);
         client.build().expect("a client without certificates of its own")
     })

@@ -1,4 +1,5 @@
-//! Buckets of Google Cloud Storage (`gs://BUCKET/KEY`) and containers of Azure Blob Storage (`az://CONTAINER/KEY`), read and written by `object_store`.
+//! Buckets of Google Cloud Storage (`gs://BUCKET/KEY`) and containers of Azure Blob Storage
+//! (`az://CONTAINER/KEY`), read and written by `object_store`.
 //!
 //! Credentials come from the node's environment, or else from the instance metadata service.
 
@@ -9,7 +10,7 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 
 /// Splits a `gs://` or `az://` URL into provider, bucket and key.
-pub(super) fn parts(url: &str) -> Option<(Cloud, &str, &str)> {
+pub(super) fn parse_url(url: &str) -> Option<(Cloud, &str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
     let cloud = match scheme {
         "gs" => Cloud::Google,

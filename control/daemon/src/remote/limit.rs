@@ -7,14 +7,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::note_waiting;
+use super::record_delay;
 
 /// Capacity of a bucket, as time at the full rate.
 const BURST: Duration = Duration::from_millis(250);
 /// Maximum sleep before the share is read again. It grows when other nodes finish.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// Time for which a node counts as downloading after its last use of the limit.
-const READS_STILL: Duration = Duration::from_secs(5);
+const ACTIVITY_WINDOW: Duration = Duration::from_secs(5);
 
 /// The cluster's rate limits, and this node's use of its share.
 #[derive(Debug)]
@@ -24,23 +24,23 @@ pub(crate) struct Limit {
     requests_per_s: u64,
     /// Number of nodes that share the limit.
     nodes: AtomicU64,
-    bytes: Mutex<Account>,
-    requests: Mutex<Account>,
+    bytes: Mutex<TokenBucket>,
+    requests: Mutex<TokenBucket>,
 }
 
 /// The cumulative requested and granted amounts of one resource.
 #[derive(Debug, Clone, Copy)]
-struct Account {
-    taken: f64,
-    given: f64,
-    at: Instant,
+struct TokenBucket {
+    requested: f64,
+    granted: f64,
+    refilled_at: Instant,
     /// Time of the last request.
-    used: Option<Instant>,
+    last_used: Option<Instant>,
 }
 
-impl Default for Account {
+impl Default for TokenBucket {
     fn default() -> Self {
-        Self { taken: 0.0, given: 0.0, at: Instant::now(), used: None }
+        Self { requested: 0.0, granted: 0.0, refilled_at: Instant::now(), last_used: None }
     }
 }
 
@@ -64,49 +64,50 @@ impl Limit {
 
     /// Whether a limit is set and this node has used it recently.
     pub(crate) fn is_used(&self) -> bool {
-        let lately =
-            |account: &Mutex<Account>| account.lock().used.is_some_and(|used| used.elapsed() < READS_STILL);
-        lately(&self.bytes) || lately(&self.requests)
+        let recently = |bucket: &Mutex<TokenBucket>| {
+            bucket.lock().last_used.is_some_and(|used| used.elapsed() < ACTIVITY_WINDOW)
+        };
+        recently(&self.bytes) || recently(&self.requests)
     }
 
     /// Waits until one more request may be made.
     pub(super) async fn request(&self, url: &str) {
-        self.take(&self.requests, self.requests_per_s, 1, url).await;
+        self.acquire(&self.requests, self.requests_per_s, 1, url).await;
     }
 
     /// Accounts for received bytes, and waits until the limit covers them.
-    pub(super) async fn came(&self, bytes: usize, url: &str) {
-        self.take(&self.bytes, self.bytes_per_s, bytes as u64, url).await;
+    pub(super) async fn consume_bytes(&self, bytes: usize, url: &str) {
+        self.acquire(&self.bytes, self.bytes_per_s, bytes as u64, url).await;
     }
 
-    async fn take(&self, account: &Mutex<Account>, of_all: u64, amount: u64, url: &str) {
-        if of_all == 0 {
+    async fn acquire(&self, bucket: &Mutex<TokenBucket>, cluster_rate: u64, amount: u64, url: &str) {
+        if cluster_rate == 0 {
             return;
         }
-        let mut mine = None;
+        let mut target = None;
         loop {
-            let share = of_all as f64 / self.nodes.load(Ordering::Relaxed) as f64;
-            let left = {
-                let (mut account, now) = (account.lock(), Instant::now());
-                let saved = account.taken + share * BURST.as_secs_f64();
-                account.given += share * now.duration_since(account.at).as_secs_f64();
-                account.given = account.given.min(saved);
-                (account.at, account.used) = (now, Some(now));
-                let mine = *mine.get_or_insert_with(|| {
-                    account.taken += amount as f64;
-                    account.taken
+            let share = cluster_rate as f64 / self.nodes.load(Ordering::Relaxed) as f64;
+            let wait_s = {
+                let (mut bucket, now) = (bucket.lock(), Instant::now());
+                let max_granted = bucket.requested + share * BURST.as_secs_f64();
+                bucket.granted += share * now.duration_since(bucket.refilled_at).as_secs_f64();
+                bucket.granted = bucket.granted.min(max_granted);
+                (bucket.refilled_at, bucket.last_used) = (now, Some(now));
+                let target = *target.get_or_insert_with(|| {
+                    bucket.requested += amount as f64;
+                    bucket.requested
                 });
-                (mine - account.given) / share
+                (target - bucket.granted) / share
             };
             // Below the timer's resolution.
-            if left < 1e-4 {
+            if wait_s < 1e-4 {
                 return;
             }
-            let pause = Duration::from_secs_f64(left.min(LOOK_AGAIN.as_secs_f64()));
-            if pause == LOOK_AGAIN {
-                note_waiting(url, "the limits of the section [origin] are reached", pause);
+            let delay = Duration::from_secs_f64(wait_s.min(MAX_SLEEP.as_secs_f64()));
+            if delay == MAX_SLEEP {
+                record_delay(url, "the limits of the section [origin] are reached", delay);
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     }
 }
@@ -121,41 +122,41 @@ mod tests {
     async fn each_node_takes_its_share() {
         let limit = Limit::new(4000, 4);
         limit.share_among(4);
-        let begun = Instant::now();
+        let started = Instant::now();
         for _ in 0..10 {
-            limit.came(500, URL).await;
+            limit.consume_bytes(500, URL).await;
         }
-        assert_eq!(begun.elapsed().as_secs(), 5, "5000 bytes at 1000 a second");
-        let begun = Instant::now();
+        assert_eq!(started.elapsed().as_secs(), 5, "5000 bytes at 1000 a second");
+        let started = Instant::now();
         futures_util::future::join_all((0..3).map(|_| limit.request(URL))).await;
-        assert_eq!(begun.elapsed().as_secs(), 2, "a quarter of a second is saved up");
+        assert_eq!(started.elapsed().as_secs(), 2, "a quarter of a second is saved up");
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let begun = Instant::now();
-        limit.came(1250, URL).await;
-        assert_eq!(begun.elapsed().as_secs(), 1, "and no more than that");
-        let begun = Instant::now();
-        Limit::default().came(usize::MAX, URL).await;
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        let started = Instant::now();
+        limit.consume_bytes(1250, URL).await;
+        assert_eq!(started.elapsed().as_secs(), 1, "and no more than that");
+        let started = Instant::now();
+        Limit::default().consume_bytes(usize::MAX, URL).await;
+        assert_eq!(started.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_goes_on_as_soon_as_fewer_nodes_read() {
+    async fn a_waiting_request_benefits_from_a_larger_share() {
         let limit = Limit::new(0, 10);
         assert!(!limit.is_used());
         limit.share_among(1000);
-        let begun = Instant::now();
+        let started = Instant::now();
         let fewer = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
             limit.share_among(1);
         };
         tokio::join!(limit.request(URL), fewer);
         assert!(
-            begun.elapsed().as_secs() < 4,
+            started.elapsed().as_secs() < 4,
             "with its first share it would wait for {:?}",
-            begun.elapsed()
+            started.elapsed()
         );
         assert!(limit.is_used());
-        tokio::time::sleep(READS_STILL).await;
+        tokio::time::sleep(ACTIVITY_WINDOW).await;
         assert!(!limit.is_used());
     }
 }

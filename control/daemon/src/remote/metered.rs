@@ -15,39 +15,39 @@ use velo_proto::hub::{HubLocation, HubRequest, HubResponse};
 use velo_proto::readers::Key;
 
 use super::RemoteError;
-use super::client::{client, failed, still_client};
+use super::client::{client, failed, no_redirect_client};
 use super::retry::retry_after;
 
 /// Maximum number of redirects for one request.
-const MOST_HOPS: usize = 10;
+const MAX_REDIRECTS: usize = 10;
 /// Number of cached locations above which unused ones are dropped.
-const MOST: usize = 4096;
+const MAX_LOCATIONS: usize = 4096;
 /// Maximum number of rejected storage URLs before the error is returned.
-const TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 /// Delay after a 429 that specifies none.
-const PAUSE: Duration = Duration::from_secs(1);
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Decides when a request may be sent to the hub.
-pub(crate) trait Turns: Send + Sync {
+pub(crate) trait RequestBudget: Send + Sync {
     /// Sends a request to the member that keeps the budget.
-    fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse>;
+    fn request(&self, message: HubRequest) -> BoxFuture<'_, HubResponse>;
 }
 
 /// The cached location of a file. The lock is held while the location is resolved.
 type SharedLocation = Arc<tokio::sync::Mutex<HubLocation>>;
 
 /// This node's shared state for rate-limited files.
-pub(crate) struct Counting {
-    turns: Arc<dyn Turns>,
+pub(crate) struct Metering {
+    budget: Arc<dyn RequestBudget>,
     locations: Mutex<HashMap<(Key, Key), SharedLocation>>,
     limited: Arc<AtomicBool>,
 }
 
 /// A file whose requests count against the hub's rate limit.
-pub(super) struct Counted {
+pub(super) struct MeteredFile {
     url: String,
     token: Option<String>,
-    turns: Arc<dyn Turns>,
+    budget: Arc<dyn RequestBudget>,
     account: Key,
     file: Key,
     location: SharedLocation,
@@ -55,8 +55,8 @@ pub(super) struct Counted {
     limited: Arc<AtomicBool>,
 }
 
-impl Counted {
-    pub(super) fn is_rationed(&self) -> bool {
+impl MeteredFile {
+    pub(super) fn is_rate_limited(&self) -> bool {
         let is_at_hub = || self.location.try_lock().is_ok_and(|location| *location == HubLocation::Hub);
         self.limited.load(Ordering::Relaxed) && is_at_hub()
     }
@@ -66,25 +66,25 @@ fn hash(text: &str) -> Key {
     *blake3::hash(text.as_bytes()).as_bytes()
 }
 
-impl Counting {
-    pub(crate) fn new(turns: Arc<dyn Turns>) -> Self {
-        Self { turns, locations: Mutex::default(), limited: Arc::default() }
+impl Metering {
+    pub(crate) fn new(budget: Arc<dyn RequestBudget>) -> Self {
+        Self { budget, locations: Mutex::default(), limited: Arc::default() }
     }
 
-    pub(super) fn of(&self, url: &str, token: Option<&str>) -> Counted {
+    pub(super) fn file(&self, url: &str, token: Option<&str>) -> MeteredFile {
         let account = hash(&format!("{}\n{}", super::server(url), token.unwrap_or_default()));
         let file = hash(url);
         let mut locations = self.locations.lock();
-        if locations.len() >= MOST {
+        if locations.len() >= MAX_LOCATIONS {
             locations.retain(|_, location| Arc::strong_count(location) > 1);
         }
         let unknown = || Arc::new(tokio::sync::Mutex::new(HubLocation::Unknown));
         let location = Arc::clone(locations.entry((account, file)).or_insert_with(unknown));
-        let (turns, limited) = (Arc::clone(&self.turns), Arc::clone(&self.limited));
-        Counted {
+        let (budget, limited) = (Arc::clone(&self.budget), Arc::clone(&self.limited));
+        MeteredFile {
             url: url.to_owned(),
             token: token.map(str::to_owned),
-            turns,
+            budget,
             account,
             file,
             location,
@@ -95,26 +95,26 @@ impl Counting {
 
 /// Returns the remaining requests and the milliseconds until the limit resets. Example:
 /// `RateLimit: "resolvers";r=2999;t=280`.
-fn allows(answer: &Response) -> Option<(u64, u64)> {
-    let text = |name: &str| answer.headers().get(name).and_then(|value| value.to_str().ok());
-    let said = text("ratelimit").and_then(|limit| {
+fn remaining_quota(response: &Response) -> Option<(u64, u64)> {
+    let text = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+    let reported = text("ratelimit").and_then(|limit| {
         let number = |name: &str| {
             limit.split([';', ',']).find_map(|part| part.trim().strip_prefix(name)?.parse::<u64>().ok())
         };
         Some((number("r=")?, number("t=")?.saturating_mul(1000)))
     });
-    if answer.status() != StatusCode::TOO_MANY_REQUESTS {
-        return said;
+    if response.status() != StatusCode::TOO_MANY_REQUESTS {
+        return reported;
     }
     let after = text(RETRY_AFTER.as_str()).and_then(|text| retry_after(text, SystemTime::now()));
-    let after = after.map(|after| after.as_millis() as u64).or_else(|| said.map(|(_, ms)| ms));
-    Some((0, after.unwrap_or(PAUSE.as_millis() as u64)))
+    let after = after.map(|after| after.as_millis() as u64).or_else(|| reported.map(|(_, ms)| ms));
+    Some((0, after.unwrap_or(DEFAULT_RETRY_DELAY.as_millis() as u64)))
 }
 
-impl Counted {
+impl MeteredFile {
     /// Sends a GET to the file's storage URL, and resolves that URL first if necessary.
     pub(super) async fn send(&self, headers: HeaderMap) -> Result<Response, RemoteError> {
-        let (mut refused, mut left) = (None, TRIES);
+        let (mut refused, mut attempts_left) = (None, MAX_ATTEMPTS);
         loop {
             let mut location = self.location.lock().await;
             if let HubLocation::Elsewhere(address) = &*location
@@ -122,16 +122,16 @@ impl Counted {
             {
                 let address = address.clone();
                 drop(location);
-                let answer = self.get(client(), &address, &headers).await?;
-                left -= 1;
-                if left == 0 || !is_over(answer.status()) {
-                    return Ok(answer);
+                let response = self.get(client(), &address, &headers).await?;
+                attempts_left -= 1;
+                if attempts_left == 0 || !is_expired(response.status()) {
+                    return Ok(response);
                 }
                 refused = Some(hash(&address));
                 continue;
             }
             let (account, file) = (self.account, self.file);
-            match self.turns.ask(HubRequest::Turn { account, file, refused }).await {
+            match self.budget.request(HubRequest::Turn { account, file, refused }).await {
                 HubResponse::At(address) => {
                     *location = HubLocation::Elsewhere(address);
                     continue;
@@ -149,46 +149,46 @@ impl Counted {
             }
             // If the hub serves the file itself, there is nothing to resolve, and ranges can run
             // concurrently.
-            let held = if *location == HubLocation::Hub {
+            let guard = if *location == HubLocation::Hub {
                 drop(location);
                 None
             } else {
                 Some(location)
             };
-            let asked = self.ask_hub(&headers).await;
-            let (found, allows) = match &asked {
-                Ok((answer, found)) => (found.clone(), allows(answer)),
+            let result = self.resolve(&headers).await;
+            let (found, quota) = match &result {
+                Ok((response, found)) => (found.clone(), remaining_quota(response)),
                 Err(_) => (HubLocation::Unknown, None),
             };
-            if allows.is_some() {
+            if quota.is_some() {
                 self.limited.store(true, Ordering::Relaxed);
             }
-            if let Some(mut location) = held {
+            if let Some(mut location) = guard {
                 location.clone_from(&found);
             }
-            self.turns.ask(HubRequest::Heard { account, file, place: found, allows }).await;
-            return asked.map(|(answer, _)| answer);
+            self.budget.request(HubRequest::Heard { account, file, place: found, allows: quota }).await;
+            return result.map(|(response, _)| response);
         }
     }
 
     /// Requests the file from the hub, follows redirects, and returns the final location.
-    async fn ask_hub(&self, headers: &HeaderMap) -> Result<(Response, HubLocation), RemoteError> {
+    async fn resolve(&self, headers: &HeaderMap) -> Result<(Response, HubLocation), RemoteError> {
         let mut address = self.url.clone();
-        for _ in 0..MOST_HOPS {
-            let answer = self.get(still_client(), &address, headers).await?;
-            let next = answer.headers().get(LOCATION).and_then(|next| next.to_str().ok());
-            let next = next.filter(|_| answer.status().is_redirection());
+        for _ in 0..MAX_REDIRECTS {
+            let response = self.get(no_redirect_client(), &address, headers).await?;
+            let next = response.headers().get(LOCATION).and_then(|next| next.to_str().ok());
+            let next = next.filter(|_| response.status().is_redirection());
             let Some(next) = next.and_then(|next| Url::parse(&address).ok()?.join(next).ok()) else {
-                let location = match answer.status().is_success() {
+                let location = match response.status().is_success() {
                     false => HubLocation::Unknown,
                     true if address == self.url => HubLocation::Hub,
                     true => HubLocation::Elsewhere(address),
                 };
-                return Ok((answer, location));
+                return Ok((response, location));
             };
             address = next.into();
         }
-        let reason = format!("it is redirected more than {MOST_HOPS} times");
+        let reason = format!("it is redirected more than {MAX_REDIRECTS} times");
         Err(RemoteError::Failed { url: self.url.clone(), why: reason })
     }
 
@@ -202,8 +202,8 @@ impl Counted {
         let mut request = client.request(Method::GET, address).headers(headers.clone());
         request = request.header(reqwest::header::ACCEPT_ENCODING, "identity");
         let origin = |url: &str| Url::parse(url).map(|url| url.origin());
-        if let (Some(token), Ok(hub), Ok(here)) = (&self.token, origin(&self.url), origin(address))
-            && hub == here
+        if let (Some(token), Ok(hub), Ok(target)) = (&self.token, origin(&self.url), origin(address))
+            && hub == target
         {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
@@ -212,7 +212,7 @@ impl Counted {
 }
 
 /// Whether a status indicates that a storage URL has expired.
-fn is_over(status: StatusCode) -> bool {
+fn is_expired(status: StatusCode) -> bool {
     matches!(status.as_u16(), 400 | 401 | 403 | 404 | 410)
 }
 
@@ -233,16 +233,16 @@ mod tests {
     const SIZE: usize = (33 << 20) + 5;
 
     #[derive(Default)]
-    struct Keeper(Mutex<Budget>);
+    struct LocalBudget(Mutex<Budget>);
 
-    impl Turns for Keeper {
-        fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse> {
-            std::future::ready(self.0.lock().answer(Instant::now(), question)).boxed()
+    impl RequestBudget for LocalBudget {
+        fn request(&self, request: HubRequest) -> BoxFuture<'_, HubResponse> {
+            std::future::ready(self.0.lock().answer(Instant::now(), request)).boxed()
         }
     }
 
-    fn remote(counting: &Counting, url: &str) -> Remote {
-        let location = HttpFile::new(url.to_owned(), Some("secret".to_owned())).counted(counting);
+    fn remote(metering: &Metering, url: &str) -> Remote {
+        let location = HttpFile::new(url.to_owned(), Some("secret".to_owned())).metered(metering);
         Remote { place: Location::Http(location), limit: Arc::new(Limit::default()) }
     }
 
@@ -253,47 +253,47 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_is_asked_for_once_until_its_address_is_refused() {
-        let storage = serve(|asked| {
-            assert!(!asked.headers.contains_key(header::AUTHORIZATION), "the token is for the hub");
+    async fn a_file_is_resolved_once_until_its_url_expires() {
+        let storage = serve(|request| {
+            assert!(!request.headers.contains_key(header::AUTHORIZATION), "the token is for the hub");
             // The first URL expires after a few requests.
-            match asked.target == "/0" && asked.before >= 4 {
+            match request.target == "/0" && request.before >= 4 {
                 true => StatusCode::FORBIDDEN.into_response(),
-                false => file(&asked, &vec![7; SIZE], &[]),
+                false => file(&request, &vec![7; SIZE], &[]),
             }
         });
-        let (storage, asked_hub) = (storage.await, Arc::new(AtomicUsize::new(0)));
-        let count = Arc::clone(&asked_hub);
-        let hub = serve(move |asked| {
-            assert_eq!(asked.header(header::AUTHORIZATION), "Bearer secret");
+        let (storage, hub_requests) = (storage.await, Arc::new(AtomicUsize::new(0)));
+        let count = Arc::clone(&hub_requests);
+        let hub = serve(move |request| {
+            assert_eq!(request.header(header::AUTHORIZATION), "Bearer secret");
             let number = count.fetch_add(1, Ordering::Relaxed);
             (StatusCode::FOUND, [(header::LOCATION, format!("{storage}/{number}"))]).into_response()
         });
         let url = format!("{}/o/m/resolve/c/file", hub.await);
         // Two nodes share one budget.
-        let keeper: Arc<dyn Turns> = Arc::new(Keeper::default());
+        let budget: Arc<dyn RequestBudget> = Arc::new(LocalBudget::default());
         for _ in 0..2 {
-            let counting = Counting::new(Arc::clone(&keeper));
-            assert!(read(&remote(&counting, &url)).await == vec![7; SIZE]);
+            let metering = Metering::new(Arc::clone(&budget));
+            assert!(read(&remote(&metering, &url)).await == vec![7; SIZE]);
         }
-        assert_eq!(asked_hub.load(Ordering::Relaxed), 2);
+        assert_eq!(hub_requests.load(Ordering::Relaxed), 2);
     }
 
     #[tokio::test]
-    async fn a_hub_that_allows_nothing_more_is_left_alone_by_all() {
-        let hub = serve(|asked| match asked.before {
+    async fn a_rate_limit_delays_all_files() {
+        let hub = serve(|request| match request.before {
             0 => (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, "1")]).into_response(),
-            _ => file(&asked, &vec![7; SIZE], &[]),
+            _ => file(&request, &vec![7; SIZE], &[]),
         });
-        let (url, begun) = (hub.await, Instant::now());
-        let counting = Counting::new(Arc::new(Keeper::default()));
-        let (one, other) = (remote(&counting, &format!("{url}/a")), remote(&counting, &format!("{url}/b")));
-        let asked = async {
+        let (url, started) = (hub.await, Instant::now());
+        let metering = Metering::new(Arc::new(LocalBudget::default()));
+        let (one, other) = (remote(&metering, &format!("{url}/a")), remote(&metering, &format!("{url}/b")));
+        let request = async {
             // By then the first request has received its 429.
             tokio::time::sleep(Duration::from_millis(300)).await;
             read(&other).await
         };
-        let (one, other) = tokio::join!(read(&one), asked);
-        assert!(one == other && begun.elapsed() >= Duration::from_secs(1));
+        let (one, other) = tokio::join!(read(&one), request);
+        assert!(one == other && started.elapsed() >= Duration::from_secs(1));
     }
 }

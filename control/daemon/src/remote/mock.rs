@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 
 /// A request that a mock server received.
-pub(crate) struct Asked {
+pub(crate) struct MockRequest {
     /// Number of earlier requests.
     pub(crate) before: usize,
     pub(crate) method: Method,
@@ -20,7 +20,7 @@ pub(crate) struct Asked {
     pub(crate) headers: HeaderMap,
 }
 
-impl Asked {
+impl MockRequest {
     pub(crate) fn header(&self, name: HeaderName) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
@@ -32,16 +32,18 @@ impl Asked {
 }
 
 /// Starts a server with this handler, and returns its URL.
-pub(crate) async fn serve(answer: impl Fn(Asked) -> Response + Clone + Send + Sync + 'static) -> String {
+pub(crate) async fn serve(
+    respond: impl Fn(MockRequest) -> Response + Clone + Send + Sync + 'static,
+) -> String {
     let count = Arc::new(AtomicUsize::new(0));
     let handler = move |request: Request| {
-        let asked = Asked {
+        let received = MockRequest {
             before: count.fetch_add(1, Ordering::Relaxed),
             method: request.method().clone(),
             target: request.uri().to_string(),
             headers: request.headers().clone(),
         };
-        std::future::ready(answer(asked))
+        std::future::ready(respond(received))
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("its address"));
@@ -50,20 +52,20 @@ pub(crate) async fn serve(answer: impl Fn(Asked) -> Response + Clone + Send + Sy
 }
 
 /// Responds with a file or the requested range, and extra headers. Preconditions are ignored.
-pub(crate) fn file(asked: &Asked, content: &[u8], more: &[(HeaderName, &str)]) -> Response {
-    let mut answer = match asked.range(content.len()) {
+pub(crate) fn file(request: &MockRequest, content: &[u8], headers: &[(HeaderName, &str)]) -> Response {
+    let mut response = match request.range(content.len()) {
         Some(range) if range.start >= content.len() => StatusCode::RANGE_NOT_SATISFIABLE.into_response(),
         Some(range) => {
-            let said = format!("bytes {}-{}/{}", range.start, range.end - 1, content.len());
+            let content_range = format!("bytes {}-{}/{}", range.start, range.end - 1, content.len());
             let part = content[range].to_vec();
-            (StatusCode::PARTIAL_CONTENT, [(header::CONTENT_RANGE, said)], part).into_response()
+            (StatusCode::PARTIAL_CONTENT, [(header::CONTENT_RANGE, content_range)], part).into_response()
         }
         None => content.to_vec().into_response(),
     };
-    for (name, value) in more {
-        answer.headers_mut().insert(name, value.parse().expect("plain text"));
+    for (name, value) in headers {
+        response.headers_mut().insert(name, value.parse().expect("plain text"));
     }
-    answer
+    response
 }
 
 /// Responds with chunked encoding, without a length.

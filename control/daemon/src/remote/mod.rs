@@ -1,5 +1,6 @@
-//! Reads from outside the cluster: objects in S3, in other clouds or in a folder, and files over HTTP. [`Remote::look`] finds the current version, and
-//! [`Remote::read`] returns its bytes in order while it reads many ranges at once.
+//! Reads from outside the cluster: objects in S3, in other clouds or in a folder, and files over HTTP.
+//! [`Remote::probe`] finds the current version, and [`Remote::read`] returns its bytes in order while it
+//! reads many ranges at once.
 
 mod bucket;
 mod client;
@@ -28,30 +29,30 @@ use object_store::path::Path;
 use velo_socket::ErrorCode;
 
 pub(crate) use bucket::{Bucket, Object};
-pub(crate) use client::{NO_CONNECTION, client, failed as request_failed, still_client};
+pub(crate) use client::{NO_CONNECTION, client, failed as request_failed, no_redirect_client};
 pub(crate) use http::HttpFile;
 pub(crate) use limit::Limit;
-pub(crate) use metered::{Counting, Turns};
+pub(crate) use metered::{Metering, RequestBudget};
 pub(crate) use objects::Places;
 pub(crate) use pipe::{Digest, Pour};
-pub(crate) use probe::Looked;
-pub(crate) use read::begun;
-pub(crate) use retry::{note_waiting, patiently, server, waiting_for};
+pub(crate) use probe::ProbeResult;
+pub(crate) use read::await_first_chunk;
+pub(crate) use retry::{current_delay, patiently, record_delay, server};
 pub(crate) use store_error::explained;
-pub(crate) use validator::{Edition, Expected};
+pub(crate) use validator::{Expected, Validator};
 pub(crate) use velo_api::{redact_url, redact_urls_in};
-pub(crate) use write::Content;
+pub(crate) use write::UploadBody;
 pub(crate) use xml::Element;
 
 /// Timeout for establishing a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the start of a response. Some services fetch or hash an object first.
-const FIRST_BYTE: Duration = Duration::from_secs(60);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a metadata request, and between two chunks of a body.
 pub(crate) const STALLED: Duration = Duration::from_secs(10);
 
 /// Identifies a digest mismatch in an error text. Members exchange errors as text, so it must not change.
-pub(crate) const DAMAGED: &str = "is damaged where it comes from";
+pub(crate) const DAMAGED_TEXT: &str = "is damaged where it comes from";
 
 /// The bytes of a file, in order.
 pub(crate) type Chunks = BoxStream<'static, Result<bytes::Bytes, RemoteError>>;
@@ -71,10 +72,7 @@ pub enum RemoteError {
     },
     /// The object must be restored from an archive first.
     #[error("{} is archived: {}; restore it there first", redact_url(url), redact_urls_in(why))]
-    Archived {
-        url: String,
-        why: String,
-    },
+    Archived { url: String, why: String },
     /// The version changed during the download.
     #[error("{} was changed while it was read: try again when no program is writing to it", redact_url(.0))]
     Changed(String),
@@ -82,7 +80,7 @@ pub enum RemoteError {
     #[error("{} does not support range requests", redact_url(.0))]
     NoRange(String),
     /// The server limits the rate, or has a transient error.
-    #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(why), asked_to_wait(*after))]
+    #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(why), retry_hint(*after))]
     Busy {
         url: String,
         /// 408, 429 or 5xx.
@@ -93,24 +91,18 @@ pub enum RemoteError {
     },
     /// The connection failed or was interrupted.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
-    Broken {
-        url: String,
-        why: String,
-    },
+    Broken { url: String, why: String },
     /// A permanent failure.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
-    Failed {
-        url: String,
-        why: String,
-    },
+    Failed { url: String, why: String },
     /// The data does not match the digest that the server reports.
-    #[error("{} {DAMAGED}: the data does not match the digest that its server reports", redact_url(.0))]
+    #[error("{} {DAMAGED_TEXT}: the data does not match the digest that its server reports", redact_url(.0))]
     Damaged(String),
     /// The body stopped arriving.
     #[error("{} has stalled: no data arrived for {} s", redact_url(.0), STALLED.as_secs())]
     Stalled(String),
     /// The response did not start in time.
-    #[error("{} does not answer: no data arrived for {} s", redact_url(.0), FIRST_BYTE.as_secs())]
+    #[error("{} does not answer: no data arrived for {} s", redact_url(.0), FIRST_BYTE_TIMEOUT.as_secs())]
     Silent(String),
     /// The URL is invalid or unsupported.
     #[error("{}", redact_urls_in(.0))]
@@ -130,7 +122,7 @@ impl RemoteError {
     }
 }
 
-fn asked_to_wait(after: Option<Duration>) -> String {
+fn retry_hint(after: Option<Duration>) -> String {
     after.map_or(String::new(), |after| format!("; the server asks for a retry in {} s", after.as_secs()))
 }
 
@@ -166,17 +158,17 @@ impl Remote {
     }
 
     /// Finds the current version of the file.
-    pub(crate) async fn look(&self) -> Result<Looked, RemoteError> {
+    pub(crate) async fn probe(&self) -> Result<ProbeResult, RemoteError> {
         use object_store::ObjectStoreExt as _;
         self.limit.request(self.url()).await;
         let (store, path, url) = match &self.place {
-            Location::Http(file) => return file.look().await,
+            Location::Http(file) => return file.probe().await,
             Location::Object { store, path, url } => (store, path, url),
         };
         let meta = store.head(path).await.map_err(|error| explained(url, &error))?;
-        let edition = Edition { etag: meta.e_tag, modified: None, size_bytes: Some(meta.size) };
-        let ranges = edition.etag.is_some();
-        Ok(Looked::File { edition, ranges })
+        let validator = Validator { etag: meta.e_tag, modified: None, size_bytes: Some(meta.size) };
+        let ranges = validator.etag.is_some();
+        Ok(ProbeResult::File { validator, ranges })
     }
 
     /// Downloads a small HTTP file without ranges, in any version. Returns `None` for other files.
@@ -199,7 +191,8 @@ impl Remote {
     }
 }
 
-/// Installs the cryptography provider of rustls. Call this before opening a TLS connection to another service.
+/// Installs the cryptography provider of rustls. Call this before opening a TLS connection to another
+/// service.
 pub(crate) fn provide_tls() {
     static ONCE: Once = Once::new();
     // A provider that is already installed is fine.

@@ -1,4 +1,5 @@
-//! Opens buckets and folders as the configuration and the environment describe: by `object_store`, or as a [`Bucket`] of S3 where possible.
+//! Opens buckets and folders as the configuration and the environment describe: by `object_store`, or as a
+//! [`Bucket`] of S3 where possible.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -15,14 +16,14 @@ use parking_lot::Mutex;
 
 use super::bucket::Bucket;
 use super::clouds::{self, Cloud};
-use super::store_error::all_of;
-use super::{CONNECT, HttpFile, Limit, Location, RemoteError, provide_tls};
+use super::store_error::error_chain;
+use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, provide_tls};
 use crate::bounded::Bounded;
 
 /// Timeout of one `object_store` request, including its body.
-const REQUEST: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of cached bucket clients.
-const MOST_OPEN: usize = 64;
+const MAX_CLIENTS: usize = 64;
 
 /// The settings for object storage, and a cache of bucket clients.
 #[derive(Debug, Default)]
@@ -30,13 +31,13 @@ pub(crate) struct Places {
     config: velo_config::Origin,
     /// The rate limit for all external downloads.
     pub(crate) limit: Arc<Limit>,
-    open: Mutex<Bounded<String, Open, MOST_OPEN>>,
-    clouds: Mutex<Bounded<(Cloud, String), Arc<dyn ObjectStore>, MOST_OPEN>>,
+    open: Mutex<Bounded<String, S3Clients, MAX_CLIENTS>>,
+    clouds: Mutex<Bounded<(Cloud, String), Arc<dyn ObjectStore>, MAX_CLIENTS>>,
 }
 
 /// The clients for one S3 bucket.
 #[derive(Debug, Clone)]
-struct Open {
+struct S3Clients {
     store: Arc<AmazonS3>,
     /// `None` if only `store` supports the bucket's settings.
     bucket: Option<Arc<Bucket>>,
@@ -59,10 +60,10 @@ impl Places {
             let store = store.map_err(|error| bad(format!("the directory is not accessible ({error})")))?;
             return Ok((Arc::new(store.with_fsync(true)), Path::default()));
         }
-        let (store, key): (Arc<dyn ObjectStore>, _) = match clouds::parts(url) {
-            Some((cloud, name, key)) => (self.in_cloud(url, cloud, name)?, key),
+        let (store, key): (Arc<dyn ObjectStore>, _) = match clouds::parse_url(url) {
+            Some((cloud, name, key)) => (self.cloud_store(url, cloud, name)?, key),
             None => {
-                let (open, key) = self.opened(url)?;
+                let (open, key) = self.s3_clients(url)?;
                 (open.store, key)
             }
         };
@@ -72,14 +73,14 @@ impl Places {
 
     /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use [`Places::open`].
     pub(crate) fn bucket<'a>(&self, url: &'a str) -> Result<(Option<Arc<Bucket>>, &'a str), RemoteError> {
-        if let Some((_, _, key)) = clouds::parts(url) {
+        if let Some((_, _, key)) = clouds::parse_url(url) {
             return Ok((None, key));
         }
-        let (open, key) = self.opened(url)?;
+        let (open, key) = self.s3_clients(url)?;
         Ok((open.bucket, key))
     }
 
-    fn in_cloud(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn ObjectStore>, RemoteError> {
+    fn cloud_store(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn ObjectStore>, RemoteError> {
         let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         if name.is_empty() {
             return Err(bad("it names no bucket or container".to_owned()));
@@ -90,18 +91,18 @@ impl Places {
         }
         provide_tls();
         let opened = cloud.open(name, client_options(), retries());
-        let opened = opened.map_err(|error| bad(format!("{}; {}", all_of(&error), cloud.remedy())))?;
+        let opened = opened.map_err(|error| bad(format!("{}; {}", error_chain(&error), cloud.remedy())))?;
         self.clouds.lock().insert(key, Arc::clone(&opened));
         Ok(opened)
     }
 
     /// Returns the client for writing to the bucket of a URL.
     pub(crate) fn store(&self, url: &str) -> Result<Arc<AmazonS3>, RemoteError> {
-        Ok(self.opened(url)?.0.store)
+        Ok(self.s3_clients(url)?.0.store)
     }
 
     /// Returns the location of a file with any URL scheme. The token applies only to HTTP.
-    pub(crate) fn place(&self, url: &str, token: Option<String>) -> Result<Location, RemoteError> {
+    pub(crate) fn locate(&self, url: &str, token: Option<String>) -> Result<Location, RemoteError> {
         if url.starts_with("http://") || url.starts_with("https://") {
             return Ok(Location::Http(HttpFile::new(url.to_owned(), token)));
         }
@@ -114,7 +115,7 @@ impl Places {
         Ok(Location::Object { store, path, url: url.to_owned() })
     }
 
-    fn opened<'a>(&self, url: &'a str) -> Result<(Open, &'a str), RemoteError> {
+    fn s3_clients<'a>(&self, url: &'a str) -> Result<(S3Clients, &'a str), RemoteError> {
         let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         let rest = url.strip_prefix("s3://").ok_or_else(|| bad("it names no bucket or folder".to_owned()))?;
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
@@ -127,7 +128,7 @@ impl Places {
         let settings = self.settings(name);
         let store = Arc::new(settings.clone().build().map_err(|error| bad(error.to_string()))?);
         let bucket = Bucket::new(&settings, name, &store).map(Arc::new);
-        let opened = Open { store, bucket };
+        let opened = S3Clients { store, bucket };
         self.open.lock().insert(name.to_owned(), opened.clone());
         Ok((opened, key))
     }
@@ -148,7 +149,7 @@ impl Places {
             .iter()
             .find_map(|key| builder.get_config_value(key).filter(|endpoint| !endpoint.is_empty()));
         if let Some(endpoint) = endpoint.filter(|_| !config.path_style) {
-            builder = match in_host(&endpoint, bucket) {
+            builder = match virtual_hosted_endpoint(&endpoint, bucket) {
                 Some(endpoint) => builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint),
                 None => builder.with_virtual_hosted_style_request(false),
             };
@@ -167,7 +168,10 @@ impl Places {
 }
 
 fn client_options() -> ClientOptions {
-    ClientOptions::new().with_connect_timeout(CONNECT).with_timeout(REQUEST).with_allow_http(true)
+    ClientOptions::new()
+        .with_connect_timeout(CONNECT_TIMEOUT)
+        .with_timeout(REQUEST_TIMEOUT)
+        .with_allow_http(true)
 }
 
 fn retries() -> RetryConfig {
@@ -206,7 +210,7 @@ impl CredentialProvider for NoCredentials {
 
 /// Returns the virtual-hosted form of an endpoint, or `None` if its host is an IP address, which requires
 /// path style.
-fn in_host(endpoint: &str, bucket: &str) -> Option<String> {
+fn virtual_hosted_endpoint(endpoint: &str, bucket: &str) -> Option<String> {
     let (scheme, rest) = endpoint.split_once("://")?;
     let host = rest.split('/').next().unwrap_or_default();
     let is_address =
@@ -220,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_bucket_stands_in_the_host_or_in_the_path() {
+    fn buckets_use_virtual_hosted_or_path_style() {
         let address = |endpoint: &str, path_style| {
             let config =
                 velo_config::Origin { endpoint: endpoint.to_owned(), path_style, ..Default::default() };

@@ -39,7 +39,7 @@ impl Digest {
         }
     }
 
-    fn agrees(self) -> bool {
+    fn matches(self) -> bool {
         self.0.is_none_or(|(context, expected)| context.finish().as_ref() == expected)
     }
 }
@@ -71,20 +71,20 @@ impl Pour {
     /// Copies the stream, which must have its own timeouts. A closed pipe is not an error here, because the
     /// reader reports the cause.
     pub(crate) async fn run(mut self) -> Result<(), RemoteError> {
-        let mut held = Bytes::new();
+        let mut withheld = Bytes::new();
         while let Some(chunk) = self.chunks.try_next().await? {
             if chunk.is_empty() {
                 continue;
             }
             self.digest.update(&chunk);
-            if self.writer.write_all(&std::mem::replace(&mut held, chunk)).await.is_err() {
+            if self.writer.write_all(&std::mem::replace(&mut withheld, chunk)).await.is_err() {
                 return Ok(());
             }
         }
-        if !self.digest.agrees() {
+        if !self.digest.matches() {
             return Err(RemoteError::Damaged(self.url));
         }
-        let _ = self.writer.write_all(&held).await;
+        let _ = self.writer.write_all(&withheld).await;
         Ok(())
     }
 }
@@ -97,26 +97,27 @@ mod tests {
 
     use super::*;
 
-    async fn poured(digest: Digest) -> (Result<(), RemoteError>, Vec<u8>) {
+    async fn copy_through_pipe(digest: Digest) -> (Result<(), RemoteError>, Vec<u8>) {
         let chunks = ["ab", "", "c"].map(|chunk| Ok(Bytes::from_static(chunk.as_bytes())));
-        let (pour, reader) = Pour::new(futures_util::stream::iter(chunks).boxed(), "x://y").expect("a pipe");
-        let done = pour.check(digest).run().await;
+        let (writer, reader) =
+            Pour::new(futures_util::stream::iter(chunks).boxed(), "x://y").expect("a pipe");
+        let done = writer.check(digest).run().await;
         let mut got = Vec::new();
         std::fs::File::from(reader).read_to_end(&mut got).expect("read");
         (done, got)
     }
 
     #[tokio::test]
-    async fn the_end_comes_only_where_the_digest_agrees() {
+    async fn the_last_chunk_requires_a_matching_digest() {
         let sha256 = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         let git = "f2ba8f84ab5c1bce84a7b441cb1959cfc7093b7f";
         let sha256 = hex::decode(sha256).expect("hex").try_into().expect("32 bytes");
         let git: [u8; 20] = hex::decode(git).expect("hex").try_into().expect("20 bytes");
         for digest in [Digest::none(), Digest::sha256(sha256), Digest::git(git, 3)] {
-            let (done, got) = poured(digest).await;
+            let (done, got) = copy_through_pipe(digest).await;
             assert!(done.is_ok() && got == b"abc", "{done:?} {got:?}");
         }
-        let (done, got) = poured(Digest::sha256([0; 32])).await;
+        let (done, got) = copy_through_pipe(Digest::sha256([0; 32])).await;
         assert!(matches!(done, Err(RemoteError::Damaged(url)) if url == "x://y"));
         assert_eq!(got, b"ab");
     }

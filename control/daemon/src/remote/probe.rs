@@ -1,5 +1,5 @@
-//! Finds the current version of a file over HTTP by a GET of its first byte. A HEAD request would fail for URLs that are signed for GET only, and
-//! would not show whether the server supports ranges.
+//! Finds the current version of a file over HTTP by a GET of its first byte. A HEAD request would fail for
+//! URLs that are signed for GET only, and would not show whether the server supports ranges.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,30 +9,30 @@ use reqwest::{Method, Response, StatusCode};
 use velo_proto::readers::RANGE_BYTES;
 
 use super::client::failed;
-use super::http::{begins_at, ends_for_certain};
-use super::{Edition, HttpFile, RemoteError};
+use super::http::{begins_at, has_framing};
+use super::{HttpFile, RemoteError, Validator};
 use crate::now_ms;
 
 /// Maximum number of downloads of a body without framing. Two consecutive ones must be equal.
-const READS: usize = 4;
+const MAX_DOWNLOADS: usize = 4;
 
 /// The resolution of `Last-Modified`, with a margin.
-const SECOND: Duration = Duration::from_millis(1100);
+const DATE_RESOLUTION: Duration = Duration::from_millis(1100);
 
 /// The result of one probe request.
-struct Seen {
+struct ProbeAttempt {
     /// Whether the file was modified in the current second, so that its date is not a validator yet.
     is_new: bool,
-    looked: Looked,
+    result: ProbeResult,
 }
 
 /// The result of probing a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Looked {
+pub(crate) enum ProbeResult {
     /// The metadata for a download.
     File {
         /// Without an ETag or a date, the file must arrive in a single response.
-        edition: Edition,
+        validator: Validator,
         /// Whether the server supports range requests.
         ranges: bool,
     },
@@ -42,60 +42,61 @@ pub(crate) enum Looked {
 
 impl HttpFile {
     /// Finds the current version of the file.
-    pub(crate) async fn look(&self) -> Result<Looked, RemoteError> {
-        match self.look_once().await? {
+    pub(crate) async fn probe(&self) -> Result<ProbeResult, RemoteError> {
+        match self.probe_once().await? {
             // Wait until the date is a usable validator. Otherwise a large file needs one slow request.
-            Seen { is_new: true, looked: Looked::File { .. } } => {
-                tokio::time::sleep(SECOND).await;
-                Ok(self.look_once().await?.looked)
+            ProbeAttempt { is_new: true, result: ProbeResult::File { .. } } => {
+                tokio::time::sleep(DATE_RESOLUTION).await;
+                Ok(self.probe_once().await?.result)
             }
-            Seen { looked, .. } => Ok(looked),
+            ProbeAttempt { result: probed, .. } => Ok(probed),
         }
     }
 
-    async fn look_once(&self) -> Result<Seen, RemoteError> {
+    async fn probe_once(&self) -> Result<ProbeAttempt, RemoteError> {
         let first = HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("plain text"))]);
-        let answer = match self.ask(Method::GET, first).await {
+        let response = match self.send_checked(Method::GET, first).await {
             // An empty file has no first byte, and some servers reject `Range`.
-            Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => self.whole().await?,
-            answer => answer?,
+            Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => self.get_full().await?,
+            response => response?,
         };
-        let (edition, is_new) = certain(answer.headers());
-        let in_part = answer.status() == StatusCode::PARTIAL_CONTENT;
-        let ranges = in_part && edition.size_bytes.is_some() && begins_at(answer.headers(), 0);
-        let is_known = edition.etag.is_some() || edition.modified.is_some();
-        if is_known && edition.size_bytes.is_some() && (ranges || !in_part) {
-            return Ok(Seen { is_new: false, looked: Looked::File { edition, ranges } });
+        let (validator, is_new) = reliable_validator(response.headers());
+        let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
+        let ranges = is_partial && validator.size_bytes.is_some() && begins_at(response.headers(), 0);
+        let is_known = validator.etag.is_some() || validator.modified.is_some();
+        if is_known && validator.size_bytes.is_some() && (ranges || !is_partial) {
+            return Ok(ProbeAttempt { is_new: false, result: ProbeResult::File { validator, ranges } });
         }
-        let answer = if in_part { self.whole().await? } else { answer };
-        let edition = Edition { size_bytes: length(&answer), ..certain(answer.headers()).0 };
-        let is_large = edition.size_bytes.is_some_and(|size| size > RANGE_BYTES);
-        let looked = match if is_large { None } else { self.small(answer).await? } {
-            Some(content) => Looked::Content(content),
-            None => Looked::File { edition, ranges: false },
+        let response = if is_partial { self.get_full().await? } else { response };
+        let validator =
+            Validator { size_bytes: length(&response), ..reliable_validator(response.headers()).0 };
+        let is_large = validator.size_bytes.is_some_and(|size| size > RANGE_BYTES);
+        let probed = match if is_large { None } else { self.read_small(response).await? } {
+            Some(content) => ProbeResult::Content(content),
+            None => ProbeResult::File { validator, ranges: false },
         };
-        Ok(Seen { is_new, looked })
+        Ok(ProbeAttempt { is_new, result: probed })
     }
 
     /// Downloads the file without ranges. Returns `None` if it is large.
     pub(super) async fn content(&self) -> Result<Option<Bytes>, RemoteError> {
-        self.small(self.whole().await?).await
+        self.read_small(self.get_full().await?).await
     }
 
-    async fn whole(&self) -> Result<Response, RemoteError> {
-        self.ask(Method::GET, HeaderMap::new()).await
+    async fn get_full(&self) -> Result<Response, RemoteError> {
+        self.send_checked(Method::GET, HeaderMap::new()).await
     }
 
     /// Reads a small body, and confirms it with another download if it has no framing. Returns `None` if it
     /// is large.
-    async fn small(&self, answer: Response) -> Result<Option<Bytes>, RemoteError> {
-        let is_whole = ends_for_certain(&answer);
-        let Some(mut content) = self.body(answer).await? else { return Ok(None) };
+    async fn read_small(&self, response: Response) -> Result<Option<Bytes>, RemoteError> {
+        let is_whole = has_framing(&response);
+        let Some(mut content) = self.body(response).await? else { return Ok(None) };
         if is_whole {
             return Ok(Some(content));
         }
-        for _ in 1..READS {
-            let Some(again) = self.body(self.whole().await?).await? else { return Ok(None) };
+        for _ in 1..MAX_DOWNLOADS {
+            let Some(again) = self.body(self.get_full().await?).await? else { return Ok(None) };
             if again == content {
                 return Ok(Some(content));
             }
@@ -104,9 +105,9 @@ impl HttpFile {
         Err(RemoteError::Changed(self.url().to_owned()))
     }
 
-    async fn body(&self, mut answer: Response) -> Result<Option<Bytes>, RemoteError> {
+    async fn body(&self, mut response: Response) -> Result<Option<Bytes>, RemoteError> {
         let mut content = BytesMut::new();
-        while let Some(chunk) = answer.chunk().await.map_err(|error| failed(self.url(), &error))? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| failed(self.url(), &error))? {
             if (content.len() + chunk.len()) as u64 > RANGE_BYTES {
                 return Ok(None);
             }
@@ -118,31 +119,31 @@ impl HttpFile {
 
 /// Returns the reliable parts of a response's validator. The flag is set if none remains because the file was
 /// modified in the current second: it could change again and keep its date.
-fn certain(headers: &HeaderMap) -> (Edition, bool) {
-    let mut edition = Edition::of(headers);
+fn reliable_validator(headers: &HeaderMap) -> (Validator, bool) {
+    let mut validator = Validator::from_headers(headers);
     let seconds = |text: &str| {
         let date = httpdate::parse_http_date(text).ok()?;
         Some(date.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs())
     };
     let now = headers.get(DATE).and_then(|now| seconds(now.to_str().ok()?));
     let now = now.unwrap_or_else(|| now_ms() / 1000);
-    let Some(modified) = edition.modified.as_deref().and_then(seconds) else {
-        edition.modified = None;
-        return (edition, false);
+    let Some(modified) = validator.modified.as_deref().and_then(seconds) else {
+        validator.modified = None;
+        return (validator, false);
     };
     let is_new = modified >= now;
     // Some servers derive the ETag from the date and size (nginx in base 16, Caddy in base 36). It is then no
     // more reliable than the date.
     let is_of_date = |etag: &String| [10, 16, 36].iter().any(|base| etag.contains(&digits(modified, *base)));
-    let is_of_date = edition.etag.as_ref().is_some_and(is_of_date);
+    let is_of_date = validator.etag.as_ref().is_some_and(is_of_date);
     if is_new && is_of_date {
-        edition.etag = None;
+        validator.etag = None;
     }
-    if is_new || edition.strong().is_some() {
-        edition.modified = None;
+    if is_new || validator.strong_etag().is_some() {
+        validator.modified = None;
     }
-    let is_known = edition.etag.is_some() || edition.modified.is_some();
-    (edition, is_new && !is_known)
+    let is_known = validator.etag.is_some() || validator.modified.is_some();
+    (validator, is_new && !is_known)
 }
 
 /// Formats a number in a base of up to 36.
@@ -157,8 +158,8 @@ fn digits(mut number: u64, base: u32) -> String {
     }
 }
 
-fn length(answer: &Response) -> Option<u64> {
-    answer.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+fn length(response: &Response) -> Option<u64> {
+    response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -171,66 +172,77 @@ mod tests {
 
     const DAY: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
 
-    async fn look(url: String) -> Looked {
-        HttpFile::new(url, None).look().await.expect("it is there")
+    async fn probe(url: String) -> ProbeResult {
+        HttpFile::new(url, None).probe().await.expect("it is there")
     }
 
     #[tokio::test]
-    async fn a_url_that_is_signed_for_get_alone_is_looked_at() {
-        let url = serve(|asked| match asked.method {
-            Method::GET => file(&asked, b"weights", &[(header::ETAG, "\"a\""), (header::LAST_MODIFIED, DAY)]),
+    async fn a_url_that_is_signed_only_for_get_can_be_probed() {
+        let url = serve(|request| match request.method {
+            Method::GET => {
+                file(&request, b"weights", &[(header::ETAG, "\"a\""), (header::LAST_MODIFIED, DAY)])
+            }
             _ => StatusCode::FORBIDDEN.into_response(),
         });
-        let edition = Edition { etag: Some("\"a\"".to_owned()), modified: None, size_bytes: Some(7) };
-        assert_eq!(look(url.await).await, Looked::File { edition, ranges: true });
+        let validator = Validator { etag: Some("\"a\"".to_owned()), modified: None, size_bytes: Some(7) };
+        assert_eq!(probe(url.await).await, ProbeResult::File { validator: validator, ranges: true });
     }
 
     #[tokio::test]
     async fn servers_without_ranges_or_length_or_version_are_no_obstacle() {
         let weak = "W/\"a\"";
         let tag = [(header::ETAG, weak)];
-        let url = serve(move |asked| match asked.headers.contains_key(RANGE) && asked.target != "/ignores" {
-            true if asked.target == "/empty" => StatusCode::RANGE_NOT_SATISFIABLE.into_response(),
-            true => StatusCode::NOT_IMPLEMENTED.into_response(),
-            false if asked.target == "/empty" => file(&asked, b"", &tag),
-            false => {
-                let mut answer = b"weights".to_vec().into_response();
-                answer.headers_mut().insert(header::ETAG, weak.parse().expect("a tag"));
-                answer
-            }
-        });
+        let url =
+            serve(move |request| match request.headers.contains_key(RANGE) && request.target != "/ignores" {
+                true if request.target == "/empty" => StatusCode::RANGE_NOT_SATISFIABLE.into_response(),
+                true => StatusCode::NOT_IMPLEMENTED.into_response(),
+                false if request.target == "/empty" => file(&request, b"", &tag),
+                false => {
+                    let mut response = b"weights".to_vec().into_response();
+                    response.headers_mut().insert(header::ETAG, weak.parse().expect("a tag"));
+                    response
+                }
+            });
         let url = url.await;
         for (path, size) in [("/refuses", 7), ("/ignores", 7), ("/empty", 0)] {
-            let edition = Edition { etag: Some(weak.to_owned()), modified: None, size_bytes: Some(size) };
-            assert_eq!(look(format!("{url}{path}")).await, Looked::File { edition, ranges: false }, "{path}");
+            let validator = Validator { etag: Some(weak.to_owned()), modified: None, size_bytes: Some(size) };
+            assert_eq!(
+                probe(format!("{url}{path}")).await,
+                ProbeResult::File { validator: validator, ranges: false },
+                "{path}"
+            );
         }
-        let content = Looked::Content(Bytes::from_static(b"weights"));
-        assert_eq!(look(serve(|_| chunked(b"weights")).await).await, content, "no length");
-        assert_eq!(look(serve(|asked| file(&asked, b"weights", &[])).await).await, content, "no version");
-        let large = Looked::File { edition: Edition::default(), ranges: false };
+        let content = ProbeResult::Content(Bytes::from_static(b"weights"));
+        assert_eq!(probe(serve(|_| chunked(b"weights")).await).await, content, "no length");
         assert_eq!(
-            look(serve(|_| chunked(&[7; 5 << 20])).await).await,
+            probe(serve(|request| file(&request, b"weights", &[])).await).await,
+            content,
+            "no version"
+        );
+        let large = ProbeResult::File { validator: Validator::default(), ranges: false };
+        assert_eq!(
+            probe(serve(|_| chunked(&[7; 5 << 20])).await).await,
             large,
             "too large to be taken at once"
         );
     }
 
     #[test]
-    fn what_is_as_coarse_as_a_date_names_no_version_within_its_second() {
-        let look = |etag: &str, modified: &str| {
-            let said = [(header::DATE, DAY), (header::LAST_MODIFIED, modified), (header::ETAG, etag)];
-            let (edition, is_new) = certain(&HeaderMap::from_iter(
-                said.map(|(name, value)| (name, value.parse().expect("a header"))),
+    fn date_based_validators_are_ignored_within_their_second() {
+        let classify = |etag: &str, modified: &str| {
+            let headers = [(header::DATE, DAY), (header::LAST_MODIFIED, modified), (header::ETAG, etag)];
+            let (validator, is_new) = reliable_validator(&HeaderMap::from_iter(
+                headers.map(|(name, value)| (name, value.parse().expect("a header"))),
             ));
-            (edition.etag.is_some(), edition.modified.is_some(), is_new)
+            (validator.etag.is_some(), validator.modified.is_some(), is_new)
         };
         let before = "Wed, 31 Dec 2025 23:59:59 GMT";
-        assert_eq!((look("", DAY), look("", before)), ((false, false, true), (false, true, false)));
+        assert_eq!((classify("", DAY), classify("", before)), ((false, false, true), (false, true, false)));
         // An ETag in the format of nginx.
-        assert_eq!(look("\"6955b900-7\"", DAY), (false, false, true));
-        assert_eq!(look("\"6955b8ff-7\"", before), (true, false, false));
-        assert_eq!(look("\"t85s007\"", DAY), (false, false, true), "as Caddy makes it");
-        assert_eq!(look("\"file-1767225600-7\"", DAY), (false, false, true), "in plain digits");
-        assert_eq!(look("\"d41d8cd98f\"", DAY), (true, false, false), "a tag of the content");
+        assert_eq!(classify("\"6955b900-7\"", DAY), (false, false, true));
+        assert_eq!(classify("\"6955b8ff-7\"", before), (true, false, false));
+        assert_eq!(classify("\"t85s007\"", DAY), (false, false, true), "as Caddy makes it");
+        assert_eq!(classify("\"file-1767225600-7\"", DAY), (false, false, true), "in plain digits");
+        assert_eq!(classify("\"d41d8cd98f\"", DAY), (true, false, false), "a tag of the content");
     }
 }

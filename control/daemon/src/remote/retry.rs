@@ -15,56 +15,63 @@ use velo_proto::backoff::Backoff;
 use super::RemoteError;
 
 /// Retry period for 429 and 503. Rate limits have windows of several minutes.
-const PUT_OFF: Duration = Duration::from_secs(600);
+const BUSY_RETRY_PERIOD: Duration = Duration::from_secs(600);
 /// Retry period for other transient errors.
-const BROKEN: Duration = Duration::from_secs(60);
+const ERROR_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Retry period for connection errors before any data has arrived. The host name may be wrong, or only
 /// another node may have a route.
-const FIRST_CONTACT: Duration = Duration::from_secs(3);
+const CONNECT_RETRY_PERIOD: Duration = Duration::from_secs(3);
 /// Initial and maximum delay of the exponential backoff.
-const PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(15)];
+const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(15)];
 
 /// The retry state of one request.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct RetryBudget {
     since: Instant,
-    pauses: Backoff,
-    known: bool,
+    backoff: Backoff,
+    has_received_data: bool,
 }
 
-impl Patience {
-    /// `known` is true if the server has already sent data.
-    pub(super) fn new(known: bool) -> Self {
-        Self { since: Instant::now(), pauses: Backoff::new(PAUSES[0], PAUSES[1]), known }
+impl RetryBudget {
+    /// `has_received_data` is true if the server has already sent data.
+    pub(super) fn new(has_received_data: bool) -> Self {
+        Self {
+            since: Instant::now(),
+            backoff: Backoff::new(BACKOFF_RANGE[0], BACKOFF_RANGE[1]),
+            has_received_data,
+        }
     }
 
     /// Waits before the next attempt. Returns the error if it is permanent or the retry period is over.
     pub(super) async fn wait(&mut self, error: RemoteError) -> Result<(), RemoteError> {
-        let Some(pause) = self.pause(&error, random()) else { return Err(error) };
-        self.pauses.pause();
-        tracing::debug!(%error, ?pause, "retrying a request");
+        let Some(delay) = self.next_delay(&error, random()) else { return Err(error) };
+        self.backoff.pause();
+        tracing::debug!(%error, ?delay, "retrying a request");
         if let RemoteError::Busy { url, why: reason, .. } | RemoteError::Broken { url, why: reason } = &error
         {
-            note_waiting(url, reason, pause);
+            record_delay(url, reason, delay);
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 
     /// Returns the next delay. `random`, from 0 to 1, adds jitter so that clients do not retry together.
-    fn pause(&self, error: &RemoteError, random: f64) -> Option<Duration> {
-        let (most, asked) = match error {
-            RemoteError::Busy { status: 429 | 503, after, .. } => (PUT_OFF, after.unwrap_or_default()),
-            RemoteError::Busy { after, .. } => (BROKEN, after.unwrap_or_default()),
-            RemoteError::Broken { .. } | RemoteError::Silent(_) | RemoteError::Stalled(_) => {
-                (if self.known { BROKEN } else { FIRST_CONTACT }, Duration::ZERO)
+    fn next_delay(&self, error: &RemoteError, random: f64) -> Option<Duration> {
+        let (period, requested) = match error {
+            RemoteError::Busy { status: 429 | 503, after, .. } => {
+                (BUSY_RETRY_PERIOD, after.unwrap_or_default())
             }
+            RemoteError::Busy { after, .. } => (ERROR_RETRY_PERIOD, after.unwrap_or_default()),
+            RemoteError::Broken { .. } | RemoteError::Silent(_) | RemoteError::Stalled(_) => (
+                if self.has_received_data { ERROR_RETRY_PERIOD } else { CONNECT_RETRY_PERIOD },
+                Duration::ZERO,
+            ),
             _ => return None,
         };
-        let own = self.pauses.peek();
+        let backoff = self.backoff.peek();
         // A huge `Retry-After` must not overflow.
-        let pause = asked.saturating_add(own.mul_f64(0.5 + random / 2.0));
-        (self.since.elapsed().saturating_add(pause) <= most).then_some(pause)
+        let delay = requested.saturating_add(backoff.mul_f64(0.5 + random / 2.0));
+        (self.since.elapsed().saturating_add(delay) <= period).then_some(delay)
     }
 }
 
@@ -80,10 +87,10 @@ pub(crate) async fn patiently<T, F>(attempt: impl Fn() -> F) -> Result<T, Remote
 where
     F: Future<Output = Result<T, RemoteError>>,
 {
-    let mut timeout = Patience::new(false);
+    let mut retries = RetryBudget::new(false);
     loop {
         match attempt().await {
-            Err(error) => timeout.wait(error).await?,
+            Err(error) => retries.wait(error).await?,
             done => return done,
         }
     }
@@ -100,7 +107,7 @@ pub(super) fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
 }
 
 /// The end and reason of the current retry delay for each server, including delays that other nodes report.
-static WAITING: LazyLock<Mutex<HashMap<String, (Instant, String)>>> = LazyLock::new(Mutex::default);
+static RETRY_DELAYS: LazyLock<Mutex<HashMap<String, (Instant, String)>>> = LazyLock::new(Mutex::default);
 
 /// The server of a URL, such as `https://host:8443` or `s3://bucket`.
 pub(crate) fn server(url: &str) -> String {
@@ -108,16 +115,16 @@ pub(crate) fn server(url: &str) -> String {
 }
 
 /// Records a retry delay for the server of a URL.
-pub(crate) fn note_waiting(url: &str, reason: &str, pause: Duration) {
+pub(crate) fn record_delay(url: &str, reason: &str, delay: Duration) {
     let now = Instant::now();
-    let mut waiting = WAITING.lock();
+    let mut waiting = RETRY_DELAYS.lock();
     waiting.retain(|_, (until, _)| *until > now);
-    waiting.insert(server(url), (now + pause, super::redact_urls_in(reason)));
+    waiting.insert(server(url), (now + delay, super::redact_urls_in(reason)));
 }
 
 /// Returns the reason and the remaining time of a server's retry delay.
-pub(crate) fn waiting_for(server: &str) -> Option<(String, Duration)> {
-    let (until, reason) = WAITING.lock().get(server).cloned()?;
+pub(crate) fn current_delay(server: &str) -> Option<(String, Duration)> {
+    let (until, reason) = RETRY_DELAYS.lock().get(server).cloned()?;
     let left = until.saturating_duration_since(Instant::now());
     (!left.is_zero()).then_some((reason, left))
 }
@@ -136,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_says_when_to_come_back_in_seconds_or_by_a_date() {
+    fn retry_after_is_seconds_or_a_date() {
         let now = httpdate::parse_http_date("Thu, 01 Jan 2026 00:00:00 GMT").expect("a date");
         let after = |text| retry_after(text, now).map(|after| after.as_secs());
         assert_eq!(after(" 120 "), Some(120));
@@ -146,43 +153,43 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_passes_is_waited_for_and_the_rest_is_not() {
-        let timeout = Patience::new(false);
+    async fn only_transient_errors_are_retried() {
+        let retries = RetryBudget::new(false);
         for random in [0.0, 1.0] {
-            let pause = timeout.pause(&busy(429, Some(30)), random).expect("it is tried again");
-            assert!((30_100..=30_200).contains(&pause.as_millis()), "{pause:?}");
+            let delay = retries.next_delay(&busy(429, Some(30)), random).expect("it is tried again");
+            assert!((30_100..=30_200).contains(&delay.as_millis()), "{delay:?}");
         }
-        assert_eq!(timeout.pause(&busy(503, Some(3600)), 0.0), None, "longer than anybody waits");
-        assert_eq!(timeout.pause(&RemoteError::Absent(String::new()), 0.0), None);
+        assert_eq!(retries.next_delay(&busy(503, Some(3600)), 0.0), None, "longer than the retry period");
+        assert_eq!(retries.next_delay(&RemoteError::Absent(String::new()), 0.0), None);
         tokio::time::advance(Duration::from_secs(2)).await;
-        assert_eq!(timeout.pause(&busy(503, Some(u64::MAX)), 1.0), None);
+        assert_eq!(retries.next_delay(&busy(503, Some(u64::MAX)), 1.0), None);
 
-        for (known, error, least_s, most_s) in [
+        for (has_received_data, error, min_s, max_s) in [
             (false, busy(503, None), 500, 600),
             (false, busy(500, None), 40, 60),
             (true, broken(), 40, 60),
             (false, broken(), 1, 3),
         ] {
-            let (begun, mut timeout) = (Instant::now(), Patience::new(known));
+            let (started, mut retries) = (Instant::now(), RetryBudget::new(has_received_data));
             let mut tries = 0;
-            while timeout.wait(error.clone()).await.is_ok() {
+            while retries.wait(error.clone()).await.is_ok() {
                 tries += 1;
             }
-            let took = begun.elapsed().as_secs();
-            assert!((least_s..=most_s).contains(&took), "{error} was tried for {took} s");
+            let took = started.elapsed().as_secs();
+            assert!((min_s..=max_s).contains(&took), "{error} was tried for {took} s");
             // The pause grows to 7.5 s at least.
             assert!(tries < 100, "{tries} times");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn people_are_told_what_is_waited_for_until_it_is_over() {
-        note_waiting("https://user:secret@c.test/x?secret", "the answer is 503", Duration::from_secs(5));
+    async fn a_delay_is_reported_until_it_ends() {
+        record_delay("https://user:secret@c.test/x?secret", "the response is 503", Duration::from_secs(5));
         let server = server("https://c.test/y");
         assert_eq!(server, "https://c.test");
-        let (reason, left) = waiting_for(&server).expect("it waits");
-        assert_eq!((reason.as_str(), left.as_secs()), ("the answer is 503", 5));
+        let (reason, left) = current_delay(&server).expect("it waits");
+        assert_eq!((reason.as_str(), left.as_secs()), ("the response is 503", 5));
         tokio::time::sleep(Duration::from_secs(6)).await;
-        assert_eq!(waiting_for(&server), None);
+        assert_eq!(current_delay(&server), None);
     }
 }

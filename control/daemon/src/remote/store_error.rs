@@ -5,13 +5,13 @@ use object_store::Error;
 use super::{RemoteError, clouds};
 
 /// Formats an error with its sources. The useful part, such as a DNS error, is at the end of the chain.
-pub(super) fn all_of(error: &Error) -> String {
+pub(super) fn error_chain(error: &Error) -> String {
     let mut reason = error.to_string();
     let mut source = std::error::Error::source(error);
     while let Some(inner) = source {
-        let inner_why = inner.to_string();
-        if !reason.contains(&inner_why) {
-            reason = format!("{reason}: {inner_why}");
+        let cause = inner.to_string();
+        if !reason.contains(&cause) {
+            reason = format!("{reason}: {cause}");
         }
         source = inner.source();
     }
@@ -23,7 +23,7 @@ pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
     match explained(url, error) {
         denied @ RemoteError::Denied { .. } => denied,
         _ => {
-            let reason = format!("this node gets no credentials for S3: {}", all_of(error));
+            let reason = format!("this node gets no credentials for S3: {}", error_chain(error));
             RemoteError::Denied { url: url.to_owned(), why: reason }
         }
     }
@@ -31,7 +31,7 @@ pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
 
 /// Converts an error of `object_store`.
 pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
-    let (url, reason) = (url.to_owned(), all_of(error));
+    let (url, reason) = (url.to_owned(), error_chain(error));
     if reason.contains("NoSuchBucket") {
         return RemoteError::Failed {
             url,
@@ -44,7 +44,7 @@ pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
         let reason = "this node has no credentials for S3: start its daemon with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
         return RemoteError::Denied { url, why: reason.to_owned() };
     }
-    let cloud = clouds::parts(&url).map(|(cloud, ..)| cloud);
+    let cloud = clouds::parse_url(&url).map(|(cloud, ..)| cloud);
     if let Some(cloud) =
         cloud.filter(|_| reason.contains("computeMetadata") || reason.contains("/metadata/identity"))
     {

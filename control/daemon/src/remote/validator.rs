@@ -8,7 +8,7 @@ use reqwest::header::{
 
 /// The metadata that distinguishes one version of a file from the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Edition {
+pub(crate) struct Validator {
     /// The entity tag, strong or weak.
     pub(crate) etag: Option<String>,
     /// The unparsed `Last-Modified` header.
@@ -23,14 +23,14 @@ pub(crate) enum Expected {
     /// The caller verifies a known digest of the content.
     Hash,
     /// Each response must match this validator.
-    Edition(Edition),
+    Validator(Validator),
     /// No check is possible, so the file must arrive in a single response.
     Nothing,
 }
 
-impl Edition {
+impl Validator {
     /// Reads response headers. For a range, the size comes from `Content-Range`.
-    pub(crate) fn of(headers: &HeaderMap) -> Self {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let size_bytes = match text(CONTENT_RANGE) {
             Some(range) => range.rsplit('/').next().and_then(|size| size.parse().ok()),
@@ -41,13 +41,13 @@ impl Edition {
     }
 
     /// Returns the ETag if it is strong, and so identifies the version by itself.
-    pub(crate) fn strong(&self) -> Option<&str> {
+    pub(crate) fn strong_etag(&self) -> Option<&str> {
         self.etag.as_deref().filter(|etag| !etag.starts_with("W/"))
     }
 
     /// Returns the precondition header for this version. Some servers ignore it.
     pub(super) fn condition(&self) -> Option<(HeaderName, HeaderValue)> {
-        let (name, value) = match self.strong() {
+        let (name, value) = match self.strong_etag() {
             Some(etag) => (IF_MATCH, etag),
             None => (IF_UNMODIFIED_SINCE, self.modified.as_deref()?),
         };
@@ -56,17 +56,17 @@ impl Edition {
 
     /// Whether a response matches this version. It must repeat the ETag and the date, where this validator
     /// has them.
-    pub(super) fn is(&self, now: &Self) -> bool {
+    pub(super) fn matches(&self, actual: &Self) -> bool {
         // Some services omit the quotes in listings, and some proxies weaken ETags.
         let plain = |etag: &Option<String>| {
             etag.as_deref().map(|etag| etag.trim_start_matches("W/").trim_matches('"').to_owned())
         };
-        let same_size = match (self.size_bytes, now.size_bytes) {
-            (Some(size), Some(now)) => size == now,
+        let same_size = match (self.size_bytes, actual.size_bytes) {
+            (Some(size), Some(actual)) => size == actual,
             _ => true,
         };
-        let same_etag = self.etag.is_none() || plain(&self.etag) == plain(&now.etag);
-        same_size && same_etag && (self.modified.is_none() || self.modified == now.modified)
+        let same_etag = self.etag.is_none() || plain(&self.etag) == plain(&actual.etag);
+        same_size && same_etag && (self.modified.is_none() || self.modified == actual.modified)
     }
 }
 
@@ -74,43 +74,44 @@ impl Edition {
 mod tests {
     use super::*;
 
-    fn edition(etag: &str, modified: &str, size_bytes: u64) -> Edition {
+    fn validator(etag: &str, modified: &str, size_bytes: u64) -> Validator {
         let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-        Edition { etag: text(etag), modified: text(modified), size_bytes: Some(size_bytes) }
+        Validator { etag: text(etag), modified: text(modified), size_bytes: Some(size_bytes) }
     }
 
     #[test]
-    fn an_answer_belongs_to_a_version_only_if_it_says_all_that_the_version_is_known_by() {
+    fn a_response_must_match_all_fields_of_the_validator() {
         let day = "Thu, 01 Jan 2026 00:00:00 GMT";
-        let tagged = edition("\"a\"", "", 9);
-        assert!(tagged.is(&edition("\"a\"", day, 9)) && tagged.is(&edition("W/\"a\"", "", 9)));
-        assert!(tagged.is(&edition("a", "", 9)), "a tag without quotes");
-        for other in [edition("\"b\"", "", 9), edition("", day, 9), edition("\"a\"", "", 8)] {
-            assert!(!tagged.is(&other), "{other:?}");
+        let tagged = validator("\"a\"", "", 9);
+        assert!(tagged.matches(&validator("\"a\"", day, 9)) && tagged.matches(&validator("W/\"a\"", "", 9)));
+        assert!(tagged.matches(&validator("a", "", 9)), "a tag without quotes");
+        for other in [validator("\"b\"", "", 9), validator("", day, 9), validator("\"a\"", "", 8)] {
+            assert!(!tagged.matches(&other), "{other:?}");
         }
-        let dated = edition("", day, 9);
-        assert!(dated.is(&edition("\"a\"", day, 9)));
+        let dated = validator("", day, 9);
+        assert!(dated.matches(&validator("\"a\"", day, 9)));
         assert!(
-            !dated.is(&edition("", "Thu, 01 Jan 2026 00:00:30 GMT", 9)) && !dated.is(&edition("", "", 9))
+            !dated.matches(&validator("", "Thu, 01 Jan 2026 00:00:30 GMT", 9))
+                && !dated.matches(&validator("", "", 9))
         );
     }
 
     #[test]
     fn the_condition_is_the_strongest_that_a_server_understands() {
-        let condition = |edition: Edition| edition.condition().map(|(name, _)| name);
-        assert_eq!(condition(edition("\"a\"", "x", 1)), Some(IF_MATCH));
+        let condition = |version: Validator| version.condition().map(|(name, _)| name);
+        assert_eq!(condition(validator("\"a\"", "x", 1)), Some(IF_MATCH));
         assert_eq!(
-            condition(edition("W/\"a\"", "x", 1)),
+            condition(validator("W/\"a\"", "x", 1)),
             Some(IF_UNMODIFIED_SINCE),
             "a weak tag matches nothing"
         );
-        assert_eq!(condition(edition("W/\"a\"", "", 1)), None);
+        assert_eq!(condition(validator("W/\"a\"", "", 1)), None);
     }
 
     #[test]
-    fn a_range_says_the_size_of_the_whole_file() {
+    fn the_size_comes_from_content_range() {
         let headers = [(CONTENT_LENGTH, "1"), (CONTENT_RANGE, "bytes 0-0/24"), (ETAG, "\"a\"")];
         let headers = headers.map(|(name, value)| (name, HeaderValue::from_static(value)));
-        assert_eq!(Edition::of(&HeaderMap::from_iter(headers)), edition("\"a\"", "", 24));
+        assert_eq!(Validator::from_headers(&HeaderMap::from_iter(headers)), validator("\"a\"", "", 24));
     }
 }

@@ -10,15 +10,15 @@ use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Response};
 
 use super::client::failed;
-use super::{Bucket, CONNECT, FIRST_BYTE, RemoteError, provide_tls};
+use super::{Bucket, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, provide_tls};
 
 /// Minimum upload rate, from which the timeout is computed.
-const SLOWEST: u64 = 64 << 10;
+const MIN_BYTES_PER_S: u64 = 64 << 10;
 /// Size of one read from disk.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The body of a request.
-pub(crate) struct Content {
+pub(crate) struct UploadBody {
     /// The body starts at offset 0.
     pub(crate) file: Arc<File>,
     pub(crate) size_bytes: u64,
@@ -31,27 +31,27 @@ fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
         provide_tls();
-        let client = Client::builder().connect_timeout(CONNECT).referer(false);
+        let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).referer(false);
         let client = client.user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")));
         client.build().expect("a client without certificates of its own")
     })
 }
 
-impl Content {
+impl UploadBody {
     fn into_body(self) -> Body {
         let Self { file, size_bytes, .. } = self;
-        let chunks = futures_util::stream::try_unfold(0, move |at| {
+        let chunks = futures_util::stream::try_unfold(0, move |offset| {
             let file = Arc::clone(&file);
             async move {
-                if at == size_bytes {
+                if offset == size_bytes {
                     return Ok(None);
                 }
                 let read = tokio::task::spawn_blocking(move || {
-                    let mut chunk = vec![0; (size_bytes - at).min(CHUNK_BYTES) as usize];
-                    file.read_exact_at(&mut chunk, at).map(|()| Bytes::from(chunk))
+                    let mut chunk = vec![0; (size_bytes - offset).min(CHUNK_BYTES) as usize];
+                    file.read_exact_at(&mut chunk, offset).map(|()| Bytes::from(chunk))
                 });
                 let chunk = read.await.map_err(std::io::Error::other)??;
-                let next = at + chunk.len() as u64;
+                let next = offset + chunk.len() as u64;
                 Ok::<_, std::io::Error>(Some((chunk, next)))
             }
         });
@@ -68,13 +68,13 @@ impl Bucket {
         key: &str,
         parameters: &[(String, String)],
         mut headers: HeaderMap,
-        content: Option<Content>,
+        content: Option<UploadBody>,
     ) -> Result<Response, RemoteError> {
-        let place = self.place(key, parameters)?;
-        let (address, url) = (place.address.clone(), place.url().to_owned());
+        let target = self.target(key, parameters)?;
+        let (address, url) = (target.address.clone(), target.url().to_owned());
         let sha256 = content.as_ref().map(|content| content.sha256);
         headers = self
-            .signed(&method, (&address, &url), headers, sha256.as_ref().map(<[u8; 32]>::as_slice))
+            .signed_headers(&method, (&address, &url), headers, sha256.as_ref().map(<[u8; 32]>::as_slice))
             .await?;
         let size_bytes = content.as_ref().map_or(0, |content| content.size_bytes);
         headers.insert(CONTENT_LENGTH, size_bytes.into());
@@ -82,8 +82,8 @@ impl Bucket {
         if let Some(content) = content.filter(|content| content.size_bytes > 0) {
             request = request.body(content.into_body());
         }
-        let timeout = 2 * FIRST_BYTE + Duration::from_secs(size_bytes / SLOWEST);
-        let answer = tokio::time::timeout(timeout, request.send()).await;
-        answer.map_err(|_| RemoteError::Silent(url.clone()))?.map_err(|error| failed(&url, &error))
+        let timeout = 2 * FIRST_BYTE_TIMEOUT + Duration::from_secs(size_bytes / MIN_BYTES_PER_S);
+        let response = tokio::time::timeout(timeout, request.send()).await;
+        response.map_err(|_| RemoteError::Silent(url.clone()))?.map_err(|error| failed(&url, &error))
     }
 }

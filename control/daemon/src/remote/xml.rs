@@ -4,14 +4,14 @@ use quick_xml::events::Event;
 use quick_xml::{Reader, escape};
 
 /// Maximum nesting depth. S3 documents have four levels.
-const MOST_LEVELS: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// An XML element with its text and children.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Element {
     name: String,
     text: String,
-    inner: Vec<Element>,
+    children: Vec<Element>,
 }
 
 impl Element {
@@ -24,7 +24,7 @@ impl Element {
             let current = open.last_mut()?;
             match event {
                 Event::Start(tag) => {
-                    if open.len() > MOST_LEVELS {
+                    if open.len() > MAX_DEPTH {
                         return None;
                     }
                     let name = String::from_utf8_lossy(tag.local_name().as_ref()).into_owned();
@@ -32,11 +32,11 @@ impl Element {
                 }
                 Event::Empty(tag) => {
                     let name = String::from_utf8_lossy(tag.local_name().as_ref()).into_owned();
-                    current.inner.push(Self { name, ..Self::default() });
+                    current.children.push(Self { name, ..Self::default() });
                 }
                 Event::End(_) => {
                     let ended = open.pop()?;
-                    open.last_mut()?.inner.push(ended);
+                    open.last_mut()?.children.push(ended);
                 }
                 Event::Text(text) => current.text.push_str(&text.decode().ok()?),
                 Event::CData(text) => current.text.push_str(&text.decode().ok()?),
@@ -50,7 +50,7 @@ impl Element {
         }
         // An unclosed element means that the document is truncated.
         let document = if open.len() == 1 { open.pop()? } else { return None };
-        document.inner.into_iter().next()
+        document.children.into_iter().next()
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -59,27 +59,27 @@ impl Element {
 
     /// Returns the children with this name.
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
-        self.inner.iter().filter(move |element| element.name == name)
+        self.children.iter().filter(move |element| element.name == name)
     }
 
     /// Returns the text of the first child with this name.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.inner.iter().find(|element| element.name == name).map(|element| element.text.as_str())
+        self.children.iter().find(|element| element.name == name).map(|element| element.text.as_str())
     }
 }
 
 /// The error document of an S3 service.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Reason {
+pub(super) struct ErrorDocument {
     /// Such as `NoSuchKey`.
     pub(super) code: String,
     /// May be empty.
     pub(super) message: String,
 }
 
-impl Reason {
+impl ErrorDocument {
     /// Parses an error body. Returns `None` for any other format.
-    pub(super) fn read(body: &[u8]) -> Option<Self> {
+    pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let error =
             Element::parse(std::str::from_utf8(body).ok()?).filter(|error| error.name() == "Error")?;
         let text = |name| error.get(name).unwrap_or_default().trim().to_owned();
@@ -92,7 +92,7 @@ impl Reason {
     }
 }
 
-impl std::fmt::Display for Reason {
+impl std::fmt::Display for ErrorDocument {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.code)?;
         if self.message.is_empty() { Ok(()) } else { write!(f, ": {}", self.message) }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_read_as_they_were_meant() {
+    fn entities_and_cdata_are_decoded() {
         let xml =
             "<?xml version=\"1.0\"?><L xmlns=\"x\"><K> a&amp;b&#x1;/<![CDATA[<c>]]> </K><P/><K>d</K></L>";
         let list = Element::parse(xml).expect("a document");
@@ -116,10 +116,10 @@ mod tests {
     }
 
     #[test]
-    fn a_service_says_why_it_refuses_something() {
+    fn error_documents_are_parsed() {
         let body = b"<Error><Code>InvalidObjectState</Code><Message>Not now</Message><StorageClass>GLACIER</StorageClass></Error>";
-        let reason = Reason::read(body).expect("a reason").to_string();
+        let reason = ErrorDocument::parse(body).expect("a reason").to_string();
         assert_eq!(reason, "InvalidObjectState: Not now (storage class GLACIER)");
-        assert_eq!(Reason::read(b"<html><Code>x</Code></html>"), None);
+        assert_eq!(ErrorDocument::parse(b"<html><Code>x</Code></html>"), None);
     }
 }

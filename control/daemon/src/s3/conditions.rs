@@ -22,26 +22,26 @@ fn time(text: &str) -> Option<SystemTime> {
 }
 
 /// Whether a list of ETags matches `etag`.
-fn names(list: &str, etag: &str) -> bool {
+fn matches_etag(list: &str, etag: &str) -> bool {
     let bare = |tag: &str| tag.trim().trim_start_matches("W/").trim_matches('"').to_owned();
     let etag = bare(etag);
     list.split(',').map(bare).any(|tag| tag == "*" || tag == etag)
 }
 
 /// Evaluates a request for the object that `head` describes.
-pub(super) fn outcome(asked: &HeaderMap, head: &HeaderMap) -> Outcome {
+pub(super) fn evaluate(request: &HeaderMap, head: &HeaderMap) -> Outcome {
     fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
         headers.get(name)?.to_str().ok()
     }
     let etag = text(head, header::ETAG).unwrap_or_default();
     let modified = text(head, header::LAST_MODIFIED).and_then(time);
-    let changed_after = |name| Some(modified? > text(asked, name).and_then(time)?);
-    let is_expected = match text(asked, header::IF_MATCH) {
-        Some(list) => names(list, etag),
+    let changed_after = |name| Some(modified? > text(request, name).and_then(time)?);
+    let is_expected = match text(request, header::IF_MATCH) {
+        Some(list) => matches_etag(list, etag),
         None => changed_after(header::IF_UNMODIFIED_SINCE) != Some(true),
     };
-    let is_known = match text(asked, header::IF_NONE_MATCH) {
-        Some(list) => names(list, etag),
+    let is_known = match text(request, header::IF_NONE_MATCH) {
+        Some(list) => matches_etag(list, etag),
         None => changed_after(header::IF_MODIFIED_SINCE) == Some(false),
     };
     if !is_expected {
@@ -50,8 +50,9 @@ pub(super) fn outcome(asked: &HeaderMap, head: &HeaderMap) -> Outcome {
     if is_known {
         return Outcome::NotModified;
     }
-    let with_range = text(asked, header::IF_RANGE)
-        .is_none_or(|known| names(known, etag) || time(known).is_some_and(|known| Some(known) == modified));
+    let with_range = text(request, header::IF_RANGE).is_none_or(|validator| {
+        matches_etag(validator, etag) || time(validator).is_some_and(|validator| Some(validator) == modified)
+    });
     Outcome::Send { with_range }
 }
 
@@ -69,7 +70,7 @@ mod tests {
         };
         let head = headers(&[(header::ETAG, "\"a\""), (header::LAST_MODIFIED, NEW)]);
         let send = |with_range| Outcome::Send { with_range };
-        for (asked, expected) in [
+        for (request, expected) in [
             (vec![], send(true)),
             (vec![(header::IF_MATCH, "a")], send(true)),
             (vec![(header::IF_MATCH, "\"b\", \"a\"")], send(true)),
@@ -85,7 +86,7 @@ mod tests {
             (vec![(header::IF_RANGE, NEW)], send(true)),
             (vec![(header::IF_RANGE, "\"b\"")], send(false)),
         ] {
-            assert_eq!(outcome(&headers(&asked), &head), expected, "{asked:?}");
+            assert_eq!(evaluate(&headers(&request), &head), expected, "{request:?}");
         }
     }
 }

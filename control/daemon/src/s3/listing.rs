@@ -9,7 +9,7 @@ use velo_object::Lookup;
 use super::error::{Code, S3Error};
 
 /// Maximum number of keys on a page.
-const MOST: usize = 1000;
+const MAX_KEYS: usize = 1000;
 /// Characters that are escaped with `encoding-type=url`.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'*').remove(b'/');
 
@@ -26,14 +26,14 @@ pub(super) struct Object {
 /// The parameters of a list request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Query {
-    second: bool,
+    is_v2: bool,
     pub(super) prefix: String,
     pub(super) delimiter: String,
     /// The page starts after this key.
     pub(super) after: String,
     /// Pagination parameters that the response repeats.
-    said: Vec<(&'static str, String)>,
-    most: usize,
+    echoed: Vec<(&'static str, String)>,
+    max_keys: usize,
     encoded: bool,
 }
 
@@ -48,36 +48,36 @@ pub(super) struct Page {
 }
 
 impl Query {
-    pub(super) fn read(parameters: &[(String, String)]) -> Result<Self, S3Error> {
+    pub(super) fn parse(parameters: &[(String, String)]) -> Result<Self, S3Error> {
         let get = |name: &str| {
-            let found = parameters.iter().find(|(own, _)| own == name);
+            let found = parameters.iter().find(|(candidate, _)| candidate == name);
             found.map(|(_, value)| value.clone()).unwrap_or_default()
         };
-        let second = get("list-type") == "2";
-        let most = match get("max-keys").as_str() {
-            "" => MOST,
-            most => most
+        let is_v2 = get("list-type") == "2";
+        let max_keys = match get("max-keys").as_str() {
+            "" => MAX_KEYS,
+            max_keys => max_keys
                 .parse::<usize>()
                 .map_err(|_| S3Error::new(Code::InvalidArgument, "max-keys is wrong"))?
-                .min(MOST),
+                .min(MAX_KEYS),
         };
-        let wrong = |what: &str| S3Error::new(Code::InvalidArgument, format!("{what} is wrong"));
+        let wrong = |parameter: &str| S3Error::new(Code::InvalidArgument, format!("{parameter} is wrong"));
         let token = get("continuation-token");
-        let after = if second && !token.is_empty() {
+        let after = if is_v2 && !token.is_empty() {
             let key = hex::decode(&token).ok().and_then(|key| String::from_utf8(key).ok());
             key.ok_or_else(|| wrong("continuation-token"))?
         } else {
-            get(if second { "start-after" } else { "marker" })
+            get(if is_v2 { "start-after" } else { "marker" })
         };
         let encoded = match get("encoding-type").as_str() {
             "" => false,
             "url" => true,
             _ => return Err(wrong("encoding-type")),
         };
-        let said = [("ContinuationToken", token), ("StartAfter", get("start-after"))];
-        let said = said.into_iter().filter(|(_, value)| second && !value.is_empty()).collect();
+        let echoed = [("ContinuationToken", token), ("StartAfter", get("start-after"))];
+        let echoed = echoed.into_iter().filter(|(_, value)| is_v2 && !value.is_empty()).collect();
         let (prefix, delimiter) = (get("prefix"), get("delimiter"));
-        Ok(Self { second, prefix, delimiter, after, said, most, encoded })
+        Ok(Self { is_v2, prefix, delimiter, after, echoed, max_keys, encoded })
     }
 
     /// Returns the common prefix under which the delimiter groups a key, if any.
@@ -88,26 +88,26 @@ impl Query {
     }
 
     /// Whether a name can have keys for this page. The keys of a tree begin with its name and a slash.
-    pub(super) fn may_show(&self, name: &str, is_tree: bool) -> bool {
-        let lies_inside =
+    pub(super) fn may_include(&self, name: &str, is_tree: bool) -> bool {
+        let is_inside =
             |key: &str| is_tree && key.strip_prefix(name).is_some_and(|rest| rest.starts_with('/'));
-        if !name.starts_with(&self.prefix) && !lies_inside(&self.prefix) {
+        if !name.starts_with(&self.prefix) && !is_inside(&self.prefix) {
             return false;
         }
-        name > self.after.as_str() || is_tree && (lies_inside(&self.after) || format!("{name}/") > self.after)
+        name > self.after.as_str() || is_tree && (is_inside(&self.after) || format!("{name}/") > self.after)
     }
 
     /// Returns the files of a tree that the page may need, with one file for each folder. Their keys start
-    /// with `begins`. One extra entry indicates truncation. The cost does not depend on the number of skipped
-    /// files.
-    pub(super) fn candidates(&self, begins: &str, table: &Lookup, modified: &str) -> Vec<Object> {
-        let key = |path: &[u8]| [begins.as_bytes(), path].concat();
+    /// with `key_prefix`. One extra entry indicates truncation. The cost does not depend on the number of
+    /// skipped files.
+    pub(super) fn candidates(&self, key_prefix: &str, table: &Lookup, modified: &str) -> Vec<Object> {
+        let key = |path: &[u8]| [key_prefix.as_bytes(), path].concat();
         let mut files = table.files_from(&|path| {
             let key = key(path);
             key.as_slice() < self.prefix.as_bytes() || key.as_slice() <= self.after.as_bytes()
         });
         let mut objects = Vec::new();
-        while let Some(file) = files.next().filter(|_| objects.len() <= self.most) {
+        while let Some(file) = files.next().filter(|_| objects.len() <= self.max_keys) {
             let bytes = key(file.path);
             if !bytes.starts_with(self.prefix.as_bytes()) {
                 break;
@@ -121,7 +121,7 @@ impl Query {
                     key.as_slice() < folder || key.starts_with(folder)
                 });
             }
-            if !self.is_told(folder.unwrap_or(&text)) {
+            if !self.is_on_earlier_page(folder.unwrap_or(&text)) {
                 let (etag, modified) = (file.blob.to_hex(), modified.to_owned());
                 objects.push(Object { key: text, size_bytes: file.size_bytes, etag, modified });
             }
@@ -130,7 +130,7 @@ impl Query {
     }
 
     /// Whether an earlier page contained this key or its folder.
-    fn is_told(&self, key: &str) -> bool {
+    fn is_on_earlier_page(&self, key: &str) -> bool {
         let in_folder = !self.delimiter.is_empty()
             && self.after.ends_with(&self.delimiter)
             && self.after.len() > self.prefix.len()
@@ -148,15 +148,15 @@ impl Page {
         self.truncated
     }
 
-    fn has_room(&mut self) -> bool {
-        self.truncated = self.objects.len() + self.folders.len() >= self.query.most;
+    fn check_capacity(&mut self) -> bool {
+        self.truncated = self.objects.len() + self.folders.len() >= self.query.max_keys;
         !self.truncated
     }
 
     /// Adds a common prefix, which represents all keys below it.
     pub(super) fn add_folder(&mut self, folder: &str) {
         let known = self.folders.last().is_some_and(|last| last == folder);
-        if !known && !self.query.is_told(folder) && self.has_room() {
+        if !known && !self.query.is_on_earlier_page(folder) && self.check_capacity() {
             folder.clone_into(&mut self.last);
             self.folders.push(folder.to_owned());
         }
@@ -170,7 +170,7 @@ impl Page {
         if let Some(folder) = self.query.folder(&object.key).map(str::to_owned) {
             return self.add_folder(&folder);
         }
-        if !self.query.is_told(&object.key) && self.has_room() {
+        if !self.query.is_on_earlier_page(&object.key) && self.check_capacity() {
             self.last.clone_from(&object.key);
             self.objects.push(object);
         }
@@ -184,21 +184,21 @@ impl Page {
         };
         let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
         let mut put = |name: &str, value: &str| _ = write!(xml, "<{name}>{value}</{name}>");
-        let Query { second, prefix, delimiter, after, said, most, encoded } = &self.query;
+        let Query { is_v2, prefix, delimiter, after, echoed, max_keys, encoded } = &self.query;
         put("Name", &escape(bucket));
         put("Prefix", &text(prefix));
         if !delimiter.is_empty() {
             put("Delimiter", &text(delimiter));
         }
-        put("MaxKeys", &most.to_string());
+        put("MaxKeys", &max_keys.to_string());
         if *encoded {
             put("EncodingType", "url");
         }
         // `max-keys=0` has no next page.
-        let is_truncated = self.truncated && *most > 0;
+        let is_truncated = self.truncated && *max_keys > 0;
         put("IsTruncated", if is_truncated { "true" } else { "false" });
-        if *second {
-            for (name, value) in said {
+        if *is_v2 {
+            for (name, value) in echoed {
                 put(name, &if *name == "StartAfter" { text(value) } else { escape(value).into_owned() });
             }
             put("KeyCount", &(self.objects.len() + self.folders.len()).to_string());
@@ -258,17 +258,17 @@ mod tests {
 
     #[test]
     fn names_outside_the_page_are_not_opened() {
-        let shows = |prefix: &str, after: &str| {
+        let includes = |prefix: &str, after: &str| {
             let query = Query { prefix: prefix.to_owned(), after: after.to_owned(), ..Query::default() };
             [("m:v1", false), ("m:v1", true), ("m:v10", true), ("m:v11", true)]
-                .map(|(name, is_tree)| query.may_show(name, is_tree))
+                .map(|(name, is_tree)| query.may_include(name, is_tree))
         };
-        assert_eq!(shows("m:v1", ""), [true; 4]);
-        assert_eq!(shows("m:v10/", ""), [false, false, true, false]);
-        assert_eq!(shows("m:v1/a", ""), [false, true, false, false]);
-        assert_eq!(shows("", "m:v1"), [false, true, true, true]);
-        assert_eq!(shows("", "m:v1-"), [false, true, true, true]);
-        assert_eq!(shows("", "m:v10/z"), [false, false, true, true]);
+        assert_eq!(includes("m:v1", ""), [true; 4]);
+        assert_eq!(includes("m:v10/", ""), [false, false, true, false]);
+        assert_eq!(includes("m:v1/a", ""), [false, true, false, false]);
+        assert_eq!(includes("", "m:v1"), [false, true, true, true]);
+        assert_eq!(includes("", "m:v1-"), [false, true, true, true]);
+        assert_eq!(includes("", "m:v10/z"), [false, false, true, true]);
     }
 
     proptest! {
@@ -279,16 +279,16 @@ mod tests {
             prefix in "(n(/[ab/-]{0,2})?)?",
             after in "(n/[ab/-]{0,4})?",
             delimiter in "/|/|-|--|",
-            most in 0usize..6,
+            max_keys in 0usize..6,
         ) {
-            let (table, query) = (lookup(&paths), Query { prefix, after, delimiter, most, ..Query::default() });
+            let (table, query) = (lookup(&paths), Query { prefix, after, delimiter, max_keys, ..Query::default() });
             let keys = table.tree().iter().filter_map(|entry| Some(format!("n/{}", str::from_utf8(entry.path).ok()?)));
             let [mut expected, mut found] = [(); 2].map(|()| Page::new(query.clone()));
             for key in keys.collect::<BTreeSet<_>>() {
                 expected.add(Object { key, size_bytes: 1 << 20, etag: BlobId::of(b"a").to_hex(), modified: String::new() });
             }
             let candidates = query.candidates("n/", &table, "");
-            prop_assert!(candidates.len() <= most + 1);
+            prop_assert!(candidates.len() <= max_keys + 1);
             candidates.into_iter().for_each(|object| found.add(object));
             prop_assert_eq!(found.xml("velo"), expected.xml("velo"));
         }
@@ -297,7 +297,7 @@ mod tests {
     fn page(parameters: &[(&str, &str)]) -> (Vec<String>, Vec<String>, Option<String>) {
         let parameters: Vec<_> =
             parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let mut page = Page::new(Query::read(&parameters).expect("good"));
+        let mut page = Page::new(Query::parse(&parameters).expect("good"));
         for key in ["a", "b/1", "b/2", "b/c/3", "c&d", "e/1", "f"] {
             let (etag, modified) = ("00".to_owned(), "2026-01-01T00:00:00.000Z".to_owned());
             page.add(Object { key: key.to_owned(), size_bytes: 1, etag, modified });
@@ -307,11 +307,11 @@ mod tests {
     }
 
     #[test]
-    fn a_client_hears_what_it_has_asked_for() {
+    fn the_response_follows_the_parameters() {
         let xml = |parameters: &[(&str, &str)]| {
             let parameters: Vec<_> =
                 parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-            let mut page = Page::new(Query::read(&parameters)?);
+            let mut page = Page::new(Query::parse(&parameters)?);
             for key in ["a b", "c\u{1}"] {
                 let (etag, modified) = ("00".to_owned(), String::new());
                 page.add(Object { key: key.to_owned(), size_bytes: 1, etag, modified });
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_join_without_a_gap_and_folders_stand_once() {
+    fn pages_contain_each_key_and_folder_once() {
         let all = page(&[("list-type", "2")]);
         assert_eq!((all.0.len(), all.1.len(), all.2), (7, 0, None));
         let (keys, folders, _) = page(&[("delimiter", "/")]);

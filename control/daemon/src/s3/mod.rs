@@ -40,17 +40,17 @@ pub(crate) use node::S3Node;
 
 use self::error::{Code, S3Error, XML};
 use self::multipart::Uploads;
-use self::object::Heads;
+use self::object::HeadCache;
 use self::publish::Publisher;
-use self::signature::{Credentials, Proof};
+use self::signature::{Authorization, Credentials};
 use crate::endpoint::{ApiError, HostNames};
 use crate::now_ms;
 use crate::remote::{Bucket, RemoteError};
 
 /// The bucket of the cluster's names.
-const NAMES: &str = "velo";
+const NAMES_BUCKET: &str = "velo";
 /// Supported query parameters of read requests.
-const PLAIN: [&str; 13] = [
+const READ_PARAMETERS: [&str; 13] = [
     "list-type",
     "prefix",
     "delimiter",
@@ -76,7 +76,7 @@ const OVERRIDES: [&str; 6] = [
 ];
 
 /// Maximum size of the URL and headers. S3 allows 8 KiB of headers; the rest is for long keys and tokens.
-const MOST_HEAD_BYTES: usize = 32 << 10;
+const MAX_HEAD_BYTES: usize = 32 << 10;
 
 /// The state that all requests share.
 #[derive(Clone)]
@@ -84,13 +84,13 @@ struct Endpoint {
     node: Arc<dyn S3Node>,
     settings: Arc<velo_config::S3>,
     hosts: HostNames,
-    heads: Arc<Heads>,
+    heads: Arc<HeadCache>,
     publisher: Arc<Publisher>,
     uploads: Arc<Uploads>,
 }
 
 /// A parsed request, without its body.
-struct Asked {
+struct Request {
     method: Method,
     bucket: String,
     key: String,
@@ -98,13 +98,13 @@ struct Asked {
     headers: HeaderMap,
 }
 
-impl Asked {
+impl Request {
     fn header(&self, name: HeaderName) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
     fn parameter(&self, name: &str) -> Option<&str> {
-        self.parameters.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+        self.parameters.iter().find(|(candidate, _)| candidate == name).map(|(_, value)| value.as_str())
     }
 
     /// Applies the `response-*` parameters to the response headers.
@@ -128,26 +128,26 @@ pub(crate) fn router(node: Arc<dyn S3Node>, settings: velo_config::S3, hosts: Ho
         publisher: Arc::default(),
         uploads: Arc::default(),
     };
-    Router::new().fallback(answer).with_state(state)
+    Router::new().fallback(handle).with_state(state)
 }
 
 /// Formats a rejection by the port's guard as an S3 error.
-pub(super) fn refusal(error: ApiError) -> Response {
+pub(super) fn error_response(error: ApiError) -> Response {
     S3Error::from(error).into_response()
 }
 
-async fn answer(
+async fn handle(
     State(endpoint): State<Endpoint>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    endpoint.answer(method, &uri, headers, body).await.unwrap_or_else(IntoResponse::into_response)
+    endpoint.handle(method, &uri, headers, body).await.unwrap_or_else(IntoResponse::into_response)
 }
 
-fn not_implemented(what: &str) -> S3Error {
-    S3Error::new(Code::NotImplemented, format!("this endpoint does not {what}"))
+fn not_implemented(action: &str) -> S3Error {
+    S3Error::new(Code::NotImplemented, format!("this endpoint does not {action}"))
 }
 
 impl From<RemoteError> for S3Error {
@@ -157,7 +157,7 @@ impl From<RemoteError> for S3Error {
 }
 
 impl Endpoint {
-    async fn answer(
+    async fn handle(
         &self,
         method: Method,
         uri: &Uri,
@@ -165,89 +165,96 @@ impl Endpoint {
         body: Body,
     ) -> Result<Response, S3Error> {
         let (path, query) = (uri.path(), uri.query().unwrap_or_default());
-        let of_headers: usize =
+        let header_bytes: usize =
             headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-        if of_headers + path.len() + query.len() > MOST_HEAD_BYTES {
-            let reason = format!("the headers and the URL have more than {MOST_HEAD_BYTES} bytes");
+        if header_bytes + path.len() + query.len() > MAX_HEAD_BYTES {
+            let reason = format!("the headers and the URL have more than {MAX_HEAD_BYTES} bytes");
             return Err(S3Error::new(Code::RequestHeaderSectionTooLarge, reason));
         }
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let in_host = host.and_then(|host| self.hosts.bucket(host)).map(str::to_owned);
-        let proof = self.proof((&method, path, query), (in_host.as_deref(), &headers))?;
+        let host_bucket = host.and_then(|host| self.hosts.bucket(host)).map(str::to_owned);
+        let auth = self.authenticate((&method, path, query), (host_bucket.as_deref(), &headers))?;
         let path = percent_decode_str(path).decode_utf8();
         let path = path.map_err(|_| S3Error::new(Code::InvalidURI, "the path is not UTF-8"))?;
         let path = path.strip_prefix('/').unwrap_or(&path);
         if path.split('/').any(|part| part == "." || part == "..") {
             return Err(S3Error::new(Code::InvalidURI, "the path has a part `.` or `..`"));
         }
-        let (bucket, key) = match &in_host {
+        let (bucket, key) = match &host_bucket {
             Some(bucket) => (bucket.as_str(), path),
             None => path.split_once('/').unwrap_or((path, "")),
         };
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
         let mut parameters = signature::parameters(query);
-        parameters.retain(|(name, _)| !signature::is_of_signature(name));
-        let asked = Asked { method, bucket, key, parameters, headers };
-        if asked.method == Method::GET || asked.method == Method::HEAD {
-            self.read(&asked).await
+        parameters.retain(|(name, _)| !signature::is_signature_parameter(name));
+        let request = Request { method, bucket, key, parameters, headers };
+        if request.method == Method::GET || request.method == Method::HEAD {
+            self.read(&request).await
         } else {
-            self.change(&asked, proof, body).await
+            self.write(&request, auth, body).await
         }
     }
 
     /// Verifies the signature of a request, if the configuration requires one.
-    fn proof(
+    fn authenticate(
         &self,
-        asked: (&Method, &str, &str),
-        (in_host, headers): (Option<&str>, &HeaderMap),
-    ) -> Result<Proof, S3Error> {
+        request: (&Method, &str, &str),
+        (host_bucket, headers): (Option<&str>, &HeaderMap),
+    ) -> Result<Authorization, S3Error> {
         let settings = &*self.settings;
-        let of = |access_key: &String, secret_key: &String, may_write| {
+        let credentials = |access_key: &String, secret_key: &String, may_write| {
             let (access_key, secret_key) = (access_key.clone(), secret_key.clone());
             (!secret_key.is_empty()).then_some(Credentials { access_key, secret_key, may_write })
         };
-        let reads = of(&settings.access_key, &settings.secret_key, false);
-        let writes = of(&settings.write_access_key, &settings.write_secret_key, true);
-        let signer = signature::signer(asked.2, headers);
-        let is_writer = writes.as_ref().is_some_and(|writes| Some(&writes.access_key) == signer.as_ref());
+        let read_key = credentials(&settings.access_key, &settings.secret_key, false);
+        let write_key = credentials(&settings.write_access_key, &settings.write_secret_key, true);
+        let signer = signature::signer(request.2, headers);
+        let is_writer =
+            write_key.as_ref().is_some_and(|write_key| Some(&write_key.access_key) == signer.as_ref());
         // Without a key for reading everybody may read.
-        if reads.is_none() && !is_writer {
-            return Ok(Proof { may_write: false, payload: signature::UNSIGNED.to_owned(), chain: None });
+        if read_key.is_none() && !is_writer {
+            return Ok(Authorization {
+                may_write: false,
+                payload: signature::UNSIGNED.to_owned(),
+                chain: None,
+            });
         }
-        let known: Vec<Credentials> = reads.into_iter().chain(writes).collect();
-        signature::check(&known, asked, (in_host, headers), now_ms())
+        let known: Vec<Credentials> = read_key.into_iter().chain(write_key).collect();
+        signature::check(&known, request, (host_bucket, headers), now_ms())
     }
 
-    async fn read(&self, asked: &Asked) -> Result<Response, S3Error> {
-        let is_known = |name: &str| PLAIN.contains(&name) || OVERRIDES.contains(&name);
-        if let Some((name, _)) = asked.parameters.iter().find(|(name, _)| !is_known(name)) {
+    async fn read(&self, request: &Request) -> Result<Response, S3Error> {
+        let is_known = |name: &str| READ_PARAMETERS.contains(&name) || OVERRIDES.contains(&name);
+        if let Some((name, _)) = request.parameters.iter().find(|(name, _)| !is_known(name)) {
             return Err(not_implemented(&format!("support the parameter `{name}`")));
         }
-        match (asked.bucket.as_str(), asked.key.as_str()) {
+        match (request.bucket.as_str(), request.key.as_str()) {
             ("", _) => Ok(self.buckets()),
-            (NAMES, "") if asked.parameter("location").is_some() => {
-                let place =
+            (NAMES_BUCKET, "") if request.parameter("location").is_some() => {
+                let xml =
                     format!("{XML}<LocationConstraint xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"/>");
-                Ok(([(header::CONTENT_TYPE, "application/xml")], place).into_response())
+                Ok(([(header::CONTENT_TYPE, "application/xml")], xml).into_response())
             }
-            (NAMES, "") => {
-                let page = names::list(&*self.node, listing::Query::read(&asked.parameters)?).await?;
-                Ok(([(header::CONTENT_TYPE, "application/xml")], page.xml(NAMES)).into_response())
+            (NAMES_BUCKET, "") => {
+                let page = names::list(&*self.node, listing::Query::parse(&request.parameters)?).await?;
+                Ok(([(header::CONTENT_TYPE, "application/xml")], page.xml(NAMES_BUCKET)).into_response())
             }
-            (NAMES, _) => names::get(&*self.node, asked).await,
+            (NAMES_BUCKET, _) => names::get(&*self.node, request).await,
             (bucket, key) => {
                 let bucket = self.bucket(bucket)?;
-                if key.is_empty() || asked.parameter("versionId").is_some() {
-                    let answer = bucket.ask(&asked.method, key, &asked.parameters, &asked.headers).await?;
-                    return Ok(passed_on(answer));
+                if key.is_empty() || request.parameter("versionId").is_some() {
+                    let response = bucket
+                        .forward_read(&request.method, key, &request.parameters, &request.headers)
+                        .await?;
+                    return Ok(proxy_response(response));
                 }
-                self.object(&bucket, asked).await
+                self.object(&bucket, request).await
             }
         }
     }
 
     fn buckets(&self) -> Response {
-        let names = self.settings.buckets.iter().map(String::as_str).chain([NAMES]);
+        let names = self.settings.buckets.iter().map(String::as_str).chain([NAMES_BUCKET]);
         let buckets = names.map(|name| {
             let name = escape(name);
             format!(
@@ -264,7 +271,7 @@ impl Endpoint {
     /// Opens a bucket if `s3.buckets` allows it.
     fn bucket(&self, name: &str) -> Result<Arc<Bucket>, S3Error> {
         let allowed = &self.settings.buckets;
-        if !allowed.is_empty() && !allowed.iter().any(|own| own == name) {
+        if !allowed.is_empty() && !allowed.iter().any(|candidate| candidate == name) {
             return Err(S3Error::new(
                 Code::NoSuchBucket,
                 format!("`s3.buckets` of this node does not name {name}"),
@@ -276,12 +283,12 @@ impl Endpoint {
 }
 
 /// Converts the bucket's response into a response for the client.
-fn passed_on(answer: reqwest::Response) -> Response {
-    let (status, mut headers) = (answer.status(), answer.headers().clone());
+fn proxy_response(upstream: reqwest::Response) -> Response {
+    let (status, mut headers) = (upstream.status(), upstream.headers().clone());
     for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
         headers.remove(name);
     }
-    let mut response = Response::new(Body::from_stream(answer.bytes_stream()));
+    let mut response = Response::new(Body::from_stream(upstream.bytes_stream()));
     (*response.status_mut(), *response.headers_mut()) = (status, headers);
     response
 }

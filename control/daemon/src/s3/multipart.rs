@@ -21,28 +21,28 @@ use velo_object::Named;
 
 use super::error::{Code, S3Error, XML};
 use super::node::S3Node;
-use super::payload::{Received, announced, receive, scratch};
+use super::payload::{ReceivedBody, declared_length, receive, temporary_file};
 use super::publish::{Publisher, UploadTarget};
-use super::signature::Proof;
+use super::signature::Authorization;
 use crate::endpoint::ApiError;
 use crate::remote::{Element, Pour, RemoteError};
 use crate::velod::VelodError;
 
 /// Maximum number of open uploads. Each holds a file descriptor.
-const MOST: usize = 256;
+const MAX_UPLOADS: usize = 256;
 /// Idle time after which an upload expires.
-const IDLE: Duration = Duration::from_secs(24 * 3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of parts, as in S3.
-const MOST_PARTS: u32 = 10_000;
+const MAX_PARTS: u32 = 10_000;
 /// Interval between keep-alive bytes while an upload is completed. Clients time out after a minute.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Size of one read from the temporary file.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The position of a received part in the temporary file.
 #[derive(Debug, Clone)]
 struct Part {
-    at: u64,
+    offset: u64,
     size_bytes: u64,
     etag: String,
 }
@@ -56,24 +56,24 @@ struct Parts {
 
 struct Upload {
     target: UploadTarget,
-    used: Mutex<Instant>,
+    last_used: Mutex<Instant>,
     /// `None` after completion.
     parts: Mutex<Option<Parts>>,
     /// The ETag of the completed object.
-    done: OnceCell<String>,
+    etag: OnceCell<String>,
 }
 
 /// Open uploads by id. Completed ones stay for a while, because a client may repeat the completion request.
 #[derive(Default)]
 pub(super) struct Uploads(Mutex<HashMap<String, Arc<Upload>>>);
 
-fn unknown() -> S3Error {
+fn no_such_upload() -> S3Error {
     S3Error::new(Code::NoSuchUpload, "this node has no such upload: it has ended, or the node has restarted")
 }
 
 impl Uploads {
     /// Handles CreateMultipartUpload.
-    pub(super) fn begin(
+    pub(super) fn create(
         &self,
         node: &Arc<dyn S3Node>,
         target: UploadTarget,
@@ -82,16 +82,16 @@ impl Uploads {
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(|error| S3Error::new(Code::InternalError, error))?;
         let id = hex::encode(random);
-        let file = scratch(node.temporary_dir())?;
+        let file = temporary_file(node.temporary_dir())?;
         let parts = Mutex::new(Some(Parts { file, end: 0, parts: HashMap::new() }));
-        let upload = Upload { target, used: Mutex::new(Instant::now()), parts, done: OnceCell::new() };
+        let upload = Upload { target, last_used: Mutex::new(Instant::now()), parts, etag: OnceCell::new() };
         let mut uploads = self.0.lock();
-        uploads.retain(|_, old| old.used.lock().elapsed() < IDLE);
-        if uploads.len() >= MOST {
+        uploads.retain(|_, old| old.last_used.lock().elapsed() < IDLE_TIMEOUT);
+        if uploads.len() >= MAX_UPLOADS {
             uploads.retain(|_, old| old.parts.lock().is_some());
         }
-        if uploads.len() >= MOST {
-            return Err(S3Error::new(Code::SlowDown, format!("{MOST} uploads are open on this node")));
+        if uploads.len() >= MAX_UPLOADS {
+            return Err(S3Error::new(Code::SlowDown, format!("{MAX_UPLOADS} uploads are open on this node")));
         }
         uploads.insert(id.clone(), Arc::new(upload));
         let key = escape(key);
@@ -102,38 +102,38 @@ impl Uploads {
 
     fn find(&self, id: &str, target: &UploadTarget) -> Result<Arc<Upload>, S3Error> {
         let upload = self.0.lock().get(id).filter(|upload| upload.target == *target).cloned();
-        let upload = upload.ok_or_else(unknown)?;
-        *upload.used.lock() = Instant::now();
+        let upload = upload.ok_or_else(no_such_upload)?;
+        *upload.last_used.lock() = Instant::now();
         Ok(upload)
     }
 
     /// Handles UploadPart.
-    pub(super) async fn take(
+    pub(super) async fn upload_part(
         &self,
         (id, number): (&str, &str),
         target: &UploadTarget,
         headers: &HeaderMap,
-        proof: Proof,
+        auth: Authorization,
         body: Body,
     ) -> Result<Response, S3Error> {
-        let number = number.parse().ok().filter(|number| (1..=MOST_PARTS).contains(number));
+        let number = number.parse().ok().filter(|number| (1..=MAX_PARTS).contains(number));
         let number =
             number.ok_or_else(|| S3Error::new(Code::InvalidArgument, "partNumber must be 1 to 10000"))?;
         let upload = self.find(id, target)?;
-        let size_bytes = announced(headers, &proof)?;
-        let (file, at) = {
+        let size_bytes = declared_length(headers, &auth)?;
+        let (file, offset) = {
             let mut parts = upload.parts.lock();
-            let parts = parts.as_mut().ok_or_else(unknown)?;
-            let at = parts.end;
+            let parts = parts.as_mut().ok_or_else(no_such_upload)?;
+            let offset = parts.end;
             parts.end += size_bytes;
-            (Arc::clone(&parts.file), at)
+            (Arc::clone(&parts.file), offset)
         };
-        let Received { sha256, checksum, .. } = receive((&file, at), headers, proof, body).await?;
+        let ReceivedBody { sha256, checksum, .. } = receive((&file, offset), headers, auth, body).await?;
         let etag = hex::encode(sha256);
         if let Some(parts) = &mut *upload.parts.lock() {
-            parts.parts.insert(number, Part { at, size_bytes, etag: etag.clone() });
+            parts.parts.insert(number, Part { offset, size_bytes, etag: etag.clone() });
         }
-        Ok(tagged(&etag, checksum))
+        Ok(upload_response(&etag, checksum))
     }
 
     /// Handles AbortMultipartUpload.
@@ -152,26 +152,26 @@ impl Uploads {
         target: &UploadTarget,
         list: &str,
     ) -> Result<Response, S3Error> {
-        let (upload, list) = (self.find(id, target)?, named(list)?);
+        let (upload, list) = (self.find(id, target)?, parse_part_list(list)?);
         let (node, publisher, key) = (node.clone(), Arc::clone(publisher), key.to_owned());
-        let mut work = tokio::spawn(async move {
-            let made = upload.done.get_or_try_init(|| upload.make(&node, &publisher, &list)).await?;
+        let mut task = tokio::spawn(async move {
+            let etag = upload.etag.get_or_try_init(|| upload.assemble(&node, &publisher, &list)).await?;
             Ok::<_, S3Error>(format!(
-                "<CompleteMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{}</Key><ETag>&quot;{made}&quot;</ETag></CompleteMultipartUploadResult>",
+                "<CompleteMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{}</Key><ETag>&quot;{etag}&quot;</ETag></CompleteMultipartUploadResult>",
                 escape(&key)
             ))
         });
-        if let Ok(done) = tokio::time::timeout(SIGN_OF_LIFE, &mut work).await {
-            return Ok(document(&done.map_err(|error| S3Error::new(Code::InternalError, error))??));
+        if let Ok(result) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut task).await {
+            return Ok(document(&result.map_err(|error| S3Error::new(Code::InternalError, error))??));
         }
         // Like S3, send status 200 and then spaces until the result is known. The body may be an error.
-        let rest = futures_util::stream::unfold(Some(work), |work| async move {
-            let mut work = work?;
-            match tokio::time::timeout(SIGN_OF_LIFE, &mut work).await {
-                Err(_) => Some((" ".to_owned(), Some(work))),
-                Ok(done) => {
-                    let done = done.unwrap_or_else(|error| Err(S3Error::new(Code::InternalError, error)));
-                    Some((done.unwrap_or_else(|error| error.element()), None))
+        let rest = futures_util::stream::unfold(Some(task), |task| async move {
+            let mut task = task?;
+            match tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut task).await {
+                Err(_) => Some((" ".to_owned(), Some(task))),
+                Ok(result) => {
+                    let result = result.unwrap_or_else(|error| Err(S3Error::new(Code::InternalError, error)));
+                    Some((result.unwrap_or_else(|error| error.element()), None))
                 }
             }
         });
@@ -182,7 +182,7 @@ impl Uploads {
 }
 
 impl Upload {
-    async fn make(
+    async fn assemble(
         &self,
         node: &Arc<dyn S3Node>,
         publisher: &Publisher,
@@ -190,7 +190,7 @@ impl Upload {
     ) -> Result<String, S3Error> {
         let (file, chosen) = {
             let parts = self.parts.lock();
-            let parts = parts.as_ref().ok_or_else(unknown)?;
+            let parts = parts.as_ref().ok_or_else(no_such_upload)?;
             let chosen = list.iter().map(|(number, etag)| {
                 let part = parts.parts.get(number).filter(|part| part.etag == *etag);
                 part.cloned().ok_or_else(|| {
@@ -204,8 +204,10 @@ impl Upload {
         };
         let size_bytes = chosen.iter().map(|part| part.size_bytes).sum();
         let ranges = chosen.into_iter().flat_map(|part| {
-            let end = part.at + part.size_bytes;
-            (part.at..end).step_by(CHUNK_BYTES as usize).map(move |at| at..end.min(at + CHUNK_BYTES))
+            let end = part.offset + part.size_bytes;
+            (part.offset..end)
+                .step_by(CHUNK_BYTES as usize)
+                .map(move |offset| offset..end.min(offset + CHUNK_BYTES))
         });
         let chunks = futures_util::stream::iter(ranges).then(move |range| {
             let file = Arc::clone(&file);
@@ -220,9 +222,9 @@ impl Upload {
         });
         let failed = |error: ApiError| S3Error::from(error);
         let pipe = |error: std::io::Error| failed(VelodError::Down(error.to_string()).into());
-        let (pour, reader) = Pour::new(chunks.boxed(), "").map_err(pipe)?;
-        let (ingested, poured) = tokio::join!(node.velod().ingest_sized(size_bytes, reader), pour.run());
-        poured.map_err(|error| failed(error.into()))?;
+        let (writer, reader) = Pour::new(chunks.boxed(), "").map_err(pipe)?;
+        let (ingested, written) = tokio::join!(node.velod().ingest_sized(size_bytes, reader), writer.run());
+        written.map_err(|error| failed(error.into()))?;
         let blob = ingested.map_err(|error| failed(error.into()))?.blob;
         publisher.put(node, self.target.clone(), Named { blob, size_bytes }).await?;
         self.parts.lock().take();
@@ -231,7 +233,7 @@ impl Upload {
 }
 
 /// Parses the part numbers and ETags in a CompleteMultipartUpload request.
-fn named(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
+fn parse_part_list(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
     let malformed = || S3Error::new(Code::MalformedXML, "the body is not a list of parts");
     let list =
         Element::parse(list).filter(|list| list.name() == "CompleteMultipartUpload").ok_or_else(malformed)?;
@@ -251,7 +253,7 @@ fn document(element: &str) -> Response {
 }
 
 /// Builds the response to a successful upload.
-pub(super) fn tagged(etag: &str, checksum: Option<(String, String)>) -> Response {
+pub(super) fn upload_response(etag: &str, checksum: Option<(String, String)>) -> Response {
     let mut response = [(header::ETAG, format!("\"{etag}\""))].into_response();
     if let Some((name, value)) = checksum
         && let (Ok(name), Ok(value)) = (name.parse::<header::HeaderName>(), value.parse())
@@ -269,7 +271,7 @@ mod tests {
     fn a_list_names_parts_in_their_order() {
         let list = |parts: &str| {
             let list = format!("<CompleteMultipartUpload xmlns=\"x\">{parts}</CompleteMultipartUpload>");
-            named(&list).map_err(|error| error.code)
+            parse_part_list(&list).map_err(|error| error.code)
         };
         let part =
             |number: u32| format!("<Part><ETag>&quot;a&quot;</ETag><PartNumber>{number}</PartNumber></Part>");
@@ -277,6 +279,6 @@ mod tests {
         assert_eq!(list(&(part(3) + &part(1))), Err(Code::InvalidPartOrder));
         assert_eq!(list(&(part(1) + &part(1))), Err(Code::InvalidPartOrder));
         assert_eq!(list(""), Err(Code::MalformedXML));
-        assert_eq!(named("no XML").map_err(|error| error.code), Err(Code::MalformedXML));
+        assert_eq!(parse_part_list("no XML").map_err(|error| error.code), Err(Code::MalformedXML));
     }
 }

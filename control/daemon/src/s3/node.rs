@@ -29,7 +29,8 @@ pub(crate) trait S3Node: Node {
     /// Imports the part of an object that contains `offset`. The rest follows in the background.
     async fn import_part(&self, object: &SourceFile, offset: u64) -> Result<Part, ImportError>;
 
-    /// Records the content of an object that was written through this node, so that it need not be downloaded.
+    /// Records the content of an object that was written through this node, so that it need not be
+    /// downloaded.
     async fn record_upload(&self, object: &SourceFile, content: Named) -> Result<(), VelodError>;
 
     /// Updates a name of the cluster.

@@ -17,30 +17,30 @@ use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use velo_proto::questions::SourceFile;
 
-use super::conditions::{Outcome, outcome};
+use super::conditions::{Outcome, evaluate};
 use super::error::{Code, S3Error};
 use super::node::S3Node;
-use super::{Asked, Endpoint, passed_on};
+use super::{Endpoint, Request, proxy_response};
 use crate::endpoint::ApiError;
 use crate::endpoint::content::{as_blob, chunks};
-use crate::endpoint::range::{Wanted, wanted};
-use crate::endpoint::reader::Opened;
-use crate::endpoint::sendfile::Ranges;
+use crate::endpoint::range::{RequestedRange, parse_range};
+use crate::endpoint::reader::OpenBlob;
+use crate::endpoint::sendfile::SendfileQueue;
 use crate::imports::{ImportError, Part, s3_object};
 use crate::keyed_lock::KeyedLock;
 use crate::remote::{Bucket, RemoteError};
 
 /// Maximum wait for the first bytes of an object that is being imported. Clients time out after 60 s, and
 /// retry after an error.
-const ROUND: Duration = Duration::from_secs(45);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum number of objects whose metadata is cached.
-const MOST_HEADS: usize = 100_000;
+const MAX_CACHED_HEADS: usize = 100_000;
 /// Maximum number of retries for an object that was replaced or lost during the request.
-const TRIES: usize = 3;
+const MAX_RETRIES: usize = 3;
 const CHECKSUM_MODE: HeaderName = HeaderName::from_static("x-amz-checksum-mode");
 const PARTS_COUNT: HeaderName = HeaderName::from_static("x-amz-mp-parts-count");
 /// Headers that describe one response and not the object.
-const OF_ONE_ANSWER: [&str; 10] = [
+const PER_RESPONSE_HEADERS: [&str; 10] = [
     "accept-ranges",
     "connection",
     "content-length",
@@ -55,66 +55,66 @@ const OF_ONE_ANSWER: [&str; 10] = [
 
 /// A cache of HEAD responses by `BUCKET/KEY`, with the time of each request.
 #[derive(Debug, Default)]
-pub(super) struct Heads {
-    known: Mutex<BTreeMap<String, (Instant, Arc<HeaderMap>)>>,
+pub(super) struct HeadCache {
+    entries: Mutex<BTreeMap<String, (Instant, Arc<HeaderMap>)>>,
     /// Number of invalidations. A response that was in flight during one may be stale.
-    forgotten: AtomicU64,
-    asking: KeyedLock,
+    invalidations: AtomicU64,
+    requests: KeyedLock,
 }
 
-impl Heads {
-    fn get(&self, place: &str, is_current: impl Fn(Instant) -> bool) -> Option<Arc<HeaderMap>> {
-        let heads = self.known.lock();
-        heads.get(place).filter(|(asked, _)| is_current(*asked)).map(|(_, head)| Arc::clone(head))
+impl HeadCache {
+    fn get(&self, path: &str, is_current: impl Fn(Instant) -> bool) -> Option<Arc<HeaderMap>> {
+        let heads = self.entries.lock();
+        heads.get(path).filter(|(fetched_at, _)| is_current(*fetched_at)).map(|(_, head)| Arc::clone(head))
     }
 
     /// Returns the cached metadata, or requests it. Concurrent callers share one request.
-    async fn current<R, E>(
+    async fn get_or_fetch<R, E>(
         &self,
-        place: String,
+        path: String,
         is_current: impl Fn(Instant) -> bool,
-        ask: impl AsyncFnOnce() -> Result<Result<HeaderMap, R>, E>,
+        fetch: impl AsyncFnOnce() -> Result<Result<HeaderMap, R>, E>,
     ) -> Result<Result<Arc<HeaderMap>, R>, E> {
-        if let Some(known) = self.get(&place, &is_current) {
-            return Ok(Ok(known));
+        if let Some(cached) = self.get(&path, &is_current) {
+            return Ok(Ok(cached));
         }
-        let _turn = self.asking.lock(&place).await;
-        if let Some(known) = self.get(&place, &is_current) {
-            return Ok(Ok(known));
+        let _guard = self.requests.lock(&path).await;
+        if let Some(cached) = self.get(&path, &is_current) {
+            return Ok(Ok(cached));
         }
-        let (asked, forgotten) = (Instant::now(), self.forgotten.load(Ordering::Acquire));
-        Ok(ask().await?.map(|said| {
-            let said = Arc::new(said);
-            let mut known = self.known.lock();
-            if self.forgotten.load(Ordering::Acquire) == forgotten {
-                if known.len() >= MOST_HEADS {
-                    known.pop_first();
+        let (fetched_at, invalidations) = (Instant::now(), self.invalidations.load(Ordering::Acquire));
+        Ok(fetch().await?.map(|metadata| {
+            let metadata = Arc::new(metadata);
+            let mut cached = self.entries.lock();
+            if self.invalidations.load(Ordering::Acquire) == invalidations {
+                if cached.len() >= MAX_CACHED_HEADS {
+                    cached.pop_first();
                 }
-                known.insert(place, (asked, Arc::clone(&said)));
+                cached.insert(path, (fetched_at, Arc::clone(&metadata)));
             }
-            said
+            metadata
         }))
     }
 
     /// Invalidates the metadata of one object.
-    pub(super) fn forget(&self, place: &str) {
-        let mut known = self.known.lock();
-        self.forgotten.fetch_add(1, Ordering::AcqRel);
-        known.remove(place);
+    pub(super) fn invalidate(&self, path: &str) {
+        let mut cached = self.entries.lock();
+        self.invalidations.fetch_add(1, Ordering::AcqRel);
+        cached.remove(path);
     }
 
     /// Invalidates the metadata of all objects under a prefix.
-    pub(super) fn forget_all(&self, beginning: &str) {
-        let mut known = self.known.lock();
-        self.forgotten.fetch_add(1, Ordering::AcqRel);
-        known.retain(|place, _| !place.starts_with(beginning));
+    pub(super) fn invalidate_prefix(&self, prefix: &str) {
+        let mut cached = self.entries.lock();
+        self.invalidations.fetch_add(1, Ordering::AcqRel);
+        cached.retain(|path, _| !path.starts_with(prefix));
     }
 }
 
-/// Whether an object is within `place`, which is `BUCKET` or `BUCKET/PREFIX`.
-fn is_within(bucket: &str, key: &str, place: &str) -> bool {
-    let (name, beginning) = place.split_once('/').unwrap_or((place, ""));
-    name == bucket && key.starts_with(beginning)
+/// Whether an object is within `scope`, which is `BUCKET` or `BUCKET/PREFIX`.
+fn is_within(bucket: &str, key: &str, scope: &str) -> bool {
+    let (name, prefix) = scope.split_once('/').unwrap_or((scope, ""));
+    name == bucket && key.starts_with(prefix)
 }
 
 /// Whether the import failed because the object was replaced.
@@ -124,50 +124,54 @@ fn is_changed(error: &ImportError) -> bool {
 }
 
 /// The range of one part of a multipart object, and the number of parts.
-struct OfPart {
+struct PartRange {
     range: String,
     count: Option<HeaderValue>,
 }
 
 /// An open blob that holds a range of an object.
-struct Piece {
-    opened: Opened,
+struct OpenSegment {
+    opened: OpenBlob,
     part: Part,
 }
 
-/// Opens the blob that holds the byte `at` of an object.
-async fn piece(node: &Arc<dyn S3Node>, source: &SourceFile, at: u64) -> Result<Piece, PieceError> {
+/// Opens the blob that holds the byte `offset` of an object.
+async fn open_segment(
+    node: &Arc<dyn S3Node>,
+    source: &SourceFile,
+    offset: u64,
+) -> Result<OpenSegment, SegmentError> {
     if let Some(content) = node.imported(source).await
-        && let Some(opened) = node.content().open_here(content.blob).await
+        && let Some(opened) = node.content().open_local(content.blob).await
     {
-        return Ok(Piece { opened, part: Part { blob: content.blob, bytes: 0..content.size_bytes } });
+        return Ok(OpenSegment { opened, part: Part { blob: content.blob, bytes: 0..content.size_bytes } });
     }
-    let mut left = TRIES;
+    let mut retries_left = MAX_RETRIES;
     loop {
-        let part = node.import_part(source, at).await?;
+        let part = node.import_part(source, offset).await?;
         let size = part.bytes.end - part.bytes.start;
         match node.content().open(as_blob(part.blob), Some(size)).await {
-            Ok(opened) => return Ok(Piece { opened, part }),
+            Ok(opened) => return Ok(OpenSegment { opened, part }),
             // Its holder has left, or has deleted the segment after assembling the object.
-            Err(error) if error.status == StatusCode::NOT_FOUND && left > 0 => left -= 1,
+            Err(error) if error.status == StatusCode::NOT_FOUND && retries_left > 0 => retries_left -= 1,
             Err(error) => return Err(error.into()),
         }
     }
 }
 
 /// An error when opening a range of an object.
-enum PieceError {
+enum SegmentError {
     Changed,
     Other(ApiError),
 }
 
-impl From<ImportError> for PieceError {
+impl From<ImportError> for SegmentError {
     fn from(error: ImportError) -> Self {
         if is_changed(&error) { Self::Changed } else { Self::Other(error.into()) }
     }
 }
 
-impl From<ApiError> for PieceError {
+impl From<ApiError> for SegmentError {
     fn from(error: ApiError) -> Self {
         Self::Other(error)
     }
@@ -180,27 +184,27 @@ impl Endpoint {
         bucket: &Arc<Bucket>,
         key: &str,
     ) -> Result<Result<Arc<HeaderMap>, Response>, S3Error> {
-        let place = format!("{}/{key}", bucket.name());
-        let is_immutable = self.settings.immutable.iter().any(|stays| is_within(bucket.name(), key, stays));
-        let fresh = Duration::from_secs(self.settings.revalidate_s);
-        let is_current = |asked: Instant| is_immutable || asked.elapsed() < fresh;
-        let ask = async || {
+        let path = format!("{}/{key}", bucket.name());
+        let is_immutable = self.settings.immutable.iter().any(|scope| is_within(bucket.name(), key, scope));
+        let max_age = Duration::from_secs(self.settings.revalidate_s);
+        let is_current = |fetched_at: Instant| is_immutable || fetched_at.elapsed() < max_age;
+        let fetch = async || {
             let with_checksums = HeaderMap::from_iter([(CHECKSUM_MODE, HeaderValue::from_static("ENABLED"))]);
-            let answer = bucket.ask(&Method::HEAD, key, &[], &with_checksums).await?;
-            if answer.status().is_success() {
-                return Ok(Ok(answer.headers().clone()));
+            let upstream_response = bucket.forward_read(&Method::HEAD, key, &[], &with_checksums).await?;
+            if upstream_response.status().is_success() {
+                return Ok(Ok(upstream_response.headers().clone()));
             }
             // A response to HEAD has no body, so a GET is needed for the error code.
             let first = HeaderMap::from_iter([(header::RANGE, HeaderValue::from_static("bytes=0-0"))]);
-            Ok(Err(passed_on(bucket.ask(&Method::GET, key, &[], &first).await?)))
+            Ok(Err(proxy_response(bucket.forward_read(&Method::GET, key, &[], &first).await?)))
         };
-        self.heads.current(place, is_current, ask).await
+        self.heads.get_or_fetch(path, is_current, fetch).await
     }
 
     /// Handles GET and HEAD for an object of a bucket.
-    pub(super) async fn object(&self, bucket: &Arc<Bucket>, asked: &Asked) -> Result<Response, S3Error> {
-        let key = asked.key.as_str();
-        let mut left = TRIES;
+    pub(super) async fn object(&self, bucket: &Arc<Bucket>, request: &Request) -> Result<Response, S3Error> {
+        let key = request.key.as_str();
+        let mut retries_left = MAX_RETRIES;
         loop {
             let head = match self.head(bucket, key).await? {
                 Ok(head) => head,
@@ -209,21 +213,21 @@ impl Endpoint {
             let url = format!("s3://{}/{key}", bucket.name());
             let Some(source) = s3_object(url, &head) else {
                 // Without an ETag and a size, a cached copy cannot be validated.
-                return Ok(passed_on(
-                    bucket.ask(&asked.method, key, &asked.parameters, &asked.headers).await?,
+                return Ok(proxy_response(
+                    bucket.forward_read(&request.method, key, &request.parameters, &request.headers).await?,
                 ));
             };
-            let part = match asked.parameter("partNumber") {
-                Some(_) => match self.part(bucket, asked, &head).await? {
+            let part = match request.parameter("partNumber") {
+                Some(_) => match self.part(bucket, request, &head).await? {
                     Ok(part) => Some(part),
-                    Err(answer) => return Ok(answer),
+                    Err(upstream_response) => return Ok(upstream_response),
                 },
                 None => None,
             };
-            match self.version(bucket, asked, &head, source, part).await {
-                Err(None) if left > 0 => {
-                    self.heads.forget(&format!("{}/{key}", bucket.name()));
-                    left -= 1;
+            match self.serve_version(bucket, request, &head, source, part).await {
+                Err(None) if retries_left > 0 => {
+                    self.heads.invalidate(&format!("{}/{key}", bucket.name()));
+                    retries_left -= 1;
                 }
                 Err(None) => {
                     return Err(S3Error::new(Code::SlowDown, "the object keeps changing"));
@@ -239,10 +243,10 @@ impl Endpoint {
     async fn part(
         &self,
         bucket: &Arc<Bucket>,
-        asked: &Asked,
+        request: &Request,
         head: &HeaderMap,
-    ) -> Result<Result<OfPart, Response>, S3Error> {
-        if asked.headers.contains_key(header::RANGE) {
+    ) -> Result<Result<PartRange, Response>, S3Error> {
+        if request.headers.contains_key(header::RANGE) {
             return Err(S3Error::new(
                 Code::InvalidRequest,
                 "a request has a Range or a partNumber, not both",
@@ -250,63 +254,72 @@ impl Endpoint {
         }
         let version = head.get(header::ETAG).map(|etag| (header::IF_MATCH, etag.clone()));
         let version: HeaderMap = version.into_iter().collect();
-        let answer = bucket.ask(&Method::HEAD, &asked.key, &asked.parameters, &version).await?;
-        let range = answer.headers().get(header::CONTENT_RANGE).and_then(|range| range.to_str().ok());
+        let upstream_response =
+            bucket.forward_read(&Method::HEAD, &request.key, &request.parameters, &version).await?;
+        let range =
+            upstream_response.headers().get(header::CONTENT_RANGE).and_then(|range| range.to_str().ok());
         let range = range.and_then(|range| range.strip_prefix("bytes ")?.split('/').next());
-        let Some(range) = range.filter(|_| answer.status().is_success()) else {
-            let answer = bucket.ask(&asked.method, &asked.key, &asked.parameters, &asked.headers).await?;
-            return Ok(Err(passed_on(answer)));
+        let Some(range) = range.filter(|_| upstream_response.status().is_success()) else {
+            let upstream_response = bucket
+                .forward_read(&request.method, &request.key, &request.parameters, &request.headers)
+                .await?;
+            return Ok(Err(proxy_response(upstream_response)));
         };
-        Ok(Ok(OfPart { range: format!("bytes={range}"), count: answer.headers().get(PARTS_COUNT).cloned() }))
+        Ok(Ok(PartRange {
+            range: format!("bytes={range}"),
+            count: upstream_response.headers().get(PARTS_COUNT).cloned(),
+        }))
     }
 
     /// Builds the response for one version of an object. `Err(None)` means that the object has been replaced.
-    async fn version(
+    async fn serve_version(
         &self,
         bucket: &Arc<Bucket>,
-        asked: &Asked,
+        request: &Request,
         head: &HeaderMap,
         source: SourceFile,
-        part: Option<OfPart>,
+        part: Option<PartRange>,
     ) -> Result<Response, Option<S3Error>> {
         let size = source.size_bytes.unwrap_or(0);
-        let range = match outcome(&asked.headers, head) {
+        let range = match evaluate(&request.headers, head) {
             Outcome::Failed => {
                 let reason = "the object is not the version that the request asks for";
                 return Err(Some(S3Error::new(Code::PreconditionFailed, reason)));
             }
             Outcome::NotModified => {
                 let mut response = StatusCode::NOT_MODIFIED.into_response();
-                describe(response.headers_mut(), head, asked, false);
+                copy_metadata(response.headers_mut(), head, request, false);
                 return Ok(response);
             }
-            Outcome::Send { with_range } => asked.header(header::RANGE).filter(|_| with_range),
+            Outcome::Send { with_range } => request.header(header::RANGE).filter(|_| with_range),
         };
         let range = part.as_ref().map_or(range, |part| Some(part.range.as_str()));
-        let (status, bytes) = match wanted(range, size) {
-            Wanted::Whole => (StatusCode::OK, 0..size),
-            Wanted::Part(bytes) => (StatusCode::PARTIAL_CONTENT, bytes),
-            Wanted::Unsatisfiable => {
+        let (status, bytes) = match parse_range(range, size) {
+            RequestedRange::Full => (StatusCode::OK, 0..size),
+            RequestedRange::Partial(bytes) => (StatusCode::PARTIAL_CONTENT, bytes),
+            RequestedRange::Unsatisfiable => {
                 return Err(Some(S3Error::new(Code::InvalidRange, format!("the object has {size} bytes"))));
             }
         };
-        let body = if asked.method == Method::HEAD || bytes.is_empty() {
+        let body = if request.method == Method::HEAD || bytes.is_empty() {
             Body::empty()
         } else {
-            let first = tokio::time::timeout(ROUND, piece(&self.node, &source, bytes.start)).await;
+            let first =
+                tokio::time::timeout(FIRST_BYTE_TIMEOUT, open_segment(&self.node, &source, bytes.start))
+                    .await;
             let first = first.map_err(|_| {
-                let reason = "the object is still being read from its bucket: ask again";
+                let reason = "the object is still being read from its bucket: try again";
                 Some(S3Error::new(Code::SlowDown, reason))
             })?;
             let first = first.map_err(|error| match error {
-                PieceError::Changed => None,
-                PieceError::Other(error) => Some(error.into()),
+                SegmentError::Changed => None,
+                SegmentError::Other(error) => Some(error.into()),
             })?;
             self.body(bucket, source, first, bytes.clone())
         };
         let mut response = (status, body).into_response();
         let headers = response.headers_mut();
-        describe(headers, head, asked, status == StatusCode::OK);
+        copy_metadata(headers, head, request, status == StatusCode::OK);
         headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         headers.insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());
         if status == StatusCode::PARTIAL_CONTENT
@@ -321,47 +334,49 @@ impl Endpoint {
     }
 
     /// Streams a range of an object, which may span several segments.
-    fn body(&self, bucket: &Arc<Bucket>, source: SourceFile, first: Piece, range: Range<u64>) -> Body {
+    fn body(&self, bucket: &Arc<Bucket>, source: SourceFile, first: OpenSegment, range: Range<u64>) -> Body {
         let (node, heads) = (self.node.clone(), Arc::clone(&self.heads));
-        let place = format!("{}/{}", bucket.name(), source.url.splitn(4, '/').last().unwrap_or_default());
-        let (source, ranges) = (Arc::new(source), Ranges::current());
-        let pieces = futures_util::stream::try_unfold((range.start, Some(first)), move |(at, opened)| {
-            let (node, heads, source) = (node.clone(), Arc::clone(&heads), Arc::clone(&source));
-            let (place, ranges) = (place.clone(), ranges.clone());
-            async move {
-                if at >= range.end {
-                    return Ok(None);
+        let path = format!("{}/{}", bucket.name(), source.url.splitn(4, '/').last().unwrap_or_default());
+        let (source, ranges) = (Arc::new(source), SendfileQueue::current());
+        let segments =
+            futures_util::stream::try_unfold((range.start, Some(first)), move |(offset, opened)| {
+                let (node, heads, source) = (node.clone(), Arc::clone(&heads), Arc::clone(&source));
+                let (path, ranges) = (path.clone(), ranges.clone());
+                async move {
+                    if offset >= range.end {
+                        return Ok(None);
+                    }
+                    let OpenSegment { opened, part } = match opened {
+                        Some(opened) => opened,
+                        None => open_segment(&node, &source, offset).await.map_err(|error| match error {
+                            SegmentError::Changed => {
+                                heads.invalidate(&path);
+                                io::Error::other("the object was replaced while it was read")
+                            }
+                            SegmentError::Other(error) => io::Error::other(error.message),
+                        })?,
+                    };
+                    let end = range.end.min(part.bytes.end);
+                    let within = offset - part.bytes.start..end - part.bytes.start;
+                    Ok::<_, io::Error>(Some((chunks(opened, within, ranges), (end, None))))
                 }
-                let Piece { opened, part } = match opened {
-                    Some(opened) => opened,
-                    None => piece(&node, &source, at).await.map_err(|error| match error {
-                        PieceError::Changed => {
-                            heads.forget(&place);
-                            io::Error::other("the object was replaced while it was read")
-                        }
-                        PieceError::Other(error) => io::Error::other(error.message),
-                    })?,
-                };
-                let end = range.end.min(part.bytes.end);
-                let within = at - part.bytes.start..end - part.bytes.start;
-                Ok::<_, io::Error>(Some((chunks(opened, within, ranges), (end, None))))
-            }
-        });
-        Body::from_stream(pieces.try_flatten())
+            });
+        Body::from_stream(segments.try_flatten())
     }
 }
 
 /// Copies the object's metadata into the response headers, and applies the client's overrides.
-fn describe(headers: &mut HeaderMap, head: &HeaderMap, asked: &Asked, is_whole: bool) {
+fn copy_metadata(headers: &mut HeaderMap, head: &HeaderMap, request: &Request, is_whole: bool) {
     // A client would verify a range against the checksum of the complete object.
-    let with_checksums = (is_whole || asked.method == Method::HEAD) && asked.header(CHECKSUM_MODE).is_some();
+    let with_checksums =
+        (is_whole || request.method == Method::HEAD) && request.header(CHECKSUM_MODE).is_some();
     for (name, value) in head {
         let text = name.as_str();
-        if !OF_ONE_ANSWER.contains(&text) && (with_checksums || !text.starts_with("x-amz-checksum")) {
+        if !PER_RESPONSE_HEADERS.contains(&text) && (with_checksums || !text.starts_with("x-amz-checksum")) {
             headers.insert(name.clone(), value.clone());
         }
     }
-    asked.override_headers(headers);
+    request.override_headers(headers);
 }
 
 #[cfg(test)]
@@ -372,38 +387,38 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn however_many_want_to_know_the_same_the_bucket_is_asked_once() {
-        let (heads, asked) = (Heads::default(), AtomicUsize::new(0));
-        let ask = async || {
-            asked.fetch_add(1, Ordering::Relaxed);
+    async fn concurrent_lookups_share_one_request() {
+        let (heads, requests) = (HeadCache::default(), AtomicUsize::new(0));
+        let fetch = async || {
+            requests.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(10)).await;
             Ok::<_, Infallible>(Ok::<_, ()>(HeaderMap::new()))
         };
-        let all = (0..8).map(|_| heads.current("models/weights".to_owned(), |_| true, ask));
-        for known in futures_util::future::join_all(all).await {
-            assert!(known.is_ok_and(|said| said.is_ok()));
+        let all = (0..8).map(|_| heads.get_or_fetch("models/weights".to_owned(), |_| true, fetch));
+        for cached in futures_util::future::join_all(all).await {
+            assert!(cached.is_ok_and(|metadata| metadata.is_ok()));
         }
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
-        let again = heads.current("models/weights".to_owned(), |_| false, ask).await;
-        assert!(again.is_ok_and(|said| said.is_ok()));
-        assert_eq!(asked.load(Ordering::Relaxed), 2, "what is known is not current any more");
+        assert_eq!(requests.load(Ordering::Relaxed), 1);
+        let again = heads.get_or_fetch("models/weights".to_owned(), |_| false, fetch).await;
+        assert!(again.is_ok_and(|metadata| metadata.is_ok()));
+        assert_eq!(requests.load(Ordering::Relaxed), 2, "the cached entry is stale");
     }
 
     #[tokio::test]
-    async fn an_answer_from_before_a_change_is_not_kept() {
-        let heads = Heads::default();
-        let ask = async || {
+    async fn a_response_from_before_a_write_is_not_cached() {
+        let heads = HeadCache::default();
+        let fetch = async || {
             // The object is overwritten while the request is in flight.
-            heads.forget("models/weights");
+            heads.invalidate("models/weights");
             Ok::<_, Infallible>(Ok::<_, ()>(HeaderMap::new()))
         };
-        let said = heads.current("models/weights".to_owned(), |_| true, ask).await;
-        assert!(said.is_ok_and(|said| said.is_ok()));
+        let metadata = heads.get_or_fetch("models/weights".to_owned(), |_| true, fetch).await;
+        assert!(metadata.is_ok_and(|metadata| metadata.is_ok()));
         assert!(heads.get("models/weights", |_| true).is_none());
     }
 
     #[test]
-    fn a_place_is_a_whole_bucket_or_the_beginning_of_keys_in_it() {
+    fn a_scope_is_a_bucket_or_a_key_prefix() {
         assert!(is_within("models", "a", "models") && is_within("data", "release-1/a", "data/release-1/"));
         assert!(
             !is_within("models-dev", "a", "models") && !is_within("data", "release-2/a", "data/release-1/")

@@ -3,7 +3,8 @@
 //! A body is either plain or `aws-chunked`. Chunks may be signed individually, and may be followed by
 //! trailers.
 //!
-//! Source: "Signature Calculations for the Authorization Header: Transferring Payload in Multiple Chunks" of the S3 API reference.
+//! Source: "Signature Calculations for the Authorization Header: Transferring Payload in Multiple Chunks" of
+//! the S3 API reference.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -20,20 +21,20 @@ use futures_util::StreamExt as _;
 use md5::Digest as _;
 
 use super::error::{Code, S3Error};
-use super::signature::{Chain, Proof, UNSIGNED};
+use super::signature::{Authorization, ChunkVerifier, UNSIGNED};
 
 /// Prefix of `x-amz-content-sha256` for an `aws-chunked` body.
-const IN_CHUNKS: &str = "STREAMING-";
+const STREAMING_PREFIX: &str = "STREAMING-";
 /// Maximum size of one request body, as in S3.
-const MOST_BYTES: u64 = 5 << 30;
+const MAX_BODY_BYTES: u64 = 5 << 30;
 /// Maximum length of a chunk header or trailer line.
-const MOST_LINE_BYTES: usize = 8 << 10;
+const MAX_LINE_BYTES: usize = 8 << 10;
 /// Bytes that are buffered before a write to disk.
-const WRITTEN_BYTES: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The size and digests of a verified body.
 #[derive(Debug)]
-pub(super) struct Received {
+pub(super) struct ReceivedBody {
     pub(super) size_bytes: u64,
     pub(super) sha256: [u8; 32],
     /// The header name and value of the client's checksum.
@@ -41,24 +42,24 @@ pub(super) struct Received {
 }
 
 /// An incremental checksum.
-enum Sum {
+enum Checksum {
     Md5(Box<md5::Md5>),
     Crc(Box<crc_fast::Digest>, usize),
-    Ring(Box<digest::Context>),
+    Sha(Box<digest::Context>),
 }
 
-impl Sum {
+impl Checksum {
     /// Returns the algorithm for a checksum header.
-    fn of(name: &str) -> Option<Self> {
+    fn for_header(name: &str) -> Option<Self> {
         let crc = |algorithm, bytes| Self::Crc(Box::new(crc_fast::Digest::new(algorithm)), bytes);
-        let ring = |algorithm| Self::Ring(Box::new(digest::Context::new(algorithm)));
+        let sha = |algorithm| Self::Sha(Box::new(digest::Context::new(algorithm)));
         Some(match name {
             "content-md5" => Self::Md5(Box::default()),
             "x-amz-checksum-crc32" => crc(CrcAlgorithm::Crc32IsoHdlc, 4),
             "x-amz-checksum-crc32c" => crc(CrcAlgorithm::Crc32Iscsi, 4),
             "x-amz-checksum-crc64nvme" => crc(CrcAlgorithm::Crc64Nvme, 8),
-            "x-amz-checksum-sha1" => ring(&digest::SHA1_FOR_LEGACY_USE_ONLY),
-            "x-amz-checksum-sha256" => ring(&digest::SHA256),
+            "x-amz-checksum-sha1" => sha(&digest::SHA1_FOR_LEGACY_USE_ONLY),
+            "x-amz-checksum-sha256" => sha(&digest::SHA256),
             _ => return None,
         })
     }
@@ -67,7 +68,7 @@ impl Sum {
         match self {
             Self::Md5(sum) => sum.update(bytes),
             Self::Crc(sum, _) => sum.update(bytes),
-            Self::Ring(sum) => sum.update(bytes),
+            Self::Sha(sum) => sum.update(bytes),
         }
     }
 
@@ -75,14 +76,14 @@ impl Sum {
         match self {
             Self::Md5(sum) => BASE64_STANDARD.encode(sum.finalize()),
             Self::Crc(sum, bytes) => BASE64_STANDARD.encode(&sum.finalize().to_be_bytes()[8 - bytes..]),
-            Self::Ring(sum) => BASE64_STANDARD.encode(sum.finish()),
+            Self::Sha(sum) => BASE64_STANDARD.encode(sum.finish()),
         }
     }
 }
 
 /// The element that the decoder expects next.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
+enum DecoderState {
     /// The length of a chunk, and its signature.
     Head,
     /// The remaining bytes of the chunk.
@@ -95,28 +96,28 @@ enum Next {
 }
 
 /// An incremental decoder for `aws-chunked` bodies.
-struct Chunks {
-    next: Next,
+struct ChunkDecoder {
+    state: DecoderState,
     line: Vec<u8>,
-    chain: Option<Chain>,
+    chain: Option<ChunkVerifier>,
     signature: String,
     hash: digest::Context,
     trailers: Vec<(String, String)>,
 }
 
-fn malformed(what: &str) -> S3Error {
-    S3Error::new(Code::InvalidRequest, format!("the body is not valid `aws-chunked` data: {what}"))
+fn malformed(reason: &str) -> S3Error {
+    S3Error::new(Code::InvalidRequest, format!("the body is not valid `aws-chunked` data: {reason}"))
 }
 
 fn mismatch() -> S3Error {
     S3Error::new(Code::SignatureDoesNotMatch, "a chunk of the body has a wrong signature")
 }
 
-impl Chunks {
-    fn new(chain: Option<Chain>) -> Self {
+impl ChunkDecoder {
+    fn new(chain: Option<ChunkVerifier>) -> Self {
         let hash = digest::Context::new(&digest::SHA256);
         Self {
-            next: Next::Head,
+            state: DecoderState::Head,
             line: Vec::new(),
             chain,
             signature: String::new(),
@@ -126,25 +127,25 @@ impl Chunks {
     }
 
     /// Decodes more input, and returns the payload bytes in it.
-    fn take(&mut self, mut bytes: Bytes) -> Result<Vec<Bytes>, S3Error> {
+    fn decode(&mut self, mut bytes: Bytes) -> Result<Vec<Bytes>, S3Error> {
         let mut content = Vec::new();
-        while !bytes.is_empty() && self.next != Next::End {
-            if let Next::Data(left) = self.next {
-                let some = bytes.split_to(bytes.len().min(usize::try_from(left).unwrap_or(usize::MAX)));
+        while !bytes.is_empty() && self.state != DecoderState::End {
+            if let DecoderState::Data(left) = self.state {
+                let slice = bytes.split_to(bytes.len().min(usize::try_from(left).unwrap_or(usize::MAX)));
                 if self.chain.is_some() {
-                    self.hash.update(&some);
+                    self.hash.update(&slice);
                 }
-                self.next = Next::Data(left - some.len() as u64);
-                content.push(some);
-                if self.next == Next::Data(0) {
+                self.state = DecoderState::Data(left - slice.len() as u64);
+                content.push(slice);
+                if self.state == DecoderState::Data(0) {
                     self.end_chunk()?;
-                    self.next = Next::Tail;
+                    self.state = DecoderState::Tail;
                 }
                 continue;
             }
             let end = bytes.iter().position(|byte| *byte == b'\n');
             self.line.extend_from_slice(&bytes.split_to(end.map_or(bytes.len(), |end| end + 1)));
-            if self.line.len() > MOST_LINE_BYTES {
+            if self.line.len() > MAX_LINE_BYTES {
                 return Err(malformed("a line is too long"));
             }
             if end.is_some() {
@@ -158,32 +159,33 @@ impl Chunks {
 
     fn end_chunk(&mut self) -> Result<(), S3Error> {
         let hash = std::mem::replace(&mut self.hash, digest::Context::new(&digest::SHA256)).finish();
-        let is_right = self.chain.as_mut().is_none_or(|chain| chain.is_next(hash.as_ref(), &self.signature));
+        let is_right =
+            self.chain.as_mut().is_none_or(|chain| chain.verify_chunk(hash.as_ref(), &self.signature));
         if is_right { Ok(()) } else { Err(mismatch()) }
     }
 
     fn line(&mut self, line: &str) -> Result<(), S3Error> {
-        match self.next {
-            Next::Tail if line.is_empty() => self.next = Next::Head,
-            Next::Tail => return Err(malformed("a chunk is longer than its declared length")),
-            Next::Head => {
+        match self.state {
+            DecoderState::Tail if line.is_empty() => self.state = DecoderState::Head,
+            DecoderState::Tail => return Err(malformed("a chunk is longer than its declared length")),
+            DecoderState::Head => {
                 let (length, more) = line.split_once(';').unwrap_or((line, ""));
                 let length =
                     u64::from_str_radix(length.trim(), 16).map_err(|_| malformed("a chunk has no length"))?;
                 more.strip_prefix("chunk-signature=").unwrap_or_default().clone_into(&mut self.signature);
-                self.next = Next::Data(length);
+                self.state = DecoderState::Data(length);
                 if length == 0 {
                     self.end_chunk()?;
-                    self.next = Next::Trailer;
+                    self.state = DecoderState::Trailer;
                 }
             }
-            Next::Trailer if line.is_empty() => {
+            DecoderState::Trailer if line.is_empty() => {
                 // Some clients send an empty line before the trailers' signature, too.
                 if self.trailers.is_empty() || self.chain.is_none() {
-                    self.next = Next::End;
+                    self.state = DecoderState::End;
                 }
             }
-            Next::Trailer => {
+            DecoderState::Trailer => {
                 let (name, value) = line.split_once(':').ok_or_else(|| malformed("a trailer has no name"))?;
                 let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
                 if name != "x-amz-trailer-signature" {
@@ -191,26 +193,26 @@ impl Chunks {
                 } else if let Some(chain) = &mut self.chain {
                     let lines: String =
                         self.trailers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
-                    if !chain.is_trailer(&lines, value) {
+                    if !chain.verify_trailer(&lines, value) {
                         return Err(mismatch());
                     }
-                    self.next = Next::End;
+                    self.state = DecoderState::End;
                 }
             }
-            Next::Data(_) | Next::End => {}
+            DecoderState::Data(_) | DecoderState::End => {}
         }
         Ok(())
     }
 }
 
 /// Returns the declared length of the decoded body.
-pub(super) fn announced(headers: &HeaderMap, proof: &Proof) -> Result<u64, S3Error> {
-    let is_chunked = proof.payload.starts_with(IN_CHUNKS);
+pub(super) fn declared_length(headers: &HeaderMap, auth: &Authorization) -> Result<u64, S3Error> {
+    let is_chunked = auth.payload.starts_with(STREAMING_PREFIX);
     let name = if is_chunked { "x-amz-decoded-content-length" } else { header::CONTENT_LENGTH.as_str() };
     let length = headers.get(name).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     match length {
         None => Err(S3Error::new(Code::MissingContentLength, format!("the request has no header {name}"))),
-        Some(length) if length > MOST_BYTES => {
+        Some(length) if length > MAX_BODY_BYTES => {
             Err(S3Error::new(Code::EntityTooLarge, "a request is limited to 5 GiB: use a multipart upload"))
         }
         Some(length) => Ok(length),
@@ -218,11 +220,11 @@ pub(super) fn announced(headers: &HeaderMap, proof: &Proof) -> Result<u64, S3Err
 }
 
 /// Creates an unnamed file, which disappears when it is closed.
-pub(super) fn scratch(folder: &std::path::Path) -> Result<Arc<File>, S3Error> {
-    tempfile::tempfile_in(folder).map(Arc::new).map_err(|error| no_file(&error))
+pub(super) fn temporary_file(folder: &std::path::Path) -> Result<Arc<File>, S3Error> {
+    tempfile::tempfile_in(folder).map(Arc::new).map_err(|error| write_error(&error))
 }
 
-fn no_file(error: &std::io::Error) -> S3Error {
+fn write_error(error: &std::io::Error) -> S3Error {
     S3Error::new(
         Code::InternalError,
         format!("cannot write a file in the data directory of the node: {error}"),
@@ -233,84 +235,87 @@ fn no_file(error: &std::io::Error) -> S3Error {
 pub(super) async fn receive(
     (file, start): (&Arc<File>, u64),
     headers: &HeaderMap,
-    proof: Proof,
+    auth: Authorization,
     body: Body,
-) -> Result<Received, S3Error> {
-    let size_bytes = announced(headers, &proof)?;
-    let is_chunked = proof.payload.starts_with(IN_CHUNKS);
+) -> Result<ReceivedBody, S3Error> {
+    let size_bytes = declared_length(headers, &auth)?;
+    let is_chunked = auth.payload.starts_with(STREAMING_PREFIX);
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
     let trailer = text("x-amz-trailer").map(|name| name.trim().to_ascii_lowercase());
     let named = headers.keys().map(|name| name.as_str().to_owned()).chain(trailer);
-    let mut sums: Vec<(String, Sum)> =
-        named.filter_map(|name| Sum::of(&name).map(|sum| (name, sum))).collect();
+    let mut sums: Vec<(String, Checksum)> =
+        named.filter_map(|name| Checksum::for_header(&name).map(|sum| (name, sum))).collect();
     let mut hash = digest::Context::new(&digest::SHA256);
-    let is_signed = proof.chain.is_some();
-    let mut chunks = is_chunked.then(|| Chunks::new(proof.chain));
-    let (mut came, mut held, mut data) = (0, Vec::new(), body.into_data_stream());
+    let is_signed = auth.chain.is_some();
+    let mut chunks = is_chunked.then(|| ChunkDecoder::new(auth.chain));
+    let (mut received_bytes, mut buffer, mut data) = (0, Vec::new(), body.into_data_stream());
     while let Some(bytes) = data.next().await {
         let bytes = bytes.map_err(|_| S3Error::new(Code::IncompleteBody, "the body ended early"))?;
         let content = match &mut chunks {
-            Some(chunks) => chunks.take(bytes)?,
+            Some(chunks) => chunks.decode(bytes)?,
             None => vec![bytes],
         };
-        for some in content {
-            came += some.len() as u64;
-            if came > size_bytes {
+        for slice in content {
+            received_bytes += slice.len() as u64;
+            if received_bytes > size_bytes {
                 return Err(S3Error::new(Code::InvalidRequest, "the body is longer than the request says"));
             }
-            hash.update(&some);
-            sums.iter_mut().for_each(|(_, sum)| sum.update(&some));
-            held.extend_from_slice(&some);
+            hash.update(&slice);
+            sums.iter_mut().for_each(|(_, sum)| sum.update(&slice));
+            buffer.extend_from_slice(&slice);
         }
-        if held.len() >= WRITTEN_BYTES {
-            let at = start + came - held.len() as u64;
-            write(file, at, std::mem::replace(&mut held, Vec::with_capacity(WRITTEN_BYTES))).await?;
+        if buffer.len() >= WRITE_BUFFER_BYTES {
+            let offset = start + received_bytes - buffer.len() as u64;
+            write(file, offset, std::mem::replace(&mut buffer, Vec::with_capacity(WRITE_BUFFER_BYTES)))
+                .await?;
         }
     }
-    let at = start + came - held.len() as u64;
-    write(file, at, held).await?;
-    let ends_well =
-        |chunks: &Chunks| chunks.next == Next::End || (chunks.next == Next::Trailer && !is_signed);
-    if came != size_bytes || !chunks.as_ref().is_none_or(ends_well) {
+    let offset = start + received_bytes - buffer.len() as u64;
+    write(file, offset, buffer).await?;
+    let is_terminated = |chunks: &ChunkDecoder| {
+        chunks.state == DecoderState::End || (chunks.state == DecoderState::Trailer && !is_signed)
+    };
+    if received_bytes != size_bytes || !chunks.as_ref().is_none_or(is_terminated) {
         return Err(S3Error::new(
             Code::IncompleteBody,
-            format!("only {came} of {size_bytes} bytes were received"),
+            format!("only {received_bytes} of {size_bytes} bytes were received"),
         ));
     }
     let sha256: [u8; 32] = hash.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes");
-    if !is_chunked && proof.payload != UNSIGNED && hex::encode(sha256) != proof.payload.to_ascii_lowercase() {
+    if !is_chunked && auth.payload != UNSIGNED && hex::encode(sha256) != auth.payload.to_ascii_lowercase() {
         let reason = "the SHA-256 of the body does not match x-amz-content-sha256";
         return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, reason));
     }
     let trailers = chunks.map(|chunks| chunks.trailers).unwrap_or_default();
     let mut checksum = None;
     for (name, sum) in sums {
-        let of_trailer = trailers.iter().find(|(own, _)| *own == name).map(|(_, value)| value.clone());
-        let said = of_trailer.or_else(|| text(&name)).unwrap_or_default();
-        if sum.finish() != said {
+        let from_trailer =
+            trailers.iter().find(|(candidate, _)| *candidate == name).map(|(_, value)| value.clone());
+        let expected = from_trailer.or_else(|| text(&name)).unwrap_or_default();
+        if sum.finish() != expected {
             return Err(S3Error::new(
                 Code::BadDigest,
                 format!("the checksum of the body does not match {name}"),
             ));
         }
         if name != "content-md5" {
-            checksum = Some((name, said));
+            checksum = Some((name, expected));
         }
     }
-    Ok(Received { size_bytes, sha256, checksum })
+    Ok(ReceivedBody { size_bytes, sha256, checksum })
 }
 
-async fn write(file: &Arc<File>, at: u64, bytes: Vec<u8>) -> Result<(), S3Error> {
+async fn write(file: &Arc<File>, offset: u64, bytes: Vec<u8>) -> Result<(), S3Error> {
     let file = Arc::clone(file);
-    let written = tokio::task::spawn_blocking(move || file.write_all_at(&bytes, at)).await;
-    written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| no_file(&error))
+    let written = tokio::task::spawn_blocking(move || file.write_all_at(&bytes, offset)).await;
+    written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| write_error(&error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    async fn sent(
+    async fn upload(
         headers: &[(&'static str, &str)],
         payload: &str,
         body: &'static str,
@@ -318,20 +323,20 @@ mod tests {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value")));
-        let proof = Proof { may_write: true, payload: payload.to_owned(), chain: None };
+        let auth = Authorization { may_write: true, payload: payload.to_owned(), chain: None };
         // Single bytes exercise every possible split of the input.
         let bytes = body.bytes().map(|byte| Ok::<_, std::io::Error>(Bytes::from(vec![byte])));
         let body = Body::from_stream(futures_util::stream::iter(bytes));
-        let file = scratch(&std::env::temp_dir()).expect("a file");
+        let file = temporary_file(&std::env::temp_dir()).expect("a file");
         let received =
-            receive((&file, 5), &headers.collect(), proof, body).await.map_err(|error| error.code)?;
+            receive((&file, 5), &headers.collect(), auth, body).await.map_err(|error| error.code)?;
         let mut text = vec![0; received.size_bytes as usize];
         file.read_exact_at(&mut text, 5).expect("it is there");
         Ok(String::from_utf8(text).expect("text"))
     }
 
     #[tokio::test]
-    async fn a_body_comes_whole_or_not_at_all() {
+    async fn length_and_checksums_are_verified() {
         let length = ("content-length", "3");
         let sha256 = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         for sum in [
@@ -342,27 +347,27 @@ mod tests {
             ("x-amz-checksum-sha1", "qZk+NkcGgWq6PiVxeFDCbJzQ2J0="),
             ("x-amz-checksum-sha256", "ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0="),
         ] {
-            assert_eq!(sent(&[length, sum], sha256, "abc").await.as_deref(), Ok("abc"), "{sum:?}");
-            assert_eq!(sent(&[length, sum], UNSIGNED, "abd").await, Err(Code::BadDigest), "{sum:?}");
+            assert_eq!(upload(&[length, sum], sha256, "abc").await.as_deref(), Ok("abc"), "{sum:?}");
+            assert_eq!(upload(&[length, sum], UNSIGNED, "abd").await, Err(Code::BadDigest), "{sum:?}");
         }
-        assert_eq!(sent(&[length], sha256, "abd").await, Err(Code::XAmzContentSHA256Mismatch));
-        assert_eq!(sent(&[length], UNSIGNED, "ab").await, Err(Code::IncompleteBody));
-        assert_eq!(sent(&[length], UNSIGNED, "abcd").await, Err(Code::InvalidRequest));
-        assert_eq!(sent(&[], UNSIGNED, "abc").await, Err(Code::MissingContentLength));
-        let much = ("content-length", "5368709121");
-        assert_eq!(sent(&[much], UNSIGNED, "abc").await, Err(Code::EntityTooLarge));
+        assert_eq!(upload(&[length], sha256, "abd").await, Err(Code::XAmzContentSHA256Mismatch));
+        assert_eq!(upload(&[length], UNSIGNED, "ab").await, Err(Code::IncompleteBody));
+        assert_eq!(upload(&[length], UNSIGNED, "abcd").await, Err(Code::InvalidRequest));
+        assert_eq!(upload(&[], UNSIGNED, "abc").await, Err(Code::MissingContentLength));
+        let too_large = ("content-length", "5368709121");
+        assert_eq!(upload(&[too_large], UNSIGNED, "abc").await, Err(Code::EntityTooLarge));
     }
 
     #[tokio::test]
-    async fn chunks_are_laid_together_and_their_trailer_counts() {
-        let how = "STREAMING-UNSIGNED-PAYLOAD-TRAILER";
+    async fn chunks_are_decoded_and_their_trailer_is_verified() {
+        let encoding = "STREAMING-UNSIGNED-PAYLOAD-TRAILER";
         let headers = [("x-amz-decoded-content-length", "3"), ("x-amz-trailer", "x-amz-checksum-crc32")];
         let body = "2\r\nab\r\n1\r\nc\r\n0\r\nx-amz-checksum-crc32:NSRBwg==\r\n\r\n";
-        assert_eq!(sent(&headers, how, body).await.as_deref(), Ok("abc"));
+        assert_eq!(upload(&headers, encoding, body).await.as_deref(), Ok("abc"));
         let wrong = "3\r\nabd\r\n0\r\nx-amz-checksum-crc32:NSRBwg==\r\n\r\n";
-        assert_eq!(sent(&headers, how, wrong).await, Err(Code::BadDigest));
-        assert_eq!(sent(&headers, how, "3\r\nabc\r\n").await, Err(Code::IncompleteBody));
-        assert_eq!(sent(&headers, how, "2\r\nabc\r\n0\r\n\r\n").await, Err(Code::InvalidRequest));
-        assert_eq!(sent(&headers, how, "x\r\nabc\r\n").await, Err(Code::InvalidRequest));
+        assert_eq!(upload(&headers, encoding, wrong).await, Err(Code::BadDigest));
+        assert_eq!(upload(&headers, encoding, "3\r\nabc\r\n").await, Err(Code::IncompleteBody));
+        assert_eq!(upload(&headers, encoding, "2\r\nabc\r\n0\r\n\r\n").await, Err(Code::InvalidRequest));
+        assert_eq!(upload(&headers, encoding, "x\r\nabc\r\n").await, Err(Code::InvalidRequest));
     }
 }

@@ -22,29 +22,30 @@ pub(super) fn check(
     headers: &HeaderMap,
     now_ms: u64,
 ) -> Result<(), S3Error> {
-    let parameter =
-        |name: &str| parameters.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str());
+    let parameter = |name: &str| {
+        parameters.iter().find(|(candidate, _)| candidate == name).map(|(_, value)| value.as_str())
+    };
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let expires = parameter("Expires").unwrap_or_default();
     if expires.parse::<u64>().unwrap_or(0) < now_ms / 1000 {
         return Err(S3Error::new(Code::AccessDenied, "Request has expired"));
     }
     let mut text = format!("{method}\n{}\n{}\n{expires}\n", header("content-md5"), header("content-type"));
-    let mut own: Vec<&str> =
+    let mut candidate: Vec<&str> =
         headers.keys().map(|name| name.as_str()).filter(|name| name.starts_with("x-amz-")).collect();
-    own.sort();
-    own.into_iter().for_each(|name| text += &format!("{name}:{}\n", header(name).trim()));
+    candidate.sort();
+    candidate.into_iter().for_each(|name| text += &format!("{name}:{}\n", header(name).trim()));
     let mut signed: Vec<String> = parameters
         .iter()
         .filter(|(name, _)| SIGNED.contains(&name.as_str()) || OVERRIDES.contains(&name.as_str()))
         .map(|(name, value)| if value.is_empty() { name.clone() } else { format!("{name}={value}") })
         .collect();
     signed.sort();
-    let question = if signed.is_empty() { "" } else { "?" };
-    text += &format!("{resource}{question}{}", signed.join("&"));
+    let separator = if signed.is_empty() { "" } else { "?" };
+    text += &format!("{resource}{separator}{}", signed.join("&"));
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret_key.as_bytes());
-    let said = BASE64_STANDARD.decode(parameter("Signature").unwrap_or_default()).unwrap_or_default();
-    hmac::verify(&key, text.as_bytes(), &said).map_err(|_| {
+    let provided = BASE64_STANDARD.decode(parameter("Signature").unwrap_or_default()).unwrap_or_default();
+    hmac::verify(&key, text.as_bytes(), &provided).map_err(|_| {
         S3Error::new(Code::SignatureDoesNotMatch, "the signature was made with another secret key")
     })
 }
@@ -61,12 +62,12 @@ mod tests {
         let query = parameters(
             "AWSAccessKeyId=AKIAIOSFODNN7EXAMPLE&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D&Expires=1175139620",
         );
-        let ask = |path, seconds: u64| {
-            let asked = (&Method::GET, path);
-            check(&secret_key, asked, &query, &HeaderMap::new(), seconds * 1000).map_err(|error| error.code)
+        let verify = |path, seconds: u64| {
+            let request = (&Method::GET, path);
+            check(&secret_key, request, &query, &HeaderMap::new(), seconds * 1000).map_err(|error| error.code)
         };
-        assert_eq!(ask("/johnsmith/photos/puppy.jpg", 1_175_139_620), Ok(()));
-        assert_eq!(ask("/johnsmith/photos/puppy.jpg", 1_175_139_621), Err(Code::AccessDenied));
-        assert_eq!(ask("/johnsmith/photos/kitten.jpg", 0), Err(Code::SignatureDoesNotMatch));
+        assert_eq!(verify("/johnsmith/photos/puppy.jpg", 1_175_139_620), Ok(()));
+        assert_eq!(verify("/johnsmith/photos/puppy.jpg", 1_175_139_621), Err(Code::AccessDenied));
+        assert_eq!(verify("/johnsmith/photos/kitten.jpg", 0), Err(Code::SignatureDoesNotMatch));
     }
 }

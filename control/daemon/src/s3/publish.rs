@@ -21,14 +21,14 @@ use super::error::{Code, S3Error};
 use super::node::S3Node;
 use crate::endpoint::ApiError;
 use crate::endpoint::content::as_blob;
-use crate::imports::{MakeError, TreeMaker};
+use crate::imports::{TreeWriteError, TreeWriter};
 use crate::names::ChangeError;
 use crate::transfers::origin::read;
 
 /// Maximum number of retries after a concurrent update of the name.
-const TRIES: usize = 8;
+const MAX_RETRIES: usize = 8;
 /// Number of packed files that are read in one batch: at most 32 MiB.
-const READ_AT_ONCE: usize = 256;
+const READ_BATCH_FILES: usize = 256;
 
 /// The destination of an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) struct UploadTarget {
 }
 
 /// An uploaded file that is waiting to be added to a tree.
-struct New {
+struct PendingFile {
     path: String,
     content: Named,
     done: oneshot::Sender<Result<(), S3Error>>,
@@ -47,20 +47,20 @@ struct New {
 
 /// The uploads to one name.
 #[derive(Default)]
-struct Name {
-    turn: tokio::sync::Mutex<()>,
-    waiting: Mutex<Vec<New>>,
+struct NameState {
+    update_lock: tokio::sync::Mutex<()>,
+    pending: Mutex<Vec<PendingFile>>,
     /// The version that this node has pinned because it was uploaded.
     pinned: Mutex<Option<ObjectId>>,
 }
 
 /// The state of each name that has received an upload since the daemon started.
 #[derive(Default)]
-pub(super) struct Publisher(Mutex<HashMap<RefName, Arc<Name>>>);
+pub(super) struct Publisher(Mutex<HashMap<RefName, Arc<NameState>>>);
 
 impl UploadTarget {
     /// Parses a key of the bucket `velo`. The name ends with its tag.
-    pub(super) fn of(key: &str) -> Result<Self, S3Error> {
+    pub(super) fn parse(key: &str) -> Result<Self, S3Error> {
         let wrong = |reason: String| S3Error::new(Code::InvalidArgument, reason);
         let tag = key.find(':').ok_or_else(|| {
             wrong(format!(
@@ -95,39 +95,39 @@ impl Publisher {
         content: Named,
     ) -> Result<(), S3Error> {
         let UploadTarget { name, path } = target;
-        let own = Arc::clone(self.0.lock().entry(name.clone()).or_default());
+        let state = Arc::clone(self.0.lock().entry(name.clone()).or_default());
         let Some(path) = path else {
-            let _turn = own.turn.lock().await;
-            return publish(node, &own, &name, as_blob(content.blob), None).await.map_err(failed);
+            let _guard = state.update_lock.lock().await;
+            return publish(node, &state, &name, as_blob(content.blob), None).await.map_err(failed);
         };
-        let (done, ended) = oneshot::channel();
-        own.waiting.lock().push(New { path, content, done });
+        let (done, receiver) = oneshot::channel();
+        state.pending.lock().push(PendingFile { path, content, done });
         let node = node.clone();
         // The batch may include other clients' files, so it continues if this client disconnects.
         tokio::spawn(async move {
-            let _turn = own.turn.lock().await;
-            let new = std::mem::take(&mut *own.waiting.lock());
+            let _guard = state.update_lock.lock().await;
+            let new = std::mem::take(&mut *state.pending.lock());
             if new.is_empty() {
                 return;
             }
-            let together = commit(&node, &own, &name, &new).await;
-            for one in new {
+            let batch_result = commit(&node, &state, &name, &new).await;
+            for file in new {
                 // Retry each file alone, so that one invalid path does not fail the others.
-                let said = match &together {
-                    Err(_) => commit(&node, &own, &name, std::slice::from_ref(&one)).await,
+                let result = match &batch_result {
+                    Err(_) => commit(&node, &state, &name, std::slice::from_ref(&file)).await,
                     Ok(()) => Ok(()),
                 };
-                let _ = one.done.send(said);
+                let _ = file.done.send(result);
             }
         });
-        ended.await.map_err(|error| S3Error::new(Code::InternalError, error))?
+        receiver.await.map_err(|error| S3Error::new(Code::InternalError, error))?
     }
 }
 
 /// Pins `id` and points the name to it. Unpins the version of the previous upload.
 async fn publish(
     node: &Arc<dyn S3Node>,
-    own: &Name,
+    state: &NameState,
     name: &RefName,
     id: ObjectId,
     expect: Option<u64>,
@@ -137,7 +137,7 @@ async fn publish(
     let changed = node.update_name(Change { name: name.clone(), id: Some(id), expect }).await;
     let unneeded = match &changed {
         Ok(_) => {
-            let mut pinned = own.pinned.lock();
+            let mut pinned = state.pinned.lock();
             // Never take over a pin that was set by other means.
             let new = if is_pinned && *pinned != Some(id) { None } else { Some(id) };
             std::mem::replace(&mut *pinned, new).filter(|old| *old != id)
@@ -151,8 +151,13 @@ async fn publish(
 }
 
 /// Publishes the next version of a tree, with these files added.
-async fn commit(node: &Arc<dyn S3Node>, own: &Name, name: &RefName, new: &[New]) -> Result<(), S3Error> {
-    let mut left = TRIES;
+async fn commit(
+    node: &Arc<dyn S3Node>,
+    state: &NameState,
+    name: &RefName,
+    new: &[PendingFile],
+) -> Result<(), S3Error> {
+    let mut retries_left = MAX_RETRIES;
     loop {
         let current = node
             .names()
@@ -169,15 +174,15 @@ async fn commit(node: &Arc<dyn S3Node>, own: &Name, name: &RefName, new: &[New])
             None => None,
         };
         let id = merge(node, tree.as_deref().map(Lookup::tree), new).await?;
-        match publish(node, own, name, id, Some(version.unwrap_or(0))).await {
-            Err(ChangeError::Ref(RefError::Conflict { .. })) if left > 0 => left -= 1,
+        match publish(node, state, name, id, Some(version.unwrap_or(0))).await {
+            Err(ChangeError::Ref(RefError::Conflict { .. })) if retries_left > 0 => retries_left -= 1,
             done => return done.map_err(failed),
         }
     }
 }
 
 /// The location of a small file.
-enum Small {
+enum SmallFileSource {
     /// In a pack of the previous version, at this offset.
     Packed(Arc<File>, u64),
     /// In the store.
@@ -188,13 +193,13 @@ enum Small {
 async fn merge(
     node: &Arc<dyn S3Node>,
     tree: Option<&Tree<Vec<u8>>>,
-    new: &[New],
+    new: &[PendingFile],
 ) -> Result<ObjectId, S3Error> {
     let velod = node.velod();
     let mut added: HashMap<&[u8], Named> = HashMap::new();
     added.extend(new.iter().map(|new| (new.path.as_bytes(), new.content)));
-    let mut smalls: HashMap<BlobId, Small> =
-        added.values().map(|content| (content.blob, Small::Stored)).collect();
+    let mut small_files: HashMap<BlobId, SmallFileSource> =
+        added.values().map(|content| (content.blob, SmallFileSource::Stored)).collect();
     if let Some(tree) = tree {
         let mut packs = Vec::new();
         for pack in tree.packs() {
@@ -204,13 +209,15 @@ async fn merge(
         }
         for packed in tree.packed() {
             if let Some((file, offset)) = packs.get(packed.pack) {
-                smalls
-                    .insert(packed.entry.blob, Small::Packed(Arc::clone(file), offset + packed.offset_bytes));
+                small_files.insert(
+                    packed.entry.blob,
+                    SmallFileSource::Packed(Arc::clone(file), offset + packed.offset_bytes),
+                );
             }
         }
     }
-    let stays = tree.into_iter().flat_map(Tree::iter).filter(|entry| !added.contains_key(entry.path));
-    let mut entries: Vec<Entry<'_>> = stays.collect();
+    let unchanged = tree.into_iter().flat_map(Tree::iter).filter(|entry| !added.contains_key(entry.path));
+    let mut entries: Vec<Entry<'_>> = unchanged.collect();
     entries.extend(added.iter().map(|(path, content)| Entry {
         path,
         kind: EntryKind::File,
@@ -220,52 +227,52 @@ async fn merge(
         readers: Readers::Everybody,
     }));
     entries.sort_by(|a, b| path_order(a.path, b.path));
-    let mut maker = TreeMaker::new(velod);
+    let mut writer = TreeWriter::new(velod);
     let wrong = |error| match error {
-        MakeError::Tree(error) => S3Error::new(Code::InvalidArgument, error),
-        MakeError::Velod(error) => failed(error),
+        TreeWriteError::Tree(error) => S3Error::new(Code::InvalidArgument, error),
+        TreeWriteError::Velod(error) => failed(error),
     };
-    for entries in entries.chunks(READ_AT_ONCE) {
-        let contents = contents(velod, entries, &smalls).await?;
+    for entries in entries.chunks(READ_BATCH_FILES) {
+        let contents = contents(velod, entries, &small_files).await?;
         for (entry, content) in entries.iter().zip(&contents) {
-            maker.add(entry, content).await.map_err(wrong)?;
+            writer.add(entry, content).await.map_err(wrong)?;
         }
     }
-    maker.finish().await.map_err(wrong)
+    writer.finish().await.map_err(wrong)
 }
 
 /// Reads the content of each entry that belongs in a pack. Other entries get an empty vector.
 async fn contents(
     velod: &crate::velod::Velod,
     entries: &[Entry<'_>],
-    smalls: &HashMap<BlobId, Small>,
+    small_files: &HashMap<BlobId, SmallFileSource>,
 ) -> Result<Vec<Vec<u8>>, S3Error> {
     let (mut contents, mut packed) = (vec![Vec::new(); entries.len()], Vec::new());
-    for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_packed()) {
-        match smalls.get(&entry.blob) {
-            Some(Small::Packed(file, offset)) => {
-                packed.push((at, Arc::clone(file), *offset, entry.size_bytes))
+    for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_packed()) {
+        match small_files.get(&entry.blob) {
+            Some(SmallFileSource::Packed(file, offset)) => {
+                packed.push((index, Arc::clone(file), *offset, entry.size_bytes))
             }
-            _ => contents[at] = read(velod, entry.blob, PACKED_FILE_BYTES).await.map_err(failed)?,
+            _ => contents[index] = read(velod, entry.blob, PACKED_FILE_BYTES).await.map_err(failed)?,
         }
     }
     let read = tokio::task::spawn_blocking(move || {
-        let read = packed.into_iter().map(|(at, file, offset, size)| {
+        let read = packed.into_iter().map(|(index, file, offset, size)| {
             let mut content = vec![0; usize::try_from(size).unwrap_or(0)];
-            file.read_exact_at(&mut content, offset).map(|()| (at, content))
+            file.read_exact_at(&mut content, offset).map(|()| (index, content))
         });
         read.collect::<std::io::Result<Vec<_>>>()
     });
     let read = read.await.map_err(std::io::Error::other).and_then(|read| read);
-    for (at, content) in read.map_err(|error| S3Error::new(Code::InternalError, error))? {
+    for (index, content) in read.map_err(|error| S3Error::new(Code::InternalError, error))? {
         // The pack may be damaged on the disk.
-        if BlobId::of(&content) != entries[at].blob {
+        if BlobId::of(&content) != entries[index].blob {
             return Err(S3Error::new(
                 Code::InternalError,
                 "a pack of the previous version is damaged: run `velo verify`",
             ));
         }
-        contents[at] = content;
+        contents[index] = content;
     }
     Ok(contents)
 }
@@ -276,7 +283,8 @@ mod tests {
 
     #[test]
     fn the_tag_shows_where_a_name_ends() {
-        let target = |key: &str| UploadTarget::of(key).map(|target| (target.name.to_string(), target.path));
+        let target =
+            |key: &str| UploadTarget::parse(key).map(|target| (target.name.to_string(), target.path));
         let of = |name: &str, path: Option<&str>| Ok((name.to_owned(), path.map(str::to_owned)));
         assert_eq!(target("models/a:1/sub dir/x:y"), of("models/a:1", Some("sub dir/x:y")));
         assert_eq!(target("a:1"), of("a:1", None));

@@ -1,6 +1,7 @@
 //! Checks the signature of a request (AWS Signature Version 4, in its headers or in its query).
 //!
-//! Source: "Signature Calculations for the Authorization Header" and "Authenticating Requests: Using Query Parameters" of the S3 API reference.
+//! Source: "Signature Calculations for the Authorization Header" and "Authenticating Requests: Using Query
+//! Parameters" of the S3 API reference.
 
 use std::collections::HashMap;
 
@@ -13,19 +14,19 @@ use super::error::{Code, S3Error};
 use super::presigned;
 
 /// Characters that are percent-encoded in a canonical request.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-const PATH: &AsciiSet = &PLAIN.remove(b'/');
+const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PATH_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// The SHA-256 of the empty string.
-const EMPTY: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// The parameter that names the access key in URLs of Signature Version 2.
-const OLDER: &str = "AWSAccessKeyId";
+const V2_KEY_PARAMETER: &str = "AWSAccessKeyId";
 /// The payload hash of an unsigned body.
 pub(super) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 /// Maximum clock skew of a client.
-const SKEW_S: i64 = 900;
+const MAX_SKEW_S: i64 = 900;
 /// Maximum lifetime of a presigned URL.
-const LONGEST_S: i64 = 7 * 24 * 3600;
+const MAX_LIFETIME_S: i64 = 7 * 24 * 3600;
 
 /// A configured access key and its permissions.
 #[derive(Clone)]
@@ -36,46 +37,54 @@ pub(super) struct Credentials {
 }
 
 /// The result of authenticating a request.
-pub(super) struct Proof {
+pub(super) struct Authorization {
     pub(super) may_write: bool,
     /// The signed payload hash: a SHA-256 in hex, or a keyword such as `UNSIGNED-PAYLOAD`.
     pub(super) payload: String,
     /// The verifier for a body with signed chunks.
-    pub(super) chain: Option<Chain>,
+    pub(super) chain: Option<ChunkVerifier>,
 }
 
 /// Checks signatures of chunks, each of which covers the one before it.
-pub(super) struct Chain {
+pub(super) struct ChunkVerifier {
     key: hmac::Key,
     /// The date and the scope, as they are signed.
-    about: String,
-    last: String,
+    scope: String,
+    previous_signature: String,
 }
 
-impl Chain {
+impl ChunkVerifier {
     /// Verifies the signature of the next chunk.
-    pub(super) fn is_next(&mut self, sha256: &[u8], signature: &str) -> bool {
-        self.follows(
-            &format!("PAYLOAD\n{}\n{}\n{EMPTY}\n{}", self.about, self.last, hex::encode(sha256)),
+    pub(super) fn verify_chunk(&mut self, sha256: &[u8], signature: &str) -> bool {
+        self.verify_next(
+            &format!(
+                "PAYLOAD\n{}\n{}\n{EMPTY_SHA256}\n{}",
+                self.scope,
+                self.previous_signature,
+                hex::encode(sha256)
+            ),
             signature,
         )
     }
 
     /// Verifies the signature of the trailers. Each of the `lines` ends with a line feed.
-    pub(super) fn is_trailer(&mut self, lines: &str, signature: &str) -> bool {
+    pub(super) fn verify_trailer(&mut self, lines: &str, signature: &str) -> bool {
         let hashed = hex::encode(digest::digest(&digest::SHA256, lines.as_bytes()));
-        self.follows(&format!("TRAILER\n{}\n{}\n{hashed}", self.about, self.last), signature)
+        self.verify_next(
+            &format!("TRAILER\n{}\n{}\n{hashed}", self.scope, self.previous_signature),
+            signature,
+        )
     }
 
-    fn follows(&mut self, text: &str, signature: &str) -> bool {
-        let said = hex::decode(signature).unwrap_or_default();
-        signature.clone_into(&mut self.last);
-        hmac::verify(&self.key, format!("{ALGORITHM}-{text}").as_bytes(), &said).is_ok()
+    fn verify_next(&mut self, text: &str, signature: &str) -> bool {
+        let provided = hex::decode(signature).unwrap_or_default();
+        signature.clone_into(&mut self.previous_signature);
+        hmac::verify(&self.key, format!("{ALGORITHM}-{text}").as_bytes(), &provided).is_ok()
     }
 }
 
 /// The unverified signature fields of a request.
-struct Claim {
+struct SignatureFields {
     credential: String,
     date: String,
     signed_headers: String,
@@ -98,17 +107,17 @@ pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
 }
 
 /// Whether a query parameter is part of the signature.
-pub(super) fn is_of_signature(name: &str) -> bool {
-    name.starts_with("X-Amz-") || [OLDER, "Expires", "Signature"].contains(&name)
+pub(super) fn is_signature_parameter(name: &str) -> bool {
+    name.starts_with("X-Amz-") || [V2_KEY_PARAMETER, "Expires", "Signature"].contains(&name)
 }
 
 /// Returns the unverified access key of a request, or `None` if it is not signed.
 pub(super) fn signer(query: &str, headers: &HeaderMap) -> Option<String> {
     let parameters = parameters(query);
-    if let Some((_, key)) = parameters.iter().find(|(name, _)| name == OLDER) {
+    if let Some((_, key)) = parameters.iter().find(|(name, _)| name == V2_KEY_PARAMETER) {
         return Some(key.clone());
     }
-    claim(&parameters, headers).ok()?.credential.split('/').next().map(str::to_owned)
+    parse_signature(&parameters, headers).ok()?.credential.split('/').next().map(str::to_owned)
 }
 
 /// Verifies that one of the credentials signed the request. `bucket` is set for a virtual-hosted-style
@@ -118,56 +127,61 @@ pub(super) fn check(
     (method, path, query): (&Method, &str, &str),
     (bucket, headers): (Option<&str>, &HeaderMap),
     now_ms: u64,
-) -> Result<Proof, S3Error> {
+) -> Result<Authorization, S3Error> {
     let parameters = parameters(query);
-    let stranger =
+    let unknown_key =
         || S3Error::new(Code::InvalidAccessKeyId, "the configuration of this node has no such access key");
-    if let Some((_, key)) = parameters.iter().find(|(name, _)| name == OLDER) {
-        let credentials = known.iter().find(|known| known.access_key == *key).ok_or_else(stranger)?;
+    if let Some((_, key)) = parameters.iter().find(|(name, _)| name == V2_KEY_PARAMETER) {
+        let credentials = known.iter().find(|known| known.access_key == *key).ok_or_else(unknown_key)?;
         let resource = bucket.map_or_else(|| path.to_owned(), |bucket| format!("/{bucket}{path}"));
         presigned::check(&credentials.secret_key, (method, &resource), &parameters, headers, now_ms)?;
-        return Ok(Proof { may_write: credentials.may_write, payload: UNSIGNED.to_owned(), chain: None });
+        return Ok(Authorization {
+            may_write: credentials.may_write,
+            payload: UNSIGNED.to_owned(),
+            chain: None,
+        });
     }
-    let claim = claim(&parameters, headers)?;
-    let scope: Vec<&str> = claim.credential.split('/').collect();
+    let fields = parse_signature(&parameters, headers)?;
+    let scope: Vec<&str> = fields.credential.split('/').collect();
     let [key, day, region, service, end] = scope[..] else {
         return Err(S3Error::new(Code::AuthorizationHeaderMalformed, "the credential has no scope"));
     };
-    let credentials = known.iter().find(|known| known.access_key == key).ok_or_else(stranger)?;
-    let signed_s = seconds(&claim.date).filter(|_| claim.date.starts_with(day));
+    let credentials = known.iter().find(|known| known.access_key == key).ok_or_else(unknown_key)?;
+    let signed_s = parse_time(&fields.date).filter(|_| fields.date.starts_with(day));
     let signed_s =
         signed_s.ok_or_else(|| S3Error::new(Code::AccessDenied, "the date of the request is wrong"))?;
     let age_s = (now_ms / 1000) as i64 - signed_s;
-    match claim.expires_s {
-        Some(life_s) if !(0..=LONGEST_S).contains(&life_s) => {
+    match fields.expires_s {
+        Some(lifetime_s) if !(0..=MAX_LIFETIME_S).contains(&lifetime_s) => {
             return Err(S3Error::new(Code::AccessDenied, "X-Amz-Expires must be between 0 and 604800"));
         }
-        Some(life_s) if age_s > life_s => {
+        Some(lifetime_s) if age_s > lifetime_s => {
             return Err(S3Error::new(Code::AccessDenied, "Request has expired"));
         }
-        None if age_s > SKEW_S => return Err(skewed()),
-        _ if age_s < -SKEW_S => return Err(skewed()),
+        None if age_s > MAX_SKEW_S => return Err(skew_error()),
+        _ if age_s < -MAX_SKEW_S => return Err(skew_error()),
         _ => {}
     }
-    let canonical = canonical(method, path, &parameters, headers, &claim);
+    let canonical = canonical(method, path, &parameters, headers, &fields);
     let hashed = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()));
-    let text = format!("{ALGORITHM}\n{}\n{day}/{region}/{service}/{end}\n{hashed}", claim.date);
+    let text = format!("{ALGORITHM}\n{}\n{day}/{region}/{service}/{end}\n{hashed}", fields.date);
     let mut secret = format!("AWS4{}", credentials.secret_key).into_bytes();
     for part in [day, region, service, end] {
         secret = sign(&secret, part).as_ref().to_vec();
     }
-    let said = hex::decode(&claim.signature).unwrap_or_default();
+    let provided = hex::decode(&fields.signature).unwrap_or_default();
     let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
-    hmac::verify(&key, text.as_bytes(), &said).map_err(|_| {
+    hmac::verify(&key, text.as_bytes(), &provided).map_err(|_| {
         S3Error::new(Code::SignatureDoesNotMatch, "the signature was made with another secret key")
     })?;
-    let about = format!("{}\n{day}/{region}/{service}/{end}", claim.date);
-    let is_chained = claim.payload.starts_with("STREAMING-AWS4-HMAC-SHA256");
-    let chain = is_chained.then_some(Chain { key, about, last: claim.signature });
-    Ok(Proof { may_write: credentials.may_write, payload: claim.payload, chain })
+    let dated_scope = format!("{}\n{day}/{region}/{service}/{end}", fields.date);
+    let is_chained = fields.payload.starts_with("STREAMING-AWS4-HMAC-SHA256");
+    let chain =
+        is_chained.then_some(ChunkVerifier { key, scope: dated_scope, previous_signature: fields.signature });
+    Ok(Authorization { may_write: credentials.may_write, payload: fields.payload, chain })
 }
 
-fn skewed() -> S3Error {
+fn skew_error() -> S3Error {
     S3Error::new(Code::RequestTimeTooSkewed, "the clocks of client and node differ by more than 15 minutes")
 }
 
@@ -175,36 +189,39 @@ fn sign(key: &[u8], text: &str) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes())
 }
 
-fn claim(parameters: &[(String, String)], headers: &HeaderMap) -> Result<Claim, S3Error> {
+fn parse_signature(parameters: &[(String, String)], headers: &HeaderMap) -> Result<SignatureFields, S3Error> {
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let parameter =
-        |name: &str| parameters.iter().find(|(own, _)| own == name).map(|(_, value)| value.clone());
-    let malformed = |what: &str| {
+    let parameter = |name: &str| {
+        parameters.iter().find(|(candidate, _)| candidate == name).map(|(_, value)| value.clone())
+    };
+    let malformed = |part: &str| {
         S3Error::new(
             Code::AuthorizationHeaderMalformed,
-            format!("the signature of the request lacks its {what}"),
+            format!("the signature of the request lacks its {part}"),
         )
     };
     if parameter("X-Amz-Algorithm").is_some() {
-        return Ok(Claim {
+        return Ok(SignatureFields {
             credential: parameter("X-Amz-Credential").ok_or_else(|| malformed("credential"))?,
             date: parameter("X-Amz-Date").ok_or_else(|| malformed("date"))?,
             signed_headers: parameter("X-Amz-SignedHeaders").ok_or_else(|| malformed("headers"))?,
             signature: parameter("X-Amz-Signature").ok_or_else(|| malformed("signature"))?,
             payload: UNSIGNED.to_owned(),
-            expires_s: Some(parameter("X-Amz-Expires").and_then(|life| life.parse().ok()).unwrap_or(-1)),
+            expires_s: Some(
+                parameter("X-Amz-Expires").and_then(|lifetime| lifetime.parse().ok()).unwrap_or(-1),
+            ),
         });
     }
-    let Some(said) = header("authorization") else {
+    let Some(authorization) = header("authorization") else {
         return Err(S3Error::new(Code::AccessDenied, "the request is not signed"));
     };
-    let Some(said) = said.strip_prefix(ALGORITHM) else {
+    let Some(authorization) = authorization.strip_prefix(ALGORITHM) else {
         return Err(S3Error::new(Code::InvalidRequest, "use AWS Signature Version 4 (AWS4-HMAC-SHA256)"));
     };
     let fields: HashMap<&str, &str> =
-        said.split(',').filter_map(|field| field.trim().split_once('=')).collect();
+        authorization.split(',').filter_map(|field| field.trim().split_once('=')).collect();
     let field = |name: &str| fields.get(name).map(|value| (*value).to_owned()).ok_or_else(|| malformed(name));
-    Ok(Claim {
+    Ok(SignatureFields {
         credential: field("Credential")?,
         signed_headers: field("SignedHeaders")?,
         signature: field("Signature")?,
@@ -220,30 +237,30 @@ fn canonical(
     path: &str,
     parameters: &[(String, String)],
     headers: &HeaderMap,
-    claim: &Claim,
+    fields: &SignatureFields,
 ) -> String {
     let path: Vec<u8> = percent_decode_str(path).collect();
-    let encoded = |text: &str| percent_encode(text.as_bytes(), PLAIN).to_string();
+    let encoded = |text: &str| percent_encode(text.as_bytes(), QUERY_ESCAPES).to_string();
     let mut query: Vec<String> = parameters
         .iter()
         .filter(|(name, _)| name != "X-Amz-Signature")
         .map(|(name, value)| format!("{}={}", encoded(name), encoded(value)))
         .collect();
     query.sort();
-    let mut text = format!("{method}\n{}\n{}\n", percent_encode(&path, PATH), query.join("&"));
-    for name in claim.signed_headers.split(';') {
+    let mut text = format!("{method}\n{}\n{}\n", percent_encode(&path, PATH_ESCAPES), query.join("&"));
+    for name in fields.signed_headers.split(';') {
         let values = headers.get_all(name).iter().map(|value| {
             let value = String::from_utf8_lossy(value.as_bytes());
             value.split_whitespace().collect::<Vec<_>>().join(" ")
         });
         text.push_str(&format!("{name}:{}\n", values.collect::<Vec<_>>().join(",")));
     }
-    text.push_str(&format!("\n{}\n{}", claim.signed_headers, claim.payload));
+    text.push_str(&format!("\n{}\n{}", fields.signed_headers, fields.payload));
     text
 }
 
 /// Parses a time such as `20130524T000000Z` into seconds since the Unix epoch.
-fn seconds(text: &str) -> Option<i64> {
+fn parse_time(text: &str) -> Option<i64> {
     let (day, time) = text.strip_suffix('Z')?.split_once('T')?;
     let number = |text: &str, at: std::ops::Range<usize>| text.get(at)?.parse::<u16>().ok();
     if day.len() != 8 || time.len() != 6 {
@@ -266,18 +283,18 @@ mod tests {
         Credentials { access_key: "AKIAIOSFODNN7EXAMPLE".to_owned(), secret_key, may_write: false }
     }
 
-    const THEN_MS: u64 = 1_369_353_600_000;
+    const EXAMPLE_TIME_MS: u64 = 1_369_353_600_000;
     fn headers(signed: &str, signature: &str, more: &[(&str, &str)]) -> HeaderMap {
-        let said = format!(
+        let authorization = format!(
             "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders={signed},Signature={signature}"
         );
-        let own = [
+        let base = [
             ("host", "examplebucket.s3.amazonaws.com"),
-            ("x-amz-content-sha256", EMPTY),
+            ("x-amz-content-sha256", EMPTY_SHA256),
             ("x-amz-date", "20130524T000000Z"),
-            ("authorization", &said),
+            ("authorization", &authorization),
         ];
-        let all = own.iter().chain(more);
+        let all = base.iter().chain(more);
         all.map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value"))).collect()
     }
 
@@ -286,29 +303,38 @@ mod tests {
         let get = "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41";
         let signed = "host;range;x-amz-content-sha256;x-amz-date";
         let range = [("range", "bytes=0-9")];
-        let ask = |credentials: &Credentials, path, headers: &HeaderMap, now_ms| {
+        let verify = |credentials: &Credentials, path, headers: &HeaderMap, now_ms| {
             let known = std::slice::from_ref(credentials);
             check(known, (&Method::GET, path, ""), (None, headers), now_ms)
                 .map(drop)
                 .map_err(|error| error.code)
         };
         let good = headers(signed, get, &range);
-        assert_eq!(ask(&credentials(), "/test.txt", &good, THEN_MS), Ok(()));
+        assert_eq!(verify(&credentials(), "/test.txt", &good, EXAMPLE_TIME_MS), Ok(()));
         let list = "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7";
         let listing = headers("host;x-amz-content-sha256;x-amz-date", list, &[]);
-        let asked = (&Method::GET, "/", "max-keys=2&prefix=J");
-        assert!(check(&[credentials()], asked, (None, &listing), THEN_MS).is_ok());
+        let request = (&Method::GET, "/", "max-keys=2&prefix=J");
+        assert!(check(&[credentials()], request, (None, &listing), EXAMPLE_TIME_MS).is_ok());
 
-        assert_eq!(ask(&credentials(), "/test.tx", &good, THEN_MS), Err(Code::SignatureDoesNotMatch));
+        assert_eq!(
+            verify(&credentials(), "/test.tx", &good, EXAMPLE_TIME_MS),
+            Err(Code::SignatureDoesNotMatch)
+        );
         let other = headers(signed, get, &[("range", "bytes=0-99")]);
-        assert_eq!(ask(&credentials(), "/test.txt", &other, THEN_MS), Err(Code::SignatureDoesNotMatch));
-        let stranger = Credentials { access_key: "other".to_owned(), ..credentials() };
-        assert_eq!(ask(&stranger, "/test.txt", &good, THEN_MS), Err(Code::InvalidAccessKeyId));
+        assert_eq!(
+            verify(&credentials(), "/test.txt", &other, EXAMPLE_TIME_MS),
+            Err(Code::SignatureDoesNotMatch)
+        );
+        let unknown_key = Credentials { access_key: "other".to_owned(), ..credentials() };
+        assert_eq!(verify(&unknown_key, "/test.txt", &good, EXAMPLE_TIME_MS), Err(Code::InvalidAccessKeyId));
         let wrong = Credentials { secret_key: "other".to_owned(), ..credentials() };
-        assert_eq!(ask(&wrong, "/test.txt", &good, THEN_MS), Err(Code::SignatureDoesNotMatch));
-        let late = THEN_MS + 901_000;
-        assert_eq!(ask(&credentials(), "/test.txt", &good, late), Err(Code::RequestTimeTooSkewed));
-        assert_eq!(ask(&credentials(), "/test.txt", &HeaderMap::new(), THEN_MS), Err(Code::AccessDenied));
+        assert_eq!(verify(&wrong, "/test.txt", &good, EXAMPLE_TIME_MS), Err(Code::SignatureDoesNotMatch));
+        let late = EXAMPLE_TIME_MS + 901_000;
+        assert_eq!(verify(&credentials(), "/test.txt", &good, late), Err(Code::RequestTimeTooSkewed));
+        assert_eq!(
+            verify(&credentials(), "/test.txt", &HeaderMap::new(), EXAMPLE_TIME_MS),
+            Err(Code::AccessDenied)
+        );
     }
 
     #[test]
@@ -318,19 +344,20 @@ mod tests {
             axum::http::header::HOST,
             "examplebucket.s3.amazonaws.com".parse().expect("a name"),
         )]);
-        let ask = |now_ms| check(&[credentials()], (&Method::GET, "/test.txt", query), (None, &host), now_ms);
-        assert!(ask(THEN_MS).is_ok() && ask(THEN_MS + 86_400_000).is_ok());
-        assert!(ask(THEN_MS + 86_401_000).is_err_and(|error| error.code == Code::AccessDenied));
+        let verify =
+            |now_ms| check(&[credentials()], (&Method::GET, "/test.txt", query), (None, &host), now_ms);
+        assert!(verify(EXAMPLE_TIME_MS).is_ok() && verify(EXAMPLE_TIME_MS + 86_400_000).is_ok());
+        assert!(verify(EXAMPLE_TIME_MS + 86_401_000).is_err_and(|error| error.code == Code::AccessDenied));
     }
 
     #[test]
     fn chunks_are_signed_one_after_the_other() {
-        let said = "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders=content-encoding;content-length;host;x-amz-content-sha256;x-amz-date;x-amz-decoded-content-length;x-amz-storage-class,Signature=4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
+        let authorization = "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders=content-encoding;content-length;host;x-amz-content-sha256;x-amz-date;x-amz-decoded-content-length;x-amz-storage-class,Signature=4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
         let headers = [
             ("host", "s3.amazonaws.com"),
             ("x-amz-date", "20130524T000000Z"),
             ("x-amz-storage-class", "REDUCED_REDUNDANCY"),
-            ("authorization", said),
+            ("authorization", authorization),
             ("x-amz-content-sha256", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"),
             ("content-encoding", "aws-chunked"),
             ("x-amz-decoded-content-length", "66560"),
@@ -338,17 +365,17 @@ mod tests {
         ];
         let headers =
             headers.map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value")));
-        let asked = (&Method::PUT, "/examplebucket/chunkObject.txt", "");
-        let proof = check(&[credentials()], asked, (None, &headers.into_iter().collect()), THEN_MS);
-        let mut chain = proof.map_err(|error| error.code).expect("it is right").chain.expect("a chain");
+        let request = (&Method::PUT, "/examplebucket/chunkObject.txt", "");
+        let auth = check(&[credentials()], request, (None, &headers.into_iter().collect()), EXAMPLE_TIME_MS);
+        let mut chain = auth.map_err(|error| error.code).expect("it is right").chain.expect("a chain");
         for (bytes, signature) in [
             (65536, "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"),
             (1024, "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497"),
             (0, "b6c6ea8a5354eaf15b3cb7646744f4275b71ea724fed81ceb9323e279d449df9"),
         ] {
             let sha256 = digest::digest(&digest::SHA256, &vec![b'a'; bytes]);
-            assert!(chain.is_next(sha256.as_ref(), signature), "{bytes}");
+            assert!(chain.verify_chunk(sha256.as_ref(), signature), "{bytes}");
         }
-        assert!(!chain.is_next(&[0; 32], EMPTY));
+        assert!(!chain.verify_chunk(&[0; 32], EMPTY_SHA256));
     }
 }

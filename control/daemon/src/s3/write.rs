@@ -1,6 +1,7 @@
 //! Write requests: uploads to names of the cluster, and uploads and deletions that are forwarded to buckets.
 //!
-//! Only the signature of `s3.write_access_key` permits them. A bucket is written with the credentials of the node.
+//! Only the signature of `s3.write_access_key` permits them. A bucket is written with the credentials of the
+//! node.
 
 use std::sync::Arc;
 
@@ -10,18 +11,18 @@ use axum::response::Response;
 use velo_object::Named;
 
 use super::error::{Code, S3Error};
-use super::multipart::tagged;
-use super::payload::{announced, receive, scratch};
+use super::multipart::upload_response;
+use super::payload::{declared_length, receive, temporary_file};
 use super::publish::UploadTarget;
-use super::signature::Proof;
-use super::{ApiError, Asked, Endpoint, NAMES, not_implemented, passed_on};
+use super::signature::Authorization;
+use super::{ApiError, Endpoint, NAMES_BUCKET, Request, not_implemented, proxy_response};
 use crate::imports::s3_object;
-use crate::remote::{Bucket, Content};
+use crate::remote::{Bucket, UploadBody};
 
 /// Maximum size of the part list of a multipart upload.
-const MOST_LIST_BYTES: u64 = 8 << 20;
+const MAX_LIST_BYTES: u64 = 8 << 20;
 /// Standard headers that are forwarded to the bucket, in addition to `x-amz-*`.
-const HANDED_ON: [HeaderName; 9] = [
+const FORWARDED_HEADERS: [HeaderName; 9] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     header::CONTENT_ENCODING,
@@ -33,7 +34,7 @@ const HANDED_ON: [HeaderName; 9] = [
     HeaderName::from_static("content-md5"),
 ];
 /// `x-amz-*` headers that apply only between the client and this node.
-const OF_THE_WAY: [&str; 6] = [
+const HOP_HEADERS: [&str; 6] = [
     "x-amz-content-sha256",
     "x-amz-date",
     "x-amz-decoded-content-length",
@@ -44,31 +45,31 @@ const OF_THE_WAY: [&str; 6] = [
 
 /// A supported write operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Change {
+enum Operation {
     Put,
-    BeginParts,
-    Part(String, String),
-    CompleteParts(String),
-    AbortParts(String),
+    CreateMultipart,
+    UploadPart(String, String),
+    CompleteMultipart(String),
+    AbortMultipart(String),
     Delete,
     DeleteMany,
 }
 
-impl Change {
-    fn of(asked: &Asked) -> Option<Self> {
-        let names = asked.parameters.iter().map(|(name, _)| name.as_str());
+impl Operation {
+    fn parse(request: &Request) -> Option<Self> {
+        let names = request.parameters.iter().map(|(name, _)| name.as_str());
         let mut names: Vec<&str> = names.filter(|name| *name != "x-id").collect();
         names.sort();
-        let value = |name| asked.parameter(name).unwrap_or_default().to_owned();
-        let has_key = !asked.key.is_empty();
-        Some(match (asked.method.as_str(), names.as_slice()) {
+        let value = |name| request.parameter(name).unwrap_or_default().to_owned();
+        let has_key = !request.key.is_empty();
+        Some(match (request.method.as_str(), names.as_slice()) {
             ("PUT", []) if has_key => Self::Put,
-            ("POST", ["uploads"]) if has_key => Self::BeginParts,
+            ("POST", ["uploads"]) if has_key => Self::CreateMultipart,
             ("PUT", ["partNumber", "uploadId"]) if has_key => {
-                Self::Part(value("uploadId"), value("partNumber"))
+                Self::UploadPart(value("uploadId"), value("partNumber"))
             }
-            ("POST", ["uploadId"]) if has_key => Self::CompleteParts(value("uploadId")),
-            ("DELETE", ["uploadId"]) if has_key => Self::AbortParts(value("uploadId")),
+            ("POST", ["uploadId"]) if has_key => Self::CompleteMultipart(value("uploadId")),
+            ("DELETE", ["uploadId"]) if has_key => Self::AbortMultipart(value("uploadId")),
             ("DELETE", [] | ["versionId"]) if has_key => Self::Delete,
             ("POST", ["delete"]) if !has_key => Self::DeleteMany,
             _ => return None,
@@ -78,8 +79,13 @@ impl Change {
 
 impl Endpoint {
     /// Handles a write request.
-    pub(super) async fn change(&self, asked: &Asked, proof: Proof, body: Body) -> Result<Response, S3Error> {
-        if !proof.may_write {
+    pub(super) async fn write(
+        &self,
+        request: &Request,
+        auth: Authorization,
+        body: Body,
+    ) -> Result<Response, S3Error> {
+        if !auth.may_write {
             return Err(match self.settings.write_secret_key.is_empty() {
                 true => not_implemented("write: `s3.write_access_key` is not set on this node"),
                 false => {
@@ -87,57 +93,63 @@ impl Endpoint {
                 }
             });
         }
-        let change = Change::of(asked).filter(|_| !asked.headers.contains_key("x-amz-copy-source"));
-        let change = change.ok_or_else(|| not_implemented("support this S3 operation"))?;
-        if asked.bucket == NAMES {
-            return self.change_name(asked, change, proof, body).await;
+        let operation =
+            Operation::parse(request).filter(|_| !request.headers.contains_key("x-amz-copy-source"));
+        let operation = operation.ok_or_else(|| not_implemented("support this S3 operation"))?;
+        if request.bucket == NAMES_BUCKET {
+            return self.write_name(request, operation, auth, body).await;
         }
-        let bucket = self.bucket(&asked.bucket)?;
-        self.change_bucket(&bucket, asked, &change, proof, body).await
+        let bucket = self.bucket(&request.bucket)?;
+        self.write_bucket(&bucket, request, &operation, auth, body).await
     }
 
-    async fn change_name(
+    async fn write_name(
         &self,
-        asked: &Asked,
-        change: Change,
-        proof: Proof,
+        request: &Request,
+        operation: Operation,
+        auth: Authorization,
         body: Body,
     ) -> Result<Response, S3Error> {
-        if [header::IF_MATCH, header::IF_NONE_MATCH].iter().any(|name| asked.headers.contains_key(name)) {
+        if [header::IF_MATCH, header::IF_NONE_MATCH].iter().any(|name| request.headers.contains_key(name)) {
             return Err(not_implemented("support conditional uploads to names"));
         }
-        if matches!(change, Change::Delete | Change::DeleteMany) {
+        if matches!(operation, Operation::Delete | Operation::DeleteMany) {
             return Err(not_implemented("delete names or their files: use `velo ref rm`"));
         }
-        let (target, key) = (UploadTarget::of(&asked.key)?, asked.key.as_str());
-        match change {
-            Change::BeginParts => self.uploads.begin(&self.node, target, key),
-            Change::Part(id, number) => {
-                self.uploads.take((&id, &number), &target, &asked.headers, proof, body).await
+        let (target, key) = (UploadTarget::parse(&request.key)?, request.key.as_str());
+        match operation {
+            Operation::CreateMultipart => self.uploads.create(&self.node, target, key),
+            Operation::UploadPart(id, number) => {
+                self.uploads.upload_part((&id, &number), &target, &request.headers, auth, body).await
             }
-            Change::AbortParts(id) => self.uploads.abort(&id, &target),
-            Change::CompleteParts(id) => {
-                let list = self.list(&asked.headers, proof, body).await?;
+            Operation::AbortMultipart(id) => self.uploads.abort(&id, &target),
+            Operation::CompleteMultipart(id) => {
+                let list = self.receive_part_list(&request.headers, auth, body).await?;
                 self.uploads.complete(&self.node, &self.publisher, (&id, key), &target, &list).await
             }
-            Change::Put | Change::Delete | Change::DeleteMany => {
-                let file = scratch(self.node.temporary_dir())?;
-                let received = receive((&file, 0), &asked.headers, proof, body).await?;
-                let content = self.keep(&file, received.size_bytes).await?;
+            Operation::Put | Operation::Delete | Operation::DeleteMany => {
+                let file = temporary_file(self.node.temporary_dir())?;
+                let received = receive((&file, 0), &request.headers, auth, body).await?;
+                let content = self.store(&file, received.size_bytes).await?;
                 self.publisher.put(&self.node, target, content).await?;
-                Ok(tagged(&content.blob.to_hex(), received.checksum))
+                Ok(upload_response(&content.blob.to_hex(), received.checksum))
             }
         }
     }
 
     /// Receives the part list of a multipart upload.
-    async fn list(&self, headers: &HeaderMap, proof: Proof, body: Body) -> Result<String, S3Error> {
+    async fn receive_part_list(
+        &self,
+        headers: &HeaderMap,
+        auth: Authorization,
+        body: Body,
+    ) -> Result<String, S3Error> {
         use std::os::unix::fs::FileExt as _;
-        if announced(headers, &proof)? > MOST_LIST_BYTES {
+        if declared_length(headers, &auth)? > MAX_LIST_BYTES {
             return Err(S3Error::new(Code::EntityTooLarge, "the list is too long"));
         }
-        let file = scratch(self.node.temporary_dir())?;
-        let received = receive((&file, 0), headers, proof, body).await?;
+        let file = temporary_file(self.node.temporary_dir())?;
+        let received = receive((&file, 0), headers, auth, body).await?;
         let mut list = vec![0; usize::try_from(received.size_bytes).unwrap_or(0)];
         // It was written a moment ago, so this does not wait for the disk.
         file.read_exact_at(&mut list, 0).map_err(|error| S3Error::new(Code::InternalError, error))?;
@@ -145,36 +157,37 @@ impl Endpoint {
     }
 
     /// Adds a temporary file to the store.
-    async fn keep(&self, file: &std::fs::File, size_bytes: u64) -> Result<Named, S3Error> {
+    async fn store(&self, file: &std::fs::File, size_bytes: u64) -> Result<Named, S3Error> {
         let file = file.try_clone().map_err(|error| S3Error::new(Code::InternalError, error))?;
         let ingested = self.node.velod().adopt(size_bytes, file.into()).await;
         let ingested = ingested.map_err(|error| S3Error::from(ApiError::from(error)))?;
         Ok(Named { blob: ingested.blob, size_bytes })
     }
 
-    async fn change_bucket(
+    async fn write_bucket(
         &self,
         bucket: &Arc<Bucket>,
-        asked: &Asked,
-        change: &Change,
-        proof: Proof,
+        request: &Request,
+        operation: &Operation,
+        auth: Authorization,
         body: Body,
     ) -> Result<Response, S3Error> {
-        let mut headers: HeaderMap = asked
+        let mut headers: HeaderMap = request
             .headers
             .iter()
             .filter(|(name, _)| {
-                let of_s3 = name.as_str().starts_with("x-amz-") && !OF_THE_WAY.contains(&name.as_str());
-                of_s3 || HANDED_ON.contains(name)
+                let is_s3_header =
+                    name.as_str().starts_with("x-amz-") && !HOP_HEADERS.contains(&name.as_str());
+                is_s3_header || FORWARDED_HEADERS.contains(name)
             })
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
-        without_chunks(&mut headers);
-        let has_body = asked.method == Method::PUT || asked.headers.contains_key(header::CONTENT_LENGTH);
+        remove_chunked_encoding(&mut headers);
+        let has_body = request.method == Method::PUT || request.headers.contains_key(header::CONTENT_LENGTH);
         let (mut content, mut file) = (None, None);
         if has_body {
-            let scratch = scratch(self.node.temporary_dir())?;
-            let received = receive((&scratch, 0), &asked.headers, proof, body).await?;
+            let scratch = temporary_file(self.node.temporary_dir())?;
+            let received = receive((&scratch, 0), &request.headers, auth, body).await?;
             if let Some((name, value)) = received.checksum
                 && let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
             {
@@ -182,49 +195,49 @@ impl Endpoint {
             }
             file = Some((Arc::clone(&scratch), received.size_bytes));
             let (size_bytes, sha256) = (received.size_bytes, received.sha256);
-            content = Some(Content { file: scratch, size_bytes, sha256 });
+            content = Some(UploadBody { file: scratch, size_bytes, sha256 });
         }
-        let place = format!("{}/{}", bucket.name(), asked.key);
-        let answer =
-            bucket.write(asked.method.clone(), &asked.key, &asked.parameters, headers, content).await;
+        let path = format!("{}/{}", bucket.name(), request.key);
+        let response =
+            bucket.write(request.method.clone(), &request.key, &request.parameters, headers, content).await;
         // Even a failed request may have changed the object.
-        match asked.key.as_str() {
-            "" => self.heads.forget_all(&place),
-            _ => self.heads.forget(&place),
+        match request.key.as_str() {
+            "" => self.heads.invalidate_prefix(&path),
+            _ => self.heads.invalidate(&path),
         }
-        let answer = answer?;
-        if *change == Change::Put
-            && answer.status().is_success()
+        let response = response?;
+        if *operation == Operation::Put
+            && response.status().is_success()
             && let Some((file, size_bytes)) = file.filter(|(_, size_bytes)| *size_bytes > 0)
         {
-            let mut said = answer.headers().clone();
-            said.insert(header::CONTENT_LENGTH, size_bytes.into());
-            if let Some(source) = s3_object(format!("s3://{place}"), &said) {
-                let kept = self.keep(&file, size_bytes).await;
-                let known = match kept {
+            let mut metadata = response.headers().clone();
+            metadata.insert(header::CONTENT_LENGTH, size_bytes.into());
+            if let Some(source) = s3_object(format!("s3://{path}"), &metadata) {
+                let stored = self.store(&file, size_bytes).await;
+                let recorded = match stored {
                     Ok(content) => {
                         self.node.record_upload(&source, content).await.map_err(|error| error.to_string())
                     }
                     Err(error) => Err(error.message),
                 };
-                if let Err(error) = known {
-                    tracing::debug!(error, place, "cannot cache an upload: it will be read from its bucket");
+                if let Err(error) = recorded {
+                    tracing::debug!(error, path, "cannot cache an upload: it will be read from its bucket");
                 }
             }
         }
-        Ok(passed_on(answer))
+        Ok(proxy_response(response))
     }
 }
 
 /// Removes `aws-chunked` from `Content-Encoding`, because the bucket receives the decoded body.
-fn without_chunks(headers: &mut HeaderMap) {
+fn remove_chunked_encoding(headers: &mut HeaderMap) {
     let Some(encoding) = headers.remove(header::CONTENT_ENCODING) else { return };
     let encodings = encoding.to_str().unwrap_or_default().split(',').map(str::trim);
-    let left: Vec<&str> = encodings.filter(|encoding| !["", "aws-chunked"].contains(encoding)).collect();
-    if let Some(left) = Some(left.join(",")).filter(|left| !left.is_empty())
-        && let Ok(left) = left.parse()
+    let remaining: Vec<&str> = encodings.filter(|encoding| !["", "aws-chunked"].contains(encoding)).collect();
+    if let Some(remaining) = Some(remaining.join(",")).filter(|remaining| !remaining.is_empty())
+        && let Ok(remaining) = remaining.parse()
     {
-        headers.insert(header::CONTENT_ENCODING, left);
+        headers.insert(header::CONTENT_ENCODING, remaining);
     }
 }
 
@@ -237,18 +250,18 @@ mod tests {
         let of = |method: Method, key: &str, parameters: &[(&str, &str)]| {
             let parameters = parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
             let (bucket, key, headers) = ("b".to_owned(), key.to_owned(), HeaderMap::new());
-            Change::of(&Asked { method, bucket, key, parameters: parameters.collect(), headers })
+            Operation::parse(&Request { method, bucket, key, parameters: parameters.collect(), headers })
         };
         let upload = ("uploadId", "u");
-        assert_eq!(of(Method::PUT, "k", &[("x-id", "PutObject")]), Some(Change::Put));
+        assert_eq!(of(Method::PUT, "k", &[("x-id", "PutObject")]), Some(Operation::Put));
         assert_eq!(
             of(Method::PUT, "k", &[("partNumber", "2"), upload]),
-            Some(Change::Part("u".into(), "2".into()))
+            Some(Operation::UploadPart("u".into(), "2".into()))
         );
-        assert_eq!(of(Method::POST, "k", &[upload]), Some(Change::CompleteParts("u".into())));
-        assert_eq!(of(Method::DELETE, "k", &[upload]), Some(Change::AbortParts("u".into())));
-        assert_eq!(of(Method::DELETE, "k", &[]), Some(Change::Delete));
-        assert_eq!(of(Method::POST, "", &[("delete", "")]), Some(Change::DeleteMany));
+        assert_eq!(of(Method::POST, "k", &[upload]), Some(Operation::CompleteMultipart("u".into())));
+        assert_eq!(of(Method::DELETE, "k", &[upload]), Some(Operation::AbortMultipart("u".into())));
+        assert_eq!(of(Method::DELETE, "k", &[]), Some(Operation::Delete));
+        assert_eq!(of(Method::POST, "", &[("delete", "")]), Some(Operation::DeleteMany));
         for (method, key, name) in [
             (Method::PUT, "", ""),
             (Method::DELETE, "", ""),
@@ -261,14 +274,17 @@ mod tests {
     }
 
     #[test]
-    fn the_chunks_of_the_way_are_no_encoding_of_the_object() {
-        for (given, left) in
+    fn aws_chunked_is_removed_from_the_content_encoding() {
+        for (given, remaining) in
             [("aws-chunked", None), ("gzip,aws-chunked", Some("gzip")), ("gzip", Some("gzip"))]
         {
             let mut headers =
                 HeaderMap::from_iter([(header::CONTENT_ENCODING, given.parse().expect("a value"))]);
-            without_chunks(&mut headers);
-            assert_eq!(headers.get(header::CONTENT_ENCODING).and_then(|value| value.to_str().ok()), left);
+            remove_chunked_encoding(&mut headers);
+            assert_eq!(
+                headers.get(header::CONTENT_ENCODING).and_then(|value| value.to_str().ok()),
+                remaining
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-// Shows the events of /v1/live. No library and nothing from elsewhere: the page works on a machine without the Internet.
+// Displays the events of /v1/live. The page loads no external resources, so it works offline.
 "use strict";
 
 const at = (id) => document.getElementById(id);
@@ -11,10 +11,10 @@ const FINISHED_MS = 60000;
 const FINISHED = 3;
 // A finished transfer without a name is only counted if it is smaller.
 const SMALL_BYTES = 1e6;
-// Moments come every 2 seconds: after so long without one the connection is lost, whatever TCP says.
+// Samples arrive every 2 seconds. After this time without one, the connection counts as lost.
 const SILENCE_MS = 7000;
 
-// The token stands behind the # of the address that `velo dashboard` gives, which no server and no log sees; it is taken out of
+// `velo dashboard` puts the token in the URL fragment, which reaches no server or log. It is removed from
 // the address and kept for this tab.
 const given = new URLSearchParams(location.hash.slice(1)).get("token");
 if (given) {
@@ -28,7 +28,7 @@ let links = new Map();
 let heard = null;
 let minutes = Number(sessionStorage.getItem("minutes")) || 15;
 
-// ---- words for numbers
+// ---- number formatting
 
 function bytes(count) {
   const units = ["B", "kB", "MB", "GB", "TB", "PB"];
@@ -52,7 +52,7 @@ const many = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 const sum = (rates) => Object.values(rates).reduce((all, rate) => all + rate, 0);
 const clock = (ms) => new Date(ms).toLocaleTimeString();
 
-// ---- writing into the page: only what has changed, so that nothing jumps under a reader or a pointer
+// ---- DOM updates: only changed nodes are written, which keeps the layout stable
 
 function say(element, text) {
   if (element.textContent !== text) element.textContent = text;
@@ -64,7 +64,7 @@ function make(name, set = {}, ...inside) {
   return element;
 }
 
-// What stands in `…` is a command or a key.
+// Text in backticks is a command or a configuration key.
 const words = (text) => text.split("`").map((part, place) => (place % 2 ? make("code", {}, part) : part));
 
 function figure(element, text) {
@@ -74,7 +74,7 @@ function figure(element, text) {
   element.replaceChildren(number, " ", make("small", {}, unit.join(" ")));
 }
 
-// ---- the parts
+// ---- page sections
 
 function showNow(moment) {
   say(at("name"), moment.name);
@@ -113,7 +113,7 @@ function replaces(later, earlier) {
   return !(small && later.state === "complete" && earlier.state === "complete");
 }
 
-// The transfers that people care about, one for each name, and how many others there are.
+// Returns the transfers to display, one for each name, and the number of the others.
 function chosen(transfers, now) {
   const best = new Map();
   let others = 0;
@@ -237,7 +237,7 @@ function showMembers() {
   say(at("shown"), wanted ? `${shown.length} of ${many(members.length, "node")}` : "");
 }
 
-// ---- charts: areas one upon the other, drawn for the width that there is
+// ---- stacked area charts, drawn for the available width
 
 function svg(name, set, text) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
@@ -246,13 +246,13 @@ function svg(name, set, text) {
   return element;
 }
 
-// The next of 1, 2, 3, 5, 10, 20, … above it, so that the scale can be read.
+// Rounds up to 1, 2, 3, 5, 10, 20, … for a readable scale.
 function ceiling(value) {
   const power = 10 ** Math.floor(Math.log10(Math.max(value, 1e6)));
   return [1, 2, 3, 5, 10].map((step) => step * power).find((top) => top >= value);
 }
 
-// Of those in the time shown at most one for two pixels: the average of its time.
+// Averages the visible samples down to at most one for every two pixels.
 function thinned(rates, width) {
   const since = (samples.at(-1)?.at_ms ?? 0) - minutes * 60000;
   const shown = samples.filter((sample) => sample.at_ms >= since);
@@ -343,7 +343,7 @@ function take(text) {
   events[field("event")]?.(JSON.parse(field("data")));
 }
 
-// EventSource cannot send a token but in the address, where logs keep it: so the stream is read by hand.
+// EventSource can only send a token in the URL, which gets logged. So the stream is parsed here.
 async function follow() {
   const stop = new AbortController();
   let last = Date.now();

@@ -1,8 +1,8 @@
 //! Records of the access that the hub gave to each caller. They decide while the hub cannot be reached.
 //!
-//! A *grant* covers one item of one commit, such as a file, and can hold the hub's response. A *right* covers a
-//! repository, but applies only to public commits: other callers can add commits to the cache after this caller
-//! has lost its access. The records of the anonymous caller count for everybody.
+//! A *grant* covers one item of one commit, such as a file, and can hold the hub's response. A *right* covers
+//! a repository, but applies only to public commits: other callers can add commits to the cache after this
+//! caller has lost its access. The records of the anonymous caller count for everybody.
 //!
 //! A *revocation* is the time of the caller's last refusal, and invalidates all its older grants for the
 //! repository. Times come from the clocks of the nodes that wrote the records.
@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_proto::readers::Key;
 
-use super::records::{FILE_MARK, Known, REVOCATION_MARK, key};
+use super::records::{FILE_PREFIX, REVOCATION_PREFIX, RecordStore, key};
 use super::{Repo, Upstream, View};
 use crate::now_ms;
 
@@ -59,14 +59,14 @@ fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
     };
     let mut key = caller_key(hub, repo, &format!("grant {commit} {subject}"));
     if matches!(item, Item::File(_)) {
-        key[..FILE_MARK.len()].copy_from_slice(&FILE_MARK);
+        key[..FILE_PREFIX.len()].copy_from_slice(&FILE_PREFIX);
     }
     key
 }
 
 fn revocation_key(hub: &Upstream, repo: &Repo) -> Key {
     let mut key = caller_key(hub, repo, "revoked");
-    key[..REVOCATION_MARK.len()].copy_from_slice(&REVOCATION_MARK);
+    key[..REVOCATION_PREFIX.len()].copy_from_slice(&REVOCATION_PREFIX);
     key
 }
 
@@ -75,11 +75,11 @@ fn callers(hub: &Upstream) -> Vec<Upstream> {
     std::iter::once(hub.clone()).chain(hub.token.is_some().then(|| hub.anonymous())).collect()
 }
 
-impl Known {
+impl RecordStore {
     pub(super) async fn set_right(self: &Arc<Self>, hub: &Upstream, repo: &Repo, right: Right, has: bool) {
         let key = right_key(hub, repo, right);
         // Unknown callers must not fill the directory with refusals.
-        if has || self.own(&key).await.is_some() {
+        if has || self.get_local(&key).await.is_some() {
             self.put(key, vec![u8::from(has)]).await;
         }
     }

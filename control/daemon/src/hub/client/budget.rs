@@ -13,48 +13,48 @@ use velo_proto::readers::{Key, in_order};
 
 use crate::cluster::Cluster;
 use crate::peers::{ASK_TIMEOUT, Peers};
-use crate::remote::Turns;
+use crate::remote::RequestBudget;
 
 /// Routes budget requests to the responsible member, and keeps the budgets that are assigned to this node.
-pub(crate) struct HubTurns {
+pub(crate) struct ClusterBudget {
     cluster: std::sync::Arc<Cluster>,
     peers: Peers,
     budget: Mutex<Budget>,
 }
 
-impl HubTurns {
+impl ClusterBudget {
     pub(crate) fn new(cluster: std::sync::Arc<Cluster>) -> Self {
         Self { peers: cluster.peers(), cluster, budget: Mutex::default() }
     }
 
     /// Handles a request with this node's budgets.
-    pub(crate) fn answer(&self, question: HubRequest) -> HubResponse {
-        self.budget.lock().answer(Instant::now(), question)
+    pub(crate) fn handle(&self, request: HubRequest) -> HubResponse {
+        self.budget.lock().answer(Instant::now(), request)
     }
 
-    fn keeper(&self, account: &Key) -> NodeId {
+    fn owner(&self, account: &Key) -> NodeId {
         let mut nodes = self.cluster.reachable();
         nodes.push(self.cluster.node);
         in_order(account, nodes)[0]
     }
 }
 
-impl Turns for HubTurns {
-    fn ask(&self, question: HubRequest) -> BoxFuture<'_, HubResponse> {
+impl RequestBudget for ClusterBudget {
+    fn request(&self, request: HubRequest) -> BoxFuture<'_, HubResponse> {
         async move {
-            let account = match &question {
+            let account = match &request {
                 HubRequest::Turn { account, .. } | HubRequest::Heard { account, .. } => account,
                 HubRequest::Known(key) | HubRequest::Keep(key, _) => key,
             };
-            let keeper = self.keeper(account);
-            if keeper != self.cluster.node {
-                let ask = PeerRequest::Hub(question.clone());
-                if let Ok(PeerResponse::Hub(answer)) = self.peers.ask(keeper, &ask, ASK_TIMEOUT).await {
-                    return answer;
+            let owner = self.owner(account);
+            if owner != self.cluster.node {
+                let message = PeerRequest::Hub(request.clone());
+                if let Ok(PeerResponse::Hub(response)) = self.peers.ask(owner, &message, ASK_TIMEOUT).await {
+                    return response;
                 }
             }
             // The responsible member is this node, runs an earlier release, or is unreachable.
-            self.answer(question)
+            self.handle(request)
         }
         .boxed()
     }

@@ -33,7 +33,7 @@ impl HubClient {
         }
         let name = view.cache_key(&format!("path {path}"));
         if let Some(file) =
-            self.checked.get(name, if open { Duration::MAX } else { self.max_permission_age(view) })
+            self.access_checks.get(name, if open { Duration::MAX } else { self.max_permission_age(view) })
         {
             return Ok(file);
         }
@@ -44,12 +44,12 @@ impl HubClient {
                 (Head::Described(file), None) => Some(file),
                 (Head::Readable, None) => self.tree(view, "").await?.file(path).cloned(),
             };
-            self.known.grant(view, Item::File(path), &file).await;
+            self.records.grant(view, Item::File(path), &file).await;
             Ok(file)
         });
-        let file = match self.seen.get(name, Duration::MAX).filter(|_| open) {
+        let file = match self.files.get(name, Duration::MAX).filter(|_| open) {
             Some(file) => {
-                self.known.grant(view, Item::File(path), &*file).await;
+                self.records.grant(view, Item::File(path), &*file).await;
                 Some(HubFile::clone(&file))
             }
             None => {
@@ -58,9 +58,9 @@ impl HubClient {
             }
         };
         if let Some(file) = &file {
-            self.remember(view, file.clone());
+            self.cache_file(view, file.clone());
         }
-        self.checked.insert(name, file.clone());
+        self.access_checks.insert(name, file.clone());
         Ok(file)
     }
 
@@ -68,24 +68,24 @@ impl HubClient {
     async fn stored_file(&self, view: View<'_>, open: bool, path: &str) -> Option<Option<HubFile>> {
         if let Some(tree) = self.stored_tree(view, open, path).await {
             let file = tree.file(path).cloned();
-            if open || file.is_none() || self.known.granted::<()>(view, Item::AllFiles).await.is_some() {
+            if open || file.is_none() || self.records.granted::<()>(view, Item::AllFiles).await.is_some() {
                 return Some(file);
             }
         }
-        self.known.granted(view, Item::File(path)).await
+        self.records.granted(view, Item::File(path)).await
     }
 
-    pub(super) fn remember(&self, view: View<'_>, file: HubFile) {
+    pub(super) fn cache_file(&self, view: View<'_>, file: HubFile) {
         let file = Arc::new(file);
         if let Some(hash) = file.xet_hash() {
-            self.seen.insert(view.cache_key(&format!("xet {hash}")), Arc::clone(&file));
+            self.files.insert(view.cache_key(&format!("xet {hash}")), Arc::clone(&file));
         }
-        self.seen.insert(view.cache_key(&format!("path {}", file.path)), file);
+        self.files.insert(view.cache_key(&format!("path {}", file.path)), file);
     }
 
     /// Like [`Self::file`], for a Xet hash.
     pub(crate) async fn xet_file(&self, view: View<'_>, hash: &str) -> Result<Option<HubFile>, HubError> {
-        let path = match self.seen.get(view.cache_key(&format!("xet {hash}")), Duration::MAX) {
+        let path = match self.files.get(view.cache_key(&format!("xet {hash}")), Duration::MAX) {
             Some(file) => Some(file.path.clone()),
             None => self.tree(view, "").await?.xet_file(hash).map(|file| file.path.clone()),
         };
@@ -93,8 +93,8 @@ impl HubClient {
         self.file(view, &path).await
     }
 
-    /// Checks the files of an import, and returns those that cannot be read, with the reasons. `is_whole` says
-    /// that these are all files of the commit.
+    /// Checks the files of an import, and returns those that cannot be read, with the reasons. `is_whole`
+    /// says that these are all files of the commit.
     pub(crate) async fn check_all(
         &self,
         view: View<'_>,
@@ -114,18 +114,18 @@ impl HubClient {
             let reason = match file {
                 Ok(Some(_)) => continue,
                 Ok(None) => "the hub lists it, but it does not exist".to_owned(),
-                Err(RemoteError::Denied { why, .. } | RemoteError::Failed { why, .. })
+                Err(RemoteError::Denied { why: message, .. } | RemoteError::Failed { why: message, .. })
                     if refusals_left > 1 =>
                 {
                     refusals_left -= 1;
-                    redact_urls_in(&why)
+                    redact_urls_in(&message)
                 }
                 Err(error) => return Err(error),
             };
             unreadable.insert(path, reason);
         }
         if is_whole && unreadable.is_empty() {
-            self.known.grant(view, Item::AllFiles, ()).await;
+            self.records.grant(view, Item::AllFiles, ()).await;
         }
         Ok(unreadable)
     }

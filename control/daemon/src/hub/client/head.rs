@@ -7,7 +7,7 @@ use reqwest::{Method, Response, StatusCode};
 use super::repo::has_dot_part;
 use super::upstream::is_hex;
 use super::{HubError, HubFile, Upstream, View, urls};
-use crate::remote::{HttpFile, RemoteError, request_failed, still_client};
+use crate::remote::{HttpFile, RemoteError, no_redirect_client, request_failed};
 
 /// Redirects within the hub that are followed, for example to the new name of a repository.
 const MAX_REDIRECTS: usize = 5;
@@ -26,12 +26,13 @@ pub(super) async fn head(View { hub, repo, commit }: View<'_>, path: &str) -> Re
         return Ok(Head::Missing);
     }
     let file = HttpFile::new(hub.file_url(repo, commit, path), hub.token.clone());
-    let mut response = follow(hub, file.url()).await?;
+    let mut response = follow_redirects(hub, file.url()).await?;
     let status = response.status();
     if status.is_success() || is_link(&response) {
-        return Ok(described(path, response.headers()).map_or(Head::Readable, Head::Described));
+        return Ok(file_from_headers(path, response.headers()).map_or(Head::Readable, Head::Described));
     }
-    // A mirror may lack HEAD, or send every caller to another hub. Only a byte of the file proves access then.
+    // A mirror may lack HEAD, or send every caller to another hub. Only a byte of the file proves access
+    // then.
     if status.is_redirection()
         || matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED)
     {
@@ -41,8 +42,8 @@ pub(super) async fn head(View { hub, repo, commit }: View<'_>, path: &str) -> Re
             return Ok(Head::Readable);
         }
     }
-    let error = HubError::read(&file, response).await;
-    if error.is_of_entry() { Ok(Head::Missing) } else { Err(error) }
+    let error = HubError::from_response(&file, response).await;
+    if error.is_missing_entry() { Ok(Head::Missing) } else { Err(error) }
 }
 
 /// Whether the hub redirects to the storage of a large file. That address is signed for GET only.
@@ -50,17 +51,17 @@ fn is_link(response: &Response) -> bool {
     response.status().is_redirection() && response.headers().contains_key("x-linked-size")
 }
 
-async fn follow(hub: &Upstream, url: &str) -> Result<Response, RemoteError> {
+async fn follow_redirects(hub: &Upstream, url: &str) -> Result<Response, RemoteError> {
     let mut target = url.to_owned();
     for _ in 0..=MAX_REDIRECTS {
-        let mut request = still_client().head(&target).header(ACCEPT_ENCODING, "identity");
+        let mut request = no_redirect_client().head(&target).header(ACCEPT_ENCODING, "identity");
         if let Some(token) = &hub.token {
             request = request.bearer_auth(token);
         }
         let response = request.send().await.map_err(|error| request_failed(url, &error))?;
         let moved = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
         let moved = moved.and_then(|to| response.url().join(to.to_str().ok()?).ok());
-        match moved.filter(|to| !is_link(&response) && urls::is_at(&hub.endpoint, to.as_str())) {
+        match moved.filter(|to| !is_link(&response) && urls::is_under(&hub.endpoint, to.as_str())) {
             Some(to) => target = to.into(),
             None => return Ok(response),
         }
@@ -69,7 +70,7 @@ async fn follow(hub: &Upstream, url: &str) -> Result<Response, RemoteError> {
     Err(RemoteError::Failed { url: url.to_owned(), why: reason })
 }
 
-fn described(path: &str, headers: &HeaderMap) -> Option<HubFile> {
+fn file_from_headers(path: &str, headers: &HeaderMap) -> Option<HubFile> {
     let text = |name: &str| headers.get(name)?.to_str().ok();
     // The entity tag of an ordinary web server is not a digest.
     text("x-repo-commit")?;

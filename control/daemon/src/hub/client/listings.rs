@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::access::Item;
 use super::records::key;
-use super::{ACCESS_VALID, HubClient, HubError, HubFile, HubTree, Page, View, form_encoded};
+use super::{HubClient, HubError, HubFile, HubTree, PERMISSION_TTL, Page, View, form_encoded};
 use crate::remote::RemoteError;
 
 /// Entries on one page of the hub.
@@ -95,11 +95,11 @@ impl HubClient {
                 (Ok(page), _) => Some(page),
                 // A mirror may lack `expand`.
                 (Err(error), Some(tree)) if !error.is_denial() => return Ok(list.select(tree)),
-                (Err(error), _) if error.is_of_entry() => None,
+                (Err(error), _) if error.is_missing_entry() => None,
                 (Err(error), _) => return Err(error),
             };
             if !page.as_ref().is_some_and(|page| page.entries.iter().any(HubFile::is_masked)) {
-                self.known.grant(view, Item::Page(&name), &page).await;
+                self.records.grant(view, Item::Page(&name), &page).await;
             }
             Ok(page)
         });
@@ -107,12 +107,12 @@ impl HubClient {
             if is_first && let Some(tree) = self.stored_tree(view, open, list.folder()).await {
                 return Some(list.select(&tree));
             }
-            self.known.granted(view, Item::Page(&name)).await
+            self.records.granted(view, Item::Page(&name)).await
         });
         let page = self.or_stored((hub, repo), |_| true, request, stored).await?;
         for entry in page.iter().flat_map(|page| &page.entries) {
-            if let Ok(Some(file)) = HubFile::read(entry) {
-                self.remember(view, file);
+            if let Ok(Some(file)) = HubFile::parse(entry) {
+                self.cache_file(view, file);
             }
         }
         Ok(page)
@@ -125,11 +125,12 @@ impl HubClient {
     /// The listing of the whole commit, if it is in memory or costs only one page.
     pub(super) async fn small_tree(&self, view: View<'_>) -> Option<Arc<HubTree>> {
         let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
-        let _turn = self.requests.lock(&format!("small tree {name}")).await;
+        let _guard = self.requests.lock(&format!("small tree {name}")).await;
         if let Some(tree) = self.cached_tree(view, "") {
             return Some(tree);
         }
-        if self.is_down(hub) || self.is_large(hub, repo) || self.unlisted.get(name, ACCESS_VALID).is_some() {
+        if self.is_down(hub) || self.is_large(hub, repo) || self.unlisted.get(name, PERMISSION_TTL).is_some()
+        {
             return None;
         }
         match tokio::time::timeout(PREFETCH_TIMEOUT, hub.tree(repo, commit, "", PAGE_ENTRIES)).await {
@@ -150,7 +151,7 @@ impl HubClient {
     pub(crate) async fn tree(&self, view: View<'_>, folder: &str) -> Result<Arc<HubTree>, HubError> {
         let View { hub, repo, commit } = view;
         let open = self.is_open(view).await?;
-        let _turn = self.requests.lock(&format!("tree {}", view.cache_key(folder))).await;
+        let _guard = self.requests.lock(&format!("tree {}", view.cache_key(folder))).await;
         if let Some(tree) = self.cached_tree(view, "").or_else(|| self.cached_tree(view, folder)) {
             return Ok(tree);
         }
@@ -162,7 +163,7 @@ impl HubClient {
         }
         match hub.tree(repo, commit, folder, usize::MAX).await {
             Ok(listing) => self.store_tree(view, folder, listing.entries).await,
-            Err(error) if error.is_silence() => self.stored_tree(view, open, folder).await.ok_or(error),
+            Err(error) if error.is_unavailable() => self.stored_tree(view, open, folder).await.ok_or(error),
             Err(error) => {
                 self.revoke_if_denied(hub, repo, &error).await;
                 Err(error)
@@ -183,9 +184,9 @@ impl HubClient {
             return Err(RemoteError::Denied { url, why: reason.to_owned() }.into());
         }
         let text = serde_json::to_vec(&entries).unwrap_or_default();
-        let tree = Arc::new(HubTree::read(entries).map_err(|reason| hub.strange(repo, reason))?);
-        self.known.put(key(hub, repo, &record(commit, folder)), text).await;
-        self.known.grant(view, Item::Tree(folder), ()).await;
+        let tree = Arc::new(HubTree::parse(entries).map_err(|reason| hub.invalid_listing(repo, reason))?);
+        self.records.put(key(hub, repo, &record(commit, folder)), text).await;
+        self.records.grant(view, Item::Tree(folder), ()).await;
         self.trees.insert(view.cache_key(folder), Arc::clone(&tree));
         Ok(tree)
     }
@@ -196,15 +197,15 @@ impl HubClient {
         folders.extend(path.match_indices('/').map(|(end, _)| &path[..end]));
         folders.extend((!path.is_empty()).then_some(path));
         for folder in folders {
-            if !open && self.known.granted::<()>(view, Item::Tree(folder)).await.is_none() {
+            if !open && self.records.granted::<()>(view, Item::Tree(folder)).await.is_none() {
                 continue;
             }
             if let Some(tree) = self.cached_tree(view, folder) {
                 return Some(tree);
             }
-            let text = self.known.get(&key(view.hub, view.repo, &record(view.commit, folder))).await;
+            let text = self.records.get(&key(view.hub, view.repo, &record(view.commit, folder))).await;
             // Releases up to 0.14 also store masked listings. They fail to parse.
-            if let Some(tree) = text.and_then(|text| HubTree::read(serde_json::from_slice(&text).ok()?).ok())
+            if let Some(tree) = text.and_then(|text| HubTree::parse(serde_json::from_slice(&text).ok()?).ok())
             {
                 let tree = Arc::new(tree);
                 self.trees.insert(view.cache_key(folder), Arc::clone(&tree));

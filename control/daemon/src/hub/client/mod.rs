@@ -4,8 +4,8 @@
 //! stores the responses (`records.rs`) and the callers that received them (`access.rs`) for offline use.
 //!
 //! **Architecture invariant:** a caller gets a file only if the hub gave that caller this very file, or
-//! described its commit as not gated. A commit that is not public must have been described to that very caller.
-//! Access to one file, or to one private commit, says nothing about another.
+//! described its commit as not gated. A commit that is not public must have been described to that very
+//! caller. Access to one file, or to one private commit, says nothing about another.
 
 mod access;
 mod budget;
@@ -30,27 +30,27 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-pub(crate) use budget::HubTurns;
-pub(crate) use error::{HubError, NO_ENTRY, NO_REVISION, SAID};
+pub(crate) use budget::ClusterBudget;
+pub(crate) use error::{ERROR_HEADERS, HubError, NO_ENTRY, NO_REVISION};
 pub(crate) use listings::{ListRequest, PAGE_ENTRIES, Selection};
-pub(crate) use records::Known;
+pub(crate) use records::RecordStore;
 pub(crate) use repo::{
-    Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, selects_fields, within,
+    Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, relative_path, selects_fields,
 };
 pub(crate) use tree::HubTree;
-pub(crate) use upstream::{Found, HUB, HubFile, Page, Revision, Upstream};
-pub(crate) use urls::leads_to;
+pub(crate) use upstream::{HubFile, PUBLIC_HUB_URL, Page, ResolvedPath, Revision, Upstream};
+pub(crate) use urls::points_to;
 
 use self::namespace::Namespace;
 use crate::bounded::Bounded;
 use crate::keyed_lock::KeyedLock;
 
 /// Time for which stored responses are preferred after the hub has failed.
-const DOWN: Duration = Duration::from_secs(15);
+const OUTAGE_BACKOFF: Duration = Duration::from_secs(15);
 /// Time after which a stored response replaces a pending one. Clients wait for 10 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a permission counts without a new request.
-const ACCESS_VALID: Duration = Duration::from_secs(60);
+const PERMISSION_TTL: Duration = Duration::from_secs(60);
 
 /// A commit of a repository, as one caller sees it.
 #[derive(Debug, Clone, Copy)]
@@ -94,12 +94,12 @@ impl<V: Clone, const MAX: usize> Cache<V, MAX> {
 
 /// A caching client of the hub, shared by all callers.
 pub(crate) struct HubClient {
-    pub(crate) known: Arc<Known>,
+    pub(crate) records: Arc<RecordStore>,
     pub(crate) namespace: Namespace,
     /// Time for which the commit of a branch counts as current.
     revalidate: Duration,
     /// The time of the last outage of each hub.
-    down: Mutex<HashMap<String, Instant>>,
+    outages: Mutex<HashMap<String, Instant>>,
     /// Descriptions of revisions, by name and query.
     descriptions: Cache<Revision, 16>,
     /// The commits of branches and tags.
@@ -113,9 +113,9 @@ pub(crate) struct HubClient {
     /// Commits whose listing was masked, refused or late.
     unlisted: Cache<(), 4096>,
     /// Files that the caller has seen, by path and by Xet hash. They imply no permission.
-    seen: Cache<Arc<HubFile>, 200_000>,
+    files: Cache<Arc<HubFile>, 200_000>,
     /// Results of access checks, by path. `None` is a missing file.
-    checked: Cache<Option<HubFile>, 4096>,
+    access_checks: Cache<Option<HubFile>, 4096>,
     /// The latest refusal of each caller, by repository.
     denials: Cache<(), 4096>,
     /// Combines equal requests.
@@ -123,31 +123,31 @@ pub(crate) struct HubClient {
 }
 
 impl HubClient {
-    pub(crate) fn new(known: Known, config: &velo_config::Hub) -> Self {
+    pub(crate) fn new(records: RecordStore, config: &velo_config::Hub) -> Self {
         Self {
-            known: Arc::new(known),
+            records: Arc::new(records),
             namespace: Namespace::new(config),
             revalidate: Duration::from_secs(config.revalidate_s),
-            down: Mutex::default(),
+            outages: Mutex::default(),
             descriptions: Cache::new(),
             commits: Cache::new(),
             open: Cache::new(),
             large: Cache::new(),
             trees: Cache::new(),
             unlisted: Cache::new(),
-            seen: Cache::new(),
-            checked: Cache::new(),
+            files: Cache::new(),
+            access_checks: Cache::new(),
             denials: Cache::new(),
             requests: KeyedLock::default(),
         }
     }
 
     fn is_down(&self, hub: &Upstream) -> bool {
-        self.down.lock().get(&hub.endpoint).is_some_and(|since| since.elapsed() < DOWN)
+        self.outages.lock().get(&hub.endpoint).is_some_and(|since| since.elapsed() < OUTAGE_BACKOFF)
     }
 
     fn set_down(&self, hub: &Upstream) {
-        self.down.lock().insert(hub.endpoint.clone(), Instant::now());
+        self.outages.lock().insert(hub.endpoint.clone(), Instant::now());
     }
 
     fn is_large(&self, hub: &Upstream, repo: &Repo) -> bool {
@@ -162,19 +162,21 @@ impl HubClient {
     async fn revoke_if_denied(&self, hub: &Upstream, repo: &Repo, error: &HubError) {
         if error.is_denial() {
             self.denials.insert(cache_key(hub, repo, ""), ());
-            self.known.revoke(hub, repo, error.is_gate()).await;
+            self.records.revoke(hub, repo, error.is_gate()).await;
         }
     }
 
     /// Returns the maximum age of a cached permission, which must be newer than the caller's last refusal.
     fn max_permission_age(&self, view: View<'_>) -> Duration {
-        self.denials.age(cache_key(view.hub, view.repo, "")).map_or(ACCESS_VALID, |age| age.min(ACCESS_VALID))
+        self.denials
+            .age(cache_key(view.hub, view.repo, ""))
+            .map_or(PERMISSION_TTL, |age| age.min(PERMISSION_TTL))
     }
 
     /// Runs a request, and falls back to the stored response if the hub fails or is late.
     ///
-    /// A caller can provoke a rate limit to avoid a refusal. So after a 429, the stored response is used only if
-    /// `despite_rate_limit` accepts it.
+    /// A caller can provoke a rate limit to avoid a refusal. So after a 429, the stored response is used only
+    /// if `despite_rate_limit` accepts it.
     async fn or_stored<T>(
         &self,
         (hub, repo): (&Upstream, &Repo),
@@ -185,10 +187,10 @@ impl HubClient {
         let was_down = self.is_down(hub);
         let early = if was_down { None } else { tokio::time::timeout(TIMEOUT, &mut request).await.ok() };
         let result = match early {
-            Some(Err(error)) if error.is_put_off() => {
+            Some(Err(error)) if error.is_rate_limit() => {
                 return stored.await.filter(despite_rate_limit).ok_or(error);
             }
-            Some(Err(error)) if error.is_silence() => {
+            Some(Err(error)) if error.is_unavailable() => {
                 self.set_down(hub);
                 return stored.await.ok_or(error);
             }
@@ -204,7 +206,7 @@ impl HubClient {
             },
         };
         match &result {
-            Ok(_) => _ = self.down.lock().remove(&hub.endpoint),
+            Ok(_) => _ = self.outages.lock().remove(&hub.endpoint),
             Err(error) => self.revoke_if_denied(hub, repo, error).await,
         }
         result

@@ -21,24 +21,24 @@ use crate::peers::{ASK_TIMEOUT, Peers};
 /// Number of other members that store each record.
 const WITNESSES: usize = 2;
 /// Maximum size of a record that is sent to other members.
-const MOST_SENT: usize = 3 << 20;
+const MAX_SHARED_BYTES: usize = 3 << 20;
 /// Maximum number of records of each class. The oldest are evicted.
-const MOST: usize = 20_000;
+const MAX_RECORDS: usize = 20_000;
 /// Number of writes between two eviction passes.
-const LOOK_EVERY: usize = 500;
+const WRITES_PER_EVICTION: usize = 500;
 
 /// The first bytes of keys that concern a single file. Such records have a limit of their own, so that one
 /// large dataset does not displace the listings of all other repositories.
-pub(super) const FILE_MARK: [u8; 4] = *b"file";
+pub(super) const FILE_PREFIX: [u8; 4] = *b"file";
 /// The first bytes of the keys of revocations, which also have their own limit. The value is a time in
 /// milliseconds, and never decreases.
-pub(super) const REVOCATION_MARK: [u8; 4] = *b"deny";
+pub(super) const REVOCATION_PREFIX: [u8; 4] = *b"deny";
 /// File with the time of the newest evicted revocation. It counts as a revocation for all callers, so that an
 /// eviction never restores a grant.
 const WATERMARK_FILE: &str = "evicted-revocations";
 
 /// The store of hub records.
-pub(crate) struct Known {
+pub(crate) struct RecordStore {
     dir: PathBuf,
     cluster: Arc<Cluster>,
     peers: Peers,
@@ -48,12 +48,12 @@ pub(crate) struct Known {
 }
 
 /// Returns the key of a record about a repository. It does not include the caller's token.
-pub(super) fn key(hub: &Upstream, repo: &Repo, what: &str) -> Key {
-    let text = format!("{}\n{}/{}\n{what}", hub.endpoint, repo.kind, repo.name);
+pub(super) fn key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
+    let text = format!("{}\n{}/{}\n{subject}", hub.endpoint, repo.kind, repo.name);
     *blake3::hash(text.as_bytes()).as_bytes()
 }
 
-impl Known {
+impl RecordStore {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let dir = cluster.files.hub_dir();
         Self {
@@ -72,10 +72,10 @@ impl Known {
     }
 
     /// Stores a record locally, unless it is unchanged. Returns whether it was written.
-    async fn keep(&self, key: &Key, value: Vec<u8>) -> bool {
+    async fn put_local(&self, key: &Key, value: Vec<u8>) -> bool {
         let (dir, path) = (self.dir.clone(), self.dir.join(hex::encode(key)));
-        let look = self.written.load(Ordering::Relaxed).is_multiple_of(LOOK_EVERY);
-        let (write_lock, is_revocation) = (Arc::clone(&self.write_lock), key.starts_with(&REVOCATION_MARK));
+        let should_evict = self.written.load(Ordering::Relaxed).is_multiple_of(WRITES_PER_EVICTION);
+        let (write_lock, is_revocation) = (Arc::clone(&self.write_lock), key.starts_with(&REVOCATION_PREFIX));
         let write = move || -> std::io::Result<bool> {
             let _guard = write_lock.lock();
             let is_current = |stored: Vec<u8>| {
@@ -85,8 +85,8 @@ impl Known {
                 return Ok(false);
             }
             std::fs::create_dir_all(&dir)?;
-            if look {
-                forget_oldest(&dir, MOST)?;
+            if should_evict {
+                evict_oldest(&dir, MAX_RECORDS)?;
             }
             replace_file(&dir, &path, &value)?;
             Ok(true)
@@ -98,7 +98,7 @@ impl Known {
                 written
             }
             Err(error) => {
-                tracing::warn!(%error, dir = %self.dir.display(), "cannot cache an answer of the hub");
+                tracing::warn!(%error, dir = %self.dir.display(), "cannot store a hub record");
                 false
             }
         }
@@ -106,7 +106,7 @@ impl Known {
 
     /// Stores a record locally, and sends it to the witnesses in the background.
     pub(super) async fn put(self: &Arc<Self>, key: Key, value: Vec<u8>) {
-        if !self.keep(&key, value.clone()).await || value.len() > MOST_SENT {
+        if !self.put_local(&key, value.clone()).await || value.len() > MAX_SHARED_BYTES {
             return;
         }
         let this = Arc::clone(self);
@@ -121,8 +121,8 @@ impl Known {
     }
 
     /// Returns a record from this node's disk.
-    pub(super) async fn own(&self, key: &Key) -> Option<Vec<u8>> {
-        let (path, is_revocation) = (self.dir.join(hex::encode(key)), key.starts_with(&REVOCATION_MARK));
+    pub(super) async fn get_local(&self, key: &Key) -> Option<Vec<u8>> {
+        let (path, is_revocation) = (self.dir.join(hex::encode(key)), key.starts_with(&REVOCATION_PREFIX));
         let read = move || {
             if !is_revocation {
                 return std::fs::read(path).ok();
@@ -138,13 +138,13 @@ impl Known {
     async fn fetch(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {
         let response = self.peers.ask(node, &PeerRequest::Hub(HubRequest::Known(*key)), ASK_TIMEOUT).await;
         let Ok(PeerResponse::Hub(HubResponse::Known(Some(value)))) = response else { return None };
-        self.keep(key, value.clone()).await;
+        self.put_local(key, value.clone()).await;
         Some(value)
     }
 
     /// Returns the time of a revocation, or 0. The witnesses may know a later refusal than this node.
     pub(super) async fn revoked_ms(&self, key: &Key) -> u64 {
-        let mut records = vec![self.own(key).await];
+        let mut records = vec![self.get_local(key).await];
         for node in self.witnesses(key) {
             records.push(self.fetch(node, key).await);
         }
@@ -153,7 +153,7 @@ impl Known {
 
     /// Returns the local record, or else that of a witness.
     pub(super) async fn get(&self, key: &Key) -> Option<Vec<u8>> {
-        if let Some(value) = self.own(key).await {
+        if let Some(value) = self.get_local(key).await {
             return Some(value);
         }
         for node in self.witnesses(key) {
@@ -165,14 +165,14 @@ impl Known {
     }
 
     /// Handles a member's request to read or store a record.
-    pub(crate) async fn answer(&self, question: HubRequest) -> HubResponse {
-        match question {
+    pub(crate) async fn handle(&self, request: HubRequest) -> HubResponse {
+        match request {
             HubRequest::Known(key) => {
-                let value = self.own(&key).await;
-                HubResponse::Known(value.filter(|value| value.len() <= MOST_SENT))
+                let value = self.get_local(&key).await;
+                HubResponse::Known(value.filter(|value| value.len() <= MAX_SHARED_BYTES))
             }
             HubRequest::Keep(key, value) => {
-                self.keep(&key, value).await;
+                self.put_local(&key, value).await;
                 HubResponse::Noted
             }
             _ => HubResponse::Noted,
@@ -196,8 +196,8 @@ fn replace_file(dir: &Path, path: &Path, value: &[u8]) -> std::io::Result<()> {
 }
 
 /// Removes the oldest records of each class that has more than `max` records.
-fn forget_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
-    let [file_mark, revocation_mark] = [FILE_MARK, REVOCATION_MARK].map(hex::encode);
+fn evict_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
+    let [file_mark, revocation_mark] = [FILE_PREFIX, REVOCATION_PREFIX].map(hex::encode);
     let (mut file_grants, mut revocations, mut others) = (Vec::new(), Vec::new(), Vec::new());
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -229,29 +229,30 @@ mod tests {
     #[tokio::test]
     async fn the_latest_revocation_of_any_witness_counts() {
         let (nodes, _net) = crate::tests::cluster(2, None).await;
-        let [local, witness] = [0, 1].map(|index| Known::new(Arc::clone(&nodes[index].services.cluster)));
-        let key: Key = REVOCATION_MARK.repeat(8).try_into().expect("32 bytes");
+        let [local, witness] =
+            [0, 1].map(|index| RecordStore::new(Arc::clone(&nodes[index].services.cluster)));
+        let key: Key = REVOCATION_PREFIX.repeat(8).try_into().expect("32 bytes");
         // The last update arrives out of order.
         for (store, time_ms) in [(&local, 10u64), (&witness, 30), (&witness, 20)] {
-            store.keep(&key, time_ms.to_le_bytes().to_vec()).await;
+            store.put_local(&key, time_ms.to_le_bytes().to_vec()).await;
         }
         assert_eq!(local.revoked_ms(&key).await, 30);
     }
 
     #[test]
-    fn the_oldest_answers_go() {
+    fn the_oldest_records_are_evicted() {
         let dir = tempfile::tempdir().expect("a directory");
         for number in 0..8u64 {
             let file = std::fs::File::create(dir.path().join(number.to_string())).expect("created");
             let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1000 - number);
             file.set_modified(time).expect("dated");
         }
-        let of_file = dir.path().join(hex::encode(FILE_MARK));
-        std::fs::write(&of_file, b"").expect("written");
-        forget_oldest(dir.path(), 8).expect("looked");
-        std::fs::remove_file(of_file).expect("it has its own limit");
+        let file_grant = dir.path().join(hex::encode(FILE_PREFIX));
+        std::fs::write(&file_grant, b"").expect("written");
+        evict_oldest(dir.path(), 8).expect("evicted");
+        std::fs::remove_file(file_grant).expect("it has its own limit");
         assert_eq!(std::fs::read_dir(dir.path()).expect("read").count(), 8);
-        forget_oldest(dir.path(), 4).expect("forgotten");
+        evict_oldest(dir.path(), 4).expect("evicted");
         let left = std::fs::read_dir(dir.path()).expect("read");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();

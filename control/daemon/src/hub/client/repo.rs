@@ -1,7 +1,8 @@
 //! Repositories and revisions of the hub, as they appear in URLs.
 //!
-//! A branch such as `feature/x` contains slashes, and so do `refs/pr/1` and `refs/convert/parquet`. Clients encode them as `%2F`, but people do
-//! not. In that case only the hub knows where the revision ends and the path begins, so a [`RevisionPath`] keeps every possible reading.
+//! A branch such as `feature/x` contains slashes, and so do `refs/pr/1` and `refs/convert/parquet`. Clients
+//! encode them as `%2F`, but people do not. In that case only the hub knows where the revision ends and the
+//! path begins, so a [`RevisionPath`] keeps every possible split.
 
 use std::borrow::Cow;
 
@@ -24,7 +25,7 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC
 /// The kinds of repository.
 pub(crate) const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 /// Maximum number of slash-separated parts in a revision. Each candidate can cost a request.
-const MOST_PARTS: usize = 8;
+const MAX_REVISION_PARTS: usize = 8;
 
 /// A repository, such as `models/ORG/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,16 +41,18 @@ impl Repo {
     pub(crate) fn parse(text: &str) -> Option<(Self, RevisionPath)> {
         let (kind, rest) = kind(text.trim_end_matches('/'));
         // Some old repositories have no organisation: `gpt2@main/config.json`.
-        let old = rest.split('/').next().is_some_and(|first| first.contains('@')) || !rest.contains('/');
-        let name_end = rest.match_indices('/').nth(usize::from(!old)).map_or(rest.len(), |(at, _)| at);
+        let has_no_owner =
+            rest.split('/').next().is_some_and(|first| first.contains('@')) || !rest.contains('/');
+        let name_end =
+            rest.match_indices('/').nth(usize::from(!has_no_owner)).map_or(rest.len(), |(at, _)| at);
         let (name, after) = rest.split_at(name_end);
-        let (name, place) = match name.split_once('@') {
+        let (name, revision_path) = match name.split_once('@') {
             Some((name, revision)) => {
-                (name, RevisionPath::read(&format!("{revision}{after}"), str::to_owned)?)
+                (name, RevisionPath::parse(&format!("{revision}{after}"), str::to_owned)?)
             }
             None => (name, RevisionPath(vec![("main".to_owned(), after.trim_start_matches('/').to_owned())])),
         };
-        Some((Self::new(kind.unwrap_or(KINDS[0]), name)?, place))
+        Some((Self::new(kind.unwrap_or(KINDS[0]), name)?, revision_path))
     }
 
     /// Returns `None` if the name is invalid.
@@ -88,27 +91,27 @@ pub(crate) struct RevisionPath(pub(super) Vec<(String, String)>);
 
 impl RevisionPath {
     /// Parses `REVISION[/PATH]`. The revision may be percent-encoded. `path` decodes the path.
-    pub(crate) fn read(text: &str, path: impl Fn(&str) -> String) -> Option<Self> {
+    pub(crate) fn parse(text: &str, path: impl Fn(&str) -> String) -> Option<Self> {
         let ends = text.match_indices('/').map(|(at, _)| at).chain([text.len()]);
         let first = text.split('/').next().unwrap_or_default();
         let parts = if first.to_ascii_lowercase().contains("%2f") || is_commit(first) {
             1..=1
         } else if first == "refs" {
             // `refs/pr/1`, `refs/convert/parquet`
-            3..=MOST_PARTS
+            3..=MAX_REVISION_PARTS
         } else {
-            1..=MOST_PARTS
+            1..=MAX_REVISION_PARTS
         };
-        let ways = (1..).zip(ends).filter(|(count, _)| parts.contains(count)).filter_map(|(_, end)| {
+        let splits = (1..).zip(ends).filter(|(count, _)| parts.contains(count)).filter_map(|(_, end)| {
             let revision = decoded(&text[..end]).filter(|revision| is_revision(revision))?;
             Some((revision, path(text[end..].trim_start_matches('/'))))
         });
-        let ways: Vec<_> = ways.collect();
-        (!ways.is_empty()).then_some(Self(ways))
+        let splits: Vec<_> = splits.collect();
+        (!splits.is_empty()).then_some(Self(splits))
     }
 
     /// Selects all files of a revision.
-    pub(crate) fn whole(revision: &str) -> Self {
+    pub(crate) fn root(revision: &str) -> Self {
         Self(vec![(revision.to_owned(), String::new())])
     }
 
@@ -127,13 +130,13 @@ impl RevisionPath {
 impl std::fmt::Display for RevisionPath {
     /// Writes `REVISION:PATH` for each split.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ways: Vec<_> = self.0.iter().map(|(revision, path)| format!("{revision}:{path}")).collect();
-        f.write_str(&ways.join(" "))
+        let splits: Vec<_> = self.0.iter().map(|(revision, path)| format!("{revision}:{path}")).collect();
+        f.write_str(&splits.join(" "))
     }
 }
 
 /// Returns a path relative to a folder, or `None` if it is outside. The empty folder is the root.
-pub(crate) fn within<'a>(folder: &str, path: &'a str) -> Option<&'a str> {
+pub(crate) fn relative_path<'a>(folder: &str, path: &'a str) -> Option<&'a str> {
     if folder.is_empty() { Some(path) } else { path.strip_prefix(folder)?.strip_prefix('/') }
 }
 
@@ -179,7 +182,8 @@ pub(super) fn has_dot_part(path: &str) -> bool {
     path.split('/').any(|part| part == "." || part == "..")
 }
 
-/// Whether the query of a description selects fields (`expand`). The hub also decodes the names of parameters.
+/// Whether the query of a description selects fields (`expand`). The hub also decodes the names of
+/// parameters.
 pub(crate) fn selects_fields(query: &str) -> bool {
     percent_decode_str(query).decode_utf8_lossy().contains("expand")
 }
@@ -188,9 +192,9 @@ pub(crate) fn selects_fields(query: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Option<String> {
-        let (repo, place) = Repo::parse(text)?;
-        Some(format!("{} {} {place}", repo.kind, repo.name))
+    fn parse(text: &str) -> Option<String> {
+        let (repo, revision_path) = Repo::parse(text)?;
+        Some(format!("{} {} {revision_path}", repo.kind, repo.name))
     }
 
     #[test]
@@ -216,12 +220,12 @@ mod tests {
                 "models org/set refs/convert/parquet:a refs/convert/parquet/a:",
             ),
         ] {
-            assert_eq!(read(text).as_deref(), Some(expected), "{text}");
+            assert_eq!(parse(text).as_deref(), Some(expected), "{text}");
         }
-        assert_eq!(read(&format!("org/model@{commit}/a/b")), Some(format!("models org/model {commit}:a/b")));
+        assert_eq!(parse(&format!("org/model@{commit}/a/b")), Some(format!("models org/model {commit}:a/b")));
         assert_eq!(
-            read(&format!("o/m@b{}", "/b".repeat(99))).expect("read").split(' ').count(),
-            2 + MOST_PARTS
+            parse(&format!("o/m@b{}", "/b".repeat(99))).expect("read").split(' ').count(),
+            2 + MAX_REVISION_PARTS
         );
         for bad in [
             "",
@@ -234,7 +238,7 @@ mod tests {
             "org/x@a?b",
             "org/x@refs",
         ] {
-            assert_eq!(read(bad), None, "{bad}");
+            assert_eq!(parse(bad), None, "{bad}");
         }
     }
 

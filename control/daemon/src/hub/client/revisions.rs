@@ -3,7 +3,7 @@
 use super::access::{Item, Right};
 use super::records::key;
 use super::{
-    Found, HubClient, HubError, Repo, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
+    HubClient, HubError, Repo, ResolvedPath, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
     selects_fields,
 };
 use crate::remote::RemoteError;
@@ -93,20 +93,20 @@ impl HubClient {
         query: &str,
         found: &Revision,
     ) {
-        let (known, commit) = (&self.known, found.commit.as_str());
-        known.put(key(hub, repo, &record(commit, query)), found.about.to_vec()).await;
+        let (records, commit) = (&self.records, found.commit.as_str());
+        records.put(key(hub, repo, &record(commit, query)), found.json.to_vec()).await;
         if revision != commit {
-            known.put(key(hub, repo, &format!("commit {revision}")), commit.into()).await;
+            records.put(key(hub, repo, &format!("commit {revision}")), commit.into()).await;
             // Releases up to 0.14 read this record.
-            known.put(key(hub, repo, &record(revision, query)), found.about.to_vec()).await;
+            records.put(key(hub, repo, &record(revision, query)), found.json.to_vec()).await;
             self.commits.insert(cache_key(hub, repo, revision), commit.to_owned());
         }
         if found.private == Some(true) && hub.token.is_some() {
-            known.revoke(&hub.anonymous(), repo, false).await;
+            records.revoke(&hub.anonymous(), repo, false).await;
         }
-        known.grant(View { hub, repo, commit }, Item::Commit, ()).await;
+        records.grant(View { hub, repo, commit }, Item::Commit, ()).await;
         if let Some(gated) = found.gated {
-            known.set_right(hub, repo, Right::Reads, !gated).await;
+            records.set_right(hub, repo, Right::Reads, !gated).await;
         }
         if found.gated.is_some() || query.is_empty() {
             self.open.insert(View { hub, repo, commit }.cache_key(""), found.gated == Some(false));
@@ -120,13 +120,13 @@ impl HubClient {
         revision: &str,
         query: &str,
     ) -> Option<Revision> {
-        let known = &self.known;
-        if !known.has_right(hub, repo, Right::Sees).await {
+        let records = &self.records;
+        if !records.has_right(hub, repo, Right::Sees).await {
             return None;
         }
         let commit = match is_commit(revision) {
             true => Some(revision.into()),
-            false => known.get(&key(hub, repo, &format!("commit {revision}"))).await,
+            false => records.get(&key(hub, repo, &format!("commit {revision}"))).await,
         };
         let commit = commit.and_then(|commit| String::from_utf8(commit).ok());
         // Releases up to 0.14 store a description only under the requested name, which is usually `main`.
@@ -136,10 +136,10 @@ impl HubClient {
         };
         for name in names {
             for query in [query, ""] {
-                let text = known.get(&key(hub, repo, &record(name, query))).await;
-                let Some(found) = text.and_then(|text| Revision::read(text.into())) else { continue };
+                let text = records.get(&key(hub, repo, &record(name, query))).await;
+                let Some(found) = text.and_then(|text| Revision::parse(text.into())) else { continue };
                 if commit.is_none() {
-                    known.put(key(hub, repo, &record(&found.commit, query)), found.about.to_vec()).await;
+                    records.put(key(hub, repo, &record(&found.commit, query)), found.json.to_vec()).await;
                 }
                 if commit.as_ref().is_none_or(|commit| *commit == found.commit)
                     && self.may_see(hub, repo, &found, query).await
@@ -157,22 +157,25 @@ impl HubClient {
         let is_public = match description.private {
             Some(private) => !private,
             // A mirror may omit the field even from a complete description.
-            None => !selects_fields(query) && self.known.has_right(&hub.anonymous(), repo, Right::Sees).await,
+            None => {
+                !selects_fields(query) && self.records.has_right(&hub.anonymous(), repo, Right::Sees).await
+            }
         };
         let view = View { hub, repo, commit: &description.commit };
-        is_public || self.known.granted::<()>(view, Item::Commit).await.is_some()
+        is_public || self.records.granted::<()>(view, Item::Commit).await.is_some()
     }
 
-    /// Resolves the first reading of a revision and path whose revision exists.
+    /// Resolves the first split of a revision and path whose revision exists.
     pub(crate) async fn find(
         &self,
         hub: &Upstream,
         repo: &Repo,
-        place: &RevisionPath,
-    ) -> Result<Found, HubError> {
+        revision_path: &RevisionPath,
+    ) -> Result<ResolvedPath, HubError> {
         let mut missing = None;
-        for (revision, path) in &place.0 {
-            let found = |commit: String| Found { revision: revision.clone(), commit, path: path.clone() };
+        for (revision, path) in &revision_path.0 {
+            let found =
+                |commit: String| ResolvedPath { revision: revision.clone(), commit, path: path.clone() };
             if is_commit(revision) {
                 return Ok(found(revision.clone()));
             }
@@ -180,8 +183,8 @@ impl HubClient {
                 return Ok(found(commit));
             }
             match self.brief(hub, repo, revision).await {
-                Ok(now) => return Ok(found(now.commit)),
-                Err(error) if error.is_of_revision() => _ = missing.get_or_insert(error),
+                Ok(description) => return Ok(found(description.commit)),
+                Err(error) if error.is_missing_revision() => _ = missing.get_or_insert(error),
                 Err(error) => return Err(error),
             }
         }
@@ -194,12 +197,12 @@ impl HubClient {
     /// The hub hides the repository from the caller.
     pub(crate) async fn is_open(&self, view: View<'_>) -> Result<bool, HubError> {
         let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
-        let _turn = self.requests.lock(&format!("open {name}")).await;
+        let _guard = self.requests.lock(&format!("open {name}")).await;
         if let Some(open) = self.open.get(name, self.max_permission_age(view)) {
             return Ok(open);
         }
         let open = match self.brief(hub, repo, commit).await {
-            Ok(found) => found.gated == Some(false) && self.known.has_right(hub, repo, Right::Reads).await,
+            Ok(found) => found.gated == Some(false) && self.records.has_right(hub, repo, Right::Reads).await,
             Err(error) if error.is_denial() && !error.is_gate() => return Err(error),
             // The hub decides for each file.
             Err(_) => false,

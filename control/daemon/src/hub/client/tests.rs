@@ -15,7 +15,8 @@ use crate::remote::client;
 const COMMIT: &str = "cccccccccccccccccccccccccccccccccccccccc";
 const CONFIG: &str = "{}";
 
-/// A hub that has `org/model` and `org/gated` with the branches `main` and `feature/x` and a pull request, each with `a/config.json`.
+/// A hub that has `org/model` and `org/gated` with the branches `main` and `feature/x` and a pull request,
+/// each with `a/config.json`.
 async fn hub(uri: Uri) -> Response {
     let refused = |status: u16, code: &'static str, message: &'static str| {
         let status = StatusCode::from_u16(status).expect("a status");
@@ -72,13 +73,13 @@ async fn revisions_have_slashes_and_refusals_are_passed_on() {
         ("/org/gated/resolve/main/a/config.json", "403 GatedRepo"),
     ] {
         for method in [Method::HEAD, Method::GET] {
-            let answer =
-                client().request(method.clone(), format!("{node}{path}")).send().await.expect("answered");
+            let response =
+                client().request(method.clone(), format!("{node}{path}")).send().await.expect("a response");
             let header =
-                |name| answer.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-            let said = format!("{} {}", answer.status().as_u16(), header("x-error-code"));
-            assert_eq!(said, expected, "{method} {path}");
-            if said == "403 GatedRepo" {
+                |name| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+            let outcome = format!("{} {}", response.status().as_u16(), header("x-error-code"));
+            assert_eq!(outcome, expected, "{method} {path}");
+            if outcome == "403 GatedRepo" {
                 assert_eq!(header("x-error-message"), "Access to model org/gated is restricted");
             }
         }
@@ -86,13 +87,17 @@ async fn revisions_have_slashes_and_refusals_are_passed_on() {
 }
 
 #[tokio::test]
-async fn a_place_is_where_the_hub_finds_its_revision() {
+async fn the_hub_decides_where_the_revision_ends() {
     let upstream = Upstream { endpoint: serve(Router::new().fallback(hub)).await, token: None };
     let (nodes, _net) = crate::tests::cluster(1, None).await;
     let client = &nodes[0].services.imports.hub_client;
     let find = async |text: &str| {
-        let (repo, place) = Repo::parse(text).expect("a place");
-        client.find(&upstream, &repo, &place).await.map(|found| found.path).map_err(|error| error.to_string())
+        let (repo, revision_path) = Repo::parse(text).expect("a place");
+        client
+            .find(&upstream, &repo, &revision_path)
+            .await
+            .map(|found| found.path)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(find("org/model@feature/x").await.as_deref(), Ok(""));
     assert_eq!(find("org/model@feature/x/a/config.json").await.as_deref(), Ok("a/config.json"));

@@ -22,7 +22,7 @@ pub(crate) struct HubTree {
 
 impl HubTree {
     /// Reads the entries of a listing.
-    pub(super) fn read(entries: Vec<Value>) -> Result<Self, String> {
+    pub(super) fn parse(entries: Vec<Value>) -> Result<Self, String> {
         let mut tree = Self::default();
         for entry in entries {
             if entry["type"] == "directory"
@@ -31,7 +31,7 @@ impl HubTree {
                 tree.folders.insert(path.to_owned(), entry);
                 continue;
             }
-            if let Some(file) = HubFile::read(&entry)? {
+            if let Some(file) = HubFile::parse(&entry)? {
                 tree.files.push(file);
                 tree.entries.push(entry);
             }
@@ -102,7 +102,7 @@ mod tests {
     fn files_are_found_by_path_hash_and_folder() {
         let paths = ["z", "a/y", "a/b/c", "a-b", "a/x", "ab/d"];
         let entry = |(number, path): (usize, &str)| json!({"type": "file", "path": path, "lfs": {"oid": format!("{:064}", number % 4), "size": 1}});
-        let tree = HubTree::read(paths.into_iter().enumerate().map(entry).collect()).expect("a listing");
+        let tree = HubTree::parse(paths.into_iter().enumerate().map(entry).collect()).expect("a listing");
         for path in paths {
             assert_eq!(tree.file(path).map(|file| file.path.as_str()), Some(path));
         }
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(tree.xet_file(&format!("{:064}", 1)), tree.file("a/y"));
         assert_eq!(tree.xet_file(&format!("{:064}", 5)), None);
         let listed = |folder, recursive| -> Vec<Value> {
-            tree.entries(folder, recursive).iter().map(|about| about["path"].clone()).collect()
+            tree.entries(folder, recursive).iter().map(|item| item["path"].clone()).collect()
         };
         assert_eq!(listed("", false), ["a", "ab", "z", "a-b"]);
         assert_eq!(listed("a", false), ["a/b", "a/y", "a/x"]);

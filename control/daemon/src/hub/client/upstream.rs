@@ -12,18 +12,18 @@ use super::{HubError, Repo, urls};
 use crate::remote::{HttpFile, RemoteError, client, patiently, redact_url, request_failed};
 
 /// The URL of the public hub.
-pub(crate) const HUB: &str = "https://huggingface.co";
+pub(crate) const PUBLIC_HUB_URL: &str = "https://huggingface.co";
 /// Maximum size of a description or of a page of a listing.
-const MOST_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Maximum number of pages in a listing.
-const MOST_PAGES: usize = 1000;
+const MAX_PAGES: usize = 1000;
 
 /// The description of a revision.
 #[derive(Debug, Clone)]
 pub(crate) struct Revision {
     pub(crate) commit: String,
     /// The hub's complete response.
-    pub(crate) about: Bytes,
+    pub(crate) json: Bytes,
     /// Whether a caller who sees the repository may still be refused its files. None if the hub does not say.
     pub(super) gated: Option<bool>,
     pub(super) private: Option<bool>,
@@ -31,18 +31,18 @@ pub(crate) struct Revision {
 
 impl Revision {
     /// Parses a description. Returns `None` if it contains no commit.
-    pub(super) fn read(about: Bytes) -> Option<Self> {
-        let said: Value = serde_json::from_slice(&about).ok()?;
-        let commit = said["sha"].as_str().filter(|commit| !commit.contains(['/', '?']))?.to_owned();
+    pub(super) fn parse(json: Bytes) -> Option<Self> {
+        let fields: Value = serde_json::from_slice(&json).ok()?;
+        let commit = fields["sha"].as_str().filter(|commit| !commit.contains(['/', '?']))?.to_owned();
         // The field is `false`, "auto" or "manual".
-        let gated = said.get("gated").map(|gated| *gated != false || said["disabled"] == true);
-        Some(Self { commit, about, gated, private: said["private"].as_bool() })
+        let gated = fields.get("gated").map(|gated| *gated != false || fields["disabled"] == true);
+        Some(Self { commit, json, gated, private: fields["private"].as_bool() })
     }
 }
 
 /// A path in a repository, with its revision resolved to a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct ResolvedPath {
     /// The requested branch, tag or commit.
     pub(crate) revision: String,
     pub(crate) commit: String,
@@ -88,7 +88,7 @@ impl HubFile {
 
     /// Parses an entry of a listing. Returns `Ok(None)` if it is not a file, and `Err` if a field is missing
     /// or masked.
-    pub(crate) fn read(entry: &Value) -> Result<Option<Self>, String> {
+    pub(crate) fn parse(entry: &Value) -> Result<Option<Self>, String> {
         if entry["type"] != "file" {
             return Ok(None);
         }
@@ -133,18 +133,19 @@ impl std::fmt::Debug for Upstream {
 }
 
 impl Upstream {
-    /// Selects the hub and the token for an import. The daemon's `own` token is sent only to the `configured`
-    /// hub, because a caller can name any server.
+    /// Selects the hub and the token for an import. The daemon's `daemon_token` token is sent only to the
+    /// `configured` hub, because a caller can name any server.
     pub(crate) fn meant(
         url: &str,
         named: Option<&str>,
         token: Option<String>,
         configured: &str,
-        own: Option<String>,
+        daemon_token: Option<String>,
     ) -> Self {
         let endpoint = named.unwrap_or(configured).trim_end_matches('/').to_owned();
-        let own = own.filter(|_| url.starts_with("hf://") && urls::is_same(&endpoint, configured));
-        Self { token: token.or(own).filter(|token| !token.is_empty()), endpoint }
+        let daemon_token =
+            daemon_token.filter(|_| url.starts_with("hf://") && urls::is_same(&endpoint, configured));
+        Self { token: token.or(daemon_token).filter(|token| !token.is_empty()), endpoint }
     }
 
     /// Returns an id for the hub and the caller that does not reveal the token.
@@ -195,7 +196,7 @@ impl Upstream {
         }
         let mut response = request.send().await.map_err(|error| request_failed(url, &error))?;
         if !response.status().is_success() {
-            return Err(HubError::read(&HttpFile::new(url.to_owned(), None), response).await);
+            return Err(HubError::from_response(&HttpFile::new(url.to_owned(), None), response).await);
         }
         let (headers, mut body) = (response.headers().clone(), Vec::new());
         while let Some(chunk) = response.chunk().await.map_err(|error| request_failed(url, &error))? {
@@ -214,7 +215,7 @@ impl Upstream {
         revision: &str,
         query: &str,
     ) -> Result<Revision, HubError> {
-        let found = self.revision_within(repo, revision, query, MOST_BYTES).await?;
+        let found = self.revision_within(repo, revision, query, MAX_RESPONSE_BYTES).await?;
         Ok(found.ok_or_else(|| too_long(&self.api_url(repo, "revision")))?)
     }
 
@@ -234,61 +235,65 @@ impl Upstream {
         if selects_fields(query) {
             url.push_str("&expand=sha");
         }
-        let Some((about, _)) = self.request(&url, None, max_bytes).await? else { return Ok(None) };
-        let strange = || {
-            failed(&url, "the answer names no commit: check that the server is a Hugging Face hub".to_owned())
+        let Some((json, _)) = self.request(&url, None, max_bytes).await? else { return Ok(None) };
+        let no_commit = || {
+            failed(
+                &url,
+                "the response names no commit: check that the server is a Hugging Face hub".to_owned(),
+            )
         };
-        Ok(Some(Revision::read(about).ok_or_else(strange)?))
+        Ok(Some(Revision::parse(json).ok_or_else(no_commit)?))
     }
 
     /// One page of a listing.
     pub(super) async fn page(&self, url: &str, form: Option<String>) -> Result<Page, HubError> {
-        let (text, headers) = self.request(url, form, MOST_BYTES).await?.ok_or_else(|| too_long(url))?;
+        let (text, headers) =
+            self.request(url, form, MAX_RESPONSE_BYTES).await?.ok_or_else(|| too_long(url))?;
         let entries = serde_json::from_slice(&text)
-            .map_err(|error| failed(url, format!("the answer is not a list of files: {error}")))?;
+            .map_err(|error| failed(url, format!("the response is not a list of files: {error}")))?;
         let link = headers.get(LINK).and_then(|link| link.to_str().ok()).unwrap_or_default();
-        let away = |next: String| failed(url, format!("its next page is at another place: {next}"));
-        let next = urls::next_page(&self.endpoint, url, link).map_err(away)?;
+        let foreign_link = |next: String| failed(url, format!("its next page is on another server: {next}"));
+        let next = urls::next_page(&self.endpoint, url, link).map_err(foreign_link)?;
         let query = |next: String| next.split_once('?').map(|(_, query)| query.to_owned()).ok_or(next);
-        Ok(Page { entries, next: next.map(query).transpose().map_err(away)? })
+        Ok(Page { entries, next: next.map(query).transpose().map_err(foreign_link)? })
     }
 
     /// Like [`Self::page`], with retries after transient failures.
     async fn page_with_retries(&self, url: &str) -> Result<Page, HubError> {
-        let refused = Mutex::new(None);
+        let last_response = Mutex::new(None);
         let page = patiently(async || {
-            self.page(url, None).await.map_err(|HubError { refusal, error }| {
-                *refused.lock() = refusal;
+            self.page(url, None).await.map_err(|HubError { response, error }| {
+                *last_response.lock() = response;
                 error
             })
         });
-        page.await.map_err(|error| HubError { refusal: refused.lock().take(), error })
+        page.await.map_err(|error| HubError { response: last_response.lock().take(), error })
     }
 
-    /// Joins the pages of a folder's recursive listing until it ends or has `enough` entries. The first page is
-    /// not retried, because nothing is lost yet if it fails.
+    /// Joins the pages of a folder's recursive listing until it ends or has `min_entries` entries. The first
+    /// page is not retried, because nothing is lost yet if it fails.
     pub(super) async fn tree(
         &self,
         repo: &Repo,
         commit: &str,
         folder: &str,
-        enough: usize,
+        min_entries: usize,
     ) -> Result<Page, HubError> {
         let url = self.tree_url(repo, commit, folder, "recursive=true")?;
         let mut all = self.page(&url, None).await?;
-        for _ in 0..MOST_PAGES {
-            let Some(query) = all.next.as_ref().filter(|_| all.entries.len() < enough) else {
+        for _ in 0..MAX_PAGES {
+            let Some(query) = all.next.as_ref().filter(|_| all.entries.len() < min_entries) else {
                 return Ok(all);
             };
             let page = self.page_with_retries(&self.tree_url(repo, commit, folder, query)?).await?;
             all.entries.extend(page.entries);
             all.next = page.next;
         }
-        Err(failed(&url, format!("the list of files has more than {MOST_PAGES} pages")).into())
+        Err(failed(&url, format!("the list of files has more than {MAX_PAGES} pages")).into())
     }
 
     /// Builds the error for a malformed listing.
-    pub(super) fn strange(&self, repo: &Repo, reason: String) -> HubError {
+    pub(super) fn invalid_listing(&self, repo: &Repo, reason: String) -> HubError {
         let url = format!("{}/{}", self.endpoint, repo.folder());
         failed(&url, format!("its list of files cannot be used: {reason}")).into()
     }
@@ -306,7 +311,7 @@ impl Upstream {
 }
 
 fn too_long(url: &str) -> RemoteError {
-    failed(url, "the answer is too long".to_owned())
+    failed(url, "the response is too long".to_owned())
 }
 
 fn failed(url: &str, reason: String) -> RemoteError {
@@ -323,18 +328,18 @@ mod tests {
     fn a_file_is_known_by_the_digest_that_the_hub_gives() {
         let large = json!({"type": "file", "path": "a b/w", "size": 9, "oid": "00", "xetHash": "x",
             "lfs": {"oid": "11".repeat(32), "size": 9, "pointerSize": 1}});
-        let file = HubFile::read(&large).expect("read").expect("a file");
+        let file = HubFile::parse(&large).expect("read").expect("a file");
         assert_eq!((file.version(), file.xet_hash()), (Version::Sha256([0x11; 32]), Some(&*"11".repeat(32))));
         let small = json!({"type": "file", "path": "c", "size": 3, "oid": "22".repeat(20)});
-        let small = HubFile::read(&small).expect("read").expect("a file");
+        let small = HubFile::parse(&small).expect("read").expect("a file");
         assert_eq!((small.version(), small.xet_hash()), (Version::Git([0x22; 20]), None));
         let named = json!({"type": "file", "path": "d", "size": 9, "xetHash": "AB".repeat(32),
             "lfs": {"oid": "11".repeat(32), "size": 9, "pointerSize": 1}});
-        let named = HubFile::read(&named).expect("read").expect("a file");
-        assert_eq!(named.xet_hash(), Some(&*"AB".repeat(32)), "the hub knows best");
-        assert_eq!(HubFile::read(&json!({"type": "directory", "path": "d"})), Ok(None));
+        let named = HubFile::parse(&named).expect("read").expect("a file");
+        assert_eq!(named.xet_hash(), Some(&*"AB".repeat(32)), "the hub's hash is preferred");
+        assert_eq!(HubFile::parse(&json!({"type": "directory", "path": "d"})), Ok(None));
         let unknown = json!({"type": "file", "path": "c", "size": 3});
-        assert!(HubFile::read(&unknown).expect_err("it has no digest").contains("`c`"));
+        assert!(HubFile::parse(&unknown).expect_err("it has no digest").contains("`c`"));
         let hub = Upstream { endpoint: "http://h".to_owned(), token: None };
         let repo = Repo::new("datasets", "o/n").expect("a name");
         assert_eq!(hub.source(&repo, "c0", &file).url, "http://h/datasets/o/n/resolve/c0/a%20b/w");

@@ -1,12 +1,12 @@
-//! Checks whether a URL belongs to a hub. URLs are compared by their parts, because `https://hub.example.evil.com` begins like
-//! `https://hub.example`.
+//! Checks whether a URL belongs to a hub. URLs are compared by their parts, because
+//! `https://hub.example.evil.com` begins like `https://hub.example`.
 
 use std::net::{IpAddr, SocketAddr};
 
 use reqwest::Url;
 
 /// Whether a URL has the endpoint's scheme, host and port, and a path below it.
-pub(crate) fn is_at(endpoint: &str, url: &str) -> bool {
+pub(crate) fn is_under(endpoint: &str, url: &str) -> bool {
     let (Ok(endpoint), Ok(url)) = (Url::parse(endpoint), Url::parse(url)) else { return false };
     let below = url.path().strip_prefix(endpoint.path().trim_end_matches('/'));
     endpoint.host().is_some()
@@ -16,37 +16,37 @@ pub(crate) fn is_at(endpoint: &str, url: &str) -> bool {
 
 /// Whether two URLs name the same endpoint after normalisation.
 pub(crate) fn is_same(one: &str, other: &str) -> bool {
-    is_at(one, other) && is_at(other, one)
+    is_under(one, other) && is_under(other, one)
 }
 
 /// Whether a URL points to a listen address of this node.
-pub(crate) fn leads_to(url: &str, own: SocketAddr) -> bool {
+pub(crate) fn points_to(url: &str, listen: SocketAddr) -> bool {
     let Ok(url) = Url::parse(url) else { return false };
     let name = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let ip = if name == "localhost" { Some(IpAddr::from([127, 0, 0, 1])) } else { name.parse().ok() };
     let local = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
-    url.port_or_known_default() == Some(own.port())
-        && ip.is_some_and(|ip| ip == own.ip() || local(ip) && local(own.ip()))
+    url.port_or_known_default() == Some(listen.port())
+        && ip.is_some_and(|ip| ip == listen.ip() || local(ip) && local(listen.ip()))
 }
 
 /// Returns the URL of the next page from a `Link` header. If a mirror links to the hub behind it, the URL is
 /// rewritten to the mirror, so that no other server gets the token. `Err` contains any other foreign URL.
-pub(super) fn next_page(endpoint: &str, here: &str, link: &str) -> Result<Option<String>, String> {
+pub(super) fn next_page(endpoint: &str, current: &str, link: &str) -> Result<Option<String>, String> {
     let is_next = |link: &&str| link.contains("rel=\"next\"") || link.contains("rel=next");
     let Some(next) = link.split('<').skip(1).find(is_next).and_then(|link| link.split('>').next()) else {
         return Ok(None);
     };
-    let away = || next.to_owned();
-    let mut here = Url::parse(here).map_err(|_| away())?;
-    let next = here.join(next).map_err(|_| away())?;
-    if is_at(endpoint, next.as_str()) {
+    let foreign = || next.to_owned();
+    let mut current = Url::parse(current).map_err(|_| foreign())?;
+    let next = current.join(next).map_err(|_| foreign())?;
+    if is_under(endpoint, next.as_str()) {
         return Ok(Some(next.into()));
     }
-    if next.path().len() < 2 || !here.path().ends_with(next.path()) {
-        return Err(away());
+    if next.path().len() < 2 || !current.path().ends_with(next.path()) {
+        return Err(foreign());
     }
-    here.set_query(next.query());
-    Ok(Some(here.into()))
+    current.set_query(next.query());
+    Ok(Some(current.into()))
 }
 
 #[cfg(test)]
@@ -59,12 +59,12 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_more_than_how_its_url_begins() {
+    fn urls_are_compared_by_components() {
         let hub = "https://hub.example/hf/";
         for good in
             ["https://hub.example/hf", "https://HUB.example:443/hf/api?x", "https://u:p@hub.example/hf/"]
         {
-            assert!(is_at(hub, good), "{good}");
+            assert!(is_under(hub, good), "{good}");
         }
         for bad in [
             "https://hub.example.evil.example/hf/x",
@@ -77,7 +77,7 @@ mod tests {
             "/hf/x",
             "",
         ] {
-            assert!(!is_at(hub, bad), "{bad}");
+            assert!(!is_under(hub, bad), "{bad}");
         }
         assert!(is_same("https://hub.example", "https://Hub.example:443/"));
         assert!(!is_same("https://hub.example", "https://hub.example/hf"));
@@ -86,15 +86,15 @@ mod tests {
 
     #[test]
     fn a_node_knows_its_own_address() {
-        let leads = |url, own: &str| leads_to(url, own.parse().expect("an address"));
-        for own in ["127.0.0.1:7442", "0.0.0.0:7442", "[::1]:7442"] {
+        let leads = |url, listen: &str| points_to(url, listen.parse().expect("an address"));
+        for listen in ["127.0.0.1:7442", "0.0.0.0:7442", "[::1]:7442"] {
             for url in [
                 "http://127.0.0.1:7442/",
                 "http://LOCALHOST:7442",
                 "http://[::1]:7442",
                 "http://0.0.0.0:7442",
             ] {
-                assert!(leads(url, own), "{url} {own}");
+                assert!(leads(url, listen), "{url} {listen}");
             }
         }
         assert!(leads("http://10.0.0.1:7442", "10.0.0.1:7442") && leads("http://127.0.0.1", "127.0.0.1:80"));
@@ -106,9 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn the_next_page_is_asked_of_the_same_hub() {
-        let here = "http://mirror/hf/api/models/o/m/tree/c0?recursive=true";
-        let next = |link: &str| next_page("http://mirror/hf", here, link);
+    fn the_next_page_stays_on_the_same_hub() {
+        let current = "http://mirror/hf/api/models/o/m/tree/c0?recursive=true";
+        let next = |link: &str| next_page("http://mirror/hf", current, link);
         let second = "http://mirror/hf/api/models/o/m/tree/c0?cursor=a,b";
         for link in [
             "<http://mirror/hf/api/models/o/m/tree/c0?cursor=a,b>; rel=\"next\"",
@@ -118,8 +118,8 @@ mod tests {
             assert_eq!(next(link), Ok(Some(second.to_owned())), "{link}");
         }
         assert_eq!(next("<http://x/1>; rel=\"prev\""), Ok(None));
-        for away in ["http://mirror.evil.example/x", "http://evil.example", "http://mirror/hfx"] {
-            assert_eq!(next(&format!("<{away}>; rel=\"next\"")), Err(away.to_owned()));
+        for foreign in ["http://mirror.evil.example/x", "http://evil.example", "http://mirror/hfx"] {
+            assert_eq!(next(&format!("<{foreign}>; rel=\"next\"")), Err(foreign.to_owned()));
         }
     }
 }

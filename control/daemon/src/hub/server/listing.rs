@@ -7,15 +7,15 @@ use futures_util::{StreamExt as _, stream};
 use reqwest::Url;
 use serde_json::Value;
 
-use super::{Question, missing_entry, refused, with};
+use super::{Request, error_response, missing_entry, with_headers};
 use crate::endpoint::ApiError;
 use crate::hub::client::{
-    Found, HubError, HubFile, ListRequest, Page, Repo, RevisionPath, Selection, Upstream, View,
+    HubError, HubFile, ListRequest, Page, Repo, ResolvedPath, RevisionPath, Selection, Upstream, View,
 };
 use crate::hub::{Endpoint, xet};
 
 /// Maximum number of concurrent lookups for the entries of a listing.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
 
 /// The values of a field in a query or form.
 pub(super) fn values(form: &str, field: &str) -> Vec<String> {
@@ -24,7 +24,7 @@ pub(super) fn values(form: &str, field: &str) -> Vec<String> {
 }
 
 /// Whether a flag is set in a query or form.
-pub(super) fn wants(form: &str, flag: &str) -> bool {
+pub(super) fn has_flag(form: &str, flag: &str) -> bool {
     values(form, flag).iter().any(|value| value.eq_ignore_ascii_case("true") || value == "1")
 }
 
@@ -33,13 +33,21 @@ pub(super) async fn tree(
     endpoint: &Endpoint,
     hub: &Upstream,
     repo: &Repo,
-    place: &RevisionPath,
-    question: &Question,
+    revision_path: &RevisionPath,
+    request: &Request,
 ) -> Result<Response, HubError> {
-    let (found, query) = (endpoint.client.find(hub, repo, place).await?, question.query());
-    let selection = Selection::Folder { path: &found.path, recursive: wants(query, "recursive"), query };
-    list(endpoint, hub, repo, &found, ListRequest { selection, expand: wants(query, "expand") }, question)
-        .await
+    let (resolved, query) = (endpoint.client.find(hub, repo, revision_path).await?, request.query());
+    let selection =
+        Selection::Folder { path: &resolved.path, recursive: has_flag(query, "recursive"), query };
+    list(
+        endpoint,
+        hub,
+        repo,
+        &resolved,
+        ListRequest { selection, expand: has_flag(query, "expand") },
+        request,
+    )
+    .await
 }
 
 /// Lists the entries at the paths in the request body.
@@ -48,14 +56,14 @@ pub(super) async fn paths(
     hub: &Upstream,
     repo: &Repo,
     revision: &str,
-    question: &Question,
+    request: &Request,
 ) -> Result<Response, HubError> {
-    let found = endpoint.client.find(hub, repo, &RevisionPath::whole(revision)).await?;
-    let (paths, expand) = match paths_of(question) {
+    let resolved = endpoint.client.find(hub, repo, &RevisionPath::root(revision)).await?;
+    let (paths, expand) = match requested_paths(request) {
         Ok(body) => body,
-        Err(error) => return Ok(refused(error, "")),
+        Err(error) => return Ok(error_response(error, "")),
     };
-    list(endpoint, hub, repo, &found, ListRequest { selection: Selection::Paths(&paths), expand }, question)
+    list(endpoint, hub, repo, &resolved, ListRequest { selection: Selection::Paths(&paths), expand }, request)
         .await
 }
 
@@ -63,39 +71,39 @@ async fn list(
     endpoint: &Endpoint,
     hub: &Upstream,
     repo: &Repo,
-    found: &Found,
-    request: ListRequest<'_>,
-    question: &Question,
+    resolved: &ResolvedPath,
+    list_request: ListRequest<'_>,
+    request: &Request,
 ) -> Result<Response, HubError> {
-    let (client, view) = (&endpoint.client, View { hub, repo, commit: &found.commit });
-    let Some(Page { entries, next }) = client.page(view, request).await? else {
-        return Ok(missing_entry(repo, found));
+    let (client, view) = (&endpoint.client, View { hub, repo, commit: &resolved.commit });
+    let Some(Page { entries, next }) = client.page(view, list_request).await? else {
+        return Ok(missing_entry(repo, resolved));
     };
     let open = client.is_open(view).await?;
     let entries = stream::iter(entries).map(|entry: Value| with_xet_hash(endpoint, view, open, entry));
-    let entries = entries.buffered(AT_ONCE).collect().await;
-    Ok(respond(question, repo, found, Page { entries, next }))
+    let entries = entries.buffered(MAX_CONCURRENT_LOOKUPS).collect().await;
+    Ok(respond(request, repo, resolved, Page { entries, next }))
 }
 
 /// Sends a page. The link to the next one names the commit, because a branch may move in between.
-pub(super) fn respond(question: &Question, repo: &Repo, folder: &Found, page: Page) -> Response {
+pub(super) fn respond(request: &Request, repo: &Repo, folder: &ResolvedPath, page: Page) -> Response {
     let link = page.next.map(|query| {
         let path = repo.tree_path(&folder.commit, &folder.path);
-        (header::LINK, format!("<{}{path}?{query}>; rel=\"next\"", xet::base(&question.headers)))
+        (header::LINK, format!("<{}{path}?{query}>; rel=\"next\"", xet::base_url(&request.headers)))
     });
-    with(Json(page.entries).into_response(), link.into_iter().collect())
+    with_headers(Json(page.entries).into_response(), link.into_iter().collect())
 }
 
 /// The paths in the body of a request, and its flag `expand`.
-pub(super) fn paths_of(question: &Question) -> Result<(Vec<String>, bool), ApiError> {
-    let kind = question.headers.get(header::CONTENT_TYPE);
+pub(super) fn requested_paths(request: &Request) -> Result<(Vec<String>, bool), ApiError> {
+    let kind = request.headers.get(header::CONTENT_TYPE);
     let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
-    named(is_json, &question.body).ok_or_else(|| {
+    parse_paths(is_json, &request.body).ok_or_else(|| {
         ApiError::invalid("the body names no paths: send `paths=PATH`, or {\"paths\": [PATH]}")
     })
 }
 
-fn named(is_json: bool, body: &[u8]) -> Option<(Vec<String>, bool)> {
+fn parse_paths(is_json: bool, body: &[u8]) -> Option<(Vec<String>, bool)> {
     if is_json {
         let body: Value = serde_json::from_slice(body).ok()?;
         let paths = match &body["paths"] {
@@ -105,13 +113,14 @@ fn named(is_json: bool, body: &[u8]) -> Option<(Vec<String>, bool)> {
         return Some((paths, body["expand"] == true));
     }
     let form = std::str::from_utf8(body).ok()?;
-    Some((values(form, "paths"), wants(form, "expand")))
+    Some((values(form, "paths"), has_flag(form, "expand")))
 }
 
-/// Gives an entry a Xet hash only if the client can use it at once. Without one the client sends HEAD first, and
-/// so gets a gate's refusal as the proper error. Masked entries stay as they are: clients do not cache them.
+/// Gives an entry a Xet hash only if the client can use it at once. Without one the client sends HEAD first,
+/// and so gets a gate's refusal as the proper error. Masked entries stay as they are: clients do not cache
+/// them.
 async fn with_xet_hash(endpoint: &Endpoint, view: View<'_>, open: bool, mut entry: Value) -> Value {
-    if let (Ok(Some(file)), Some(fields)) = (HubFile::read(&entry), entry.as_object_mut()) {
+    if let (Ok(Some(file)), Some(fields)) = (HubFile::parse(&entry), entry.as_object_mut()) {
         let source = view.hub.source(view.repo, view.commit, &file);
         if open && xet::is_offered(endpoint, &source, file.xet_hash()).await {
             fields.insert("xetHash".to_owned(), file.xet_hash().into());
@@ -129,10 +138,10 @@ mod tests {
     #[test]
     fn paths_come_as_a_form_or_as_json() {
         let both = |expand| Some((vec!["a b/c".to_owned(), "d".to_owned()], expand));
-        assert_eq!(named(false, b"paths=a+b%2Fc&paths=d&expand=False"), both(false));
-        assert_eq!(named(true, br#"{"paths": ["a b/c", "d"], "expand": true}"#), both(true));
-        assert_eq!(named(true, br#"{"paths": "d"}"#), Some((vec!["d".to_owned()], false)));
-        assert_eq!(named(true, b"{}"), None);
-        assert!(wants("recursive=True&expand=false", "recursive") && !wants("expand=false", "expand"));
+        assert_eq!(parse_paths(false, b"paths=a+b%2Fc&paths=d&expand=False"), both(false));
+        assert_eq!(parse_paths(true, br#"{"paths": ["a b/c", "d"], "expand": true}"#), both(true));
+        assert_eq!(parse_paths(true, br#"{"paths": "d"}"#), Some((vec!["d".to_owned()], false)));
+        assert_eq!(parse_paths(true, b"{}"), None);
+        assert!(has_flag("recursive=True&expand=false", "recursive") && !has_flag("expand=false", "expand"));
     }
 }

@@ -10,12 +10,13 @@ use serde_json::{Value, json};
 use velo_object::{Entry, EntryKind, Lookup, ObjectId, ObjectKind};
 use velo_proto::refs::{Held, is_internal};
 
-use super::route::Asked;
-use super::{Question, file_headers, head_response, listing, missing_entry, refused, with};
+use super::route::Route;
+use super::{Request, error_response, file_headers, head_response, listing, missing_entry, with_headers};
 use crate::endpoint::ApiError;
-use crate::endpoint::content::send;
+use crate::endpoint::content::content_response;
 use crate::hub::client::{
-    Found, NO_REVISION, PAGE_ENTRIES, Page, Repo, RevisionPath, form_encoded, is_commit, selects_fields,
+    NO_REVISION, PAGE_ENTRIES, Page, Repo, ResolvedPath, RevisionPath, form_encoded, is_commit,
+    selects_fields,
 };
 use crate::hub::{Endpoint, xet};
 
@@ -38,11 +39,11 @@ fn branches(endpoint: &Endpoint, name: &str) -> Vec<Branch> {
     let (refs, tagged) = (endpoint.node.names(), format!("{name}:"));
     let untagged = name.parse().ok().and_then(|name| refs.live(&name));
     let is_tree = |id: &ObjectId| id.kind == ObjectKind::Tree;
-    let branch = |held: &Held| {
-        let record = &held.current.record;
+    let branch = |entry: &Held| {
+        let record = &entry.current.record;
         Some(Branch {
             name: record.name.as_str().strip_prefix(&tagged).unwrap_or("main").to_owned(),
-            tree: held.current.id().filter(|id| is_tree(id) && !is_internal(record.name.as_str()))?,
+            tree: entry.current.id().filter(|id| is_tree(id) && !is_internal(record.name.as_str()))?,
             // Versions from before a deletion stay deleted.
             history: record.values.iter().map_while(|value| value.id).filter(is_tree).collect(),
         })
@@ -61,46 +62,47 @@ fn resolve(branches: &[Branch], revision: &str) -> Option<ObjectId> {
 }
 
 /// Handles a request for the repository that represents `name`.
-pub(super) async fn answer(
+pub(super) async fn handle(
     endpoint: &Endpoint,
     repo: &Repo,
     name: &str,
-    asked: &Asked,
-    question: &Question,
+    route: &Route,
+    request: &Request,
 ) -> Response {
-    if !endpoint.client.namespace.admits(super::bearer(&question.headers)) {
+    if !endpoint.client.namespace.admits(super::bearer(&request.headers)) {
         let reason = "names of the cluster need a key: use `hub.names_key` of the node as the token";
-        return refused(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason), "");
+        return error_response(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason), "");
     }
     let branches = branches(endpoint, name);
     if branches.is_empty() {
         let reason = format!("the cluster has no directory with the name {name}: see `velo ls`");
-        return refused(ApiError::not_found(reason), "RepoNotFound");
+        return error_response(ApiError::not_found(reason), "RepoNotFound");
     }
-    let place = match asked {
-        Asked::Revision(_, revision) | Asked::Token(_, revision) | Asked::Paths(_, revision) => {
-            RevisionPath::whole(revision)
+    let revision_path = match route {
+        Route::Revision(_, revision) | Route::Token(_, revision) | Route::Paths(_, revision) => {
+            RevisionPath::root(revision)
         }
-        Asked::Tree(_, place) | Asked::File(_, place) => place.clone(),
-        Asked::Detail(_, detail) if detail == "auth-check" => return StatusCode::OK.into_response(),
-        Asked::Detail(_, detail) if detail == "refs" => return refs(&branches),
-        Asked::Detail(..) | Asked::Other => {
-            return refused(
+        Route::Tree(_, revision_path) | Route::File(_, revision_path) => revision_path.clone(),
+        Route::Detail(_, detail) if detail == "auth-check" => return StatusCode::OK.into_response(),
+        Route::Detail(_, detail) if detail == "refs" => return refs(&branches),
+        Route::Detail(..) | Route::Other => {
+            return error_response(
                 ApiError::not_found("names of the cluster support only downloads and listings"),
                 "",
             );
         }
     };
     // Tags have no slashes.
-    let (revision, path) = place.shortest();
+    let (revision, path) = revision_path.shortest();
     let Some(tree) = resolve(&branches, revision) else {
         let tags: Vec<&str> = branches.iter().take(20).map(|branch| branch.name.as_str()).collect();
         let reason = format!("{name} has no tag {revision}: use a revision such as {}", tags.join(", "));
-        return refused(ApiError::not_found(reason), NO_REVISION);
+        return error_response(ApiError::not_found(reason), NO_REVISION);
     };
-    let found = Found { revision: revision.to_owned(), commit: commit(&tree), path: path.to_owned() };
-    let response = answer_from(endpoint, repo, tree, &found, asked, question).await;
-    response.unwrap_or_else(|error| refused(xet::retryable(error), ""))
+    let resolved =
+        ResolvedPath { revision: revision.to_owned(), commit: commit(&tree), path: path.to_owned() };
+    let response = serve_tree(endpoint, repo, tree, &resolved, route, request).await;
+    response.unwrap_or_else(|error| error_response(xet::retryable(error), ""))
 }
 
 fn refs(branches: &[Branch]) -> Response {
@@ -109,19 +111,19 @@ fn refs(branches: &[Branch]) -> Response {
     Json(json!({"branches": branches, "tags": [], "converts": [], "pullRequests": []})).into_response()
 }
 
-async fn answer_from(
+async fn serve_tree(
     endpoint: &Endpoint,
     repo: &Repo,
     tree: ObjectId,
-    found: &Found,
-    asked: &Asked,
-    question: &Question,
+    resolved: &ResolvedPath,
+    route: &Route,
+    request: &Request,
 ) -> Result<Response, ApiError> {
-    let (table, Found { commit, path, .. }) = (endpoint.node.content().table(tree).await?, found);
-    Ok(match asked {
-        Asked::Token(..) => xet::token(endpoint, None, repo, tree.to_string(), &question.headers)?,
-        Asked::Paths(..) => {
-            let (paths, _) = listing::paths_of(question)?;
+    let (table, ResolvedPath { commit, path, .. }) = (endpoint.node.content().table(tree).await?, resolved);
+    Ok(match route {
+        Route::Token(..) => xet::token(endpoint, None, repo, tree.to_string(), &request.headers)?,
+        Route::Paths(..) => {
+            let (paths, _) = listing::requested_paths(request)?;
             let entry = |path: &String| {
                 let path = path.trim_matches('/');
                 let folder = || has_folder(&table, path).then(|| folder_entry(commit, path));
@@ -129,45 +131,45 @@ async fn answer_from(
             };
             Json(paths.iter().filter_map(entry).collect::<Vec<_>>()).into_response()
         }
-        Asked::Tree(..) if !path.is_empty() && !has_folder(&table, path) => missing_entry(repo, found),
-        Asked::Tree(..) => {
-            let recursive = listing::wants(question.query(), "recursive");
-            let after = listing::values(question.query(), "cursor").pop().unwrap_or_default();
-            let (entries, last) = list(&table, found, recursive, &after, PAGE_ENTRIES);
+        Route::Tree(..) if !path.is_empty() && !has_folder(&table, path) => missing_entry(repo, resolved),
+        Route::Tree(..) => {
+            let recursive = listing::has_flag(request.query(), "recursive");
+            let after = listing::values(request.query(), "cursor").pop().unwrap_or_default();
+            let (entries, last) = list(&table, resolved, recursive, &after, PAGE_ENTRIES);
             let next = |last: String| format!("recursive={recursive}&cursor={}", form_encoded(&last));
-            listing::respond(question, repo, found, Page { entries, next: last.map(next) })
+            listing::respond(request, repo, resolved, Page { entries, next: last.map(next) })
         }
-        Asked::File(..) => {
-            let Some(file) = file(&table, path) else { return Ok(missing_entry(repo, found)) };
+        Route::File(..) => {
+            let Some(file) = file(&table, path) else { return Ok(missing_entry(repo, resolved)) };
             let id = file.blob.to_hex();
             let mut headers = file_headers(commit, &id, file.size_bytes);
             if file.size_bytes >= MIN_XET_BYTES {
-                headers.extend(xet::announced(&question.headers, repo, commit, &id));
+                headers.extend(xet::offer_headers(&request.headers, repo, commit, &id));
             }
-            if question.method == Method::HEAD {
-                return Ok(with(head_response(repo, found, file.size_bytes), headers));
+            if request.method == Method::HEAD {
+                return Ok(with_headers(head_response(repo, resolved, file.size_bytes), headers));
             }
             // A tag can move.
             headers.push((header::CACHE_CONTROL, "private, no-cache".to_owned()));
-            with(
-                send(
-                    &question.method,
-                    &question.headers,
-                    endpoint.node.content().at_path(tree, path.as_bytes()).await?,
+            with_headers(
+                content_response(
+                    &request.method,
+                    &request.headers,
+                    endpoint.node.content().open_path(tree, path.as_bytes()).await?,
                 ),
                 headers,
             )
         }
         _ => {
-            let mut about =
+            let mut description =
                 json!({"id": repo.name, "sha": commit, "private": true, "gated": false, "tags": []});
-            if !selects_fields(question.query()) || question.query().contains("siblings") {
+            if !selects_fields(request.query()) || request.query().contains("siblings") {
                 let sibling = |file: Entry<'_>| {
                     Some(json!({"rfilename": str::from_utf8(file.path).ok()?, "size": file.size_bytes}))
                 };
-                about["siblings"] = table.files_from(&|_| false).filter_map(sibling).collect();
+                description["siblings"] = table.files_from(&|_| false).filter_map(sibling).collect();
             }
-            Json(about).into_response()
+            Json(description).into_response()
         }
     })
 }
@@ -191,11 +193,11 @@ fn folder_entry(commit: &str, path: &str) -> Value {
     json!({"type": "directory", "path": path, "size": 0, "oid": &oid[..40]})
 }
 
-/// Up to `max` entries of a folder that follow the cursor `after`, and the next cursor if more remain. A cursor
-/// is the path of the last entry, with a final slash for a folder. Each entry costs one binary search.
+/// Up to `max` entries of a folder that follow the cursor `after`, and the next cursor if more remain. A
+/// cursor is the path of the last entry, with a final slash for a folder. Each entry costs one binary search.
 fn list(
     table: &Lookup,
-    folder: &Found,
+    folder: &ResolvedPath,
     recursive: bool,
     after: &str,
     max: usize,
@@ -247,7 +249,8 @@ mod tests {
             ("a", true, "a/b a/b/c a/b/d a/x"),
             ("e/f", false, "e/f/g"),
         ] {
-            let folder = Found { revision: String::new(), commit: String::new(), path: path.to_owned() };
+            let folder =
+                ResolvedPath { revision: String::new(), commit: String::new(), path: path.to_owned() };
             for max in 1..13 {
                 let (mut all, mut cursor) = (Vec::new(), Some(String::new()));
                 while let Some(after) = cursor {

@@ -4,7 +4,7 @@ use crate::hub::client::{Repo, RevisionPath, decoded, is_revision, kind};
 
 /// A route of the hub's API.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum Route {
     Revision(Repo, String),
     /// The files in a folder of a revision.
     Tree(Repo, RevisionPath),
@@ -19,7 +19,7 @@ pub(super) enum Asked {
     Other,
 }
 
-impl Asked {
+impl Route {
     pub(super) fn repo(&self) -> Option<&Repo> {
         match self {
             Self::Revision(repo, _)
@@ -34,7 +34,7 @@ impl Asked {
 }
 
 /// Parses a path. Returns `None` if it is invalid or unsupported.
-pub(super) fn asked(path: &str) -> Option<Asked> {
+pub(super) fn parse_route(path: &str) -> Option<Route> {
     let path = path.trim_start_matches('/');
     let api = path.strip_prefix("api/");
     let (kind, rest) = kind(api.unwrap_or(path));
@@ -42,37 +42,44 @@ pub(super) fn asked(path: &str) -> Option<Asked> {
     let kind = kind.unwrap_or("models");
     // The action follows the repository's name, which has two parts, or one for old repositories.
     let parts: Vec<&str> = rest.split('/').collect();
-    let asks = |part: &&str| match api {
+    let is_action = |part: &&str| match api {
         Some(_) => ["revision", "tree", "xet-read-token", "paths-info"].contains(part),
         None => *part == "resolve",
     };
     if api.is_some() && !is_named {
-        return Some(Asked::Other);
+        return Some(Route::Other);
     }
-    let Some(at) = [2, 1].into_iter().find(|at| parts.get(*at).is_some_and(asks)) else {
+    let Some(action_index) =
+        [2, 1].into_iter().find(|action_index| parts.get(*action_index).is_some_and(is_action))
+    else {
         api?;
         // A route below a repository, such as `refs` or `commits`.
         if parts.len() > 2 {
             let repo = Repo::new(kind, &parts[..2].join("/"));
-            return Some(repo.map_or(Asked::Other, |repo| Asked::Detail(repo, parts[2..].join("/"))));
+            return Some(repo.map_or(Route::Other, |repo| Route::Detail(repo, parts[2..].join("/"))));
         }
         let repo = Repo::new(kind, rest);
-        return Some(repo.map_or(Asked::Other, |repo| Asked::Revision(repo, "main".to_owned())));
+        return Some(repo.map_or(Route::Other, |repo| Route::Revision(repo, "main".to_owned())));
     };
-    let (repo, rest) = (Repo::new(kind, &parts[..at].join("/"))?, parts[at + 1..].join("/"));
-    if parts[at] != "tree" && parts[at] != "resolve" {
+    let (repo, rest) =
+        (Repo::new(kind, &parts[..action_index].join("/"))?, parts[action_index + 1..].join("/"));
+    if parts[action_index] != "tree" && parts[action_index] != "resolve" {
         let revision = decoded(&rest).filter(|revision| is_revision(revision))?;
-        return Some(match parts[at] {
-            "xet-read-token" => Asked::Token(repo, revision),
-            "paths-info" => Asked::Paths(repo, revision),
-            _ => Asked::Revision(repo, revision),
+        return Some(match parts[action_index] {
+            "xet-read-token" => Route::Token(repo, revision),
+            "paths-info" => Route::Paths(repo, revision),
+            _ => Route::Revision(repo, revision),
         });
     }
     let rest = rest.trim_end_matches('/');
     // Reject invalid percent-encoding, wherever the revision ends.
     decoded(rest)?;
-    let place = RevisionPath::read(rest, |path| decoded(path).unwrap_or_default())?;
-    Some(if parts[at] == "tree" { Asked::Tree(repo, place) } else { Asked::File(repo, place.with_path()?) })
+    let revision_path = RevisionPath::parse(rest, |path| decoded(path).unwrap_or_default())?;
+    Some(if parts[action_index] == "tree" {
+        Route::Tree(repo, revision_path)
+    } else {
+        Route::File(repo, revision_path.with_path()?)
+    })
 }
 
 #[cfg(test)]
@@ -81,14 +88,18 @@ mod tests {
 
     #[test]
     fn paths_are_read_as_clients_write_them() {
-        let read = |path: &str| match asked(path)? {
-            Asked::Revision(repo, revision) => Some(format!("{} {} is {revision}", repo.kind, repo.name)),
-            Asked::Tree(repo, place) => Some(format!("{} {} lists {place}", repo.kind, repo.name)),
-            Asked::File(repo, place) => Some(format!("{} {} has {place}", repo.kind, repo.name)),
-            Asked::Token(repo, revision) => Some(format!("{} {} opens {revision}", repo.kind, repo.name)),
-            Asked::Paths(repo, revision) => Some(format!("{} {} knows {revision}", repo.kind, repo.name)),
-            Asked::Detail(repo, route) => Some(format!("{} {} {route}", repo.kind, repo.name)),
-            Asked::Other => Some("other".to_owned()),
+        let read = |path: &str| match parse_route(path)? {
+            Route::Revision(repo, revision) => Some(format!("{} {} is {revision}", repo.kind, repo.name)),
+            Route::Tree(repo, revision_path) => {
+                Some(format!("{} {} lists {revision_path}", repo.kind, repo.name))
+            }
+            Route::File(repo, revision_path) => {
+                Some(format!("{} {} has {revision_path}", repo.kind, repo.name))
+            }
+            Route::Token(repo, revision) => Some(format!("{} {} opens {revision}", repo.kind, repo.name)),
+            Route::Paths(repo, revision) => Some(format!("{} {} knows {revision}", repo.kind, repo.name)),
+            Route::Detail(repo, route) => Some(format!("{} {} {route}", repo.kind, repo.name)),
+            Route::Other => Some("other".to_owned()),
         };
         for (path, expected) in [
             ("/api/models/org/model", "models org/model is main"),
@@ -125,7 +136,7 @@ mod tests {
             "/o/m/resolve/../x",
             "/api/models/o/m/revision/a%2F..%2Fb",
         ] {
-            assert_eq!(asked(other), None, "{other}");
+            assert_eq!(parse_route(other), None, "{other}");
         }
     }
 }

@@ -7,14 +7,14 @@
 use std::ops::Range;
 
 /// Data bytes of a full chunk: the maximum that clients accept.
-const CHUNK: u64 = 128 << 10;
-const HEADER: u64 = 8;
+const CHUNK_BYTES: u64 = 128 << 10;
+const HEADER_BYTES: u64 = 8;
 /// Size of a full chunk with its header.
-const STORED: u64 = CHUNK + HEADER;
+const STORED_CHUNK_BYTES: u64 = CHUNK_BYTES + HEADER_BYTES;
 /// The chunks of a full xorb: a client fetches 16 MiB with one request.
-const PER_XORB: u64 = 128;
+const CHUNKS_PER_XORB: u64 = 128;
 /// A chunk never spans two pieces of a blob.
-const _: () = assert!(velo_object::PIECE_BYTES.is_multiple_of(CHUNK));
+const _: () = assert!(velo_object::PIECE_BYTES.is_multiple_of(CHUNK_BYTES));
 
 /// The xorb layout of a file of this size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,18 +44,18 @@ pub(super) enum Part {
 
 impl Layout {
     fn chunks(self) -> u64 {
-        self.0.div_ceil(CHUNK)
+        self.0.div_ceil(CHUNK_BYTES)
     }
 
     /// Returns the total size of the first `chunks` chunks, with their headers.
     fn end_of(self, chunks: u64) -> u64 {
-        (chunks * CHUNK).min(self.0) + chunks * HEADER
+        (chunks * CHUNK_BYTES).min(self.0) + chunks * HEADER_BYTES
     }
 
     /// Returns the byte range of a xorb in the concatenation of all xorbs, if it exists.
     fn span(self, xorb: u64) -> Option<Range<u64>> {
-        let first = xorb.checked_mul(PER_XORB).filter(|first| *first < self.chunks())?;
-        Some(self.end_of(first)..self.end_of((first + PER_XORB).min(self.chunks())))
+        let first = xorb.checked_mul(CHUNKS_PER_XORB).filter(|first| *first < self.chunks())?;
+        Some(self.end_of(first)..self.end_of((first + CHUNKS_PER_XORB).min(self.chunks())))
     }
 
     /// Returns the size of a xorb, if it exists.
@@ -64,30 +64,31 @@ impl Layout {
     }
 
     /// Returns the offset of a file position within its chunk.
-    pub(super) fn skipped(start: u64) -> u64 {
-        start % CHUNK
+    pub(super) fn offset_in_chunk(start: u64) -> u64 {
+        start % CHUNK_BYTES
     }
 
     /// Returns one term for each xorb that overlaps a file range. Terms consist of complete chunks.
     pub(super) fn terms(self, range: Range<u64>) -> impl Iterator<Item = Term> {
-        let last = range.end.min(self.0).div_ceil(CHUNK);
-        let xorbs = range.start / CHUNK / PER_XORB..last.div_ceil(PER_XORB);
+        let last = range.end.min(self.0).div_ceil(CHUNK_BYTES);
+        let xorbs = range.start / CHUNK_BYTES / CHUNKS_PER_XORB..last.div_ceil(CHUNKS_PER_XORB);
         xorbs.map(move |xorb| {
-            let zero = xorb * PER_XORB;
-            let (start, end) = ((range.start / CHUNK).max(zero), last.min(zero + PER_XORB));
-            let at = self.end_of(zero);
+            let first_chunk = xorb * CHUNKS_PER_XORB;
+            let (start, end) =
+                ((range.start / CHUNK_BYTES).max(first_chunk), last.min(first_chunk + CHUNKS_PER_XORB));
+            let at = self.end_of(first_chunk);
             Term {
                 xorb,
-                chunks: start - zero..end - zero,
+                chunks: start - first_chunk..end - first_chunk,
                 bytes: self.end_of(start) - at..self.end_of(end) - at,
-                data_bytes: (end * CHUNK).min(self.0) - start * CHUNK,
+                data_bytes: (end * CHUNK_BYTES).min(self.0) - start * CHUNK_BYTES,
             }
         })
     }
 
     /// Returns the file offset of the chunk that contains a byte of a xorb.
     pub(super) fn position(self, xorb: u64, at: u64) -> u64 {
-        (xorb * PER_XORB + at / STORED) * CHUNK
+        (xorb * CHUNKS_PER_XORB + at / STORED_CHUNK_BYTES) * CHUNK_BYTES
     }
 
     /// Splits a range of a xorb into headers and file ranges.
@@ -95,18 +96,19 @@ impl Layout {
         let Some(span) = self.span(xorb) else { return Vec::new() };
         let (start, end) = (span.start + range.start, (span.start + range.end).min(span.end));
         let mut parts = Vec::new();
-        for chunk in start / STORED..end.div_ceil(STORED) {
-            let (at, data) = (chunk * STORED, chunk * CHUNK..((chunk + 1) * CHUNK).min(self.0));
+        for chunk in start / STORED_CHUNK_BYTES..end.div_ceil(STORED_CHUNK_BYTES) {
+            let (at, data) =
+                (chunk * STORED_CHUNK_BYTES, chunk * CHUNK_BYTES..((chunk + 1) * CHUNK_BYTES).min(self.0));
             let cut = |from: u64, bytes: u64| {
                 start.saturating_sub(from).min(bytes)..end.saturating_sub(from).min(bytes)
             };
-            let head = cut(at, HEADER);
+            let head = cut(at, HEADER_BYTES);
             if !head.is_empty() {
                 let length = (data.end - data.start).to_le_bytes();
                 let header = [0, length[0], length[1], length[2], 0, length[0], length[1], length[2]];
                 parts.push(Part::Header(header[head.start as usize..head.end as usize].to_vec()));
             }
-            let body = cut(at + HEADER, data.end - data.start);
+            let body = cut(at + HEADER_BYTES, data.end - data.start);
             if !body.is_empty() {
                 parts.push(Part::File(data.start + body.start..data.start + body.end));
             }
@@ -148,12 +150,19 @@ mod tests {
     }
 
     #[test]
-    fn a_client_gets_back_what_it_asked_for() {
+    fn terms_reconstruct_the_requested_range() {
         // Three xorbs, the last of one short chunk.
-        let size = 2 * PER_XORB * CHUNK + 5;
+        let size = 2 * CHUNKS_PER_XORB * CHUNK_BYTES + 5;
         let content: Vec<u8> = (0..size).map(|at| (at * 31 % 251) as u8).collect();
         let layout = Layout(size);
-        for range in [0..size, 0..1, 5..CHUNK, CHUNK - 1..CHUNK + 1, 16_777_215..16_777_217, size - 1..size] {
+        for range in [
+            0..size,
+            0..1,
+            5..CHUNK_BYTES,
+            CHUNK_BYTES - 1..CHUNK_BYTES + 1,
+            16_777_215..16_777_217,
+            size - 1..size,
+        ] {
             let mut got = Vec::new();
             for term in layout.terms(range.clone()) {
                 let part = unpacked(&stored(&content, term.xorb, term.bytes.clone()));
@@ -162,7 +171,7 @@ mod tests {
                 assert!(content[layout.position(term.xorb, term.bytes.start) as usize..].starts_with(&part));
                 got.extend(part);
             }
-            let skipped = Layout::skipped(range.start) as usize;
+            let skipped = Layout::offset_in_chunk(range.start) as usize;
             let wanted = &content[range.start as usize..range.end as usize];
             assert!(got[skipped..].starts_with(wanted), "{range:?}");
         }
@@ -172,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_cut_of_a_xorb_is_the_same_bytes(size in 1u64..3_000_000, cut in 0.0f64..1.0) {
+        fn ranges_match_the_complete_xorb(size in 1u64..3_000_000, cut in 0.0f64..1.0) {
             let content: Vec<u8> = (0..size).map(|at| (at % 249) as u8).collect();
             let layout = Layout(size);
             let all = layout.xorb_bytes(0).expect("there is one");

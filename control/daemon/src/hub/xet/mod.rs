@@ -35,64 +35,64 @@ use self::layout::Layout;
 use self::sealed::Seal;
 use super::Endpoint;
 use crate::endpoint::content::as_blob;
-use crate::endpoint::range::{Wanted, wanted};
+use crate::endpoint::range::{RequestedRange, parse_range};
 use crate::endpoint::{ApiError, ImportFailure, Node};
 use crate::hub::client::{HubError, Repo, Upstream, View};
 use crate::now_ms;
 
 /// Lifetime of tokens and xorb addresses. Clients renew tokens themselves.
-const VALID_MS: u64 = 3600 * 1000;
+const LIFETIME_MS: u64 = 3600 * 1000;
 /// Size above which a file is offered by Xet even before its import. With plain HTTP, clients refuse more
 /// than 50 GB, and wait only twelve minutes for the first byte.
-const MOST_HTTP_BYTES: u64 = 10_000_000_000;
+const MAX_HTTP_BYTES: u64 = 10_000_000_000;
 /// Maximum wait for an import before the response starts. Clients time out after 120 s without data.
-const ROUND: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_secs(60);
 /// Interval between keep-alive spaces.
-const BLANK_EVERY: Duration = Duration::from_secs(20);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum time that an import continues after its client disconnects. A client may wait four minutes to
 /// retry.
 const LINGER: Duration = Duration::from_secs(300);
 
 /// The content of a Xet token.
 #[derive(Debug, Serialize, Deserialize)]
-struct Pass {
+struct TokenClaims {
     /// `KIND/NAME`.
     repo: String,
     /// The commit, or the id of the tree for a name of the cluster.
     commit: String,
     /// The client's token for the hub.
     token: Option<String>,
-    until_ms: u64,
+    expires_ms: u64,
 }
 
 /// The content of a xorb's URL.
 #[derive(Debug, Serialize, Deserialize)]
-struct Address {
+struct XorbAddress {
     blob: BlobId,
     size_bytes: u64,
     xorb: u64,
-    until_ms: u64,
+    expires_ms: u64,
 }
 
 fn seal(endpoint: &Endpoint, purpose: &str) -> Seal {
     Seal::new(&endpoint.node.secret(purpose))
 }
 
-fn passes(endpoint: &Endpoint) -> Seal {
+fn token_seal(endpoint: &Endpoint) -> Seal {
     seal(endpoint, "token of a Xet client")
 }
 
-fn addresses(endpoint: &Endpoint) -> Seal {
+fn address_seal(endpoint: &Endpoint) -> Seal {
     seal(endpoint, "address of a xorb")
 }
 
-fn closed(seal: &Seal, value: &impl Serialize) -> Result<String, ApiError> {
+fn encrypt(seal: &Seal, value: &impl Serialize) -> Result<String, ApiError> {
     let failed = |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error);
-    seal.close(value).map_err(failed)
+    seal.encrypt(value).map_err(failed)
 }
 
 /// Returns the base URL under which the client reached this node.
-pub(super) fn base(headers: &HeaderMap) -> String {
+pub(super) fn base_url(headers: &HeaderMap) -> String {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     format!("http://{host}")
 }
@@ -101,18 +101,18 @@ pub(super) fn base(headers: &HeaderMap) -> String {
 /// plain HTTP, because their import may fail, and Xet errors do not show the file name to the user.
 pub(super) async fn is_offered(endpoint: &Endpoint, source: &SourceFile, hash: Option<&str>) -> bool {
     hash.is_some()
-        && (source.size_bytes.is_some_and(|size| size > MOST_HTTP_BYTES)
+        && (source.size_bytes.is_some_and(|size| size > MAX_HTTP_BYTES)
             || endpoint.node.imported(source).await.is_some())
 }
 
 /// Returns the response headers that offer a file by Xet.
-pub(super) fn announced(
+pub(super) fn offer_headers(
     headers: &HeaderMap,
     repo: &Repo,
     commit: &str,
     hash: &str,
 ) -> [(HeaderName, String); 2] {
-    let token = format!("{}/api/{}/{}/xet-read-token/{commit}", base(headers), repo.kind, repo.name);
+    let token = format!("{}/api/{}/{}/xet-read-token/{commit}", base_url(headers), repo.kind, repo.name);
     [
         (HeaderName::from_static("x-xet-hash"), hash.to_owned()),
         (header::LINK, format!("<{token}>; rel=\"xet-auth\"")),
@@ -128,19 +128,21 @@ pub(super) fn token(
     commit: String,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    let until_ms = now_ms() + VALID_MS;
-    let pass = Pass { repo: format!("{}/{}", repo.kind, repo.name), commit, token: hub_token, until_ms };
-    let (token, url, until_s) = (closed(&passes(endpoint), &pass)?, base(headers), until_ms / 1000);
-    let told = [
+    let expires_ms = now_ms() + LIFETIME_MS;
+    let claims =
+        TokenClaims { repo: format!("{}/{}", repo.kind, repo.name), commit, token: hub_token, expires_ms };
+    let (token, url, expires_s) =
+        (encrypt(&token_seal(endpoint), &claims)?, base_url(headers), expires_ms / 1000);
+    let token_headers = [
         (HeaderName::from_static("x-xet-cas-url"), url.clone()),
         (HeaderName::from_static("x-xet-access-token"), token.clone()),
-        (HeaderName::from_static("x-xet-token-expiration"), until_s.to_string()),
+        (HeaderName::from_static("x-xet-token-expiration"), expires_s.to_string()),
     ];
-    Ok((told, Json(json!({"casUrl": url, "accessToken": token, "exp": until_s}))).into_response())
+    Ok((token_headers, Json(json!({"casUrl": url, "accessToken": token, "exp": expires_s}))).into_response())
 }
 
 /// Handles a Xet request. Returns `None` for all other routes.
-pub(super) async fn answer(
+pub(super) async fn handle(
     endpoint: &Endpoint,
     method: &Method,
     path: &str,
@@ -156,70 +158,72 @@ pub(super) async fn answer(
         return Some(Ok(xorb(endpoint, address, headers).await.unwrap_or_else(IntoResponse::into_response)));
     }
     let route = path.trim_start_matches('/');
-    let (newest, route) = match route.split_once('/') {
+    let (is_v2, route) = match route.split_once('/') {
         Some(("v2", rest)) => (true, rest),
         Some(("v1", rest)) => (false, rest),
         _ => (false, route),
     };
     let hash = route.strip_prefix("reconstructions/").or_else(|| route.strip_prefix("reconstruction/"))?;
-    Some(reconstruction(endpoint, hash, newest, headers).await)
+    Some(reconstruction(endpoint, hash, is_v2, headers).await)
 }
 
 /// Handles a request for the xorbs that form a range of a file.
 async fn reconstruction(
     endpoint: &Endpoint,
     hash: &str,
-    newest: bool,
+    is_v2: bool,
     headers: &HeaderMap,
 ) -> Result<Response, HubError> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let token = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-    let pass = token.and_then(|token| passes(endpoint).open::<Pass>(token));
+    let claims = token.and_then(|token| token_seal(endpoint).decrypt::<TokenClaims>(token));
     let refused = |status, code, reason: &str| Ok(ApiError::new(status, code, reason).into_response());
-    let Some(pass) = pass.filter(|pass| pass.until_ms > now_ms()) else {
+    let Some(claims) = claims.filter(|claims| claims.expires_ms > now_ms()) else {
         return refused(
             StatusCode::UNAUTHORIZED,
             "denied",
             "this token has expired or was not issued by this node",
         );
     };
-    let Some(repo) = Repo::parse(&pass.repo).map(|(repo, _)| repo) else {
+    let Some(repo) = Repo::parse(&claims.repo).map(|(repo, _)| repo) else {
         return refused(StatusCode::BAD_REQUEST, "invalid", "this token names no repository");
     };
     let missing = || {
-        let reason = format!("{} has no file with the hash {hash} at {}", repo.name, pass.commit);
+        let reason = format!("{} has no file with the hash {hash} at {}", repo.name, claims.commit);
         Ok(ApiError::not_found(reason).into_response())
     };
-    let range = |size_bytes| match wanted(text(header::RANGE), size_bytes) {
-        Wanted::Whole => Some(0..size_bytes),
-        Wanted::Part(range) => Some(range),
-        Wanted::Unsatisfiable => None,
+    let range = |size_bytes| match parse_range(text(header::RANGE), size_bytes) {
+        RequestedRange::Full => Some(0..size_bytes),
+        RequestedRange::Partial(range) => Some(range),
+        RequestedRange::Unsatisfiable => None,
     };
     // Clients detect the end of the file by this status.
     let past_end = || Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
     let client = &endpoint.client;
     if client.namespace.name(&repo).is_some() {
-        let file = match file_of_tree(endpoint, &pass.commit, hash).await {
+        let file = match file_of_tree(endpoint, &claims.commit, hash).await {
             Ok(Some(file)) => file,
             Ok(None) => return missing(),
             Err(error) => return Ok(retryable(error).into_response()),
         };
         let Some(range) = range(file.size_bytes) else { return past_end() };
-        return Ok(reconstructed(endpoint, &base(headers), file, range, newest).map(Json).into_response());
+        return Ok(reconstruction_body(endpoint, &base_url(headers), file, range, is_v2)
+            .map(Json)
+            .into_response());
     }
-    let upstream = Upstream { endpoint: endpoint.upstream_url.clone(), token: pass.token };
-    let view = View { hub: &upstream, repo: &repo, commit: &pass.commit };
+    let upstream = Upstream { endpoint: endpoint.upstream_url.clone(), token: claims.token };
+    let view = View { hub: &upstream, repo: &repo, commit: &claims.commit };
     let Some(found) = client.xet_file(view, hash).await? else { return missing() };
     let Some(range) = range(found.size_bytes) else { return past_end() };
-    let source = upstream.source(&repo, &pass.commit, &found);
-    let mut reading = Box::pin(obtain(Arc::clone(&endpoint.node), source, upstream.token));
-    let answer = {
-        let (endpoint, base) = (endpoint.clone(), base(headers));
-        move |file| reconstructed(&endpoint, &base, file, range.clone(), newest)
+    let source = upstream.source(&repo, &claims.commit, &found);
+    let mut import = Box::pin(import_with_linger(Arc::clone(&endpoint.node), source, upstream.token));
+    let build_body = {
+        let (endpoint, base) = (endpoint.clone(), base_url(headers));
+        move |file| reconstruction_body(&endpoint, &base, file, range.clone(), is_v2)
     };
-    Ok(match tokio::time::timeout(ROUND, &mut reading).await {
+    Ok(match tokio::time::timeout(MAX_WAIT, &mut import).await {
         Ok(Ok(file)) => {
-            answer(file).map_or_else(IntoResponse::into_response, |said| Json(said).into_response())
+            build_body(file).map_or_else(IntoResponse::into_response, |json| Json(json).into_response())
         }
         Ok(Err(ImportFailure { error, is_transient })) => {
             // Clients retry a 5xx for minutes, and fail at once on a 404.
@@ -228,16 +232,16 @@ async fn reconstruction(
         }
         Err(_) => {
             // If the import fails now, the connection is closed. The client's retry gets the error.
-            let body = futures_util::stream::try_unfold(Some(reading), move |reading| {
-                let answer = answer.clone();
+            let body = futures_util::stream::try_unfold(Some(import), move |import| {
+                let build_body = build_body.clone();
                 async move {
-                    let Some(mut reading) = reading else { return Ok(None) };
-                    let Ok(read) = tokio::time::timeout(BLANK_EVERY, &mut reading).await else {
-                        return Ok(Some((Bytes::from_static(b" "), Some(reading))));
+                    let Some(mut import) = import else { return Ok(None) };
+                    let Ok(read) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut import).await else {
+                        return Ok(Some((Bytes::from_static(b" "), Some(import))));
                     };
                     let file = read.map_err(|failure| io::Error::other(failure.error.message))?;
-                    let said = answer(file).map_err(|error| io::Error::other(error.message))?;
-                    Ok::<_, io::Error>(Some((Bytes::from(said.to_string()), None)))
+                    let json = build_body(file).map_err(|error| io::Error::other(error.message))?;
+                    Ok::<_, io::Error>(Some((Bytes::from(json.to_string()), None)))
                 }
             });
             ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body)).into_response()
@@ -264,23 +268,23 @@ pub(super) fn retryable(error: ApiError) -> ApiError {
 }
 
 /// Imports a file. If this future is dropped, the import continues for up to [`LINGER`].
-async fn obtain(
+async fn import_with_linger(
     node: Arc<dyn Node>,
     source: SourceFile,
     token: Option<String>,
 ) -> Result<Named, ImportFailure> {
     loop {
         let (node, source, token) = (Arc::clone(&node), source.clone(), token.clone());
-        let reading = tokio::spawn(async move {
+        let import = tokio::spawn(async move {
             tokio::time::timeout(LINGER, node.import(&source, token.as_deref())).await
         });
-        match reading.await {
+        match import.await {
             Ok(Ok(read)) => return read,
             // The next iteration joins the running import.
             Ok(Err(_)) => {}
-            Err(ended) => {
-                if let Ok(fault) = ended.try_into_panic() {
-                    std::panic::resume_unwind(fault);
+            Err(failure) => {
+                if let Ok(panic) = failure.try_into_panic() {
+                    std::panic::resume_unwind(panic);
                 }
             }
         }
@@ -288,17 +292,17 @@ async fn obtain(
 }
 
 /// Builds the body of a reconstruction response.
-fn reconstructed(
+fn reconstruction_body(
     endpoint: &Endpoint,
     base: &str,
     file: Named,
     range: std::ops::Range<u64>,
-    newest: bool,
+    is_v2: bool,
 ) -> Result<Value, ApiError> {
-    let skipped = Layout::skipped(range.start);
-    let (terms, objects) = terms(endpoint, base, file.blob, file.size_bytes, range, newest)?;
-    let objects_named = if newest { "xorbs" } else { "fetch_info" };
-    Ok(json!({"offset_into_first_range": skipped, "terms": terms, objects_named: objects}))
+    let skipped = Layout::offset_in_chunk(range.start);
+    let (terms, xorbs) = terms(endpoint, base, file.blob, file.size_bytes, range, is_v2)?;
+    let xorbs_key = if is_v2 { "xorbs" } else { "fetch_info" };
+    Ok(json!({"offset_into_first_range": skipped, "terms": terms, xorbs_key: xorbs}))
 }
 
 /// Returns the terms of a range, and the URLs of their xorbs.
@@ -308,57 +312,57 @@ fn terms(
     blob: BlobId,
     size_bytes: u64,
     range: std::ops::Range<u64>,
-    newest: bool,
+    is_v2: bool,
 ) -> Result<(Vec<Value>, serde_json::Map<String, Value>), ApiError> {
-    let (seal, until_ms) = (addresses(endpoint), now_ms() + VALID_MS);
-    let (mut terms, mut objects) = (Vec::new(), serde_json::Map::new());
+    let (seal, expires_ms) = (address_seal(endpoint), now_ms() + LIFETIME_MS);
+    let (mut terms, mut xorbs) = (Vec::new(), serde_json::Map::new());
     for term in Layout(size_bytes).terms(range) {
         // Clients cache chunks by this hash, so it must identify the blob and the position in it.
         let hash = blake3::hash(format!("{blob} {}", term.xorb).as_bytes()).to_hex().to_string();
-        let address = Address { blob, size_bytes, xorb: term.xorb, until_ms };
-        let url = format!("{base}/xet/{}", closed(&seal, &address)?);
+        let address = XorbAddress { blob, size_bytes, xorb: term.xorb, expires_ms };
+        let url = format!("{base}/xet/{}", encrypt(&seal, &address)?);
         let chunks = json!({"start": term.chunks.start, "end": term.chunks.end});
         // Chunk ranges exclude their end, but byte ranges include it.
         let bytes = json!({"start": term.bytes.start, "end": term.bytes.end - 1});
         terms.push(json!({"hash": hash, "unpacked_length": term.data_bytes, "range": chunks}));
-        let place = if newest {
+        let fetch_info = if is_v2 {
             json!([{"url": url, "ranges": [{"chunks": chunks, "bytes": bytes}]}])
         } else {
             json!([{"url": url, "range": chunks, "url_range": bytes}])
         };
-        objects.insert(hash, place);
+        xorbs.insert(hash, fetch_info);
     }
-    Ok((terms, objects))
+    Ok((terms, xorbs))
 }
 
 /// Handles a request for a xorb.
 async fn xorb(endpoint: &Endpoint, address: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
-    let address = addresses(endpoint).open::<Address>(address);
+    let address = address_seal(endpoint).decrypt::<XorbAddress>(address);
     // After a 403, the client requests a new reconstruction.
-    let ended = || {
+    let failure = || {
         ApiError::new(
             StatusCode::FORBIDDEN,
             "denied",
             "this address has expired or was not issued by this node",
         )
     };
-    let Address { blob, size_bytes, xorb, .. } =
-        address.filter(|address| address.until_ms > now_ms()).ok_or_else(ended)?;
+    let XorbAddress { blob, size_bytes, xorb, .. } =
+        address.filter(|address| address.expires_ms > now_ms()).ok_or_else(failure)?;
     let layout = Layout(size_bytes);
-    let all = layout.xorb_bytes(xorb).ok_or_else(ended)?;
-    let asked = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
-    let (status, range) = match wanted(asked, all) {
-        Wanted::Whole => (StatusCode::OK, 0..all),
-        Wanted::Part(range) => (StatusCode::PARTIAL_CONTENT, range),
-        Wanted::Unsatisfiable => return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response()),
+    let xorb_bytes = layout.xorb_bytes(xorb).ok_or_else(failure)?;
+    let range_header = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
+    let (status, range) = match parse_range(range_header, xorb_bytes) {
+        RequestedRange::Full => (StatusCode::OK, 0..xorb_bytes),
+        RequestedRange::Partial(range) => (StatusCode::PARTIAL_CONTENT, range),
+        RequestedRange::Unsatisfiable => return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response()),
     };
     let at = layout.position(xorb, range.start);
     let opened =
         endpoint.node.content().open_at(as_blob(blob), Some(size_bytes), at).await.map_err(retryable)?;
-    let about = [
+    let response_headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, (range.end - range.start).to_string()),
-        (header::CONTENT_RANGE, format!("bytes {}-{}/{all}", range.start, range.end - 1)),
+        (header::CONTENT_RANGE, format!("bytes {}-{}/{xorb_bytes}", range.start, range.end - 1)),
     ];
-    Ok((status, about, body(opened, layout, xorb, range)).into_response())
+    Ok((status, response_headers, body(opened, layout, xorb, range)).into_response())
 }

@@ -20,7 +20,7 @@ impl Seal {
     ///
     /// # Errors
     /// The system has no randomness.
-    pub(super) fn close(&self, value: &impl Serialize) -> Result<String, getrandom::Error> {
+    pub(super) fn encrypt(&self, value: &impl Serialize) -> Result<String, getrandom::Error> {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce)?;
         let mut text = postcard::to_stdvec(value).unwrap_or_default();
@@ -32,7 +32,7 @@ impl Seal {
     }
 
     /// Decrypts a value. Returns `None` unless it was sealed with this key.
-    pub(super) fn open<T: DeserializeOwned>(&self, text: &str) -> Option<T> {
+    pub(super) fn decrypt<T: DeserializeOwned>(&self, text: &str) -> Option<T> {
         let mut bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
@@ -46,17 +46,17 @@ mod tests {
     use crate::tests::signer;
 
     #[test]
-    fn only_this_node_makes_and_reads_it_and_only_for_its_purpose() {
+    fn decryption_requires_the_same_node_and_purpose() {
         let (own, other) = (signer(), signer());
         let seal = Seal::new(&own.secret("a"));
-        let text = seal.close(&(7u8, "token")).expect("randomness");
-        assert_eq!(seal.open::<(u8, String)>(&text), Some((7, "token".to_owned())));
+        let text = seal.encrypt(&(7u8, "token")).expect("randomness");
+        assert_eq!(seal.decrypt::<(u8, String)>(&text), Some((7, "token".to_owned())));
         assert!(!text.contains(['/', '+', '=']));
-        for stranger in [Seal::new(&own.secret("b")), Seal::new(&other.secret("a"))] {
-            assert_eq!(stranger.open::<(u8, String)>(&text), None);
+        for wrong_key in [Seal::new(&own.secret("b")), Seal::new(&other.secret("a"))] {
+            assert_eq!(wrong_key.decrypt::<(u8, String)>(&text), None);
         }
         for wrong in ["", "x", "////", &text[1..], &text[..text.len() - 2]] {
-            assert_eq!(seal.open::<(u8, String)>(wrong), None, "{wrong}");
+            assert_eq!(seal.decrypt::<(u8, String)>(wrong), None, "{wrong}");
         }
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::super::mock::{self, file};
-use super::super::{HttpFile, Limit, Looked};
+use super::super::{HttpFile, Limit, ProbeResult};
 use super::*;
 
 const SIZE: usize = (9 << 20) + 5;
@@ -16,13 +16,13 @@ const DAY: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
 const NEXT_DAY: &str = "Fri, 02 Jan 2026 00:00:00 GMT";
 
 fn remote(url: &str) -> Remote {
-    let place = Location::Http(HttpFile::new(url.to_owned(), None));
-    Remote { place, limit: Arc::new(Limit::default()) }
+    let location = Location::Http(HttpFile::new(url.to_owned(), None));
+    Remote { place: location, limit: Arc::new(Limit::default()) }
 }
 
-fn edition(etag: &str, modified: &str) -> Edition {
+fn validator(etag: &str, modified: &str) -> Validator {
     let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-    Edition { etag: text(etag), modified: text(modified), size_bytes: None }
+    Validator { etag: text(etag), modified: text(modified), size_bytes: None }
 }
 
 async fn read(remote: &Remote, size: Option<u64>, expected: Expected) -> Result<Vec<u8>, RemoteError> {
@@ -39,14 +39,16 @@ async fn parts_of_two_versions_are_never_put_together() {
         ([(header::LAST_MODIFIED, DAY)], [(header::LAST_MODIFIED, NEXT_DAY)]),
     ] {
         let known_by = format!("{old:?}");
-        let url = mock::serve(move |asked| match asked.before {
-            0 | 1 => file(&asked, &vec![b'a'; SIZE], &old),
-            _ => file(&asked, &vec![b'b'; SIZE], &new),
+        let url = mock::serve(move |request| match request.before {
+            0 | 1 => file(&request, &vec![b'a'; SIZE], &old),
+            _ => file(&request, &vec![b'b'; SIZE], &new),
         });
         let remote = remote(&url.await);
-        let Location::Http(place) = &remote.place else { panic!("it is a file over HTTP") };
-        let Ok(Looked::File { edition, ranges: true }) = place.look().await else { panic!("it has ranges") };
-        let got = read(&remote, Some(SIZE as u64), Expected::Edition(edition)).await;
+        let Location::Http(location) = &remote.place else { panic!("it is a file over HTTP") };
+        let Ok(ProbeResult::File { validator, ranges: true }) = location.probe().await else {
+            panic!("it has ranges")
+        };
+        let got = read(&remote, Some(SIZE as u64), Expected::Validator(validator)).await;
         assert!(matches!(got, Err(RemoteError::Changed(_))), "{known_by}: {:?}", got.map(|got| got.len()));
     }
 }
@@ -55,22 +57,22 @@ async fn parts_of_two_versions_are_never_put_together() {
 async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() {
     let conditions = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&conditions);
-    let url = mock::serve(move |asked| {
+    let url = mock::serve(move |request| {
         seen.lock().push(format!(
             "{}{}",
-            asked.header(header::IF_MATCH),
-            asked.header(header::IF_UNMODIFIED_SINCE)
+            request.header(header::IF_MATCH),
+            request.header(header::IF_UNMODIFIED_SINCE)
         ));
-        if asked.target == "/shrank" {
-            file(&asked, b"short", &[])
+        if request.target == "/shrank" {
+            file(&request, b"short", &[])
         } else {
             StatusCode::PRECONDITION_FAILED.into_response()
         }
     });
     let url = url.await;
-    for (path, edition) in [("/checks", edition("\"a\"", "")), ("/shrank", edition("", DAY))] {
+    for (path, version) in [("/checks", validator("\"a\"", "")), ("/shrank", validator("", DAY))] {
         let part =
-            remote(&format!("{url}{path}")).read_part(5..9, Expected::Edition(edition), Arc::default());
+            remote(&format!("{url}{path}")).read_part(5..9, Expected::Validator(version), Arc::default());
         let got: Result<Vec<Bytes>, _> = part.try_collect().await;
         assert!(matches!(got, Err(RemoteError::Changed(_))), "{path}: {got:?}");
     }
@@ -78,14 +80,14 @@ async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() 
 }
 
 #[tokio::test]
-async fn without_a_version_one_answer_brings_all() {
-    let url = mock::serve(|asked| file(&asked, &vec![asked.before as u8; SIZE], &[])).await;
+async fn an_unversioned_file_uses_a_single_response() {
+    let url = mock::serve(|request| file(&request, &vec![request.before as u8; SIZE], &[])).await;
     let got = read(&remote(&url), Some(SIZE as u64), Expected::Nothing).await.expect("it is read");
     assert!(got == vec![0; SIZE], "one version");
     for to_ranges in [StatusCode::OK, StatusCode::NOT_IMPLEMENTED] {
-        let url = mock::serve(move |asked| match asked.headers.contains_key(header::RANGE) {
+        let url = mock::serve(move |request| match request.headers.contains_key(header::RANGE) {
             true => to_ranges.into_response(),
-            false => file(&asked, &vec![7; SIZE], &[]),
+            false => file(&request, &vec![7; SIZE], &[]),
         });
         let got = read(&remote(&url.await), Some(SIZE as u64), Expected::Hash).await.expect("it is read");
         assert!(got == vec![7; SIZE], "ranges that are ignored or refused are no obstacle");
@@ -93,30 +95,30 @@ async fn without_a_version_one_answer_brings_all() {
 }
 
 #[tokio::test]
-async fn what_a_server_puts_off_is_asked_for_again() {
-    let url = mock::serve(|asked| match asked.before {
+async fn a_busy_server_is_retried() {
+    let url = mock::serve(|request| match request.before {
         0 => (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, "1")]).into_response(),
         1 => StatusCode::SERVICE_UNAVAILABLE.into_response(),
         2 => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-        _ => file(&asked, b"content", &[]),
+        _ => file(&request, b"content", &[]),
     });
     let remote = remote(&url.await);
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     assert_eq!(read(&remote, Some(7), Expected::Nothing).await.expect("it is read"), b"content");
-    assert!(begun.elapsed().as_millis() >= 1000, "it came back too early");
+    assert!(started.elapsed().as_millis() >= 1000, "the retry was too early");
 }
 
 /// Starts a server that sends one raw response per connection and closes it. The last response is repeated.
-async fn raw(answers: Vec<Vec<u8>>) -> String {
+async fn raw(responses: Vec<Vec<u8>>) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}/x", listener.local_addr().expect("its address"));
     tokio::spawn(async move {
         let count = AtomicUsize::new(0);
         while let Ok((mut connection, _)) = listener.accept().await {
-            let answer = &answers[count.fetch_add(1, Ordering::Relaxed).min(answers.len() - 1)];
+            let response = &responses[count.fetch_add(1, Ordering::Relaxed).min(responses.len() - 1)];
             let mut request = [0; 4096];
             let _ = connection.read(&mut request).await;
-            let _ = connection.write_all(answer).await;
+            let _ = connection.write_all(response).await;
             let _ = connection.shutdown().await;
         }
     });
@@ -124,18 +126,18 @@ async fn raw(answers: Vec<Vec<u8>>) -> String {
 }
 
 #[tokio::test]
-async fn what_breaks_off_goes_on_only_if_it_begins_in_the_same_way() {
-    let answer = |content: &[u8]| [b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n", content].concat();
-    let url = raw(vec![answer(b"abc"), answer(b"abcd"), answer(b"abcdef")]).await;
+async fn an_interrupted_download_resumes_only_with_the_same_prefix() {
+    let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n", content].concat();
+    let url = raw(vec![response(b"abc"), response(b"abcd"), response(b"abcdef")]).await;
     assert_eq!(read(&remote(&url), Some(6), Expected::Nothing).await.expect("it is read"), b"abcdef");
-    let url = raw(vec![answer(b"abc"), answer(b"xbcdef")]).await;
+    let url = raw(vec![response(b"abc"), response(b"xbcdef")]).await;
     let got = read(&remote(&url), Some(6), Expected::Nothing).await;
     assert!(matches!(got, Err(RemoteError::Changed(_))), "{got:?}");
 }
 
 #[tokio::test]
-async fn what_only_the_connection_ends_must_end_there_twice() {
-    let answer = |content: &[u8]| [b"HTTP/1.1 200 OK\r\n\r\n", content].concat();
-    let url = raw(vec![answer(b"abc"), answer(b"abcdef")]).await;
+async fn a_body_without_framing_needs_a_second_download() {
+    let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\n\r\n", content].concat();
+    let url = raw(vec![response(b"abc"), response(b"abcdef")]).await;
     assert_eq!(read(&remote(&url), None, Expected::Nothing).await.expect("it is read"), b"abcdef");
 }
