@@ -261,14 +261,15 @@ mod tests {
         }
         let handler = move || {
             let ranges = SendfileQueue::current().expect("a connection");
-            let chunks = spans.into_iter().flat_map({
-                let file = Arc::clone(&file);
-                move |(offset, bytes)| {
-                    let range = ranges.add(&file, offset, bytes as usize);
-                    [Bytes::from_static(b"between"), range].map(Ok::<_, io::Error>)
-                }
+            let file = Arc::clone(&file);
+            // Like a real body, this creates each placeholder only when hyper requests it.
+            let chunks = spans.into_iter().flat_map(|span| [None, Some(span)]).map(move |span| {
+                Ok::<_, io::Error>(match span {
+                    None => Bytes::from_static(b"between"),
+                    Some((offset, bytes)) => ranges.add(&file, offset, bytes as usize),
+                })
             });
-            std::future::ready(Body::from_stream(futures_util::stream::iter(chunks.collect::<Vec<_>>())))
+            std::future::ready(Body::from_stream(futures_util::stream::iter(chunks)))
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("its address");
