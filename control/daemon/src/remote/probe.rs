@@ -185,7 +185,7 @@ mod tests {
             _ => StatusCode::FORBIDDEN.into_response(),
         });
         let validator = Validator { etag: Some("\"a\"".to_owned()), modified: None, size_bytes: Some(7) };
-        assert_eq!(probe(url.await).await, ProbeResult::File { validator: validator, ranges: true });
+        assert_eq!(probe(url.await).await, ProbeResult::File { validator, ranges: true });
     }
 
     #[tokio::test]
@@ -208,7 +208,7 @@ mod tests {
             let validator = Validator { etag: Some(weak.to_owned()), modified: None, size_bytes: Some(size) };
             assert_eq!(
                 probe(format!("{url}{path}")).await,
-                ProbeResult::File { validator: validator, ranges: false },
+                ProbeResult::File { validator, ranges: false },
                 "{path}"
             );
         }
