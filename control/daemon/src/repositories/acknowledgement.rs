@@ -1,5 +1,8 @@
-//! Pushes that are complete only when other nodes have them. The log receives the push before Git changes a ref, and the other nodes report when
-//! they have applied it. If too few report in time, the push is refused and removed from the log.
+//! Pushes that complete only when other nodes have them (`--ack`).
+//!
+//! Such a push is logged before Git changes a ref. A replica acknowledges the update once its refs have
+//! followed. If too few do so in time, the push is refused and the next update reverts it. With etcd, all
+//! pushes are logged ahead in this way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,16 +21,16 @@ use super::takeover::HAND_OVER;
 use super::{Hosted, Repositories, RepositoryError};
 use crate::lock;
 
-/// How long a replica waits for an update before it says that it lacks it; it is asked again then.
+/// Time for which a replica waits for an update before it reports that it lacks it.
 const WAIT: Duration = Duration::from_secs(4);
-/// A node that fails is asked again after this.
+/// Delay before a failed request is repeated.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// The newest updates that a repository has; who waits for one is woken.
+/// The newest updates that a repository has applied.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Reached {
     sequence: u64,
-    /// The newest first.
+    /// Newest first.
     ids: Vec<BlobId>,
 }
 
@@ -36,13 +39,13 @@ impl Reached {
         Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.earlier() }
     }
 
-    /// Whether an update is among those. One that has long been passed is.
+    /// Returns whether the update is in the list, or older than all updates in it.
     fn has(&self, update: Position) -> bool {
         self.ids.contains(&update.id) || self.sequence >= update.sequence + self.ids.len().max(1) as u64
     }
 }
 
-/// The other nodes that may acknowledge an update, and in how many of the groups one must.
+/// The other nodes that may acknowledge an update, and the number of zones in which one must.
 #[derive(Debug, PartialEq, Eq)]
 struct Electorate {
     /// By zone.
@@ -51,7 +54,7 @@ struct Electorate {
 }
 
 impl Electorate {
-    /// `members` are the other nodes and their zones, whether they answer or not.
+    /// `members` are the other nodes with their zones, reachable or not.
     fn of(update: &Update, own_zone: &str, members: impl Iterator<Item = (NodeId, String)>) -> Self {
         let mut groups: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
         for (node, zone) in members {
@@ -63,14 +66,14 @@ impl Electorate {
         match update.acknowledgement {
             Acknowledgement::Local => Self { groups, needed: 0 },
             Acknowledgement::Zone => Self { groups: BTreeMap::from([(own_zone.to_owned(), own)]), needed: 1 },
-            // The primary's own zone has it.
+            // The primary's own zone already counts towards the majority.
             Acknowledgement::Quorum => Self { needed: groups.len().div_ceil(2), groups },
         }
     }
 }
 
 impl Repositories {
-    /// Whether pushes are logged before git makes them.
+    /// Returns whether pushes are logged before Git applies them.
     pub(super) async fn logs_ahead(self: &Arc<Self>, hosted: &Hosted) -> Result<bool, RepositoryError> {
         if self.etcd.is_some() {
             return Ok(true);
@@ -88,7 +91,8 @@ impl Repositories {
         Ok(level != Acknowledgement::Local)
     }
 
-    /// Logs changes that git is about to make, and returns when all have them that must. A replica that hands in a push has them.
+    /// Logs changes that Git is about to make, and waits for the required acknowledgements. `from` is the
+    /// replica that forwarded the push.
     pub(super) async fn log_ahead(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
@@ -132,7 +136,7 @@ impl Repositories {
         let timeout = Duration::from_secs(self.settings.ack_timeout_s);
         let deadline = Instant::now() + timeout;
         let mut silent = electorate.groups.clone();
-        // Who hands in a push has it, and follows the log only when that is done.
+        // The forwarding replica has the push already, and follows the log only after this call.
         silent.retain(|_, nodes| !nodes.iter().any(|node| Some(*node) == from));
         let asked =
             electorate.groups.iter().flat_map(|(zone, nodes)| nodes.iter().map(move |node| (zone, *node)));
@@ -158,19 +162,19 @@ impl Repositories {
         Ok(())
     }
 
-    /// Asks a node until it has an update.
+    /// Polls a node until it has an update.
     async fn until_reached(&self, node: NodeId, name: &RepositoryName, update: Position) {
         loop {
             let question = RepositoryRequest::Reached(name.clone(), update);
             match self.ask_repository(node, question, WAIT * 2).await {
                 Ok(RepositoryResponse::Last(_)) => return,
-                // It is behind, or starts again.
+                // The node is behind or restarting.
                 _ => sleep(AGAIN).await,
             }
         }
     }
 
-    /// Answers as soon as this node has an update.
+    /// Waits until this node has an update, for at most [`WAIT`].
     pub(super) async fn reach(
         &self,
         name: &RepositoryName,
@@ -185,7 +189,7 @@ impl Repositories {
         }
     }
 
-    /// Says who must have a push before it is done; the primary writes it down.
+    /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
     ///
     /// # Errors
     /// [`RepositoryError`].
@@ -254,7 +258,7 @@ mod tests {
         };
         assert_eq!(needs(Local, &[], &["eu", "us"]).0, 0);
         assert_eq!(needs(Zone, &[], &["eu", "us"]), (1, "eu".to_owned()));
-        // With its own, the primary has 2 of 3, 3 of 4, and 1 of 1.
+        // Including its own zone, the primary needs 2 of 3, 3 of 4, and 1 of 1.
         assert_eq!(needs(Quorum, &[], &["eu", "us", "us", "asia"]), (1, "asia us".to_owned()));
         assert_eq!(needs(Quorum, &[], &["us", "asia", "africa"]).0, 2);
         assert_eq!(needs(Quorum, &[], &["eu", "eu"]).0, 0);

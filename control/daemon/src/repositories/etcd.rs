@@ -1,5 +1,6 @@
-//! If etcd is configured, it decides who the primary of a repository is and what its newest update is. Each update replaces the previous one in a
-//! transaction, so a primary that was replaced while it was disconnected cannot write any more.
+//! The etcd client. If etcd is configured, it records the primary and the newest update of each repository.
+//! Each update replaces the previous one in a transaction before it is published, which fences a primary that
+//! was replaced while it was disconnected.
 //!
 //! Requests use the JSON gateway of etcd (`/v3/kv/txn` and others), where keys and values are Base64 and numbers are text. The gateway does not
 //! forward names of client certificates. If etcd has users, a certificate opens the connection and the password identifies the user.
@@ -20,19 +21,19 @@ use velo_object::{BlobId, NodeId};
 use crate::lock;
 use crate::remote::{client, provide_tls, redact_urls_in};
 
-/// How long one member of etcd may take.
+/// Timeout of a request to one etcd member.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// A node whose control plane has not been heard for so long counts as gone.
+/// Lifetime of the lease that marks a node as alive.
 const LEASE_S: u64 = 15;
 
-/// Why etcd was of no help.
+/// A failed request to etcd.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
     "etcd (`repositories.etcd`) does not answer: {0}; pushes fail until it does, because it decides which node is the primary"
 )]
 pub(crate) struct EtcdError(String);
 
-/// What etcd says of a repository.
+/// The value that etcd stores for a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) primary: NodeId,
@@ -52,22 +53,22 @@ impl Entry {
     }
 }
 
-/// A cluster of etcd.
+/// A client of an etcd cluster.
 pub(crate) struct Etcd {
     urls: Vec<String>,
-    /// Why there is none: its files cannot be read.
+    /// An error if the TLS files cannot be read.
     client: Result<Client, EtcdError>,
     /// Name and password.
     user: Option<(String, String)>,
-    /// What etcd has given this node for them.
+    /// The cached authentication token.
     token: Mutex<Option<String>>,
-    /// Before every key.
+    /// Prefix of all keys.
     prefix: String,
-    /// The member that answered last.
+    /// Index of the member that responded last.
     answers: AtomicUsize,
 }
 
-/// The client for an etcd with certificates of its own.
+/// Builds the HTTP client with the configured certificates, if any.
 fn client_for(config: &velo_config::Repositories) -> Result<Client, EtcdError> {
     let (identity, authorities) = (&config.etcd_identity, &config.etcd_authorities);
     if identity.as_os_str().is_empty() && authorities.as_os_str().is_empty() {
@@ -95,7 +96,7 @@ fn client_for(config: &velo_config::Repositories) -> Result<Client, EtcdError> {
     builder.build().map_err(|error| EtcdError(error.to_string()))
 }
 
-/// What etcd says when the token that it gave has ended, or its users have changed since.
+/// Returns whether the error means that the token has expired or etcd's users have changed.
 fn is_stale(status: StatusCode, said: &str) -> bool {
     status == StatusCode::UNAUTHORIZED
         || ["invalid auth token", "user name is empty", "revision of auth store is old"]
@@ -119,7 +120,7 @@ impl Etcd {
         Some(Self { urls, client, user, token: Mutex::default(), prefix, answers: AtomicUsize::new(0) })
     }
 
-    /// One question to one member: the answer, or why there is none.
+    /// Sends one request to one member.
     async fn post(
         &self,
         url: &str,
@@ -148,7 +149,7 @@ impl Etcd {
         }
     }
 
-    /// What etcd gives for the user's password; none where it has no users.
+    /// Returns the authentication token, or `None` if authentication is not in use.
     async fn log_in(&self, url: &str) -> Result<Option<String>, (StatusCode, String)> {
         let Some((name, password)) = &self.user else { return Ok(None) };
         if let Some(token) = lock(&self.token).clone() {
@@ -172,7 +173,7 @@ impl Etcd {
         let (first, mut reason) = (self.answers.load(Ordering::Relaxed), String::new());
         for at in (0..self.urls.len()).map(|turn| (first + turn) % self.urls.len()) {
             let url = &self.urls[at];
-            // A token may have ended: then there is a second try with a new one.
+            // An expired token is replaced once.
             for last in [false, true] {
                 let token = match self.log_in(url).await {
                     Ok(token) => token,
@@ -208,13 +209,14 @@ impl Etcd {
         STANDARD.encode(format!("{}nodes/{}", self.prefix, node.to_hex()))
     }
 
-    /// What stands there.
+    /// Returns the entry of a repository.
     pub(super) async fn read(&self, name: &RepositoryName) -> Result<Option<Entry>, EtcdError> {
         let found = self.call("kv/range", &json!({ "key": self.key(name) })).await?;
         Ok(Entry::decode(&found["kvs"][0]["value"]))
     }
 
-    /// Puts an entry in the place of another; what stands there, if that is neither of them. `absent` is a node that must not be alive.
+    /// Atomically replaces `from` by `to`, provided that the node `absent` is not alive. The inner error is
+    /// the entry that was found instead.
     pub(super) async fn change(
         &self,
         name: &RepositoryName,
@@ -239,22 +241,22 @@ impl Etcd {
             return Ok(Ok(()));
         }
         let found = Entry::decode(&done["responses"][0]["response_range"]["kvs"][0]["value"]);
-        // An answer that was lost: it is done.
+        // An earlier attempt may have succeeded although its response was lost.
         Ok(if found == Some(to) { Ok(()) } else { Err(found) })
     }
 
-    /// The log of a repository has ended.
+    /// Deletes the entry of a repository.
     pub(super) async fn forget(&self, name: &RepositoryName) -> Result<(), EtcdError> {
         self.call("kv/deleterange", &json!({ "key": self.key(name) })).await.map(drop)
     }
 
-    /// Says that a node is alive, for as long as this runs.
+    /// Keeps the lease of a node alive. Never returns.
     pub(super) async fn stay_alive(&self, node: NodeId) {
         let mut lease: Option<String> = None;
         loop {
             if let Some(id) = &lease {
                 let kept = self.call("lease/keepalive", &json!({ "ID": id })).await;
-                // One that has ended has no time left.
+                // An expired lease has no TTL.
                 if kept.is_ok_and(|kept| kept["result"]["TTL"].is_null()) {
                     lease = None;
                 }

@@ -13,7 +13,7 @@ use super::{Head, Hosted, Repositories, RepositoryError};
 use crate::lock;
 
 impl Repositories {
-    /// Notes since when the primary of a repository is gone; takes its place when that has been long enough.
+    /// Tracks how long the primary has been down, and starts a failover after the configured delay.
     pub(super) fn look_after_primary(self: &Arc<Self>, hosted: &Arc<Hosted>, head: Head) {
         let after = Duration::from_secs(self.settings.failover_after_s);
         if after.is_zero() || head.writer == self.node {
@@ -32,11 +32,11 @@ impl Repositories {
         if shown.orphaned.get_or_insert_with(Instant::now).elapsed() < after {
             return;
         }
-        // Git may have to look at every object first.
+        // An earlier attempt may still be running `git fsck`.
         if std::mem::replace(&mut shown.taking_over, true) {
             return;
         }
-        // Tried again after as long.
+        // A failed attempt is repeated after the same delay.
         shown.orphaned = Some(Instant::now());
         drop(shown);
         let (this, hosted) = (Arc::clone(self), Arc::clone(hosted));
@@ -66,7 +66,7 @@ impl Repositories {
             Some((sequence, Reverse(node))) if node == self.node && sequence > 0 => {
                 self.promote_repository(&hosted.name, Manner::Alone).await
             }
-            // That one does it.
+            // Another node has a better copy, or none has a usable one.
             _ => Ok(()),
         }
     }

@@ -9,7 +9,8 @@ use velo_git::{Git, GitError, HookNode, install_hook, remove_hook};
 use super::{Hosted, Repositories, blocking};
 use crate::lock;
 
-/// Version 0.1.0 let everybody on this host read a replica, even if the repository was private where it came from.
+/// Restricts a replica to its owner and group. Version 0.1.0 made it world-readable, even if the original was
+/// private.
 fn close(replica: &Path) -> Result<(), GitError> {
     let closed = || {
         let mode = std::fs::metadata(replica)?.permissions().mode();
@@ -19,18 +20,18 @@ fn close(replica: &Path) -> Result<(), GitError> {
 }
 
 impl Repositories {
-    /// What hooks need to know of this node.
+    /// Returns the executable and data directory that hooks use to reach this node.
     pub(super) fn hook_command(&self) -> HookNode {
         let own = std::env::current_exe().unwrap_or_default();
-        // After an update the running program has lost its name; the new one has it.
+        // After an upgrade the running executable is unlinked, and the new one has its path.
         let own = PathBuf::from(own.to_string_lossy().trim_end_matches(" (deleted)"));
         let program = if own.is_file() { own } else { "velo".into() };
         let data_dir = std::path::absolute(self.cluster.files.data_dir());
         HookNode { program, data_dir: data_dir.unwrap_or_else(|_| self.cluster.files.data_dir().to_owned()) }
     }
 
-    /// Makes sure that a repository tells this node of its changes: after an update of Velo, after its folder or the node's has moved, and after somebody has
-    /// changed its configuration. Costs little where all is as it should be.
+    /// Reinstalls the hooks after an upgrade, a move of the repository or data directory, or a change of the
+    /// Git configuration. Cheap if nothing has changed.
     pub(super) async fn renew_hooks(&self, hosted: &Hosted) {
         let Ok(path) = std::fs::canonicalize(hosted.git.dir()) else { return };
         let is_replica = !hosted.git.dir().is_symlink();
@@ -42,7 +43,7 @@ impl Repositories {
             install_hook(&git, &node, &name).map(|changed| (changed, git))
         });
         let renewed = match renewed.await {
-            // Removed meanwhile: its hooks were taken away before they were installed here.
+            // The repository was removed concurrently, so the installation is undone.
             Ok((_, git)) if self.repository_head(&hosted.name).is_err() => {
                 let (data_dir, name) = (self.hook_command().data_dir, hosted.name.clone());
                 blocking(move || remove_hook(&git, &data_dir, &name)).await.map(|()| false)
@@ -56,7 +57,7 @@ impl Repositories {
         };
         match renewed {
             Ok(true) => tracing::info!(repository = %hosted.name, "installed the hooks of a repository"),
-            // The first time, `velo repo add` may be about to do it with the rights of its user.
+            // Not on the first failure: `velo repo add` may be about to install them with its user's rights.
             Err(error) if failures == 2 => {
                 let remedy = format!(
                     "`velo repo verify {}` updates the hooks with the permissions of the user who runs it",

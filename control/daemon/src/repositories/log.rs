@@ -14,28 +14,28 @@ use velo_socket::Priority;
 use super::{Hosted, Repositories, RepositoryError, blob, blocking};
 use crate::transfers::origin;
 
-/// Why an entry is refused whose signer is not in the table of members.
+/// The reason given for an entry whose signer is not in the roster.
 pub(super) const UNKNOWN_SIGNER: &str = "it is signed by a node that is not known as a member";
 
-/// The largest update or snapshot: more than a million refs.
+/// Maximum size of an update or snapshot, enough for more than a million refs.
 const MAX_BYTES: u64 = 128 << 20;
-/// How long the nodes that should have something are given before others are looked for.
+/// Idle time after which a fetch searches for sources other than the expected ones.
 const NAMED_FIRST: Duration = Duration::from_secs(2);
-/// How soon it is known that something has come: a push waits for it.
+/// Polling interval of a fetch. It is short because a push may be waiting.
 const SOON: Duration = Duration::from_millis(10);
-/// How long nothing may come before it is given up for now.
+/// Idle time after which a fetch fails.
 const SILENCE: Duration = Duration::from_secs(20);
-/// Nodes that are asked besides the primary.
+/// Maximum number of expected sources besides the primary.
 const MOST_SOURCES: usize = 8;
 
-/// A log, as far as a repository on this node has it.
+/// The state of a log after the updates that the local repository has applied.
 #[derive(Debug, Default)]
 pub(super) struct Log {
-    /// The last update that is in the repository; none: nothing is there yet.
+    /// The last applied update, or `None` if the log is empty or not loaded.
     pub(super) last: Option<Link>,
-    /// What refs are after it.
+    /// The refs after that update.
     pub(super) refs: Refs,
-    /// The first update with its newest snapshot, and who wrote it.
+    /// Sequence number and signer of the first update that refers to the newest snapshot.
     pub(super) since: u64,
     pub(super) since_by: Option<NodeId>,
 }
@@ -45,7 +45,7 @@ impl Log {
         self.last.as_ref().map(Link::position)
     }
 
-    /// What the next update names as those before it.
+    /// Returns the predecessors that the next update lists.
     pub(super) fn earlier(&self) -> Vec<BlobId> {
         let last = self.last.iter();
         last.flat_map(|last| std::iter::once(last.id).chain(last.update.earlier.iter().copied()))
@@ -53,7 +53,7 @@ impl Log {
             .collect()
     }
 
-    /// All that replicas have, each once.
+    /// Returns the distinct targets of all refs, sorted.
     pub(super) fn tips(&self) -> Vec<Oid> {
         let mut tips: Vec<Oid> = self.refs.values().copied().collect();
         tips.sort();
@@ -61,7 +61,7 @@ impl Log {
         tips
     }
 
-    /// Goes on by one update.
+    /// Applies the next update.
     pub(super) fn advance(&mut self, link: Link) {
         link.update.apply(&mut self.refs);
         if self.last.as_ref().is_none_or(|last| last.update.snapshot != link.update.snapshot) {
@@ -72,7 +72,7 @@ impl Log {
 }
 
 impl Repositories {
-    /// Signs an entry and puts it into the store; its id.
+    /// Signs an entry and stores it.
     pub(super) async fn write_entry<T: Statement>(&self, entry: &T) -> Result<Named, RepositoryError> {
         let signed = self.cluster.identity.load().signer.sign(entry);
         let bytes = postcard::to_stdvec(&signed).expect("plain data");
@@ -99,7 +99,7 @@ impl Repositories {
         Ok((signed.signer, entry))
     }
 
-    /// An update that is in the store.
+    /// Reads and verifies a stored update.
     pub(super) async fn read_update(
         &self,
         name: &RepositoryName,
@@ -110,7 +110,7 @@ impl Repositories {
         Ok(Link { id, signer, update })
     }
 
-    /// A snapshot that is in the store.
+    /// Reads and verifies a stored snapshot.
     pub(super) async fn read_snapshot(
         &self,
         name: &RepositoryName,
@@ -126,7 +126,7 @@ impl Repositories {
         Ok(snapshot)
     }
 
-    /// Who should have what the primary of a repository has written: itself, and the nodes of this zone that follow it, too.
+    /// Returns the likely holders of a log: its primary, and the active members of this zone.
     pub(super) fn log_sources(&self, primary: NodeId) -> Vec<NodeId> {
         let zone = &self.cluster.profile.zone;
         let roster = self.cluster.roster();
@@ -136,7 +136,7 @@ impl Repositories {
         std::iter::once(primary).chain(near).filter(|node| *node != self.node).collect()
     }
 
-    /// Brings blobs into the store.
+    /// Fetches missing blobs into the store. `what` describes them in errors.
     pub(super) async fn fetch_blobs(
         self: &Arc<Self>,
         name: &RepositoryName,
@@ -173,7 +173,7 @@ impl Repositories {
         Ok(())
     }
 
-    /// Brings what an update or a snapshot names.
+    /// Fetches the blobs that an update or snapshot refers to.
     pub(super) async fn fetch_content(
         self: &Arc<Self>,
         name: &RepositoryName,
@@ -186,7 +186,7 @@ impl Repositories {
         self.fetch_blobs(name, what, &blobs, from).await
     }
 
-    /// Puts content of Git LFS, which is in the store, beside the objects of a repository.
+    /// Copies Git LFS files from the store into a repository.
     pub(super) async fn put_large(
         &self,
         hosted: &Hosted,
@@ -199,13 +199,13 @@ impl Repositories {
         Ok(())
     }
 
-    /// Opens a blob that is in the store: the file, and where in it the blob begins.
+    /// Opens a stored blob. Returns the file and the blob's offset in it.
     pub(super) async fn open_blob(&self, id: BlobId) -> Result<(std::fs::File, u64), RepositoryError> {
         let (file, offset_bytes, ..): (OwnedFd, u64, u64, bool) = self.velod.open(id, false).await?;
         Ok((file.into(), offset_bytes))
     }
 
-    /// Reads the log of a repository back from its last update to its newest snapshot, to know what its refs were.
+    /// Reconstructs the state at the update `last` from its snapshot and the updates since.
     pub(super) async fn load_log(
         self: &Arc<Self>,
         hosted: &Hosted,

@@ -71,109 +71,80 @@ use crate::transfers::Jobs;
 use crate::transfers::origin::OriginError;
 use crate::velod::{Velod, VelodError};
 
-/// Why something is not done with a repository.
+/// A failed operation on a repository.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepositoryError {
-    /// There is none of this name.
     #[error("there is no repository `{0}`: `velo repo ls` lists them")]
     Absent(RepositoryName),
-    /// There is one already.
     #[error(
         "there is a repository `{name}` already, and {primary} is its primary: choose another name, or remove that one first"
     )]
     Taken {
-        /// Its name.
         name: RepositoryName,
-        /// Its primary.
         primary: String,
     },
-    /// Another node takes pushes.
     #[error(
         "`{name}` takes pushes on its primary, {primary}: push there, or make this node the primary with `velo repo promote {name}`"
     )]
     Elsewhere {
-        /// Its name.
         name: RepositoryName,
-        /// Its primary.
         primary: String,
     },
     /// Another node is taking over.
     #[error("`{0}` is being moved to another primary: push again in a few seconds")]
     Moving(RepositoryName),
-    /// It cannot be handed over now.
+    /// The handover did not complete in time.
     #[error("`{0}` is busy and keeps its primary: its last push did not reach this node in time; try again")]
     Busy(RepositoryName),
-    /// It is not on this node.
     #[error("`{0}` is not on this node: `velo repo status {0}` says where it is")]
     NotHere(RepositoryName),
-    /// Who should hand it over says nothing.
+    /// The primary did not hand over.
     #[error(
         "{primary}, the primary of `{name}`, does not answer ({why}): `velo repo promote --force {name}` continues without it; its unreplicated pushes will be kept under `refs/velo/conflict/` when it returns"
     )]
     Silent {
-        /// Its name.
         name: RepositoryName,
-        /// Its primary.
         primary: String,
-        /// What happened.
         why: String,
     },
-    /// Too few nodes have a push.
+    /// Too few nodes acknowledged a push.
     #[error(
         "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
         match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, patience.as_secs()
     )]
     Unacknowledged {
-        /// Its name.
         name: RepositoryName,
-        /// Who must have it.
         level: Acknowledgement,
-        /// Zones without a node that has it.
+        /// The zones without an acknowledgement.
         silent: String,
-        /// How long was waited.
         patience: Duration,
     },
-    /// Who may write the log is not known.
     #[error(transparent)]
     Etcd(#[from] EtcdError),
-    /// What came from another node is refused.
     #[error("update {id} of `{name}` is refused: {source}")]
     Update {
-        /// Its name.
         name: RepositoryName,
-        /// Which update.
         id: BlobId,
-        /// Why.
         source: UpdateError,
     },
-    /// The log is refused.
     #[error("the log of `{name}` is refused: {source}")]
     Chain {
-        /// Its name.
         name: RepositoryName,
-        /// Why.
         source: ChainError,
     },
-    /// What was offered is refused.
     #[error("{0}")]
     Refused(String),
-    /// Something of it does not come.
     #[error("cannot fetch {what} of `{name}`: {why}")]
     Missing {
-        /// Its name.
         name: RepositoryName,
-        /// What.
         what: String,
-        /// Why.
         why: String,
     },
-    /// Git could not do it.
     #[error(transparent)]
     Git(#[from] GitError),
     /// The name could not be written.
     #[error(transparent)]
     Change(#[from] ChangeError),
-    /// velod could not do it.
     #[error(transparent)]
     Velod(#[from] VelodError),
     /// A blob could not be read.
@@ -181,7 +152,7 @@ pub(crate) enum RepositoryError {
     Read(#[from] OriginError),
 }
 
-/// Compares what this node knows with what a member knows.
+/// Runs anti-entropy with one member.
 #[async_trait]
 pub(crate) trait Compare: Send + Sync {
     /// [`AntiEntropy::sync_with`].
@@ -249,63 +220,62 @@ impl Repositories {
     }
 }
 
-/// A repository on this node.
+/// A repository on this node, as primary or replica.
 struct Hosted {
     name: RepositoryName,
     git: Git,
-    /// How far it is; whoever changes it or the repository holds this.
+    /// Also serialises this node's work on the log and the repository.
     log: tokio::sync::Mutex<Log>,
-    /// Changes that the hook has told of.
+    /// Ref transactions that are not logged yet.
     intents: Mutex<Intents>,
-    /// Told whenever it has another update.
+    /// Notified after each applied update.
     reached: watch::Sender<Reached>,
     shown: Mutex<Shown>,
 }
 
-/// What is seen of it from outside, without waiting for who works on it.
+/// Progress, health and schedule of a repository. Readable without waiting for the lock of the log.
 #[derive(Debug, Clone, Default)]
 struct Shown {
-    /// The last update that it has.
+    /// Sequence number of the last applied update.
     sequence: u64,
-    /// Since when it lacks one.
+    /// The time since which an update is missing.
     behind_since: Option<Instant>,
-    /// What went wrong last, and has not been mended; and since when nothing has gone well.
+    /// The error of the last synchronisation, if it failed.
     problem: Option<String>,
     failing_since: Option<Instant>,
-    /// When to try again.
+    /// Earliest time of the next attempt.
     again: Option<Instant>,
-    /// How long is waited between attempts, while they fail.
     pauses: Option<Backoff>,
     busy: bool,
-    /// The newest update that was heard of.
+    /// Sequence number of the newest known update.
     newest: u64,
-    /// What the name of the log meant when all was done last.
+    /// The head at the last successful synchronisation.
     seen: Option<BlobId>,
-    /// Its zones are others.
+    /// Whether the repository is replicated only in other zones.
     elsewhere: bool,
-    /// The first update of those that are kept in the store; those before it were let go.
+    /// Updates before this sequence number have been unpinned.
     released: u64,
-    /// What git has found wrong with its objects.
+    /// Damage that `git fsck` has found.
     damage: Option<String>,
-    /// Whether it is a first copy whose objects git has not looked at yet.
+    /// Whether this is an initial copy that `git fsck` has not checked yet.
     unchecked: bool,
-    /// Refs that have disappeared from the primary's repository without a push, of how many. The log keeps them.
+    /// Number of refs that disappeared from the primary without a push, and the number of all refs.
     lost: Option<(usize, usize)>,
-    /// The node that takes over as the primary. Until then this one adds nothing to the log.
+    /// The node that is taking over, and the deadline until which this node appends nothing.
     handed_over: Option<(NodeId, Instant)>,
-    /// Who must have a push before it is done, as far as is known since the start.
+    /// The acknowledgement level, once the log is loaded.
     acknowledgement: Option<Acknowledgement>,
-    /// Since when its primary is gone.
+    /// Start of the failover delay, while the primary is down.
     orphaned: Option<Instant>,
-    /// Whether this node is trying to take its place.
+    /// Whether a failover attempt is running.
     taking_over: bool,
-    /// When all its refs were compared with the log.
+    /// Time of the last comparison of all refs with the log.
     scanned: Option<Instant>,
-    /// Refs of the log under which something is kept that would have been lost.
+    /// The conflict refs in the log.
     conflicts: Vec<String>,
 }
 
-/// What the name of a log says.
+/// The head of a log, as recorded in the name `repositories/NAME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Head {
     /// The newest update.
@@ -314,7 +284,7 @@ struct Head {
     version: u64,
     /// The primary.
     writer: NodeId,
-    /// Since which epoch.
+    /// Increases with each takeover.
     epoch: u64,
 }
 
@@ -326,7 +296,7 @@ impl Head {
 }
 
 fn ref_name(name: &RepositoryName) -> RefName {
-    // What a repository may be called is less than what a name may be.
+    // Every valid repository name is also valid as a part of a name.
     format!("{REPOSITORIES}{name}").parse().expect("a valid name")
 }
 
@@ -334,7 +304,7 @@ fn blob(id: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: id }
 }
 
-/// Does something that blocks, git's work most of all.
+/// Runs blocking work, such as a Git command, on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GitError> + Send + 'static,
 ) -> Result<T, RepositoryError> {
@@ -343,14 +313,14 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Repositories {
-    /// What the name of a repository's log says now.
+    /// Returns the current head of a repository's log.
     fn repository_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let refs = self.names.refs();
         let held = refs.live(&ref_name(name)).and_then(|held| Head::of(&held.current));
         held.ok_or_else(|| RepositoryError::Absent(name.clone()))
     }
 
-    /// A node, for people.
+    /// Describes a node for messages.
     fn node_called(&self, node: &NodeId) -> String {
         match self.cluster.name_of(node) {
             name if name.is_empty() => format!("node {}", node.short()),
@@ -358,12 +328,12 @@ impl Repositories {
         }
     }
 
-    /// Where a repository lies on this node: a folder, or a link to one.
+    /// Returns the path of a repository on this node: a directory, or a symbolic link to one.
     pub(crate) fn repository_path(&self, name: &RepositoryName) -> PathBuf {
         self.cluster.files.repositories_dir().join(format!("{name}.git"))
     }
 
-    /// A repository on this node; known from now on.
+    /// Returns a repository, and registers it if it is new.
     fn hosted(&self, name: &RepositoryName) -> Arc<Hosted> {
         let mut here = lock(&self.here);
         let new = || {

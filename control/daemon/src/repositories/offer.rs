@@ -18,12 +18,12 @@ use super::{Head, Hosted, Repositories, RepositoryError, blocking};
 use crate::peers::CALL_TIMEOUT;
 use crate::{lock, now_ms};
 
-/// Names that only nodes write.
+/// Prefix of the refs that only nodes write.
 pub(super) const OWN: &str = "refs/velo/";
-/// How long the primary may take for a push: its packs have to come there.
+/// Timeout of a forwarded push, including the transfer of its pack.
 const PUSH: Duration = Duration::from_secs(600);
 
-/// Keeps this replica from following the log while git holds refs for a push that the primary is asked to take.
+/// Keeps a replica from following the log while Git holds ref locks for a forwarded push.
 struct Hold<'a> {
     hosted: &'a Hosted,
     key: Key,
@@ -36,7 +36,7 @@ impl<'a> Hold<'a> {
         Self { hosted, key, git_goes_on: false }
     }
 
-    /// Git goes on, and says when it is done.
+    /// Keeps the hold until Git reports the end of its transaction, or until the timeout.
     fn leave_to_git(mut self, most: Duration) {
         lock(&self.hosted.intents).held.insert(self.key, Instant::now() + most);
         self.git_goes_on = true;
@@ -44,7 +44,7 @@ impl<'a> Hold<'a> {
 }
 
 impl Drop for Hold<'_> {
-    /// The push is refused, or whoever made it has gone.
+    /// Releases the hold if the push was refused or cancelled.
     fn drop(&mut self) {
         if !self.git_goes_on {
             lock(&self.hosted.intents).held.remove(&self.key);
@@ -52,7 +52,8 @@ impl Drop for Hold<'_> {
     }
 }
 
-/// A change that this node makes for another one. However it ends, its refs are compared with the log then.
+/// The intent of a change that this node applies for another. On drop, its refs become due for a comparison
+/// with the log.
 struct Begun<'a> {
     hosted: &'a Hosted,
     key: Key,
@@ -78,7 +79,8 @@ impl Drop for Begun<'_> {
     }
 }
 
-/// Changes of symbolic refs as changes of their targets. Git tells of both where it knows that a ref is symbolic; nodes of version 0.1.0 have ordinary ones.
+/// Converts changes of symbolic refs to changes of their targets. Git reports both if it knows that a ref is
+/// symbolic, but nodes of version 0.1.0 store such refs as ordinary ones.
 fn through_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> {
     let targets: HashMap<String, String> = symbolic_refs(refs).collect();
     let changed: HashSet<String> = changes.iter().map(|change| change.name.clone()).collect();
@@ -94,7 +96,7 @@ fn through_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> 
 }
 
 impl Repositories {
-    /// An update as the primary could write it next, signed by this node; its id.
+    /// Stores an offer, which is a proposed next update signed by this node. Returns its id.
     async fn write_offer(
         &self,
         hosted: &Hosted,
@@ -118,7 +120,7 @@ impl Repositories {
         Ok(self.write_entry(&update).await?.blob)
     }
 
-    /// Hands a push to the primary, before git makes it here. When this returns, the log has it, and this node knows.
+    /// Forwards a push to the primary before Git applies it here. Returns after the primary has logged it.
     pub(super) async fn forward_push(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
@@ -152,14 +154,14 @@ impl Repositories {
         let RepositoryResponse::Last(last) = taken.map_err(refused)? else {
             return Err(refused("it sent an unexpected answer".to_owned()));
         };
-        // Else this node would take back what git is about to do.
+        // With an outdated head, this node would revert the change that Git is about to make.
         self.wait_for_name(name, last, head.writer).await?;
-        // Git tells soon what came of it; if it is killed, it never does.
+        // Git reports the outcome soon, unless it is killed.
         hold.leave_to_git(CALL_TIMEOUT);
         Ok(())
     }
 
-    /// Offers the primary what is kept here and is in no log.
+    /// Sends the primary the conflict refs of this node that are not in the log.
     pub(super) async fn offer_conflicts(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
@@ -191,7 +193,7 @@ impl Repositories {
         kept.map(drop).map_err(missing)
     }
 
-    /// Takes what another node hands in: a push, or conflicts under names of its own. The last update then.
+    /// Applies an offer: a forwarded push, or the sender's own `conflicts`. Returns the id of the new head.
     pub(super) async fn take_offer(
         self: &Arc<Self>,
         from: NodeId,
@@ -275,7 +277,7 @@ impl Repositories {
         let git = hosted.git.clone();
         let changed = blocking(move || git.change(&changes)).await;
         drop(kept);
-        // What was logged for nothing is taken back there.
+        // If the change was logged ahead and has failed, the next update reverts it.
         drop(begun);
         self.news.notify_one();
         changed?;

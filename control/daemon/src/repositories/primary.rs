@@ -1,4 +1,5 @@
-//! The primary of a repository: writes the first entry of its log, and another one whenever refs have changed.
+//! The primary of a repository: writes the first entry of its log, and another one whenever refs have
+//! changed. One update may cover several ref transactions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,14 +17,14 @@ use super::soundness::keep_lost;
 use super::{Head, Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
 use crate::{lock, now_ms};
 
-/// After so many updates the next snapshot is due: who is further behind gets the packs whole.
+/// Number of updates between two snapshots.
 const SNAPSHOT_EVERY: u64 = 200;
 
 fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// What the next update says, apart from where it stands.
+/// The content of the next update, without its position in the log.
 pub(super) struct Next {
     pub(super) zones: Vec<String>,
     pub(super) acknowledgement: Acknowledgement,
@@ -36,7 +37,7 @@ pub(super) struct Next {
 }
 
 impl Next {
-    /// As the last one, without a change.
+    /// Returns a draft with the settings of the last update and no changes.
     pub(super) fn after(last: &Update) -> Self {
         Self {
             zones: last.zones.clone(),
@@ -52,7 +53,7 @@ impl Next {
 }
 
 impl Repositories {
-    /// Begins the log of a repository that lies in this node's folder. From then on this node is its primary, and others follow.
+    /// Starts the log of a repository in this node's directory. This node becomes its primary.
     ///
     /// # Errors
     /// [`RepositoryError`].
@@ -78,7 +79,7 @@ impl Repositories {
         let git = hosted.git.clone();
         let look = move || {
             std::thread::scope(|scope| {
-                // Replicas believe that nothing is missing.
+                // Replicas rely on the snapshot being complete.
                 let checked = scope.spawn(|| git.check_connected());
                 let format = scope.spawn(|| git.format());
                 let head = scope.spawn(|| git.head());
@@ -105,7 +106,7 @@ impl Repositories {
         Ok(())
     }
 
-    /// Writes the next update: signed, durable, and named by the log's name when this returns.
+    /// Signs, stores and publishes the next update.
     pub(super) async fn append(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -116,7 +117,8 @@ impl Repositories {
         if lock(&hosted.shown).handed_over.is_some_and(|(_, until)| Instant::now() < until) {
             return Err(RepositoryError::Moving(hosted.name.clone()));
         }
-        // A primary that was restored from a backup can hear of its later updates at any time. This update would fork the log.
+        // A primary restored from a backup can learn of its later updates at any time. Appending now would
+        // fork the log.
         if head.is_some_and(|head| log.last.as_ref().is_none_or(|last| last.id != head.id)) {
             let reason = format!(
                 "`{}` has later updates that this node must fetch first: try again in a few seconds",
@@ -147,7 +149,7 @@ impl Repositories {
         })?;
         let entry = self.write_entry(&update).await?;
         let next_entry = Entry { primary: self.node, head: entry.blob };
-        // Kept before it is named: what a name means must not be evicted.
+        // Pin before publishing, so that the head is never evicted.
         for named in std::iter::once(entry).chain(update.content()) {
             self.velod.pin(blob(named.blob), true).await?;
         }
@@ -155,11 +157,11 @@ impl Repositories {
             let before = head.map(|head| Entry { primary: self.node, head: head.id });
             let mut done = etcd.change(&hosted.name, before, next_entry, None).await?;
             if matches!(done, Err(None)) {
-                // A repository that is older than the use of etcd.
+                // The repository was added before etcd was configured.
                 done = etcd.change(&hosted.name, None, next_entry, None).await?;
             }
             if let Err(found) = done {
-                // What this node wrote last never got its name: that is made good when the log is read again.
+                // This node's last update may be in etcd but unpublished. Reloading the log repairs that.
                 *log = Log::default();
                 let other = found.filter(|found| found.primary != self.node);
                 return Err(match other {
@@ -173,7 +175,7 @@ impl Repositories {
         }
         let expect = Some(head.map_or(0, |head| head.version));
         let change = Change { name: ref_name(&hosted.name), id: Some(blob(entry.blob)), expect };
-        // Broken off in the middle, the log is read again.
+        // If this future is cancelled, the log stays empty and is reloaded.
         let known = std::mem::take(log);
         let written = self.names.write_ref(&change).await;
         *log = known;
@@ -187,7 +189,7 @@ impl Repositories {
         self.remember_standing(hosted, log).await
     }
 
-    /// Logs what has changed since the last update: the refs that the hook told of, or `all`.
+    /// Logs the changes since the last update: those that the hook has reported, or those of `all` refs.
     pub(super) async fn log_changes(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
@@ -197,7 +199,8 @@ impl Repositories {
         let head = self.own_head(&hosted.name)?;
         self.recall(hosted, &mut log, head).await?;
         loop {
-            // Before the refs are read: what is done after that is told of again.
+            // Take the intents before reading the refs, so that a later change is handled in the next
+            // iteration.
             let (told, pending) = {
                 let intents = lock(&hosted.intents);
                 (intents.committed(), intents.pending())
@@ -210,14 +213,15 @@ impl Repositories {
             }
         }
         let last = log.last.as_ref().expect("recalled");
-        // That of a former primary may lie there alone.
+        // A former primary may be the only holder of its snapshot.
         if last.update.sequence - log.since >= SNAPSHOT_EVERY || log.since_by != Some(self.node) {
             self.renew_snapshot(hosted, &mut log).await?;
         }
         Ok(())
     }
 
-    /// The last update of this primary. Where etcd has one more, this node wrote that and was killed before it got its name.
+    /// Returns this primary's last update. If the node was killed between writing an update to etcd and
+    /// publishing it, it is published now.
     pub(super) async fn own_last(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -250,7 +254,8 @@ impl Repositories {
         Ok(head)
     }
 
-    /// Logs what has become of the refs that were `told` of, or of all. Others that git is about to change are left for later.
+    /// Logs the current values of the `told` refs, or of `all` refs. Other refs that are `pending` are
+    /// skipped.
     async fn publish_once(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
@@ -286,7 +291,7 @@ impl Repositories {
         self.log_these(hosted, log, changes, points_to).await
     }
 
-    /// Writes the update with these changes, whose objects are in the repository.
+    /// Appends an update with these changes. Their objects must be in the repository.
     pub(super) async fn log_these(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
@@ -312,7 +317,7 @@ impl Repositories {
         Ok(())
     }
 
-    /// What replicas lack for these changes, in the store: a pack, and content of Git LFS.
+    /// Stores the pack and the Git LFS files that replicas need for these changes.
     pub(super) async fn pack_changes(
         &self,
         hosted: &Hosted,

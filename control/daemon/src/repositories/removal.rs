@@ -12,7 +12,8 @@ use super::service::STANDINGS;
 use super::{Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
 use crate::lock;
 
-/// The book's table of logs that this node wrote until another became the primary: the repository and the last update → nothing.
+/// Metadata table of the logs that this node wrote as a former primary. A key is the repository name and the
+/// last update; values are empty.
 const FORMER: &str = "repositories-written";
 
 fn former_key(name: &RepositoryName, last: &BlobId) -> Vec<u8> {
@@ -29,7 +30,7 @@ impl Repositories {
         name: &RepositoryName,
     ) -> Result<(), RepositoryError> {
         self.repository_head(name)?;
-        // What is left there would keep the name from being used again.
+        // A leftover entry in etcd would prevent reuse of the name.
         if let Some(etcd) = &self.etcd {
             etcd.forget(name).await?;
         }
@@ -41,7 +42,7 @@ impl Repositories {
         Ok(())
     }
 
-    /// Who ended the log of a repository; none where it goes on, or nobody has heard of it.
+    /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
     fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
         let refs = self.names.refs();
         let held = refs.get(&ref_name(name))?;
@@ -69,8 +70,8 @@ impl Repositories {
         }
     }
 
-    /// What its owner has elsewhere, and the primary's, stays and loses its hook. So does what may have a push that is nowhere else; a replica that only
-    /// followed goes.
+    /// Deletes a plain replica. A linked repository, the primary's copy and a copy with unlogged refs only
+    /// lose their hooks.
     async fn clear_away(self: &Arc<Self>, primary: NodeId, hosted: &Hosted) -> Result<(), RepositoryError> {
         let mut log = hosted.log.lock().await;
         if log.last.is_none()
@@ -91,7 +92,7 @@ impl Repositories {
                 _ => Ok(()),
             };
             let elsewhere = path.is_symlink();
-            // Anything that the log does not have was written here.
+            // Refs that differ from the log were written here.
             let own = own || !elsewhere && path.is_dir() && git.refs(None)? != known;
             if !own && !elsewhere {
                 return gone(std::fs::remove_dir_all(path));
@@ -110,7 +111,8 @@ impl Repositories {
         done.await
     }
 
-    /// Lets what came before the newest snapshot become cache, as soon as all members are past it. Who comes later begins with the snapshot.
+    /// Unpins the log before the newest snapshot once all reachable copies are past it. Later replicas start
+    /// from the snapshot.
     pub(super) async fn release_old(self: &Arc<Self>, hosted: &Hosted) -> Result<(), RepositoryError> {
         let (since, snapshot) = {
             let log = hosted.log.lock().await;
@@ -126,7 +128,7 @@ impl Repositories {
         }
         let snapshot = self.read_snapshot(&hosted.name, snapshot).await?;
         if let Some(last) = snapshot.last {
-            // Packs that have not changed are in both.
+            // Unchanged packs belong to both snapshots.
             let kept = snapshot.content().map(|content| content.blob).collect();
             self.release_log(&hosted.name, last, &kept).await;
         }
@@ -134,7 +136,8 @@ impl Repositories {
         Ok(())
     }
 
-    /// This node was the primary, and wrote this last: it keeps all of that until the new one has a snapshot of its own.
+    /// Records the last update that this node wrote as primary. The log stays pinned until the new primary
+    /// has its own snapshot.
     pub(super) async fn remember_former(
         &self,
         name: &RepositoryName,
@@ -143,7 +146,7 @@ impl Repositories {
         Ok(self.velod.metadata_put(FORMER, &former_key(name, &last), Some(Vec::new())).await?)
     }
 
-    /// Lets what this node had kept as a former primary become cache, as soon as a later snapshot has it all.
+    /// Unpins the logs that this node wrote as a former primary, once a later snapshot covers them.
     pub(super) async fn release_former(self: &Arc<Self>, hosted: &Hosted) -> Result<(), RepositoryError> {
         let name = &hosted.name;
         let newest = {
@@ -172,7 +175,7 @@ impl Repositories {
         Ok(())
     }
 
-    /// Lets a log's blobs become cache, but for those that are `kept`: from this update back to where somebody has done so before.
+    /// Unpins the blobs of a log, except `kept`, from `last` back to the first update that is not pinned.
     async fn release_log(self: &Arc<Self>, name: &RepositoryName, last: BlobId, kept: &HashSet<BlobId>) {
         let mut next = Some(last);
         let mut snapshot = None;
@@ -183,7 +186,7 @@ impl Repositories {
             }
             let Ok(link) = self.read_update(name, id).await else { break };
             let mut free = vec![id];
-            // Not content of Git LFS: a user or another repository may have pinned the same file.
+            // Git LFS files stay pinned: a user or another repository may have pinned the same file.
             free.extend(link.update.pack.map(|pack| pack.blob));
             if snapshot != Some(link.update.snapshot.blob) {
                 let named = link.update.snapshot.blob;
@@ -193,7 +196,7 @@ impl Repositories {
                 free.extend(files.iter().flat_map(|snapshot| &snapshot.files).map(|file| file.content.blob));
             }
             for id in free.into_iter().filter(|id| !kept.contains(id)) {
-                // What stays pinned after all costs room, and nothing else.
+                // A failure only wastes space.
                 let _ = self.velod.pin(blob(id), false).await;
             }
             next = link.before().map(|before| before.id);

@@ -1,4 +1,8 @@
-//! A replica of a repository: follows the log back to its own state, fetches and checks what is new, and updates all refs in one transaction.
+//! Brings a local repository up to date with its log.
+//!
+//! A replica walks the log back to its own state, fetches the packs, indexes them and checks connectivity in
+//! a quarantine, and then updates all refs in one transaction. A new replica starts from a snapshot. A
+//! primary uses this module to load its log after a start, and to catch up after a restore from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,34 +19,35 @@ use super::offer::OWN;
 use super::{Head, Hosted, Repositories, RepositoryError, blocking};
 use crate::lock;
 
-/// Only this process writes to a replica, one change at a time: a lock of this age was left by one that was killed.
+/// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
 const STALE_LOCK: Duration = Duration::from_secs(10);
 
-/// What leads from what is here to the end of the log.
+/// The steps from the local state to the head of the log.
 struct Way {
-    /// What refs were where both agreed last.
+    /// The refs at the last common update.
     base: Refs,
-    /// The update there.
+    /// The last common update, or `None` when starting from a snapshot.
     from: Option<Link>,
-    /// The updates since.
+    /// The later updates, oldest first.
     links: Vec<Link>,
-    /// Refs that were changed here, and not there.
+    /// Refs with local changes that are not in the log.
     undone: BTreeSet<String>,
 }
 
 impl Repositories {
-    /// Takes over what the log has and this replica lacks; with `all`, compares all refs, also those that no update names. Whether something of this
-    /// node had to be kept as a conflict. The primary follows nobody: its refs are ahead of the log.
+    /// Applies the missing updates. With `all`, also compares the refs that they do not change. Returns
+    /// whether local changes were kept as conflicts. Does nothing on the primary, whose refs are ahead of the
+    /// log.
     pub(super) async fn follow_log(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
         all: bool,
     ) -> Result<bool, RepositoryError> {
         let mut log = hosted.log.lock().await;
-        // Before the name is read: the log that it means has these, or never will.
+        // Take the intents before reading the head: that head includes them, or no head ever will.
         let told = lock(&hosted.intents).committed();
         let head = self.repository_head(&hosted.name)?;
-        // Whoever held the log may have made this node the primary.
+        // The previous holder of the lock may have made this node the primary.
         if head.writer == self.node {
             return Ok(false);
         }
@@ -57,7 +62,7 @@ impl Repositories {
             }
             *log = Log::default();
         }
-        // A primary until now may have taken what it never logged.
+        // A former primary may have accepted changes that it never logged.
         let all = all || log.last.as_ref().is_none_or(|last| last.signer == self.node);
         let unlogged = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
         let kept = self.advance_to(hosted, &mut log, head, newest, all, unlogged).await?;
@@ -65,7 +70,8 @@ impl Repositories {
         Ok(kept)
     }
 
-    /// Brings the repository from the end of `log` to the `newest` update. Whether something of this node had to be kept as a conflict.
+    /// Advances the repository from the end of `log` to the `newest` update. Returns whether local changes
+    /// were kept as conflicts.
     async fn advance_to(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -82,7 +88,7 @@ impl Repositories {
         let mut chain = chain.map_err(|source| self.refused(hosted, source))?;
         let mut is_whole = false;
         let mut way = match self.way(hosted, log, &mut chain, &from).await {
-            // Parts of the log may be gone, or be those of a member that is forgotten. Its newest snapshot is neither.
+            // Old updates may be gone, or signed by an expired member. The newest snapshot is neither.
             Err(
                 RepositoryError::Missing { .. }
                 | RepositoryError::Update { source: UpdateError::Shape(UNKNOWN_SIGNER), .. },
@@ -97,14 +103,14 @@ impl Repositories {
                         && update.content().next().is_none()
                         && update.head == snapshot.head
                 };
-                // What the log writes in another form lies there as the log has it until refs are applied.
+                // Encoded refs (symbolic or not UTF-8) are decoded only when refs are applied.
                 let plain = snapshot.refs.iter().all(|(name, _)| !name.starts_with(OWN));
                 is_whole = !there && plain && links.iter().all(|link| changes_nothing(&link.update));
                 Way { base: snapshot.refs(), from: None, links, undone: BTreeSet::new() }
             }
             way => way?.expect("not none"),
         };
-        // What this node took as the primary that it was, and did not log, is kept as a conflict.
+        // Changes that this node accepted as primary but did not log are kept as conflicts.
         way.undone.extend(unlogged);
         let applied = match is_whole {
             true => Applied::default(),
@@ -117,7 +123,7 @@ impl Repositories {
         way.links.into_iter().for_each(|link| next.advance(link));
         *log = next;
         self.remember_standing(hosted, log).await?;
-        // What this node had lost as the primary is back.
+        // Refs that this node lost as primary are restored now.
         lock(&hosted.shown).lost = None;
         let last = log.last.as_ref().expect("the log has an end");
         if applied.changed > 0 {
@@ -133,7 +139,7 @@ impl Repositories {
         RepositoryError::Chain { name: hosted.name.clone(), source }
     }
 
-    /// How the log goes on from what is here; none where nothing is here.
+    /// Finds the steps from the local state to the head. Returns `None` if there is no common update.
     async fn way(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -147,7 +153,7 @@ impl Repositories {
             match chain.meets(Some(own.position())) {
                 Meeting::Joined => break,
                 Meeting::Further => self.extend(hosted, chain, from).await?,
-                // This node was the primary, and wrote that when others did not hear it any more.
+                // This node wrote the update as a primary that had been replaced.
                 Meeting::Apart => {
                     own.update.undo(&mut base);
                     undone.extend(own.update.changes.iter().map(|change| change.name.clone()));
@@ -160,7 +166,7 @@ impl Repositories {
         Ok(Some(Way { base, from: Some(own), links, undone }))
     }
 
-    /// Brings the updates before those that are known, several at once.
+    /// Fetches the next batch of older updates into the chain.
     async fn extend(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -190,7 +196,7 @@ impl Repositories {
         Ok(chain.after(known).cloned().collect())
     }
 
-    /// Lays the repository down as the newest snapshot has it.
+    /// Fetches and installs the newest snapshot.
     async fn begin_from_snapshot(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -231,7 +237,7 @@ impl Repositories {
         Ok(snapshot)
     }
 
-    /// Brings the packs of these updates, checks all that they need, and lets the refs follow.
+    /// Fetches the packs of the updates, checks connectivity, and updates the refs.
     async fn take_updates(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -260,7 +266,7 @@ impl Repositories {
         blocking(move || {
             if all {
                 names.extend(refs.keys().cloned());
-                // What is kept here until the primary has it stays.
+                // Local conflict refs stay until the primary has them.
                 let own = format!("{CONFLICTS}{node}/");
                 names.extend(git.refs(None)?.into_keys().filter(|name| !name.starts_with(&own)));
             }
@@ -288,8 +294,9 @@ impl Repositories {
         .await
     }
 
-    /// Lets a primary that was restored from a backup follow the updates that it wrote after the backup. Otherwise it would log its old refs as
-    /// changes, and all replicas would lose these pushes. Whether there were such updates.
+    /// Applies the updates that a primary wrote after the backup from which it was restored. Otherwise it
+    /// would log its old refs as changes, and all replicas would lose these pushes. Returns whether there
+    /// were any.
     async fn recover_own_updates(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -303,7 +310,8 @@ impl Repositories {
         let Some(standing) = self.standing(name).await?.filter(|last| *last != head.id) else {
             return Ok(false);
         };
-        // A primary pins each update before it names it. So a pinned one means that the node was killed before it wrote the book.
+        // A primary pins each update before publishing it. So a pinned head means that the node was killed
+        // before it saved its checkpoint.
         if self.is_pinned(head.id).await? {
             return Ok(false);
         }
@@ -311,10 +319,10 @@ impl Repositories {
         self.fetch_blobs(name, "the newest update", &[(head.id, None)], &from).await?;
         let newest = self.read_update(name, head.id).await?;
         tracing::warn!(repository = %name, sequence = newest.update.sequence, "this primary is behind its own log and fetches the later pushes");
-        // Where the old entries are gone, it begins from the newest snapshot.
+        // If the old entries are gone, start from the newest snapshot.
         *log = self.load_log(hosted, standing, &from).await.unwrap_or_default();
         self.advance_to(hosted, log, head, newest, false, BTreeSet::new()).await?;
-        // The fetched updates are only cache, so a new snapshot is due.
+        // The fetched updates are not pinned, so a new snapshot is due.
         log.since_by = None;
         Ok(true)
     }
@@ -323,7 +331,8 @@ impl Repositories {
         Ok(self.velod.stat(vec![update]).await?.into_iter().flatten().any(|stat| stat.pinned))
     }
 
-    /// Finds out, after a start, how far a repository is: the primary by the name of its log, a replica by the book.
+    /// Loads the log unless it is loaded: up to the head on the primary, and up to the checkpoint on a
+    /// replica.
     pub(super) async fn recall(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -341,7 +350,7 @@ impl Repositories {
         if let Some(last) = last {
             *log = self.load_log(hosted, last, &self.log_sources(head.writer)).await?;
             if head.writer == self.node && !self.is_pinned(last).await? {
-                // It had fetched its own updates, and stopped before it wrote the next snapshot.
+                // The node fetched its own updates, but stopped before it wrote the next snapshot.
                 log.since_by = None;
             }
             hosted.show(log);

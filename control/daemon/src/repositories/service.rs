@@ -1,4 +1,4 @@
-//! Coordinates the repositories of this node: reads the names of all logs, and publishes, follows or removes each repository.
+//! The background loop: watches the heads of all logs, and schedules the work on each repository.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,24 +14,24 @@ use super::log::Log;
 use super::{Head, Hosted, Repositories, RepositoryError, blocking};
 use crate::lock;
 
-/// The book's table of how far replicas are.
+/// Metadata table: repository name → [`Standing`].
 pub(super) const STANDINGS: &str = "repositories";
-/// How often all is looked at, though nobody says that something has changed.
+/// Interval of the loop in the absence of notifications.
 const LOOK: Duration = Duration::from_secs(1);
-/// How often all refs are compared with the log, for changes that no hook told of.
+/// Interval of the full scan, which finds changes that bypassed the hooks, and repairs the hooks.
 const SCAN: Duration = Duration::from_secs(30);
-/// The first and the longest pause after something went wrong.
+/// Initial and maximum delay after a failure.
 const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
 
-/// How far a repository on this node is, in the book.
+/// The stored position of a local repository in its log.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Standing {
-    /// The last update that it has.
+    /// The last applied update.
     last: BlobId,
 }
 
 impl Hosted {
-    /// Shows how far the repository is.
+    /// Updates the status from the log, and wakes the tasks that wait for an update.
     pub(super) fn show(&self, log: &Log) {
         let Some(last) = &log.last else { return };
         self.reached.send_replace(Reached::of(log));
@@ -51,7 +51,7 @@ impl Repositories {
             .map(|standing| standing.last))
     }
 
-    /// Keeps how far a repository is, and shows it.
+    /// Stores the checkpoint of a repository and updates its status.
     pub(super) async fn remember_standing(&self, hosted: &Hosted, log: &Log) -> Result<(), RepositoryError> {
         let Some(last) = &log.last else { return Ok(()) };
         let value = postcard::to_stdvec(&Standing { last: last.id }).expect("plain data");
@@ -60,12 +60,12 @@ impl Repositories {
         Ok(())
     }
 
-    /// What was here before this control plane began, also of logs that have ended since.
+    /// Loads the stored state of all local repositories, including those that were removed since.
     pub(super) async fn recall_hosted(self: &Arc<Self>) -> Result<(), RepositoryError> {
         for (name, _) in self.velod.metadata_scan(STANDINGS).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse() else { continue };
             let hosted = self.hosted(&name);
-            // Its status is asked for before there is anything to do. All else is known when the log has been read.
+            // The status may be requested before the log is loaded.
             if let Ok(Some(last)) = self.standing(&name).await
                 && let Ok(last) = self.read_update(&name, last).await
             {
@@ -77,7 +77,7 @@ impl Repositories {
         self.recall_soundness().await
     }
 
-    /// Sees to repositories for as long as the node runs.
+    /// Synchronises the repositories for as long as the node runs.
     pub(crate) async fn repositories_loop(self: Arc<Self>) {
         while let Err(error) = self.recall_hosted().await {
             tracing::debug!(%error, "the repositories of this node are not known yet");
@@ -121,7 +121,7 @@ impl Repositories {
         held.collect()
     }
 
-    /// Whether there is something to do; whoever hears yes does it.
+    /// Returns whether work is due. If so, the repository is marked busy and the caller must do the work.
     fn is_due(&self, hosted: &Hosted, head: Head) -> bool {
         let primary = head.writer == self.node;
         let (told, held) = {
@@ -150,7 +150,7 @@ impl Repositories {
         } else {
             self.serve_replica(&hosted, scan).await
         };
-        // Else another node became the primary meanwhile, or this one did: all is to be looked at again.
+        // If the primary has changed meanwhile, the full scan must be repeated.
         let same_primary = self.repository_head(&hosted.name).is_ok_and(|now| now.writer == head.writer);
         let mut shown = lock(&hosted.shown);
         shown.busy = false;
@@ -211,7 +211,7 @@ impl Repositories {
         if new && !self.is_wanted_here(hosted, scan).await? {
             return Ok(());
         }
-        // A primary that hears of another one follows it only if etcd says the same.
+        // A primary follows a new one only if etcd agrees.
         let own = !new && self.was_primary(hosted).await;
         if own || !new && scan {
             match self.reclaim(hosted).await {
@@ -221,7 +221,7 @@ impl Repositories {
             }
         }
         let kept = self.follow_log(hosted, scan).await?;
-        // It may have waited for a takeover of this node.
+        // This node may have become the primary while it waited for the log.
         if self.repository_head(&hosted.name)?.writer == self.node {
             return Ok(());
         }
@@ -240,12 +240,13 @@ impl Repositories {
         Ok(())
     }
 
-    /// Whether this node wrote the last update that it has.
+    /// Returns whether this node signed the last applied update.
     async fn was_primary(&self, hosted: &Hosted) -> bool {
         hosted.log.lock().await.last.as_ref().is_some_and(|last| last.signer == self.node)
     }
 
-    /// Whether this node's zone keeps replicas. Only its newest update says so, which is not fetched for every push where the answer was no.
+    /// Returns whether this node's zone keeps replicas. That needs the newest update, so a negative result is
+    /// cached until the next scan.
     async fn is_wanted_here(self: &Arc<Self>, hosted: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
         if lock(&hosted.shown).elsewhere && !scan {
             return Ok(false);

@@ -1,4 +1,8 @@
-//! Complete copies of a repository in the store, for nodes that have nothing yet.
+//! Exports the content of a repository into the store: snapshots for new replicas, and thin packs for
+//! updates.
+//!
+//! Read-only files (mode 0444, like Git's packs) are hard-linked into the store. They are copied if they
+//! belong to another user or are on another file system.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -14,11 +18,11 @@ use super::log::Log;
 use super::primary::Next;
 use super::{Hosted, Repositories, RepositoryError, blob, blocking};
 
-/// Files that go into the store at once.
+/// Maximum number of files that are stored concurrently.
 const AT_ONCE: usize = 8;
 
 impl Repositories {
-    /// Writes an update that names a new snapshot.
+    /// Appends an update that refers to a new snapshot.
     pub(super) async fn renew_snapshot(
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
@@ -34,7 +38,7 @@ impl Repositories {
         self.append(hosted, log, Some(head), Next { snapshot, ..Next::after(&last.update) }).await
     }
 
-    /// Puts the whole repository into the store, but for files that are there from the snapshot before.
+    /// Stores and pins a snapshot. Files of the `known` previous snapshot are reused.
     pub(super) async fn write_snapshot(
         &self,
         hosted: &Hosted,
@@ -52,7 +56,7 @@ impl Repositories {
         let named = known.map(|known| known.files.as_slice()).unwrap_or_default();
         let packs: HashMap<&str, Named> =
             named.iter().map(|file| (file.path.as_str(), file.content)).collect();
-        // Side by side: the small ones are there before the large pack is, and the disk flushes several at once.
+        // Concurrency lets small files finish during the large pack, and lets the disk combine flushes.
         let files = futures_util::stream::iter(found).map(|file| self.keep_file(file, &packs));
         let files: Vec<FileBlob> = files.buffered(AT_ONCE).try_collect().await?;
         let large = self.snapshot_large(hosted, large, known).await?;
@@ -76,7 +80,7 @@ impl Repositories {
         Ok(entry)
     }
 
-    /// Puts a file of Git's into the store, and keeps it there.
+    /// Stores and pins a file of Git's object store.
     async fn keep_file(
         &self,
         file: ObjectFile,
@@ -96,7 +100,7 @@ impl Repositories {
         Ok(FileBlob { path: file.path, content })
     }
 
-    /// What the snapshot before names, if it is in this store: a new primary may never have had the former one's files.
+    /// Returns a blob of the previous snapshot if it is stored here. A new primary may never have had it.
     async fn still_there(&self, known: Option<&Named>) -> Result<Option<Named>, RepositoryError> {
         let Some(known) = known else { return Ok(None) };
         let stats = self.velod.stat(vec![known.blob]).await?;
@@ -127,7 +131,7 @@ impl Repositories {
         Ok(all)
     }
 
-    /// Puts content of Git LFS into the store. What is damaged is left out: no replica would take it.
+    /// Stores Git LFS files. Damaged files are skipped, because replicas would reject them.
     pub(super) async fn take_in_large(
         &self,
         name: &RepositoryName,

@@ -13,24 +13,26 @@ use super::{Hosted, Repositories, RepositoryError, blocking};
 use crate::lock;
 use velo_api::Severity;
 
-/// The book's table of copies that have not passed `git fsck`: the repository → what is wrong; empty where git has not looked yet.
+/// Metadata table of copies that have not passed `git fsck`: repository name → damage, or empty if unchecked.
 const UNSOUND: &str = "repositories-unsound";
-/// A new replica is left alone for so long before all its objects are checked.
+/// Delay before a new replica is checked.
 const SETTLED: Duration = Duration::from_secs(10);
-/// Git may be killed, or may stumble over packs that are replaced while it looks. What it finds twice is damage.
+/// Delay before a failed check is repeated. Only two failures mean damage, because Git may be killed or race
+/// with a repack.
 const AGAIN: Duration = Duration::from_secs(1);
-/// What does not go well for this long is shown in the status of the node. Most of it mends itself sooner.
+/// Duration of failures after which the node's status reports them. Most are transient.
 const LASTING: Duration = Duration::from_secs(10);
-/// Nobody deletes so many refs at once without a push.
+/// Number of unreported deletions that always counts as a loss.
 const MANY: usize = 10;
 
-/// Whether so many refs of all are more likely lost than deleted. Programs that do not run Git's hooks delete single ones without telling.
+/// Returns whether the missing refs were more likely lost than deleted. Tools that bypass hooks delete single
+/// refs.
 fn is_loss(gone: usize, all: usize) -> bool {
     gone == all || gone >= MANY || gone > 1 && gone * 4 >= all
 }
 
-/// Takes deletions out of changes that no push has `told` of, if many refs are gone: a damaged `packed-refs` looks the same as a repository without them.
-/// How many refs are missing, of how many.
+/// Drops unreported deletions from `changes` if there are many, because a damaged `packed-refs` looks the
+/// same. In that case, returns the number of missing refs and of all refs.
 pub(super) fn keep_lost(
     known: &Refs,
     told: &BTreeSet<String>,
@@ -55,7 +57,7 @@ impl Hosted {
 }
 
 impl Repositories {
-    /// Remembers that git has not looked at a copy yet (an empty text), what it has found, or that all is well.
+    /// Records the state of a copy: `None` if intact, an empty string if unchecked, otherwise the damage.
     pub(super) async fn note_soundness(
         &self,
         hosted: &Hosted,
@@ -67,7 +69,7 @@ impl Repositories {
         Ok(())
     }
 
-    /// What was known before this control plane began.
+    /// Loads the stored results, and schedules the outstanding checks.
     pub(super) async fn recall_soundness(self: &Arc<Self>) -> Result<(), RepositoryError> {
         for (name, found) in self.velod.metadata_scan(UNSOUND).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse::<RepositoryName>() else { continue };
@@ -81,9 +83,9 @@ impl Repositories {
         Ok(())
     }
 
-    /// A new replica serves at once, because its packs are what the primary signed; every object is checked meanwhile.
+    /// Checks a new replica in the background. It serves meanwhile, because the primary has signed its packs.
     pub(super) async fn check_behind(self: Arc<Self>, hosted: Arc<Hosted>) {
-        // Others may be getting their first copy, from here as well.
+        // Other nodes may be fetching their initial copy from this one.
         tokio::time::sleep(SETTLED).await;
         if !hosted.git.dir().is_dir() {
             return;
@@ -93,7 +95,7 @@ impl Repositories {
         }
     }
 
-    /// Has git look at every object, and remembers what it finds.
+    /// Runs `git fsck`, and records and returns the damage.
     pub(super) async fn check_objects(&self, hosted: &Hosted) -> Result<Option<String>, RepositoryError> {
         let mut found = None;
         for turn in 0..2 {
@@ -114,7 +116,7 @@ impl Repositories {
         Ok(found)
     }
 
-    /// Refuses a copy that git has found damaged. One that it has not looked at yet is checked now.
+    /// Fails if the copy is damaged. An unchecked copy is checked first.
     pub(super) async fn make_sure_it_is_sound(&self, hosted: &Hosted) -> Result<(), RepositoryError> {
         let (damage, unchecked) = {
             let shown = lock(&hosted.shown);
@@ -129,7 +131,7 @@ impl Repositories {
         )))
     }
 
-    /// What is wrong with the repositories of this node, in sentences that say what to do.
+    /// Returns the problems of the local repositories, each with its remedy.
     pub(crate) fn repository_problems(&self) -> Vec<(Severity, String)> {
         let mut found = Vec::new();
         for (name, head) in self.repository_heads() {

@@ -11,27 +11,27 @@ use super::{Repositories, RepositoryError, blocking};
 use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 
-/// Nodes that are asked at once how far they are.
+/// Maximum number of concurrent status requests.
 const AT_ONCE: usize = 16;
-/// Conflicts that are named.
+/// Maximum number of conflicts in a status.
 const MOST_CONFLICTS: usize = 100;
 
-/// Who has a repository.
+/// The copies of a repository in the cluster.
 pub(crate) struct Whereabouts {
     pub(crate) primary: NodeId,
-    /// The primary first; or why a node said nothing.
+    /// The status or request error of each node, the primary first.
     pub(crate) copies: Vec<(NodeId, Result<Copy, String>)>,
 }
 
 impl Repositories {
-    /// How far this node is with a repository; none where it has none.
+    /// Returns the status of the local copy, if there is one.
     pub(super) fn repository_copy(&self, name: &RepositoryName) -> Option<Copy> {
         let hosted = lock(&self.here).get(name).cloned()?;
         let shown = lock(&hosted.shown);
         if !hosted.git.dir().is_dir() && shown.problem.is_none() {
             return None;
         }
-        // A damaged copy has no update whole. Whoever looks for the next primary passes it over, also on nodes of version 0.1.0.
+        // A damaged copy reports sequence 0, so that failover skips it, even on nodes of version 0.1.0.
         let sequence = if shown.damage.is_some() { 0 } else { shown.sequence };
         let lost = || {
             let (gone, all) = shown.lost?;
@@ -49,13 +49,13 @@ impl Repositories {
         })
     }
 
-    /// All repositories, as far as this node knows them.
+    /// Returns all repositories, each with its primary and the status of the local copy.
     pub(crate) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
         let heads = self.repository_heads().into_iter();
         heads.map(|(name, head)| (name.clone(), head.writer, self.repository_copy(&name))).collect()
     }
 
-    /// Where a repository is, and how far each node is with it.
+    /// Collects the status of a repository from all reachable nodes.
     ///
     /// # Errors
     /// [`RepositoryError::Absent`].
@@ -80,7 +80,7 @@ impl Repositories {
         Ok(Whereabouts { primary, copies })
     }
 
-    /// Keeps an index of all objects of the repository on this node; how many there are.
+    /// Enables the object index of the local copy. Returns the number of objects.
     ///
     /// # Errors
     /// [`RepositoryError`].
@@ -93,10 +93,10 @@ impl Repositories {
         blocking(move || git.index()).await
     }
 
-    /// Compares all refs of the repository on this node with the log, and has git check every object. What is wrong, in words.
+    /// Compares all local refs with the log and runs `git fsck`. Returns the problems found.
     ///
     /// # Errors
-    /// [`RepositoryError`] where it could not be looked at.
+    /// [`RepositoryError`] if the check could not run.
     pub(crate) async fn verify_repository(
         self: &Arc<Self>,
         name: &RepositoryName,
@@ -111,7 +111,7 @@ impl Repositories {
         }
         let mut log = hosted.log.lock().await;
         self.recall(&hosted, &mut log, head).await?;
-        // What somebody changes just now is not wrong.
+        // Refs with a transaction in progress may differ.
         let mut changing = lock(&hosted.intents).pending();
         let (git, known, own) =
             (hosted.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));

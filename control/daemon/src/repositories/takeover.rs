@@ -1,8 +1,12 @@
 //! Takeovers: another node becomes the primary of a repository.
 //!
-//! The writer of the log's name is the primary. A takeover starts a new life of that name, in which the former primary cannot write. Changes that
-//! the former primary accepted in the meantime are not in the log. They are kept below `refs/velo/conflict/NODE/` and sent to the new primary,
-//! which distributes them to all replicas.
+//! The writer of the log's name is the primary. A takeover starts a new epoch of that name, in which the
+//! former primary cannot write. Changes that the former primary accepted in the meantime are not in the log.
+//! They are kept below `refs/velo/conflict/NODE/` and sent to the new primary, which distributes them to all
+//! replicas.
+//!
+//! In a handover, the primary logs all its changes and then appends nothing until its successor continues. A
+//! task that has waited for the lock of the log must check again which node is the primary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,26 +23,26 @@ use super::{Head, Hosted, Repositories, RepositoryError, blob, ref_name};
 use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 
-/// How long a primary that hands over takes no pushes.
+/// Time for which a primary refuses pushes after a handover.
 const CLOSED: Duration = Duration::from_secs(10);
-/// How long news of a name are on their way; then the primary is asked.
+/// Time to wait for a pushed name update before synchronising with the primary.
 const NEWS: Duration = Duration::from_millis(300);
-/// How long it may take to log what it has.
+/// Timeout of requests that make the primary write to its log.
 pub(super) const HAND_OVER: Duration = Duration::from_secs(30);
 
-/// How a node becomes the primary.
+/// The kind of takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Manner {
-    /// The present one hands over.
+    /// The current primary hands over.
     Asked,
-    /// Also where that one does not answer: a person says that it may.
+    /// The operator allows it even if the primary does not respond.
     Forced,
-    /// By itself, because that one is gone.
+    /// Automatic failover.
     Alone,
 }
 
 impl Repositories {
-    /// Answers another node.
+    /// Handles a request of another node.
     pub(crate) async fn answer_repository(
         self: &Arc<Self>,
         from: NodeId,
@@ -84,7 +88,8 @@ impl Repositories {
         }
     }
 
-    /// Logs all that is here. Then this node begins no change and adds nothing to the log for a moment, so that nothing is lost when the caller goes on.
+    /// Logs all local changes and briefly refuses new ones, so that the successor loses nothing. Returns the
+    /// head.
     async fn hand_over(
         self: &Arc<Self>,
         to: NodeId,
@@ -96,7 +101,7 @@ impl Repositories {
         if taken.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
             return Err(RepositoryError::Moving(name.clone()));
         }
-        // One that is asked again says the same again.
+        // The same successor may repeat its request.
         lock(&hosted.shown).handed_over = None;
         let handed_over = self.log_and_close(&hosted, to).await;
         if handed_over.is_err() {
@@ -118,14 +123,15 @@ impl Repositories {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             if lock(&hosted.intents).is_busy() {
-                // Its process may be gone.
+                // The process of a pending transaction may be dead.
                 self.finish_intents(hosted).await?;
             }
             if lock(&hosted.intents).is_busy() {
                 break;
             }
             self.log_changes(hosted, true).await?;
-            // Nobody else writes to the log while this is held. A takeover by this node may have let changes begin again.
+            // The lock keeps other writers out. A concurrent takeover by this node may have allowed changes
+            // again.
             let _log = hosted.log.lock().await;
             let last = self.own_head(&hosted.name)?.id;
             let all_logged = {
@@ -142,7 +148,7 @@ impl Repositories {
         Err(RepositoryError::Busy(hosted.name.clone()))
     }
 
-    /// Waits until this node knows the name of a log at least as the primary has told of it.
+    /// Waits until the head is `last`. After a timeout, synchronises with the primary instead.
     pub(super) async fn wait_for_name(
         &self,
         name: &RepositoryName,
@@ -156,7 +162,7 @@ impl Repositories {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // The news was lost, or a later update has come already.
+        // The name update was lost, or a later one has arrived already.
         if let Err(error) = self.sync.sync_with(primary).await {
             tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
         }
@@ -183,16 +189,16 @@ impl Repositories {
         if self.reclaim(&hosted).await? {
             return Ok(());
         }
-        // Before the present primary closes: this may take long.
+        // This may take long, so it comes before the primary stops accepting pushes.
         self.make_sure_it_is_sound(&hosted).await?;
-        // Who is cut off should not be waited for as long as who has much to log.
+        // Probe first, so that an unreachable primary does not cost the long handover timeout.
         let there = self.ask_repository(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
         let handed_over = match there {
             Ok(_) => self.ask_repository(primary, RepositoryRequest::HandOver(name.clone()), HAND_OVER).await,
             Err(reason) => Err(reason),
         };
         let began = Instant::now();
-        // Git is about to make what the present primary has taken for this node.
+        // Let Git finish the pushes that this node has forwarded.
         while lock(&hosted.intents).is_held() && began.elapsed() < CLOSED / 4 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -207,10 +213,11 @@ impl Repositories {
                 let primary = self.node_called(&primary);
                 return Err(RepositoryError::Silent { name: name.clone(), primary, why: reason });
             }
-            // Nobody here knows of another log than this node's own, and what it has not logged stays.
+            // This node knows only its own log, and keeps its unlogged changes.
             _ if before.writer == self.node => {}
             _ => {
-                // What has come here must not be left out because git holds a lock for a moment. After any other error, that is what there is.
+                // A local failure, such as a ref lock, must not drop updates that have arrived. After other
+                // errors, continue with the current state.
                 let followed = self.follow_log(&hosted, false).await;
                 if let Err(error @ (RepositoryError::Git(_) | RepositoryError::Velod(_))) = followed {
                     return Err(error);
@@ -222,10 +229,10 @@ impl Repositories {
         let last = log.position().ok_or_else(|| RepositoryError::NotHere(name.clone()))?;
         let head = self.repository_head(name)?;
         if head.writer == self.node && before.writer != self.node {
-            // Two have asked for it at once.
+            // A concurrent promotion has succeeded.
             return Ok(());
         }
-        // The former primary waits only so long, and takes pushes again then: this node must have all that it had.
+        // This node must have the complete log before the former primary accepts pushes again.
         let all = |whole| whole == last.id && head.id == last.id && began.elapsed() <= CLOSED / 2;
         if !whole.is_none_or(all) {
             return Err(RepositoryError::Busy(name.clone()));
@@ -256,15 +263,15 @@ impl Repositories {
         let change = Change { name: ref_name(name), id: Some(blob(last.id)), expect: Some(head.version) };
         self.begin_as_primary(&hosted, &change).await?;
         tracing::warn!(repository = %name, sequence = last.sequence, "this node is the primary now");
-        // The blobs of the log so far may lie on the former primary alone.
+        // The former primary may be the only holder of the log so far.
         self.renew_snapshot(&hosted, &mut log).await?;
-        // What is kept here and in no log is logged at once.
+        // Force a full scan, which logs local refs that the log lacks.
         lock(&hosted.shown).scanned = None;
         self.news.notify_one();
         Ok(())
     }
 
-    /// Writes the name of a log as its new primary. It takes pushes from then on, also if it has just handed them over.
+    /// Takes over the log's name. This node accepts pushes from then on, even right after a handover.
     async fn begin_as_primary(
         self: &Arc<Self>,
         hosted: &Hosted,
@@ -275,7 +282,8 @@ impl Repositories {
         Ok(self.names.take_over_ref(change).await?)
     }
 
-    /// What the name of a log says, and who the primary is. Where those differ, etcd knows of a takeover that this node has not heard of.
+    /// Returns the head and the primary. They disagree if etcd records a takeover that this node has not
+    /// seen.
     async fn primary_now(self: &Arc<Self>, name: &RepositoryName) -> Result<(Head, NodeId), RepositoryError> {
         let head = self.repository_head(name)?;
         let Some(etcd) = &self.etcd else { return Ok((head, head.writer)) };
@@ -289,8 +297,9 @@ impl Repositories {
         Ok((self.repository_head(name)?, primary))
     }
 
-    /// Writes the name of a log anew where etcd says that this node is the primary and the name says another: this node was killed in the middle of a
-    /// takeover, or two took over while they could not hear each other. Whether it did.
+    /// Takes over the log's name if etcd lists this node as primary but the name does not. That happens after
+    /// a crash during a takeover, or after two takeovers during a partition. Returns whether the name is now
+    /// this node's again.
     pub(super) async fn reclaim(self: &Arc<Self>, hosted: &Arc<Hosted>) -> Result<bool, RepositoryError> {
         let Some(etcd) = &self.etcd else { return Ok(false) };
         let name = &hosted.name;
@@ -301,7 +310,7 @@ impl Repositories {
         let Some(found) = etcd.read(name).await?.filter(|found| found.primary == self.node) else {
             return Ok(false);
         };
-        // Heard meanwhile, or written by whoever held the log.
+        // The head may have changed during the wait for the lock or for etcd.
         let head = self.repository_head(name)?;
         if head.writer == self.node {
             return Ok(true);

@@ -1,4 +1,4 @@
-//! What a member writes that wants to do harm: refused by name, and nothing changes.
+//! Tests with a primary and a replica: invalid updates, cleanup, and fencing by etcd.
 
 mod takeovers;
 
@@ -30,12 +30,12 @@ fn git(dir: &Path, arguments: &[&str]) -> String {
 fn commit(repository: &Path, message: &str) -> Oid {
     let tree = git(repository, &["write-tree"]);
     let commit = git(repository, &["commit-tree", "-m", message, &tree]);
-    // Past the hook: there is no program `velo` here that it could ask.
+    // Bypass the hook, which needs the `velo` executable.
     git(repository, &["-c", "core.hooksPath=/dev/null", "update-ref", "refs/heads/main", &commit]);
     commit.parse().expect("a commit")
 }
 
-/// What one node has, the other could fetch; these have no wires between them.
+/// Copies all blobs between two nodes, because the fake velod transfers nothing.
 fn share(from: &Node, to: &Node) {
     let blobs: Vec<Vec<u8>> = lock(&from.velod.state).blobs.values().cloned().collect();
     blobs.iter().for_each(|content| _ = lock(&to.velod.state).store(content));
@@ -78,7 +78,7 @@ impl Pair {
         self.follow_from(0, 1).await
     }
 
-    /// One follows what the other has logged.
+    /// Waits until the replica knows the head, and lets it follow the log.
     async fn follow_from(&self, primary: usize, replica: usize) -> Result<bool, RepositoryError> {
         let name = "x".parse().expect("a name");
         let [one, other] = [primary, replica].map(|at| &self.nodes[at].services);
@@ -91,7 +91,7 @@ impl Pair {
         other.repositories.follow_log(&other.repositories.hosted(&name), false).await
     }
 
-    /// The primary logs something that no honest one would; what the replica says to that.
+    /// Publishes an invalid update, and returns the replica's error.
     async fn refuse(&self, harm: impl FnOnce(&mut Update)) -> String {
         let (name, before) = ("x".parse().expect("a name"), git(&self.copy, &["for-each-ref"]));
         let primary: &Arc<Services> = &self.nodes[0].services;
@@ -143,7 +143,7 @@ async fn what_does_harm_is_refused_by_name_and_changes_nothing() {
         .await;
     assert!(said.contains("index-pack"), "{said}");
 
-    // An honest update, and then the one before it again.
+    // A valid update, followed by a replay of its predecessor.
     let name = "x".parse().expect("a name");
     let primary = &pair.nodes[0].services;
     let old = primary.repositories.repository_head(&name).expect("there").id;
@@ -195,7 +195,7 @@ async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_mo
     one.repositories.log_changes(&one.repositories.hosted(&name), true).await.expect("it is the primary");
     pair.follow().await.expect("followed");
 
-    // It hears nothing of the others, but etcd does.
+    // The primary is partitioned from the other node, but not from etcd.
     net.cut(pair.nodes[0].id(), true);
     other.repositories.promote_repository(&name, Manner::Forced).await.expect("promoted");
     assert_eq!(one.repositories.repository_head(&name).expect("there").writer, one.node, "it does not know");
@@ -216,7 +216,7 @@ async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_mo
         .await
         .expect("it is the primary now");
 
-    // It asks etcd, and not itself, whether it is the primary.
+    // The former primary trusts etcd rather than its own table of names.
     let silent =
         one.repositories.promote_repository(&name, Manner::Asked).await.expect_err("the other one is");
     assert!(
@@ -234,7 +234,7 @@ async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_mo
     one.repositories.log_changes(&one.repositories.hosted(&name), true).await.expect("it is the primary");
     pair.follow().await.expect("followed");
 
-    // Killed between etcd and the name: whoever etcd names goes on.
+    // After a crash between the writes to etcd and to the name, the node in etcd continues.
     let service = other.repositories.etcd.as_ref().expect("configured");
     let found = service.read(&name).await.expect("it answers").expect("an entry");
     let next = Entry { primary: other.node, head: found.head };

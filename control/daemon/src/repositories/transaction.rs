@@ -1,7 +1,6 @@
-//! Changes of refs that Git reports through the hook `reference-transaction`, before and after it makes them.
+//! Handles the ref transactions that the hooks report, before and after Git applies them.
 //!
-//! A change is stored before Git makes it. If it cannot be stored, Git does not make it. If the process is killed halfway, the change is completed
-//! from the stored record, and its locks are removed.
+//! An intent is stored before Git changes a ref. If it cannot be stored, Git aborts the transaction.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -16,60 +15,61 @@ use super::{Hosted, Repositories, RepositoryError, blocking};
 use crate::{lock, now_ms};
 use velo_api::ChangePhase;
 
-/// The book's table of changes that have begun: repository and a hash → [`Intent`].
+/// Metadata table: repository name and transaction key → [`Intent`].
 const INTENTS: &str = "repository-changes";
-/// Changes of more refs at once are not finished after a crash, so that they need not stand in the book; the next comparison of all refs finds what
-/// came of them.
+/// Maximum number of refs in a stored intent. A larger transaction is not completed after a crash; the next
+/// full scan logs its outcome.
 const MAX_REMEMBERED: usize = 20_000;
-/// A process that cannot be seen from here is taken for dead after this.
+/// Time after which a process that is invisible from here counts as dead.
 const UNSEEN: Duration = Duration::from_secs(600);
-/// A hook that tells of the end may still be on its way.
+/// Time for the hook's final report to arrive.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// What the hook tells.
+/// A ref transaction as the hook reports it.
 #[derive(Debug)]
 pub(crate) struct Transaction {
     pub(crate) phase: ChangePhase,
-    /// The process of git.
+    /// Process id of Git.
     pub(crate) process: u32,
-    /// As git has it: `OLD NEW REF` in each line.
+    /// Lines of `OLD NEW REF`.
     pub(crate) changes: String,
 }
 
 pub(super) type Key = [u8; 16];
 
-/// A change that has begun.
+/// A ref transaction that has started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Intent {
     written_ms: u64,
-    /// The process that makes it, and when it began, as the kernel counts.
+    /// Id and start time of the process that runs it.
     process: Option<(u32, u64)>,
-    /// Name, old and new.
+    /// Ref name, old value and new value.
     changes: Vec<(String, Option<Oid>, Option<Oid>)>,
-    /// When this process learnt of it. A step of the clock must not make a running change look abandoned.
+    /// Monotonic creation time. A step of the wall clock must not make a running transaction look abandoned.
     #[serde(skip, default = "Instant::now")]
     seen: Instant,
     #[serde(skip)]
     committed: bool,
-    /// Whether the log may have it before git does.
+    /// Whether it may be logged before Git applies it.
     #[serde(skip)]
     logged: bool,
 }
 
-/// The changes of one repository that have begun and are not in the log.
+/// The transactions of one repository that have started and are not yet reconciled with the log.
 #[derive(Debug, Default)]
 pub(super) struct Intents {
     begun: BTreeMap<Key, Intent>,
-    /// Until then no change begins: another node takes over.
+    /// Deadline until which new transactions are refused, because of a handover.
     pub(super) closed: Option<Instant>,
-    /// Until then git holds refs of this replica, for pushes that go to the primary first.
+    /// Forwarded pushes for which Git holds ref locks, with their deadlines.
     pub(super) held: HashMap<Key, Instant>,
-    /// How often the hooks of the repository could not be installed, one time after the other.
+    /// Number of consecutive failures to install the hooks.
     pub(super) hook_failures: u32,
 }
 
 impl Intents {
-    /// Those that are done, and the refs that they changed. They wait where the log has the next value of such a ref already, and git has not.
+    /// Returns the committed transactions and their refs. Omits those that share a ref with a transaction
+    /// that is logged ahead but not yet committed.
     pub(super) fn committed(&self) -> Vec<(Key, Vec<String>)> {
         let ahead = self.begun.values().filter(|intent| intent.logged && !intent.committed);
         let ahead: HashSet<&String> =
@@ -80,23 +80,23 @@ impl Intents {
             .collect()
     }
 
-    /// Whether no change may begin now.
+    /// Returns whether new transactions are refused.
     pub(super) fn is_closed(&self) -> bool {
         self.closed.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Whether the replica's refs are left to git for a moment.
+    /// Returns whether a forwarded push holds ref locks.
     pub(super) fn is_held(&self) -> bool {
         self.held.values().any(|until| Instant::now() < *until)
     }
 
-    /// The refs that git is about to change.
+    /// Returns the refs that Git is about to change.
     pub(super) fn pending(&self) -> BTreeSet<String> {
         let begun = self.begun.values().filter(|intent| !intent.committed);
         begun.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
     }
 
-    /// Notes a change that this process makes itself, and that is in the log before it.
+    /// Registers a transaction that this process runs itself, and may log ahead.
     pub(super) fn begin_own(&mut self, id: BlobId, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Key {
         let (key, own) = (key_of(id), std::process::id());
         let process = began(own).map(|began| (own, began));
@@ -105,18 +105,19 @@ impl Intents {
         key
     }
 
-    /// A change is done, or is not going to happen: what the log has of it is to be compared with the refs. Whether it is known.
+    /// Marks a transaction as ended, so that its refs are compared with the log. Returns whether it was
+    /// known.
     pub(super) fn settle(&mut self, key: &Key) -> bool {
         let intent = self.begun.get_mut(key);
         intent.map(|intent| intent.committed = true).is_some()
     }
 
-    /// Whether a process that was about to change something has ended without a word.
+    /// Returns whether the process of a pending transaction has died.
     pub(super) fn is_abandoned(&self) -> bool {
         self.begun.values().any(|intent| !intent.committed && intent.is_dead())
     }
 
-    /// Whether git is about to change something.
+    /// Returns whether a transaction is pending.
     pub(super) fn is_busy(&self) -> bool {
         self.begun.values().any(|intent| !intent.committed)
     }
@@ -126,14 +127,15 @@ fn key_of(id: BlobId) -> Key {
     id.as_bytes()[..16].try_into().expect("16 of 32 bytes")
 }
 
-/// When a process began, as the kernel counts; none where it is gone or cannot be seen.
+/// Returns the start time of a process in clock ticks, or `None` if it is gone or invisible.
 fn began(process: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The name of the program, in brackets, may have anything in it.
+    // The program name in parentheses may contain any character.
     stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
 }
 
-/// The same of a process of Git. The number may come from another container, and mean another program here.
+/// Like [`began`], but only for Git. A process id from another container may belong to a different program
+/// here.
 fn git_began(process: u32) -> Option<u64> {
     let name = std::fs::read_to_string(format!("/proc/{process}/comm")).ok()?;
     name.starts_with("git").then(|| began(process)).flatten()
@@ -143,7 +145,7 @@ fn parse(lines: &str) -> Vec<(String, Option<Oid>, Option<Oid>)> {
     let of_line = |line: &str| {
         let mut words = line.splitn(3, ' ');
         let (old, new, name) = (words.next()?, words.next()?, words.next()?);
-        // A symbolic ref has a name for a value; those are looked at with every update.
+        // Symbolic values do not parse and are skipped. Every update checks those refs.
         Some((name.to_owned(), Oid::optional(old).ok()?, Oid::optional(new).ok()?))
     };
     lines.lines().filter_map(of_line).filter(|(name, ..)| name.starts_with("refs/")).collect()
@@ -154,10 +156,10 @@ fn book_key(name: &RepositoryName, key: &Key) -> Vec<u8> {
 }
 
 impl Repositories {
-    /// Git is about to change refs, has changed them, or will not.
+    /// Handles one phase of a ref transaction.
     ///
     /// # Errors
-    /// [`RepositoryError`]: git must not go on.
+    /// [`RepositoryError`] if Git must abort.
     pub(crate) async fn note_transaction(
         self: &Arc<Self>,
         name: &RepositoryName,
@@ -193,7 +195,8 @@ impl Repositories {
                     }
                     intents.begun.insert(key, intent.clone());
                 }
-                // Waiting for the log may have taken long: another node may be the primary by now. From here on a handover waits for this change.
+                // The primary may have changed during the wait for the log. From here on, a handover waits
+                // for this transaction.
                 if let Err(elsewhere) = self.own_head(name) {
                     lock(&hosted.intents).begun.remove(&key);
                     return Err(elsewhere);
@@ -211,7 +214,7 @@ impl Repositories {
             }
             ChangePhase::Committed => {
                 lock(&hosted.intents).held.remove(&key);
-                // One that is not known began while this control plane was down.
+                // An unknown transaction started while the control service was down.
                 let intent = Intent { committed: true, ..Intent::new(None, changes) };
                 lock(&hosted.intents).begun.entry(key).or_insert(intent).committed = true;
                 self.news.notify_one();
@@ -221,7 +224,7 @@ impl Repositories {
                 let logged = {
                     let mut intents = lock(&hosted.intents);
                     intents.held.remove(&key);
-                    // What the log has already is taken back there.
+                    // If it was logged ahead, the next update reverts it.
                     intents.begun.get(&key).is_some_and(|intent| intent.logged) && intents.settle(&key)
                 };
                 self.news.notify_one();
@@ -230,7 +233,7 @@ impl Repositories {
         }
     }
 
-    /// These changes are in the log, or never happened.
+    /// Removes intents that are logged or were aborted.
     pub(super) async fn forget_intents(
         &self,
         hosted: &Hosted,
@@ -243,7 +246,7 @@ impl Repositories {
         Ok(())
     }
 
-    /// What had begun before this control plane did.
+    /// Loads the stored intents.
     pub(super) async fn recall_intents(&self) -> Result<(), RepositoryError> {
         for (key, value) in self.velod.metadata_scan(INTENTS).await? {
             let intent: Option<Intent> = postcard::from_bytes(&value).ok();
@@ -258,8 +261,8 @@ impl Repositories {
         Ok(())
     }
 
-    /// Finishes changes whose process was killed in the middle: where one of its refs has its new value, the others get theirs, too. Where none has,
-    /// nothing had been done, and the change may have been refused: it is dropped. Whether there were any.
+    /// Completes transactions whose process was killed. If one ref has its new value, the others get theirs
+    /// too. Otherwise the transaction may have been refused, and is dropped. Returns whether there were any.
     pub(super) async fn finish_intents(&self, hosted: &Arc<Hosted>) -> Result<bool, RepositoryError> {
         let dead: Vec<(Key, Intent)> = {
             let intents = lock(&hosted.intents);
@@ -282,8 +285,8 @@ impl Repositories {
                 if !changes.iter().any(done) {
                     return Ok(Applied::default());
                 }
-                // Refs that have moved on since, or that it had changed already, stay as they are. So do those that it was to delete: nobody was told
-                // that they are gone.
+                // Refs that no longer have their old value stay as they are. Deletions are skipped, because
+                // no client was told that they succeeded.
                 let left =
                     changes.iter().filter(|(name, old, new)| new.is_some() && here.get(name) == old.as_ref());
                 let refs = left.map(|(name, _, new)| (name.clone(), *new)).collect();
@@ -294,7 +297,7 @@ impl Repositories {
                 Ok(applied) => {
                     tracing::info!(repository = %hosted.name, refs = applied.changed, "finished a change whose process had ended");
                 }
-                // Its objects may never have come.
+                // Its objects may never have arrived.
                 Err(error) => {
                     tracing::warn!(repository = %hosted.name, %error, "a change whose process had ended is dropped");
                 }
@@ -316,7 +319,7 @@ impl Intent {
         self.seen.elapsed()
     }
 
-    /// Whether nobody goes on with it.
+    /// Returns whether the process of the transaction is gone.
     fn is_dead(&self) -> bool {
         match self.process {
             Some((process, start)) => self.age() > SETTLE && began(process) != Some(start),

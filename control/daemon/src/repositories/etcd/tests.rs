@@ -1,4 +1,4 @@
-//! Against a real etcd, where the machine has one.
+//! Tests against a real etcd, if one is installed.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -8,7 +8,7 @@ use rcgen::{CertificateParams, CertifiedIssuer, KeyPair};
 
 use super::*;
 
-/// An etcd of one member, which ends with the value.
+/// A single-member etcd that is killed on drop.
 pub(in crate::repositories) struct Server {
     child: Child,
     pub(in crate::repositories) url: String,
@@ -16,7 +16,7 @@ pub(in crate::repositories) struct Server {
 }
 
 impl Server {
-    /// Without users and without TLS. None where the machine has no etcd.
+    /// Starts etcd without users or TLS. Returns `None` if it is not installed.
     pub(in crate::repositories) fn start() -> Option<Self> {
         Self::start_with("http", &[])
     }
@@ -46,7 +46,7 @@ impl Drop for Server {
     }
 }
 
-/// Certificates for a server and for a client, of one authority, as files in PEM.
+/// Writes PEM files for an authority, a server and a client.
 fn certificates(dir: &Path) -> velo_config::Repositories {
     let key = || KeyPair::generate().expect("a key");
     let mut authority = CertificateParams::new(Vec::new()).expect("no names");
@@ -120,7 +120,7 @@ async fn an_etcd_with_users_and_client_certificates_takes_this_node() {
     config.etcd_password = "first".to_owned();
     let node = open(&config);
     assert_eq!(node.read(&name).await.expect("an answer"), Some(entry()));
-    // A token that has ended is replaced.
+    // An expired token is replaced.
     *lock(&node.token) = Some("ended.1".to_owned());
     assert_eq!(node.read(&name).await.expect("an answer"), Some(entry()));
 }

@@ -1,4 +1,4 @@
-//! Takeovers, and repositories that are not sound: what was confirmed stays, and replicas do not follow a loss.
+//! Tests of takeovers and damaged repositories: confirmed pushes survive, and lost refs stay on replicas.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ fn name() -> velo_git::RepositoryName {
     "x".parse().expect("a name")
 }
 
-/// A push to a node, as the hook tells of it: git changes the branch between two calls.
+/// Simulates a push: changes a branch between the two calls of the hook.
 async fn push(node: &Arc<Services>, repository: &Path, branch: &str, message: &str) -> Oid {
     let reference = format!("refs/heads/{branch}");
     let old = git(repository, &["rev-parse", &reference]);
@@ -39,7 +39,7 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
     other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
     let pushed = push(other, &pair.copy, "main", "two").await;
-    // What it began as a replica, and what waited for the takeover to end.
+    // Replica work that started before the takeover and resumes after it.
     let hosted = other.repositories.hosted(&name());
     assert!(!other.repositories.follow_log(&hosted, true).await.expect("there is nothing to follow"));
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), pushed.to_string());
@@ -70,7 +70,7 @@ async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
         .expect_err("it would be lost");
     assert!(matches!(refused, RepositoryError::Moving(_)), "{refused}");
     assert!(matches!(ask(one.node).await, RepositoryResponse::Refused(_)), "one takes over at a time");
-    // Who asks again gets all that has come since.
+    // A repeated request includes the changes made since.
     assert!(matches!(ask(other.node).await, RepositoryResponse::Last(id) if id != last));
 }
 
@@ -89,7 +89,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     assert_eq!(refs(&pair.origin), before);
     assert!(before.contains("refs/heads/master refs/heads/main"), "{before}");
 
-    // Git tells of the target alone.
+    // Git reports only the target of the symbolic ref.
     push(one, &pair.origin, "main", "two").await;
     one.repositories.log_changes(&hosted, false).await.expect("logged");
     pair.follow().await.expect("followed");
@@ -108,13 +108,13 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     assert!(copy.problem.is_some_and(|problem| problem.starts_with("5 of 5 refs have disappeared")));
     assert!(!one.repositories.verify_repository(&name()).await.expect("looked").is_empty());
 
-    // As the text says: another primary brings them back.
+    // The suggested remedy works: a new primary restores the refs.
     other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
     pair.follow_from(1, 0).await.expect("followed");
     assert_eq!(refs(&pair.origin), before);
     assert_eq!(one.repositories.repository_problems().len(), 0);
 
-    // Gone as a whole.
+    // The entire repository disappears.
     fs::rename(&pair.copy, pair.copy.with_extension("elsewhere")).expect("moved");
     let [(_, said)] = &other.repositories.repository_problems()[..] else { panic!("one problem") };
     assert!(said.contains("`x`") && said.contains("is gone from"), "{said}");
