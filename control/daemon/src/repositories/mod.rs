@@ -33,9 +33,9 @@ mod offer;
 mod primary;
 mod removal;
 mod replica;
-mod service;
-mod snapshots;
-mod soundness;
+mod scheduler;
+mod export;
+mod integrity;
 mod status;
 mod takeover;
 #[cfg(test)]

@@ -13,7 +13,7 @@ use velo_proto::refs::Change;
 
 use super::etcd::Entry;
 use super::log::Log;
-use super::soundness::keep_lost;
+use super::integrity::keep_lost;
 use super::{Head, Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
 use crate::{lock, now_ms};
 

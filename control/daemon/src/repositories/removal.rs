@@ -8,7 +8,7 @@ use velo_object::{BlobId, NodeId};
 use velo_proto::refs::Change;
 
 use super::log::Log;
-use super::service::STANDINGS;
+use super::scheduler::STANDINGS;
 use super::{Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
 use crate::lock;
 
