@@ -15,35 +15,19 @@ use velo_git::{Acknowledgement, Link, Oid, Position, RefChange, RepositoryName, 
 use velo_object::{BlobId, NodeId};
 use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
-use super::log::Log;
-use super::primary::Next;
-use super::takeover::HAND_OVER;
-use super::{Hosted, Repositories, RepositoryError};
+use super::client::{Client, HAND_OVER};
+use super::error::RepositoryError;
+use super::heads::Heads;
+use super::primary::{Next, Primary};
+use super::registry::{Hosted, Registry};
+use super::replica::Follower;
+use crate::cluster::Cluster;
 use crate::lock;
 
 /// Time for which a replica waits for an update before it reports that it lacks it.
 const WAIT: Duration = Duration::from_secs(4);
 /// Delay before a failed request is repeated.
 const AGAIN: Duration = Duration::from_millis(200);
-
-/// The newest updates that a repository has applied.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Reached {
-    sequence: u64,
-    /// Newest first.
-    ids: Vec<BlobId>,
-}
-
-impl Reached {
-    pub(super) fn of(log: &Log) -> Self {
-        Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.earlier() }
-    }
-
-    /// Returns whether the update is in the list, or older than all updates in it.
-    fn has(&self, update: Position) -> bool {
-        self.ids.contains(&update.id) || self.sequence >= update.sequence + self.ids.len().max(1) as u64
-    }
-}
 
 /// The other nodes that may acknowledge an update, and the number of zones in which one must.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,19 +56,32 @@ impl Electorate {
     }
 }
 
-impl Repositories {
+/// Logs pushes ahead of Git, and collects their acknowledgements.
+pub(super) struct Acknowledgements {
+    pub(super) node: NodeId,
+    /// Maximum wait for the acknowledgements of a push.
+    pub(super) timeout: Duration,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) client: Arc<Client>,
+    pub(super) follower: Arc<Follower>,
+    pub(super) primary: Arc<Primary>,
+}
+
+impl Acknowledgements {
     /// Returns whether pushes are logged before Git applies them.
-    pub(super) async fn logs_ahead(self: &Arc<Self>, hosted: &Hosted) -> Result<bool, RepositoryError> {
-        if self.etcd.is_some() {
+    pub(super) async fn logs_ahead(&self, hosted: &Hosted) -> Result<bool, RepositoryError> {
+        if self.heads.etcd().is_some() {
             return Ok(true);
         }
         let known = lock(&hosted.shown).acknowledgement;
         let level = match known {
             Some(level) => level,
             None => {
-                let head = self.own_head(&hosted.name)?;
+                let head = self.heads.own_head(&hosted.name)?;
                 let mut log = hosted.log.lock().await;
-                self.recall(hosted, &mut log, head).await?;
+                self.follower.recall(hosted, &mut log, head).await?;
                 log.last.as_ref().expect("recalled").update.acknowledgement
             }
         };
@@ -94,15 +91,15 @@ impl Repositories {
     /// Logs changes that Git is about to make, and waits for the required acknowledgements. `from` is the
     /// replica that forwarded the push.
     pub(super) async fn log_ahead(
-        self: &Arc<Self>,
+        &self,
         hosted: &Arc<Hosted>,
         changes: &[(String, Option<Oid>, Option<Oid>)],
         from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
         let link = {
             let mut log = hosted.log.lock().await;
-            let head = self.own_head(&hosted.name)?;
-            self.recall(hosted, &mut log, head).await?;
+            let head = self.heads.own_head(&hosted.name)?;
+            self.follower.recall(hosted, &mut log, head).await?;
             let change = |(name, _, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
                 name: name.clone(),
                 old: log.refs.get(name).copied(),
@@ -113,7 +110,7 @@ impl Repositories {
             changes.sort_by(|one, other| one.name.cmp(&other.name));
             if !changes.is_empty() {
                 let points_to = log.last.as_ref().expect("recalled").update.head.clone();
-                self.log_these(hosted, &mut log, changes, points_to).await?;
+                self.primary.log_these(hosted, &mut log, changes, points_to).await?;
             }
             log.last.clone().expect("recalled")
         };
@@ -121,7 +118,7 @@ impl Repositories {
     }
 
     async fn wait_for_acknowledgement(
-        self: &Arc<Self>,
+        &self,
         name: &RepositoryName,
         link: &Link,
         from: Option<NodeId>,
@@ -133,7 +130,7 @@ impl Repositories {
             let others = others.map(|entry| (entry.member.node(), entry.member.record.zone.clone()));
             Electorate::of(&link.update, &self.cluster.profile.zone, others)
         };
-        let timeout = Duration::from_secs(self.settings.ack_timeout_s);
+        let timeout = self.timeout;
         let deadline = Instant::now() + timeout;
         let mut silent = electorate.groups.clone();
         // The forwarding replica has the push already, and follows the log only after this call.
@@ -166,7 +163,7 @@ impl Repositories {
     async fn until_reached(&self, node: NodeId, name: &RepositoryName, update: Position) {
         loop {
             let question = RepositoryRequest::Reached(name.clone(), update);
-            match self.ask_repository(node, question, WAIT * 2).await {
+            match self.client.ask_repository(node, question, WAIT * 2).await {
                 Ok(RepositoryResponse::Last(_)) => return,
                 // The node is behind or restarting.
                 _ => sleep(AGAIN).await,
@@ -180,8 +177,8 @@ impl Repositories {
         name: &RepositoryName,
         update: Position,
     ) -> Result<BlobId, RepositoryError> {
-        self.repository_head(name)?;
-        let mut reached = self.hosted(name).reached.subscribe();
+        self.heads.repository_head(name)?;
+        let mut reached = self.registry.hosted(name).reached.subscribe();
         let there = timeout(WAIT, reached.wait_for(|reached| reached.has(update))).await;
         match there {
             Ok(Ok(_)) => Ok(update.id),
@@ -190,18 +187,15 @@ impl Repositories {
     }
 
     /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
-    ///
-    /// # Errors
-    /// [`RepositoryError`].
-    pub(crate) async fn set_acknowledgement(
-        self: &Arc<Self>,
+    pub(super) async fn set_acknowledgement(
+        &self,
         name: &RepositoryName,
         level: Acknowledgement,
     ) -> Result<(), RepositoryError> {
-        let head = self.repository_head(name)?;
+        let head = self.heads.repository_head(name)?;
         if head.writer != self.node {
             let question = RepositoryRequest::Acknowledge(name.clone(), level);
-            let told = self.ask_repository(head.writer, question, HAND_OVER).await;
+            let told = self.client.ask_repository(head.writer, question, HAND_OVER).await;
             let missing = |reason| RepositoryError::Missing {
                 name: name.clone(),
                 what: "the confirmation of the primary".to_owned(),
@@ -209,15 +203,15 @@ impl Repositories {
             };
             return told.map(drop).map_err(missing);
         }
-        let hosted = self.hosted(name);
+        let hosted = self.registry.hosted(name);
         let mut log = hosted.log.lock().await;
-        self.recall(&hosted, &mut log, head).await?;
+        self.follower.recall(&hosted, &mut log, head).await?;
         let last = &log.last.as_ref().expect("recalled").update;
         if last.acknowledgement == level {
             return Ok(());
         }
-        let (head, next) = (self.own_head(name)?, Next { acknowledgement: level, ..Next::after(last) });
-        self.append(&hosted, &mut log, Some(head), next).await
+        let (head, next) = (self.heads.own_head(name)?, Next { acknowledgement: level, ..Next::after(last) });
+        self.primary.append(&hosted, &mut log, Some(head), next).await
     }
 }
 
@@ -263,16 +257,5 @@ mod tests {
         assert_eq!(needs(Quorum, &[], &["us", "asia", "africa"]).0, 2);
         assert_eq!(needs(Quorum, &[], &["eu", "eu"]).0, 0);
         assert_eq!(needs(Quorum, &["us"], &["us", "asia"]), (1, "us".to_owned()), "asia keeps no replica");
-    }
-
-    #[test]
-    fn what_has_long_been_passed_is_there() {
-        let id = |number: u64| BlobId::of(&number.to_le_bytes());
-        let reached = Reached { sequence: 20, ids: (12..=20).rev().map(id).collect() };
-        let at = |sequence| Position { sequence, id: id(sequence) };
-        assert!(reached.has(at(20)) && reached.has(at(12)) && reached.has(at(3)));
-        assert!(!reached.has(at(21)));
-        assert!(!reached.has(Position { id: id(99), ..at(19) }), "another one of that number");
-        assert!(!Reached::default().has(at(1)));
     }
 }

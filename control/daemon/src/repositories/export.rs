@@ -9,33 +9,31 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use velo_git::{
-    FileBlob, LargeFile, LargeOid, ObjectFile, ObjectFormat, Oid, Position, Refs, RepositoryName, Snapshot,
-    StoredFile,
+    FileBlob, LargeFile, LargeOid, ObjectFile, ObjectFormat, Oid, Position, RefChange, Refs, RepositoryName,
+    Snapshot, StoredFile,
 };
 use velo_object::Named;
 
-use super::log::Log;
-use super::primary::Next;
-use super::{Hosted, Repositories, RepositoryError, blob, blocking};
+use super::error::{RepositoryError, blocking};
+use super::heads::blob;
+use super::log::{Log, LogStore};
+use super::registry::Hosted;
+use crate::cluster::Cluster;
+use crate::velod::Velod;
 
 /// Maximum number of files that are stored concurrently.
 const AT_ONCE: usize = 8;
 
-impl Repositories {
-    /// Appends an update that refers to a new snapshot.
-    pub(super) async fn renew_snapshot(
-        self: &Arc<Self>,
-        hosted: &Arc<Hosted>,
-        log: &mut Log,
-    ) -> Result<(), RepositoryError> {
-        let head = self.own_head(&hosted.name)?;
-        let last = log.last.clone().expect("recalled");
-        let known = self.read_snapshot(&hosted.name, last.update.snapshot.blob).await.ok();
-        let (format, points_to) = (last.update.format, &last.update.head);
-        let snapshot = self
-            .write_snapshot(hosted, Some(last.position()), format, points_to, &log.refs, known.as_ref())
-            .await?;
-        self.append(hosted, log, Some(head), Next { snapshot, ..Next::after(&last.update) }).await
+/// Copies packs and Git LFS files from repositories into the store.
+pub(super) struct Exporter {
+    velod: Velod,
+    cluster: Arc<Cluster>,
+    store: Arc<LogStore>,
+}
+
+impl Exporter {
+    pub(super) fn new(velod: Velod, cluster: Arc<Cluster>, store: Arc<LogStore>) -> Self {
+        Self { velod, cluster, store }
     }
 
     /// Stores and pins a snapshot. Files of the `known` previous snapshot are reused.
@@ -75,7 +73,7 @@ impl Repositories {
         snapshot.check().map_err(|error| {
             RepositoryError::Refused(format!("`{}` cannot be replicated: {error}", hosted.name))
         })?;
-        let entry = self.write_entry(&snapshot).await?;
+        let entry = self.store.write_entry(&snapshot).await?;
         self.velod.pin(blob(entry.blob), true).await?;
         Ok(entry)
     }
@@ -132,7 +130,7 @@ impl Repositories {
     }
 
     /// Stores Git LFS files. Damaged files are skipped, because replicas would reject them.
-    pub(super) async fn take_in_large(
+    async fn take_in_large(
         &self,
         name: &RepositoryName,
         found: Vec<StoredFile>,
@@ -153,5 +151,39 @@ impl Repositories {
             large.push(LargeFile { oid: stored.oid, content });
         }
         Ok(large)
+    }
+
+    /// Stores the pack and the Git LFS files that replicas need for these changes.
+    pub(super) async fn pack_changes(
+        &self,
+        hosted: &Hosted,
+        log: &Log,
+        changes: &[RefChange],
+    ) -> Result<(Option<Named>, Vec<LargeFile>), RepositoryError> {
+        let there = log.tips();
+        let mut wanted: Vec<Oid> = changes.iter().filter_map(|change| change.new).collect();
+        wanted.retain(|oid| there.binary_search(oid).is_err());
+        if wanted.is_empty() {
+            return Ok((None, Vec::new()));
+        }
+        let (git, dir) = (hosted.git.clone(), self.cluster.files.repositories_dir());
+        let packed = blocking(move || {
+            let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
+            let file = tempfile::tempfile_in(&dir).map_err(io)?;
+            let some = git.pack(&wanted, &there, &file)?;
+            let large = git.large_files_between(&wanted, &there)?;
+            let size_bytes = file.metadata().map_err(io)?.len();
+            std::io::Seek::rewind(&mut &file).map_err(io)?;
+            Ok((some.then_some((file, size_bytes)), large))
+        });
+        let (pack, large) = packed.await?;
+        let pack = match pack {
+            Some((file, size_bytes)) => {
+                let ingested = self.velod.ingest_sized(size_bytes, file.into()).await?;
+                Some(Named { blob: ingested.blob, size_bytes })
+            }
+            None => None,
+        };
+        Ok((pack, self.take_in_large(&hosted.name, large).await?))
     }
 }

@@ -8,14 +8,28 @@ use std::time::{Duration, Instant};
 use velo_object::NodeId;
 use velo_proto::membership::Liveness;
 
-use super::takeover::Manner;
-use super::{Head, Hosted, Repositories, RepositoryError};
+use super::error::RepositoryError;
+use super::heads::Head;
+use super::registry::Hosted;
+use super::status::StatusReporter;
+use super::takeover::{Manner, Takeovers};
+use crate::cluster::Cluster;
 use crate::lock;
 
-impl Repositories {
+/// Promotes this node when a primary stays down.
+pub(super) struct Failover {
+    pub(super) node: NodeId,
+    /// Time for which a primary must be down. Zero disables failover.
+    pub(super) delay: Duration,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) status: Arc<StatusReporter>,
+    pub(super) takeovers: Arc<Takeovers>,
+}
+
+impl Failover {
     /// Tracks how long the primary has been down, and starts a failover after the configured delay.
     pub(super) fn look_after_primary(self: &Arc<Self>, hosted: &Arc<Hosted>, head: Head) {
-        let after = Duration::from_secs(self.settings.failover_after_s);
+        let after = self.delay;
         if after.is_zero() || head.writer == self.node {
             return;
         }
@@ -48,7 +62,7 @@ impl Repositories {
         });
     }
 
-    async fn fail_over(self: &Arc<Self>, hosted: &Hosted, gone: NodeId) -> Result<(), RepositoryError> {
+    async fn fail_over(&self, hosted: &Hosted, gone: NodeId) -> Result<(), RepositoryError> {
         let (heard, members) = {
             let roster = self.cluster.roster();
             let members = || roster.iter().filter(|entry| !entry.member.record.left);
@@ -59,12 +73,12 @@ impl Repositories {
                 "only {heard} of {members} members are reachable, which is not a majority"
             )));
         }
-        let copies = self.repository_status(&hosted.name).await?.copies.into_iter();
+        let copies = self.status.repository_status(&hosted.name).await?.copies.into_iter();
         let copies = copies.filter(|(node, _)| *node != gone);
         let copies = copies.filter_map(|(node, copy)| Some((copy.ok()?.sequence, Reverse(node))));
         match copies.max() {
             Some((sequence, Reverse(node))) if node == self.node && sequence > 0 => {
-                self.promote_repository(&hosted.name, Manner::Alone).await
+                self.takeovers.promote_repository(&hosted.name, Manner::Alone).await
             }
             // Another node has a better copy, or none has a usable one.
             _ => Ok(()),

@@ -3,10 +3,13 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use velo_git::{Git, GitError, HookNode, install_hook, remove_hook};
 
-use super::{Hosted, Repositories, blocking};
+use super::error::blocking;
+use super::heads::Heads;
+use super::registry::Hosted;
 use crate::lock;
 
 /// Restricts a replica to its owner and group. Version 0.1.0 made it world-readable, even if the original was
@@ -19,15 +22,25 @@ fn close(replica: &Path) -> Result<(), GitError> {
     closed().map_err(|source| GitError::Io { path: replica.to_owned(), source })
 }
 
-impl Repositories {
+/// Keeps the hooks of local repositories pointed at this node.
+pub(super) struct Hooks {
+    data_dir: PathBuf,
+    heads: Arc<Heads>,
+}
+
+impl Hooks {
+    pub(super) fn new(data_dir: PathBuf, heads: Arc<Heads>) -> Self {
+        Self { data_dir, heads }
+    }
+
     /// Returns the executable and data directory that hooks use to reach this node.
     pub(super) fn hook_command(&self) -> HookNode {
         let own = std::env::current_exe().unwrap_or_default();
         // After an upgrade the running executable is unlinked, and the new one has its path.
         let own = PathBuf::from(own.to_string_lossy().trim_end_matches(" (deleted)"));
         let program = if own.is_file() { own } else { "velo".into() };
-        let data_dir = std::path::absolute(self.cluster.files.data_dir());
-        HookNode { program, data_dir: data_dir.unwrap_or_else(|_| self.cluster.files.data_dir().to_owned()) }
+        let data_dir = std::path::absolute(&self.data_dir);
+        HookNode { program, data_dir: data_dir.unwrap_or_else(|_| self.data_dir.clone()) }
     }
 
     /// Reinstalls the hooks after an upgrade, a move of the repository or data directory, or a change of the
@@ -44,7 +57,7 @@ impl Repositories {
         });
         let renewed = match renewed.await {
             // The repository was removed concurrently, so the installation is undone.
-            Ok((_, git)) if self.repository_head(&hosted.name).is_err() => {
+            Ok((_, git)) if self.heads.repository_head(&hosted.name).is_err() => {
                 let (data_dir, name) = (self.hook_command().data_dir, hosted.name.clone());
                 blocking(move || remove_hook(&git, &data_dir, &name)).await.map(|()| false)
             }

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use velo_git::{GitError, RefChange, Refs, RepositoryName, is_reserved};
 
-use super::{Hosted, Repositories, RepositoryError, blocking};
+use super::error::{RepositoryError, blocking};
+use super::registry::{Hosted, Registry};
 use crate::lock;
-use velo_api::Severity;
+use crate::velod::Velod;
 
 /// Metadata table of copies that have not passed `git fsck`: repository name → damage, or empty if unchecked.
 const UNSOUND: &str = "repositories-unsound";
@@ -20,8 +21,7 @@ const SETTLED: Duration = Duration::from_secs(10);
 /// Delay before a failed check is repeated. Only two failures mean damage, because Git may be killed or race
 /// with a repack.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Duration of failures after which the node's status reports them. Most are transient.
-const LASTING: Duration = Duration::from_secs(10);
+
 /// Number of unreported deletions that always counts as a loss.
 const MANY: usize = 10;
 
@@ -56,7 +56,16 @@ impl Hosted {
     }
 }
 
-impl Repositories {
+/// Runs `git fsck` and stores its results.
+pub(super) struct Integrity {
+    velod: Velod,
+}
+
+impl Integrity {
+    pub(super) fn new(velod: Velod) -> Self {
+        Self { velod }
+    }
+
     /// Records the state of a copy: `None` if intact, an empty string if unchecked, otherwise the damage.
     pub(super) async fn note_soundness(
         &self,
@@ -70,10 +79,13 @@ impl Repositories {
     }
 
     /// Loads the stored results, and schedules the outstanding checks.
-    pub(super) async fn recall_soundness(self: &Arc<Self>) -> Result<(), RepositoryError> {
+    pub(super) async fn recall_soundness(
+        self: &Arc<Self>,
+        registry: &Registry,
+    ) -> Result<(), RepositoryError> {
         for (name, found) in self.velod.metadata_scan(UNSOUND).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse::<RepositoryName>() else { continue };
-            let hosted = self.hosted(&name);
+            let hosted = registry.hosted(&name);
             let found = String::from_utf8_lossy(&found).into_owned();
             hosted.show_soundness(Some(&found));
             if found.is_empty() {
@@ -129,47 +141,6 @@ impl Repositories {
             name = hosted.name,
             path = hosted.git.dir().display(),
         )))
-    }
-
-    /// Returns the problems of the local repositories, each with its remedy.
-    pub(crate) fn repository_problems(&self) -> Vec<(Severity, String)> {
-        let mut found = Vec::new();
-        for (name, head) in self.repository_heads() {
-            let Some(hosted) = lock(&self.here).get(&name).cloned() else { continue };
-            let (path, primary) = (hosted.git.dir(), head.writer == self.node);
-            if primary && !path.is_dir() {
-                let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
-                found.push((
-                    Severity::Error,
-                    format!(
-                        "the repository `{name}`, whose primary is this node, is gone from {}: restore it (check that its disk is mounted), or run `velo repo promote --force {name}` on a node that has a replica; the replicas keep what they have",
-                        target.display()
-                    ),
-                ));
-                continue;
-            }
-            let shown = lock(&hosted.shown);
-            if let Some((gone, all)) = shown.lost.filter(|_| primary) {
-                found.push((
-                    Severity::Error,
-                    format!(
-                        "{gone} of {all} refs of the repository `{name}` have disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
-                        path.display()
-                    ),
-                ));
-            }
-            let lasts = shown.failing_since.is_some_and(|since| since.elapsed() >= LASTING);
-            if let Some(damage) = &shown.damage {
-                let text = format!(
-                    "the repository `{name}` is damaged on this node ({damage}): repair it, then run `velo repo verify {name}`"
-                );
-                found.push((Severity::Error, text));
-            } else if let Some(problem) = shown.problem.as_ref().filter(|_| lasts) {
-                let severity = if primary { Severity::Error } else { Severity::Warning };
-                found.push((severity, format!("the repository `{name}`: {problem}")));
-            }
-        }
-        found
     }
 }
 

@@ -1,18 +1,23 @@
 //! Reads and writes the entries of a log: signed statements that are stored as blobs.
 
+use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use velo_git::{
-    EARLIER, LargeFile, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update, UpdateError,
+    EARLIER, Git, LargeFile, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update, UpdateError,
 };
 use velo_object::{BlobId, Named, NodeId};
 use velo_proto::signed::{Signed, Statement};
 use velo_socket::Priority;
 
-use super::{Hosted, Repositories, RepositoryError, blob, blocking};
-use crate::transfers::origin;
+use super::error::{RepositoryError, blocking};
+use super::heads::blob;
+use crate::cluster::Cluster;
+use crate::lock;
+use crate::transfers::{Jobs, origin};
+use crate::velod::Velod;
 
 /// The reason given for an entry whose signer is not in the roster.
 pub(super) const UNKNOWN_SIGNER: &str = "it is signed by a node that is not known as a member";
@@ -71,7 +76,30 @@ impl Log {
     }
 }
 
-impl Repositories {
+/// Stores, fetches and verifies the blobs of logs.
+pub(super) struct LogStore {
+    node: NodeId,
+    velod: Velod,
+    cluster: Arc<Cluster>,
+    transfers: Box<dyn Jobs>,
+    /// The signers of the entries read so far. They must stay in the roster, or their entries would be refused.
+    signers: Arc<Mutex<BTreeSet<NodeId>>>,
+}
+
+impl LogStore {
+    pub(super) fn new(cluster: Arc<Cluster>, transfers: impl Jobs + 'static) -> Self {
+        let signers: Arc<Mutex<BTreeSet<NodeId>>> = Arc::default();
+        let shared = Arc::clone(&signers);
+        cluster.keep_signers(move |signers| signers.extend(lock(&shared).iter()));
+        Self {
+            node: cluster.node,
+            velod: cluster.peers().velod,
+            cluster,
+            transfers: Box::new(transfers),
+            signers,
+        }
+    }
+
     /// Signs an entry and stores it.
     pub(super) async fn write_entry<T: Statement>(&self, entry: &T) -> Result<Named, RepositoryError> {
         let signed = self.cluster.identity.load().signer.sign(entry);
@@ -187,13 +215,9 @@ impl Repositories {
     }
 
     /// Copies Git LFS files from the store into a repository.
-    pub(super) async fn put_large(
-        &self,
-        hosted: &Hosted,
-        large: &[LargeFile],
-    ) -> Result<(), RepositoryError> {
+    pub(super) async fn put_large(&self, git: &Git, large: &[LargeFile]) -> Result<(), RepositoryError> {
         for LargeFile { oid, content } in large.iter().copied() {
-            let ((file, offset_bytes), git) = (self.open_blob(content.blob).await?, hosted.git.clone());
+            let ((file, offset_bytes), git) = (self.open_blob(content.blob).await?, git.clone());
             blocking(move || git.take_large_file(oid, &file, offset_bytes, content.size_bytes)).await?;
         }
         Ok(())
@@ -208,11 +232,10 @@ impl Repositories {
     /// Reconstructs the state at the update `last` from its snapshot and the updates since.
     pub(super) async fn load_log(
         self: &Arc<Self>,
-        hosted: &Hosted,
+        name: &RepositoryName,
         last: BlobId,
         from: &[NodeId],
     ) -> Result<Log, RepositoryError> {
-        let name = &hosted.name;
         self.fetch_blobs(name, "the last update", &[(last, None)], from).await?;
         let mut links = vec![self.read_update(name, last).await?];
         let named = links[0].update.snapshot;
@@ -234,5 +257,14 @@ impl Repositories {
         let mut log = Log { refs: snapshot.refs(), ..Log::default() };
         links.into_iter().rev().for_each(|link| log.advance(link));
         Ok(log)
+    }
+
+    pub(super) async fn pin(&self, id: BlobId) -> Result<(), RepositoryError> {
+        self.velod.pin(blob(id), true).await?;
+        Ok(())
+    }
+
+    pub(super) async fn is_pinned(&self, update: BlobId) -> Result<bool, RepositoryError> {
+        Ok(self.velod.stat(vec![update]).await?.into_iter().flatten().any(|stat| stat.pinned))
     }
 }

@@ -1,195 +1,112 @@
-//! Git repositories with the same content on all nodes. One node, the primary, accepts pushes and writes a log; the others follow it.
+//! Replicated Git repositories. One node, the primary, accepts pushes and writes a log; the others follow it.
 //!
-//! The name `repositories/NAME` refers to the newest entry of the log. So the writer of that name is the primary, the lives of the name are the
-//! epochs, and a push becomes known like a change of any name. Updates and packs are blobs and are transferred as such. The crate
-//! `velo-repository` contains the rules of the log and all operations on a repository.
+//! The name `repositories/NAME` refers to the newest entry of the log, its *head*. So the writer of that name is the primary, a takeover is a new epoch of the name, and a push is announced like a change of any name. Updates and packs are blobs. `velo_proto::repository` has the formats and rules of the log, and `velo-git` runs Git.
 //!
-//! | file | content |
+//! Each part uses only parts above it in this table:
+//!
+//! | part | responsibility |
 //! |---|---|
-//! | `log.rs` | reads and writes entries of the log |
-//! | `primary.rs` | the first entry of a log, and the next one after a change |
-//! | `snapshots.rs` | complete copies, for nodes that have nothing yet |
-//! | `transaction.rs` | changes that the hook of a repository reports, before and after they are made |
-//! | `hooks.rs` | installation of the hooks |
-//! | `acknowledgement.rs` | pushes that other nodes must have before they are complete |
-//! | `replica.rs` | follows a log |
-//! | `soundness.rs` | results of `git fsck`, and refs that disappeared |
-//! | `takeover.rs` | another node becomes the primary |
-//! | `failover.rs` | the same without a person, if configured |
-//! | `etcd.rs` | the primary as etcd knows it, if configured |
-//! | `offer.rs` | changes that another node sends to the primary: forwarded pushes, and conflicts |
-//! | `removal.rs` | removal of repositories and of old parts of logs |
-//! | `status.rs` | the status on all nodes |
-//! | `service.rs` | coordinates all of this |
+//! | [`Heads`] | the names of the logs, and etcd |
+//! | [`LogStore`] | log entries in the store, and their signers |
+//! | [`Registry`] | the local repositories and their checkpoints |
+//! | [`Journal`] | stored intents of ref transactions |
+//! | [`Integrity`] | results of `git fsck` |
+//! | [`Client`] | requests to other nodes |
+//! | [`Hooks`] | installation of the hooks |
+//! | [`Exporter`] | snapshots and packs |
+//! | [`StatusReporter`] | the status on all nodes |
+//! | [`Cleanup`] | removed repositories, and obsolete parts of logs |
+//! | [`Follower`] | loads and applies a log |
+//! | [`Primary`] | appends to a log |
+//! | [`Acknowledgements`] | pushes that wait for other nodes |
+//! | [`Offers`] | forwarded pushes and conflicts |
+//! | [`Transactions`] | calls from the hooks |
+//! | [`Takeovers`], [`Failover`] | changes of the primary |
+//! | [`Scheduler`] | the background loop |
 //!
 //! **Architecture invariant:** the refs of a replica change only after everything that they need was checked and is in the repository.
 
 mod acknowledgement;
+mod client;
+mod error;
 mod etcd;
+mod export;
 mod failover;
+mod heads;
 mod hooks;
+mod integrity;
+mod intents;
+mod journal;
 mod log;
 mod offer;
 mod primary;
+mod registry;
 mod removal;
 mod replica;
 mod scheduler;
-mod export;
-mod integrity;
 mod status;
 mod takeover;
 #[cfg(test)]
 mod tests;
 mod transaction;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use async_trait::async_trait;
-use tokio::sync::{Notify, watch};
-use velo_git::{Acknowledgement, ChainError, Git, GitError, RepositoryName, UpdateError};
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::backoff::Backoff;
-use velo_proto::refs::{CheckedRef, REPOSITORIES, RefName};
+use velo_api::Severity;
+use velo_git::{Acknowledgement, CONFLICTS, Oid, RefChange, RepositoryName};
+use velo_object::NodeId;
+use velo_proto::questions::{Copy, RepositoryRequest, RepositoryResponse};
 
+use self::acknowledgement::Acknowledgements;
+use self::client::Client;
+use self::error::blocking;
+use self::etcd::Etcd;
+use self::export::Exporter;
+use self::failover::Failover;
+use self::heads::Heads;
+use self::hooks::Hooks;
+use self::integrity::Integrity;
+use self::journal::Journal;
+use self::log::LogStore;
+use self::offer::Offers;
+use self::primary::Primary;
+use self::registry::Registry;
+use self::removal::Cleanup;
+use self::replica::Follower;
+use self::scheduler::Scheduler;
+use self::status::{StatusReporter, Whereabouts};
+use self::takeover::Takeovers;
+use self::transaction::Transactions;
+use crate::cluster::Cluster;
+use crate::lock;
+use crate::names::WriteNames;
+use crate::transfers::Jobs;
+
+pub(crate) use error::RepositoryError;
+pub(crate) use heads::Compare;
 pub(crate) use takeover::Manner;
 pub(crate) use transaction::Transaction;
 
-use self::acknowledgement::Reached;
-use self::etcd::{Etcd, EtcdError};
-use self::log::Log;
-use self::transaction::Intents;
-use crate::cluster::Cluster;
-use crate::lock;
-use crate::metrics::Metrics;
-use crate::names::{ChangeError, WriteNames};
-use crate::peers::{PeerError, Peers};
-use crate::sync::AntiEntropy;
-use crate::transfers::Jobs;
-use crate::transfers::origin::OriginError;
-use crate::velod::{Velod, VelodError};
-
-/// A failed operation on a repository.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RepositoryError {
-    #[error("there is no repository `{0}`: `velo repo ls` lists them")]
-    Absent(RepositoryName),
-    #[error(
-        "there is a repository `{name}` already, and {primary} is its primary: choose another name, or remove that one first"
-    )]
-    Taken {
-        name: RepositoryName,
-        primary: String,
-    },
-    #[error(
-        "`{name}` takes pushes on its primary, {primary}: push there, or make this node the primary with `velo repo promote {name}`"
-    )]
-    Elsewhere {
-        name: RepositoryName,
-        primary: String,
-    },
-    /// Another node is taking over.
-    #[error("`{0}` is being moved to another primary: push again in a few seconds")]
-    Moving(RepositoryName),
-    /// The handover did not complete in time.
-    #[error("`{0}` is busy and keeps its primary: its last push did not reach this node in time; try again")]
-    Busy(RepositoryName),
-    #[error("`{0}` is not on this node: `velo repo status {0}` says where it is")]
-    NotHere(RepositoryName),
-    /// The primary did not hand over.
-    #[error(
-        "{primary}, the primary of `{name}`, does not answer ({why}): `velo repo promote --force {name}` continues without it; its unreplicated pushes will be kept under `refs/velo/conflict/` when it returns"
-    )]
-    Silent {
-        name: RepositoryName,
-        primary: String,
-        why: String,
-    },
-    /// Too few nodes acknowledged a push.
-    #[error(
-        "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
-        match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, patience.as_secs()
-    )]
-    Unacknowledged {
-        name: RepositoryName,
-        level: Acknowledgement,
-        /// The zones without an acknowledgement.
-        silent: String,
-        patience: Duration,
-    },
-    #[error(transparent)]
-    Etcd(#[from] EtcdError),
-    #[error("update {id} of `{name}` is refused: {source}")]
-    Update {
-        name: RepositoryName,
-        id: BlobId,
-        source: UpdateError,
-    },
-    #[error("the log of `{name}` is refused: {source}")]
-    Chain {
-        name: RepositoryName,
-        source: ChainError,
-    },
-    #[error("{0}")]
-    Refused(String),
-    #[error("cannot fetch {what} of `{name}`: {why}")]
-    Missing {
-        name: RepositoryName,
-        what: String,
-        why: String,
-    },
-    #[error(transparent)]
-    Git(#[from] GitError),
-    /// The name could not be written.
-    #[error(transparent)]
-    Change(#[from] ChangeError),
-    #[error(transparent)]
-    Velod(#[from] VelodError),
-    /// A blob could not be read.
-    #[error(transparent)]
-    Read(#[from] OriginError),
-}
-
-/// Runs anti-entropy with one member.
-#[async_trait]
-pub(crate) trait Compare: Send + Sync {
-    /// [`AntiEntropy::sync_with`].
-    async fn sync_with(&self, node: NodeId) -> Result<(), PeerError>;
-}
-
-#[async_trait]
-impl Compare for Arc<AntiEntropy> {
-    async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
-        AntiEntropy::sync_with(self, node).await
-    }
-}
-
-/// All repositories that are on this node, or should be.
+/// The repository service, as the rest of the node sees it.
 pub(crate) struct Repositories {
     node: NodeId,
-    velod: Velod,
-    peers: Peers,
-    metrics: Arc<Metrics>,
-    cluster: Arc<Cluster>,
-    names: Box<dyn WriteNames>,
-    transfers: Box<dyn Jobs>,
-    sync: Box<dyn Compare>,
-    settings: velo_config::Repositories,
-    here: Mutex<BTreeMap<RepositoryName, Arc<Hosted>>>,
-    /// Additions share this lock, and the cleanup of removed repositories excludes them. The name of a repository that is added again still looks
-    /// removed until its first update is written.
-    additions: Arc<tokio::sync::RwLock<()>>,
-    /// The signers of the log entries that this node has read. It must not forget these members, or it would refuse their entries.
-    signers: Arc<Mutex<BTreeSet<NodeId>>>,
-    /// A log has grown, or a repository has changed.
-    pub(crate) news: Arc<Notify>,
-    etcd: Option<Etcd>,
+    heads: Arc<Heads>,
+    registry: Arc<Registry>,
+    integrity: Arc<Integrity>,
+    status: Arc<StatusReporter>,
+    follower: Arc<Follower>,
+    primary: Arc<Primary>,
+    acknowledgements: Arc<Acknowledgements>,
+    offers: Arc<Offers>,
+    transactions: Transactions,
+    takeovers: Arc<Takeovers>,
+    scheduler: Arc<Scheduler>,
 }
 
 impl Repositories {
-    /// None yet.
+    /// Connects the parts. Each gets only parts that were created before it.
     pub(crate) fn new(
         settings: velo_config::Repositories,
         cluster: Arc<Cluster>,
@@ -197,156 +114,290 @@ impl Repositories {
         names: impl WriteNames + 'static,
         sync: impl Compare + 'static,
     ) -> Self {
-        let signers: Arc<Mutex<BTreeSet<NodeId>>> = Arc::default();
-        let kept = Arc::clone(&signers);
-        cluster.keep_signers(move |signers| signers.extend(lock(&kept).iter()));
-        let peers = cluster.peers();
-        Self {
-            node: cluster.node,
-            velod: peers.velod.clone(),
+        let (node, peers, wakeup) = (cluster.node, cluster.peers(), names.changed());
+        let velod = &peers.velod;
+        let heads =
+            Arc::new(Heads::new(Arc::clone(&cluster), names, sync, Etcd::new(&settings, &cluster.id)));
+        let store = Arc::new(LogStore::new(Arc::clone(&cluster), transfers));
+        let registry = Arc::new(Registry::new(cluster.files.repositories_dir(), velod.clone()));
+        let journal = Arc::new(Journal::new(velod.clone()));
+        let integrity = Arc::new(Integrity::new(velod.clone()));
+        let client = Arc::new(Client::new(peers.clone()));
+        let hooks = Arc::new(Hooks::new(cluster.files.data_dir().to_owned(), Arc::clone(&heads)));
+        let exporter = Arc::new(Exporter::new(velod.clone(), Arc::clone(&cluster), Arc::clone(&store)));
+        let status = Arc::new(StatusReporter {
+            node,
+            cluster: Arc::clone(&cluster),
+            heads: Arc::clone(&heads),
+            registry: Arc::clone(&registry),
+            client: Arc::clone(&client),
+        });
+        let cleanup = Arc::new(Cleanup {
+            node,
+            velod: velod.clone(),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            hooks: Arc::clone(&hooks),
+            status: Arc::clone(&status),
+        });
+        let follower = Arc::new(Follower {
+            node,
+            cluster_id: cluster.id,
+            check_first_copy: settings.check_first_copy,
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            integrity: Arc::clone(&integrity),
+            hooks: Arc::clone(&hooks),
+            cleanup: Arc::clone(&cleanup),
+        });
+        let primary = Arc::new(Primary {
+            node,
+            cluster_id: cluster.id,
             metrics: Arc::clone(&peers.metrics),
-            peers,
-            etcd: Etcd::new(&settings, &cluster.id),
-            cluster,
-            news: names.changed(),
-            names: Box::new(names),
-            transfers: Box::new(transfers),
-            sync: Box::new(sync),
-            settings,
-            here: Mutex::default(),
-            additions: Arc::default(),
-            signers,
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            exporter: Arc::clone(&exporter),
+            follower: Arc::clone(&follower),
+        });
+        let acknowledgements = Arc::new(Acknowledgements {
+            node,
+            timeout: Duration::from_secs(settings.ack_timeout_s),
+            cluster: Arc::clone(&cluster),
+            heads: Arc::clone(&heads),
+            registry: Arc::clone(&registry),
+            client: Arc::clone(&client),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+        });
+        let offers = Arc::new(Offers {
+            node,
+            cluster_id: cluster.id,
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            client: Arc::clone(&client),
+            exporter: Arc::clone(&exporter),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+            acknowledgements: Arc::clone(&acknowledgements),
+        });
+        let transactions = Transactions {
+            node,
+            forward_pushes: settings.forward_pushes,
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            acknowledgements: Arc::clone(&acknowledgements),
+            offers: Arc::clone(&offers),
+        };
+        let takeovers = Arc::new(Takeovers {
+            node,
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            integrity: Arc::clone(&integrity),
+            client: Arc::clone(&client),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+        });
+        let failover = Arc::new(Failover {
+            node,
+            delay: Duration::from_secs(settings.failover_after_s),
+            cluster: Arc::clone(&cluster),
+            status: Arc::clone(&status),
+            takeovers: Arc::clone(&takeovers),
+        });
+        let scheduler = Arc::new(Scheduler {
+            node,
+            cluster: Arc::clone(&cluster),
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            integrity: Arc::clone(&integrity),
+            hooks: Arc::clone(&hooks),
+            cleanup: Arc::clone(&cleanup),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+            offers: Arc::clone(&offers),
+            takeovers: Arc::clone(&takeovers),
+            failover,
+        });
+        Self {
+            node,
+            heads,
+            registry,
+            integrity,
+            status,
+            follower,
+            primary,
+            acknowledgements,
+            offers,
+            transactions,
+            takeovers,
+            scheduler,
         }
     }
-}
 
-/// A repository on this node, as primary or replica.
-struct Hosted {
-    name: RepositoryName,
-    git: Git,
-    /// Also serialises this node's work on the log and the repository.
-    log: tokio::sync::Mutex<Log>,
-    /// Ref transactions that are not logged yet.
-    intents: Mutex<Intents>,
-    /// Notified after each applied update.
-    reached: watch::Sender<Reached>,
-    shown: Mutex<Shown>,
-}
-
-/// Progress, health and schedule of a repository. Readable without waiting for the lock of the log.
-#[derive(Debug, Clone, Default)]
-struct Shown {
-    /// Sequence number of the last applied update.
-    sequence: u64,
-    /// The time since which an update is missing.
-    behind_since: Option<Instant>,
-    /// The error of the last synchronisation, if it failed.
-    problem: Option<String>,
-    failing_since: Option<Instant>,
-    /// Earliest time of the next attempt.
-    again: Option<Instant>,
-    pauses: Option<Backoff>,
-    busy: bool,
-    /// Sequence number of the newest known update.
-    newest: u64,
-    /// The head at the last successful synchronisation.
-    seen: Option<BlobId>,
-    /// Whether the repository is replicated only in other zones.
-    elsewhere: bool,
-    /// Updates before this sequence number have been unpinned.
-    released: u64,
-    /// Damage that `git fsck` has found.
-    damage: Option<String>,
-    /// Whether this is an initial copy that `git fsck` has not checked yet.
-    unchecked: bool,
-    /// Number of refs that disappeared from the primary without a push, and the number of all refs.
-    lost: Option<(usize, usize)>,
-    /// The node that is taking over, and the deadline until which this node appends nothing.
-    handed_over: Option<(NodeId, Instant)>,
-    /// The acknowledgement level, once the log is loaded.
-    acknowledgement: Option<Acknowledgement>,
-    /// Start of the failover delay, while the primary is down.
-    orphaned: Option<Instant>,
-    /// Whether a failover attempt is running.
-    taking_over: bool,
-    /// Time of the last comparison of all refs with the log.
-    scanned: Option<Instant>,
-    /// The conflict refs in the log.
-    conflicts: Vec<String>,
-}
-
-/// The head of a log, as recorded in the name `repositories/NAME`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Head {
-    /// The newest update.
-    id: BlobId,
-    /// The version of the name.
-    version: u64,
-    /// The primary.
-    writer: NodeId,
-    /// Increases with each takeover.
-    epoch: u64,
-}
-
-impl Head {
-    fn of(record: &CheckedRef) -> Option<Self> {
-        let id = record.id().filter(|id| id.kind == ObjectKind::Blob)?.blob;
-        Some(Self { id, version: record.value().version, writer: record.writer(), epoch: record.record.life })
-    }
-}
-
-fn ref_name(name: &RepositoryName) -> RefName {
-    // Every valid repository name is also valid as a part of a name.
-    format!("{REPOSITORIES}{name}").parse().expect("a valid name")
-}
-
-fn blob(id: BlobId) -> ObjectId {
-    ObjectId { kind: ObjectKind::Blob, blob: id }
-}
-
-/// Runs blocking work, such as a Git command, on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, GitError> + Send + 'static,
-) -> Result<T, RepositoryError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| RepositoryError::Refused(error.to_string()))?.map_err(RepositoryError::from)
-}
-
-impl Repositories {
-    /// Returns the current head of a repository's log.
-    fn repository_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
-        let refs = self.names.refs();
-        let held = refs.live(&ref_name(name)).and_then(|held| Head::of(&held.current));
-        held.ok_or_else(|| RepositoryError::Absent(name.clone()))
-    }
-
-    /// Describes a node for messages.
-    fn node_called(&self, node: &NodeId) -> String {
-        match self.cluster.name_of(node) {
-            name if name.is_empty() => format!("node {}", node.short()),
-            name => format!("node {name} ({})", node.short()),
-        }
+    /// Synchronises the repositories for as long as the node runs.
+    pub(crate) async fn repositories_loop(self: Arc<Self>) {
+        Arc::clone(&self.scheduler).repositories_loop().await;
     }
 
     /// Returns the path of a repository on this node: a directory, or a symbolic link to one.
     pub(crate) fn repository_path(&self, name: &RepositoryName) -> PathBuf {
-        self.cluster.files.repositories_dir().join(format!("{name}.git"))
+        self.registry.repository_path(name)
     }
 
-    /// Returns a repository, and registers it if it is new.
-    fn hosted(&self, name: &RepositoryName) -> Arc<Hosted> {
-        let mut here = lock(&self.here);
-        let new = || {
-            let path = self.repository_path(name);
-            Arc::new(Hosted {
-                name: name.clone(),
-                git: Git::new(path),
-                log: tokio::sync::Mutex::default(),
-                intents: Mutex::default(),
-                reached: watch::Sender::default(),
-                shown: Mutex::default(),
+    /// Returns all repositories, each with its primary and the status of the local copy.
+    pub(crate) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
+        self.status.repositories_known()
+    }
+
+    /// Collects the status of a repository from all reachable nodes.
+    ///
+    /// # Errors
+    /// [`RepositoryError::Absent`].
+    pub(crate) async fn repository_status(
+        &self,
+        name: &RepositoryName,
+    ) -> Result<Whereabouts, RepositoryError> {
+        self.status.repository_status(name).await
+    }
+
+    /// Returns the problems of the local repositories, each with its remedy.
+    pub(crate) fn repository_problems(&self) -> Vec<(Severity, String)> {
+        self.status.repository_problems()
+    }
+
+    /// Starts the log of a repository in this node's directory. This node becomes its primary.
+    pub(crate) async fn add_repository(
+        &self,
+        name: &RepositoryName,
+        zones: Vec<String>,
+        acknowledgement: Acknowledgement,
+    ) -> Result<(), RepositoryError> {
+        self.primary.add_repository(name, zones, acknowledgement).await
+    }
+
+    /// Ends a log. The repository stays where it is on the primary; replicas are deleted.
+    pub(crate) async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        self.heads.remove_repository(name).await
+    }
+
+    /// Makes this node the primary.
+    pub(crate) async fn promote_repository(
+        &self,
+        name: &RepositoryName,
+        manner: Manner,
+    ) -> Result<(), RepositoryError> {
+        self.takeovers.promote_repository(name, manner).await
+    }
+
+    /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
+    pub(crate) async fn set_acknowledgement(
+        &self,
+        name: &RepositoryName,
+        level: Acknowledgement,
+    ) -> Result<(), RepositoryError> {
+        self.acknowledgements.set_acknowledgement(name, level).await
+    }
+
+    /// Handles one phase of a ref transaction.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] if Git must abort.
+    pub(crate) async fn note_transaction(
+        &self,
+        name: &RepositoryName,
+        transaction: Transaction,
+    ) -> Result<(), RepositoryError> {
+        self.transactions.note_transaction(name, transaction).await
+    }
+
+    /// Enables the object index of the local copy. Returns the number of objects.
+    pub(crate) async fn index_repository(&self, name: &RepositoryName) -> Result<u64, RepositoryError> {
+        self.heads.repository_head(name)?;
+        let git = self.registry.hosted(name).git.clone();
+        if !git.dir().is_dir() {
+            return Err(RepositoryError::NotHere(name.clone()));
+        }
+        blocking(move || git.index()).await
+    }
+
+    /// Compares all local refs with the log and runs `git fsck`. Returns the problems found.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] if the check could not run.
+    pub(crate) async fn verify_repository(
+        &self,
+        name: &RepositoryName,
+    ) -> Result<Vec<String>, RepositoryError> {
+        let head = self.heads.repository_head(name)?;
+        let hosted = self.registry.hosted(name);
+        if !hosted.git.dir().is_dir() {
+            return Err(RepositoryError::NotHere(name.clone()));
+        }
+        if head.writer == self.node {
+            self.primary.log_changes(&hosted, true).await?;
+        }
+        let mut log = hosted.log.lock().await;
+        self.follower.recall(&hosted, &mut log, head).await?;
+        // Refs with a transaction in progress may differ.
+        let mut changing = lock(&hosted.intents).pending();
+        let (git, known, own) =
+            (hosted.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
+        let differing = blocking(move || Ok(RefChange::between(&known, &git.refs(None)?))).await?;
+        drop(log);
+        changing.extend(lock(&hosted.intents).pending());
+        let value = |oid: Option<Oid>| oid.map_or("gone".to_owned(), |oid| oid.to_string());
+        let differing = differing
+            .into_iter()
+            .filter(|change| !change.name.starts_with(&own) && !changing.contains(&change.name));
+        let mut wrong: Vec<String> = differing
+            .map(|change| {
+                format!("{} is {} here, and {} in the log", change.name, value(change.new), value(change.old))
             })
+            .collect();
+        wrong.extend(self.integrity.check_objects(&hosted).await?);
+        Ok(wrong)
+    }
+
+    /// Handles a request of another node.
+    pub(crate) async fn answer_repository(
+        &self,
+        from: NodeId,
+        question: RepositoryRequest,
+    ) -> RepositoryResponse {
+        let answered = match question {
+            RepositoryRequest::Copy(name) => Ok(RepositoryResponse::Copy(self.status.repository_copy(&name))),
+            RepositoryRequest::HandOver(name) => {
+                self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Last)
+            }
+            RepositoryRequest::Keep(name, id) => {
+                self.offers.take_offer(from, &name, id, true).await.map(RepositoryResponse::Last)
+            }
+            RepositoryRequest::Push(name, id) => {
+                self.offers.take_offer(from, &name, id, false).await.map(RepositoryResponse::Last)
+            }
+            RepositoryRequest::Reached(name, update) => {
+                self.acknowledgements.reach(&name, update).await.map(RepositoryResponse::Last)
+            }
+            RepositoryRequest::Acknowledge(name, level) => {
+                let set = self.acknowledgements.set_acknowledgement(&name, level).await;
+                set.and_then(|()| Ok(RepositoryResponse::Last(self.heads.repository_head(&name)?.id)))
+            }
         };
-        Arc::clone(here.entry(name.clone()).or_insert_with(new))
+        answered.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_git::{
     CONFLICTS, Link, Oid, Quarantine, RefChange, Refs, RepositoryName, Update, is_reserved, symbolic_refs,
@@ -11,15 +12,19 @@ use velo_git::{
 use velo_object::{BlobId, NodeId};
 use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
-use super::log::Log;
-use super::takeover::HAND_OVER;
-use super::transaction::Key;
-use super::{Head, Hosted, Repositories, RepositoryError, blocking};
+use super::acknowledgement::Acknowledgements;
+use super::client::{Client, HAND_OVER};
+use super::error::{RepositoryError, blocking};
+use super::export::Exporter;
+use super::heads::{Head, Heads};
+use super::intents::Key;
+use super::log::{Log, LogStore};
+use super::primary::Primary;
+use super::registry::{Hosted, Registry};
+use super::replica::Follower;
 use crate::peers::CALL_TIMEOUT;
 use crate::{lock, now_ms};
 
-/// Prefix of the refs that only nodes write.
-pub(super) const OWN: &str = "refs/velo/";
 /// Timeout of a forwarded push, including the transfer of its pack.
 const PUSH: Duration = Duration::from_secs(600);
 
@@ -95,7 +100,23 @@ fn through_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> 
     changes
 }
 
-impl Repositories {
+/// Sends offers on a replica, and applies them on the primary.
+pub(super) struct Offers {
+    pub(super) node: NodeId,
+    pub(super) cluster_id: [u8; 32],
+    /// Wakes the scheduler when a log or a repository has changed.
+    pub(super) wakeup: Arc<Notify>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) store: Arc<LogStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) client: Arc<Client>,
+    pub(super) exporter: Arc<Exporter>,
+    pub(super) follower: Arc<Follower>,
+    pub(super) primary: Arc<Primary>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
+}
+
+impl Offers {
     /// Stores an offer, which is a proposed next update signed by this node. Returns its id.
     async fn write_offer(
         &self,
@@ -105,7 +126,7 @@ impl Repositories {
         changes: Vec<RefChange>,
     ) -> Result<BlobId, RepositoryError> {
         let last = log.last.as_ref().ok_or_else(|| RepositoryError::NotHere(hosted.name.clone()))?;
-        let (pack, large) = self.pack_changes(hosted, log, &changes).await?;
+        let (pack, large) = self.exporter.pack_changes(hosted, log, &changes).await?;
         let (sequence, earlier) = (last.update.sequence + 1, log.earlier());
         let update = Update {
             epoch: head.epoch,
@@ -117,12 +138,12 @@ impl Repositories {
             changes,
             ..last.update.clone()
         };
-        Ok(self.write_entry(&update).await?.blob)
+        Ok(self.store.write_entry(&update).await?.blob)
     }
 
     /// Forwards a push to the primary before Git applies it here. Returns after the primary has logged it.
     pub(super) async fn forward_push(
-        self: &Arc<Self>,
+        &self,
         hosted: &Arc<Hosted>,
         head: Head,
         key: Key,
@@ -131,7 +152,7 @@ impl Repositories {
         let name = &hosted.name;
         let offer = {
             let mut log = hosted.log.lock().await;
-            self.recall(hosted, &mut log, head).await?;
+            self.follower.recall(hosted, &mut log, head).await?;
             let change = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
                 name: name.clone(),
                 old: *old,
@@ -144,29 +165,26 @@ impl Repositories {
         };
         let question = RepositoryRequest::Push(name.clone(), offer);
         let hold = Hold::new(hosted, key, PUSH);
-        let taken = self.ask_repository(head.writer, question, PUSH).await;
+        let taken = self.client.ask_repository(head.writer, question, PUSH).await;
         let refused = |reason| {
             RepositoryError::Refused(format!(
                 "{}, the primary of `{name}`, did not accept the push: {reason}",
-                self.node_called(&head.writer)
+                self.heads.node_called(&head.writer)
             ))
         };
         let RepositoryResponse::Last(last) = taken.map_err(refused)? else {
             return Err(refused("it sent an unexpected answer".to_owned()));
         };
         // With an outdated head, this node would revert the change that Git is about to make.
-        self.wait_for_name(name, last, head.writer).await?;
+        self.heads.wait_for_name(name, last, head.writer).await?;
         // Git reports the outcome soon, unless it is killed.
         hold.leave_to_git(CALL_TIMEOUT);
         Ok(())
     }
 
     /// Sends the primary the conflict refs of this node that are not in the log.
-    pub(super) async fn offer_conflicts(
-        self: &Arc<Self>,
-        hosted: &Arc<Hosted>,
-    ) -> Result<(), RepositoryError> {
-        let head = self.repository_head(&hosted.name)?;
+    pub(super) async fn offer_conflicts(&self, hosted: &Arc<Hosted>) -> Result<(), RepositoryError> {
+        let head = self.heads.repository_head(&hosted.name)?;
         let own = format!("{CONFLICTS}{}/", self.node.short());
         let offer = {
             let log = hosted.log.lock().await;
@@ -183,6 +201,7 @@ impl Repositories {
             self.write_offer(hosted, &log, head, changes).await?
         };
         let kept = self
+            .client
             .ask_repository(head.writer, RepositoryRequest::Keep(hosted.name.clone(), offer), HAND_OVER)
             .await;
         let missing = |reason| RepositoryError::Missing {
@@ -195,25 +214,22 @@ impl Repositories {
 
     /// Applies an offer: a forwarded push, or the sender's own `conflicts`. Returns the id of the new head.
     pub(super) async fn take_offer(
-        self: &Arc<Self>,
+        &self,
         from: NodeId,
         name: &RepositoryName,
         id: BlobId,
         conflicts: bool,
     ) -> Result<BlobId, RepositoryError> {
-        let (head, hosted) = (self.repository_head(name)?, self.hosted(name));
+        let (head, hosted) = (self.heads.repository_head(name)?, self.registry.hosted(name));
         if head.writer != self.node {
-            return Err(RepositoryError::Elsewhere {
-                name: name.clone(),
-                primary: self.node_called(&head.writer),
-            });
+            return Err(self.heads.not_primary(name, head.writer));
         }
         if lock(&hosted.intents).is_closed() {
             return Err(RepositoryError::Moving(name.clone()));
         }
-        self.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
-        let Link { signer, update, .. } = self.read_update(name, id).await?;
-        if signer != from || update.cluster != self.cluster.id || update.repository != *name {
+        self.store.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
+        let Link { signer, update, .. } = self.store.read_update(name, id).await?;
+        if signer != from || update.cluster != self.cluster_id || update.repository != *name {
             return Err(RepositoryError::Refused(format!(
                 "update {id} was not written by node {}",
                 from.short()
@@ -231,19 +247,19 @@ impl Repositories {
                 change.name
             )));
         }
-        self.fetch_content(name, "a pack", update.content(), &[from]).await?;
-        self.put_large(&hosted, &update.large).await?;
+        self.store.fetch_content(name, "a pack", update.content(), &[from]).await?;
+        self.store.put_large(&hosted.git, &update.large).await?;
         let pack = match update.pack {
             Some(pack) => {
-                let (file, offset_bytes) = self.open_blob(pack.blob).await?;
+                let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
                 Some((file, offset_bytes, pack.size_bytes))
             }
             None => None,
         };
-        let ahead = !conflicts && self.logs_ahead(&hosted).await?;
+        let ahead = !conflicts && self.acknowledgements.logs_ahead(&hosted).await?;
         let mut changes = {
             let mut log = hosted.log.lock().await;
-            self.recall(&hosted, &mut log, head).await?;
+            self.follower.recall(&hosted, &mut log, head).await?;
             through_symbolic(&log.refs, update.changes)
         };
         let git = hosted.git.clone();
@@ -270,21 +286,21 @@ impl Repositories {
             changes.iter().map(|change| (change.name.clone(), change.old, change.new)).collect();
         // From here on a handover waits for this change.
         let begun = Begun::new(&hosted, id, &told)?;
-        self.own_head(name)?;
+        self.heads.own_head(name)?;
         if ahead {
-            self.log_ahead(&hosted, &told, Some(from)).await?;
+            self.acknowledgements.log_ahead(&hosted, &told, Some(from)).await?;
         }
         let git = hosted.git.clone();
         let changed = blocking(move || git.change(&changes)).await;
         drop(kept);
         // If the change was logged ahead and has failed, the next update reverts it.
         drop(begun);
-        self.news.notify_one();
+        self.wakeup.notify_one();
         changed?;
         if conflicts {
             tracing::warn!(repository = %name, node = %from.short(), "diverging changes are kept as conflicts");
         }
-        self.log_changes(&hosted, false).await?;
-        Ok(self.repository_head(name)?.id)
+        self.primary.log_changes(&hosted, false).await?;
+        Ok(self.heads.repository_head(name)?.id)
     }
 }

@@ -6,15 +6,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use velo_git::{
-    Acknowledgement, LargeFile, Link, ObjectFormat, Oid, RefChange, RepositoryName, Update, with_symbolic,
+    Acknowledgement, LargeFile, Link, ObjectFormat, RefChange, RepositoryName, Update, with_symbolic,
 };
-use velo_object::{BlobId, Named};
-use velo_proto::refs::Change;
+use velo_object::{Named, NodeId};
 
+use super::error::{RepositoryError, blocking};
 use super::etcd::Entry;
-use super::log::Log;
+use super::export::Exporter;
+use super::heads::{Head, Heads};
 use super::integrity::keep_lost;
-use super::{Head, Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
+use super::journal::Journal;
+use super::log::{Log, LogStore};
+use super::registry::{Hosted, Registry};
+use super::replica::Follower;
+use crate::metrics::Metrics;
 use crate::{lock, now_ms};
 
 /// Number of updates between two snapshots.
@@ -52,25 +57,35 @@ impl Next {
     }
 }
 
-impl Repositories {
+/// Appends to the logs of which this node is the primary.
+pub(super) struct Primary {
+    pub(super) node: NodeId,
+    pub(super) cluster_id: [u8; 32],
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) store: Arc<LogStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) journal: Arc<Journal>,
+    pub(super) exporter: Arc<Exporter>,
+    pub(super) follower: Arc<Follower>,
+}
+
+impl Primary {
     /// Starts the log of a repository in this node's directory. This node becomes its primary.
-    ///
-    /// # Errors
-    /// [`RepositoryError`].
-    pub(crate) async fn add_repository(
-        self: &Arc<Self>,
+    pub(super) async fn add_repository(
+        &self,
         name: &RepositoryName,
         zones: Vec<String>,
         acknowledgement: Acknowledgement,
     ) -> Result<(), RepositoryError> {
-        let _adding = self.additions.read().await;
-        if let Ok(head) = self.repository_head(name) {
+        let _adding = self.registry.begin_addition().await;
+        if let Ok(head) = self.heads.repository_head(name) {
             return Err(RepositoryError::Taken {
                 name: name.clone(),
-                primary: self.node_called(&head.writer),
+                primary: self.heads.node_called(&head.writer),
             });
         }
-        let hosted = self.hosted(name);
+        let hosted = self.registry.hosted(name);
         if !hosted.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
@@ -89,7 +104,7 @@ impl Repositories {
             })
         };
         let (format, refs, head) = blocking(look).await?;
-        let snapshot = self.write_snapshot(&hosted, None, format, &head, &refs, None).await?;
+        let snapshot = self.exporter.write_snapshot(&hosted, None, format, &head, &refs, None).await?;
         log.refs = refs;
         let next = Next {
             zones,
@@ -108,7 +123,7 @@ impl Repositories {
 
     /// Signs, stores and publishes the next update.
     pub(super) async fn append(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         log: &mut Log,
         head: Option<Head>,
@@ -129,7 +144,7 @@ impl Repositories {
         let Next { zones, acknowledgement, format, head: points_to, pack, large, changes, snapshot } = next;
         let update = Update {
             version: velo_git::UPDATE_VERSION,
-            cluster: self.cluster.id,
+            cluster: self.cluster_id,
             repository: hosted.name.clone(),
             epoch: head.map_or(0, |head| head.epoch),
             sequence: log.last.as_ref().map_or(0, |last| last.update.sequence) + 1,
@@ -147,13 +162,13 @@ impl Repositories {
         update.check().map_err(|error| {
             RepositoryError::Refused(format!("`{}` cannot be logged: {error}", hosted.name))
         })?;
-        let entry = self.write_entry(&update).await?;
+        let entry = self.store.write_entry(&update).await?;
         let next_entry = Entry { primary: self.node, head: entry.blob };
         // Pin before publishing, so that the head is never evicted.
         for named in std::iter::once(entry).chain(update.content()) {
-            self.velod.pin(blob(named.blob), true).await?;
+            self.store.pin(named.blob).await?;
         }
-        if let Some(etcd) = &self.etcd {
+        if let Some(etcd) = self.heads.etcd() {
             let before = head.map(|head| Entry { primary: self.node, head: head.id });
             let mut done = etcd.change(&hosted.name, before, next_entry, None).await?;
             if matches!(done, Err(None)) {
@@ -165,39 +180,26 @@ impl Repositories {
                 *log = Log::default();
                 let other = found.filter(|found| found.primary != self.node);
                 return Err(match other {
-                    Some(found) => RepositoryError::Elsewhere {
-                        name: hosted.name.clone(),
-                        primary: self.node_called(&found.primary),
-                    },
+                    Some(found) => self.heads.not_primary(&hosted.name, found.primary),
                     None => RepositoryError::Moving(hosted.name.clone()),
                 });
             }
         }
-        let expect = Some(head.map_or(0, |head| head.version));
-        let change = Change { name: ref_name(&hosted.name), id: Some(blob(entry.blob)), expect };
+        let version = head.map_or(0, |head| head.version);
         // If this future is cancelled, the log stays empty and is reloaded.
         let known = std::mem::take(log);
-        let written = self.names.write_ref(&change).await;
+        let written = self.heads.publish(&hosted.name, entry.blob, version).await;
         *log = known;
-        if let Err(writer) = written? {
-            return Err(RepositoryError::Elsewhere {
-                name: hosted.name.clone(),
-                primary: self.node_called(&writer),
-            });
-        }
+        written?;
         log.advance(Link { id: entry.blob, signer: self.node, update });
-        self.remember_standing(hosted, log).await
+        self.registry.remember_standing(hosted, log).await
     }
 
     /// Logs the changes since the last update: those that the hook has reported, or those of `all` refs.
-    pub(super) async fn log_changes(
-        self: &Arc<Self>,
-        hosted: &Arc<Hosted>,
-        all: bool,
-    ) -> Result<(), RepositoryError> {
+    pub(super) async fn log_changes(&self, hosted: &Arc<Hosted>, all: bool) -> Result<(), RepositoryError> {
         let mut log = hosted.log.lock().await;
-        let head = self.own_head(&hosted.name)?;
-        self.recall(hosted, &mut log, head).await?;
+        let head = self.heads.own_head(&hosted.name)?;
+        self.follower.recall(hosted, &mut log, head).await?;
         loop {
             // Take the intents before reading the refs, so that a later change is handled in the next
             // iteration.
@@ -207,7 +209,7 @@ impl Repositories {
             };
             let names: BTreeSet<String> = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
             self.publish_once(hosted, &mut log, &names, all, &pending).await?;
-            self.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
+            self.journal.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
             if lock(&hosted.intents).committed().is_empty() {
                 break;
             }
@@ -220,44 +222,10 @@ impl Repositories {
         Ok(())
     }
 
-    /// Returns this primary's last update. If the node was killed between writing an update to etcd and
-    /// publishing it, it is published now.
-    pub(super) async fn own_last(
-        self: &Arc<Self>,
-        hosted: &Hosted,
-        head: Head,
-    ) -> Result<BlobId, RepositoryError> {
-        let Some(etcd) = &self.etcd else { return Ok(head.id) };
-        let found = etcd.read(&hosted.name).await?.filter(|found| found.primary == self.node);
-        let Some(found) = found.filter(|found| found.head != head.id) else { return Ok(head.id) };
-        let next = self.read_update(&hosted.name, found.head).await?;
-        if next.before().map(|before| before.id) != Some(head.id) {
-            return Ok(head.id);
-        }
-        let change =
-            Change { name: ref_name(&hosted.name), id: Some(blob(next.id)), expect: Some(head.version) };
-        self.names.write_ref(&change).await?.map_err(|writer| RepositoryError::Elsewhere {
-            name: hosted.name.clone(),
-            primary: self.node_called(&writer),
-        })?;
-        Ok(next.id)
-    }
-
-    pub(super) fn own_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
-        let head = self.repository_head(name)?;
-        if head.writer != self.node {
-            return Err(RepositoryError::Elsewhere {
-                name: name.clone(),
-                primary: self.node_called(&head.writer),
-            });
-        }
-        Ok(head)
-    }
-
     /// Logs the current values of the `told` refs, or of `all` refs. Other refs that are `pending` are
     /// skipped.
     async fn publish_once(
-        self: &Arc<Self>,
+        &self,
         hosted: &Arc<Hosted>,
         log: &mut Log,
         told: &BTreeSet<String>,
@@ -293,17 +261,17 @@ impl Repositories {
 
     /// Appends an update with these changes. Their objects must be in the repository.
     pub(super) async fn log_these(
-        self: &Arc<Self>,
+        &self,
         hosted: &Arc<Hosted>,
         log: &mut Log,
         changes: Vec<RefChange>,
         points_to: String,
     ) -> Result<(), RepositoryError> {
         let changes = with_symbolic(&log.refs, changes);
-        let (pack, large) = self.pack_changes(hosted, log, &changes).await?;
+        let (pack, large) = self.exporter.pack_changes(hosted, log, &changes).await?;
         let last = &log.last.as_ref().expect("recalled").update;
         let next = Next { head: points_to, pack, large, changes, ..Next::after(last) };
-        let (refs, head) = (next.changes.len(), self.own_head(&hosted.name)?);
+        let (refs, head) = (next.changes.len(), self.heads.own_head(&hosted.name)?);
         self.append(hosted, log, Some(head), next).await?;
         self.metrics.pushed_pack_bytes.inc_by(pack.map_or(0, |pack| pack.size_bytes));
         let last = log.last.as_ref().expect("just written");
@@ -317,37 +285,20 @@ impl Repositories {
         Ok(())
     }
 
-    /// Stores the pack and the Git LFS files that replicas need for these changes.
-    pub(super) async fn pack_changes(
+    /// Appends an update that refers to a new snapshot.
+    pub(super) async fn renew_snapshot(
         &self,
-        hosted: &Hosted,
-        log: &Log,
-        changes: &[RefChange],
-    ) -> Result<(Option<Named>, Vec<LargeFile>), RepositoryError> {
-        let there = log.tips();
-        let mut wanted: Vec<Oid> = changes.iter().filter_map(|change| change.new).collect();
-        wanted.retain(|oid| there.binary_search(oid).is_err());
-        if wanted.is_empty() {
-            return Ok((None, Vec::new()));
-        }
-        let (git, dir) = (hosted.git.clone(), self.cluster.files.repositories_dir());
-        let packed = blocking(move || {
-            let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
-            let file = tempfile::tempfile_in(&dir).map_err(io)?;
-            let some = git.pack(&wanted, &there, &file)?;
-            let large = git.large_files_between(&wanted, &there)?;
-            let size_bytes = file.metadata().map_err(io)?.len();
-            std::io::Seek::rewind(&mut &file).map_err(io)?;
-            Ok((some.then_some((file, size_bytes)), large))
-        });
-        let (pack, large) = packed.await?;
-        let pack = match pack {
-            Some((file, size_bytes)) => {
-                let ingested = self.velod.ingest_sized(size_bytes, file.into()).await?;
-                Some(Named { blob: ingested.blob, size_bytes })
-            }
-            None => None,
-        };
-        Ok((pack, self.take_in_large(&hosted.name, large).await?))
+        hosted: &Arc<Hosted>,
+        log: &mut Log,
+    ) -> Result<(), RepositoryError> {
+        let head = self.heads.own_head(&hosted.name)?;
+        let last = log.last.clone().expect("recalled");
+        let known = self.store.read_snapshot(&hosted.name, last.update.snapshot.blob).await.ok();
+        let (format, points_to) = (last.update.format, &last.update.head);
+        let snapshot = self
+            .exporter
+            .write_snapshot(hosted, Some(last.position()), format, points_to, &log.refs, known.as_ref())
+            .await?;
+        self.append(hosted, log, Some(head), Next { snapshot, ..Next::after(&last.update) }).await
     }
 }

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use velo_git::{GitError, RepositoryName, remove_hook};
 use velo_object::{BlobId, NodeId};
-use velo_proto::refs::Change;
 
-use super::log::Log;
-use super::scheduler::STANDINGS;
-use super::{Hosted, Repositories, RepositoryError, blob, blocking, ref_name};
+use super::error::{RepositoryError, blocking};
+use super::heads::{Heads, blob};
+use super::hooks::Hooks;
+use super::log::{Log, LogStore};
+use super::registry::{Hosted, Registry};
+use super::status::StatusReporter;
 use crate::lock;
+use crate::velod::Velod;
 
 /// Metadata table of the logs that this node wrote as a former primary. A key is the repository name and the
 /// last update; values are empty.
@@ -20,45 +23,21 @@ fn former_key(name: &RepositoryName, last: &BlobId) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], last.as_bytes()].concat()
 }
 
-impl Repositories {
-    /// Ends a log. The repository stays where it is on the primary; replicas are deleted.
-    ///
-    /// # Errors
-    /// [`RepositoryError`].
-    pub(crate) async fn remove_repository(
-        self: &Arc<Self>,
-        name: &RepositoryName,
-    ) -> Result<(), RepositoryError> {
-        self.repository_head(name)?;
-        // A leftover entry in etcd would prevent reuse of the name.
-        if let Some(etcd) = &self.etcd {
-            etcd.forget(name).await?;
-        }
-        self.names.change_ref(Change { name: ref_name(name), id: None, expect: None }).await?;
-        if let Some(etcd) = &self.etcd {
-            etcd.forget(name).await?;
-        }
-        self.news.notify_one();
-        Ok(())
-    }
+/// Deletes removed repositories, and unpins obsolete parts of logs.
+pub(super) struct Cleanup {
+    pub(super) node: NodeId,
+    pub(super) velod: Velod,
+    pub(super) heads: Arc<Heads>,
+    pub(super) store: Arc<LogStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) hooks: Arc<Hooks>,
+    pub(super) status: Arc<StatusReporter>,
+}
 
-    /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
-    fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
-        let refs = self.names.refs();
-        let held = refs.get(&ref_name(name))?;
-        held.current.id().is_none().then(|| held.current.writer())
-    }
-
+impl Cleanup {
     pub(super) fn give_up_removed(self: &Arc<Self>) {
-        let Ok(no_additions) = Arc::clone(&self.additions).try_write_owned().map(Arc::new) else { return };
-        let gone: Vec<(NodeId, Arc<Hosted>)> = {
-            let mut here = lock(&self.here);
-            let idle = |hosted: &Hosted| !lock(&hosted.shown).busy;
-            let gone = here.iter().filter(|(_, hosted)| idle(hosted));
-            let gone: Vec<_> =
-                gone.filter_map(|(name, _)| Some((self.removed_by(name)?, name.clone()))).collect();
-            gone.into_iter().filter_map(|(writer, name)| Some((writer, here.remove(&name)?))).collect()
-        };
+        let Some(no_additions) = self.registry.try_block_additions().map(Arc::new) else { return };
+        let gone = self.registry.take_removed(|name| self.heads.removed_by(name));
         for (writer, hosted) in gone {
             let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
             tokio::spawn(async move {
@@ -72,17 +51,18 @@ impl Repositories {
 
     /// Deletes a plain replica. A linked repository, the primary's copy and a copy with unlogged refs only
     /// lose their hooks.
-    async fn clear_away(self: &Arc<Self>, primary: NodeId, hosted: &Hosted) -> Result<(), RepositoryError> {
+    async fn clear_away(&self, primary: NodeId, hosted: &Hosted) -> Result<(), RepositoryError> {
         let mut log = hosted.log.lock().await;
         if log.last.is_none()
-            && let Ok(Some(last)) = self.standing(&hosted.name).await
-            && let Ok(known) = self.load_log(hosted, last, &[]).await
+            && let Ok(Some(last)) = self.registry.standing(&hosted.name).await
+            && let Ok(known) = self.store.load_log(&hosted.name, last, &[]).await
         {
             *log = known;
         }
         let followed = log.last.as_ref().is_some_and(|last| last.signer != self.node);
         let (git, own) = (hosted.git.clone(), primary == self.node || !followed);
-        let (known, name, data_dir) = (log.refs.clone(), hosted.name.clone(), self.hook_command().data_dir);
+        let (known, name, data_dir) =
+            (log.refs.clone(), hosted.name.clone(), self.hooks.hook_command().data_dir);
         let done = blocking(move || {
             let path = git.dir();
             let gone = |done: std::io::Result<()>| match done {
@@ -107,13 +87,13 @@ impl Repositories {
             self.release_log(&hosted.name, last.id, &HashSet::new()).await;
         }
         *log = Log::default();
-        self.velod.metadata_put(STANDINGS, hosted.name.as_str().as_bytes(), None).await?;
+        self.registry.remove_checkpoint(&hosted.name).await?;
         done.await
     }
 
     /// Unpins the log before the newest snapshot once all reachable copies are past it. Later replicas start
     /// from the snapshot.
-    pub(super) async fn release_old(self: &Arc<Self>, hosted: &Hosted) -> Result<(), RepositoryError> {
+    pub(super) async fn release_old(&self, hosted: &Hosted) -> Result<(), RepositoryError> {
         let (since, snapshot) = {
             let log = hosted.log.lock().await;
             let Some(last) = &log.last else { return Ok(()) };
@@ -122,11 +102,11 @@ impl Repositories {
         if lock(&hosted.shown).released >= since {
             return Ok(());
         }
-        let copies = self.repository_status(&hosted.name).await?.copies;
+        let copies = self.status.repository_status(&hosted.name).await?.copies;
         if copies.iter().any(|(_, copy)| copy.as_ref().map_or(true, |copy| copy.sequence < since)) {
             return Ok(());
         }
-        let snapshot = self.read_snapshot(&hosted.name, snapshot).await?;
+        let snapshot = self.store.read_snapshot(&hosted.name, snapshot).await?;
         if let Some(last) = snapshot.last {
             // Unchanged packs belong to both snapshots.
             let kept = snapshot.content().map(|content| content.blob).collect();
@@ -147,7 +127,7 @@ impl Repositories {
     }
 
     /// Unpins the logs that this node wrote as a former primary, once a later snapshot covers them.
-    pub(super) async fn release_former(self: &Arc<Self>, hosted: &Hosted) -> Result<(), RepositoryError> {
+    pub(super) async fn release_former(&self, hosted: &Hosted) -> Result<(), RepositoryError> {
         let name = &hosted.name;
         let newest = {
             let log = hosted.log.lock().await;
@@ -158,12 +138,12 @@ impl Repositories {
         for (key, _) in self.velod.metadata_scan(FORMER).await? {
             let id = key.strip_prefix(prefix.as_slice()).and_then(|id| id.try_into().ok());
             let Some(last) = id.map(BlobId::from_bytes) else { continue };
-            let own = self.read_update(name, last).await;
+            let own = self.store.read_update(name, last).await;
             if own.as_ref().is_ok_and(|own| own.update.snapshot.blob == newest) {
                 continue;
             }
-            let kept = match self.read_snapshot(name, newest).await {
-                Ok(snapshot) if self.own_head(name).is_ok() => {
+            let kept = match self.store.read_snapshot(name, newest).await {
+                Ok(snapshot) if self.heads.own_head(name).is_ok() => {
                     snapshot.content().map(|content| content.blob).collect()
                 }
                 _ => HashSet::new(),
@@ -176,7 +156,7 @@ impl Repositories {
     }
 
     /// Unpins the blobs of a log, except `kept`, from `last` back to the first update that is not pinned.
-    async fn release_log(self: &Arc<Self>, name: &RepositoryName, last: BlobId, kept: &HashSet<BlobId>) {
+    async fn release_log(&self, name: &RepositoryName, last: BlobId, kept: &HashSet<BlobId>) {
         let mut next = Some(last);
         let mut snapshot = None;
         while let Some(id) = next {
@@ -184,7 +164,7 @@ impl Repositories {
             if !stat.iter().flatten().any(|stat| stat.complete && stat.pinned) {
                 break;
             }
-            let Ok(link) = self.read_update(name, id).await else { break };
+            let Ok(link) = self.store.read_update(name, id).await else { break };
             let mut free = vec![id];
             // Git LFS files stay pinned: a user or another repository may have pinned the same file.
             free.extend(link.update.pack.map(|pack| pack.blob));
@@ -192,7 +172,7 @@ impl Repositories {
                 let named = link.update.snapshot.blob;
                 snapshot = Some(named);
                 free.push(named);
-                let files = self.read_snapshot(name, named).await;
+                let files = self.store.read_snapshot(name, named).await;
                 free.extend(files.iter().flat_map(|snapshot| &snapshot.files).map(|file| file.content.blob));
             }
             for id in free.into_iter().filter(|id| !kept.contains(id)) {

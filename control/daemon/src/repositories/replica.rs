@@ -14,11 +14,18 @@ use velo_git::{
 };
 use velo_object::{BlobId, Named, NodeId};
 
-use super::log::{Log, UNKNOWN_SIGNER};
-use super::offer::OWN;
-use super::{Head, Hosted, Repositories, RepositoryError, blocking};
+use super::error::{RepositoryError, blocking};
+use super::heads::{Head, Heads};
+use super::hooks::Hooks;
+use super::integrity::Integrity;
+use super::journal::Journal;
+use super::log::{Log, LogStore, UNKNOWN_SIGNER};
+use super::registry::{Hosted, Registry};
+use super::removal::Cleanup;
 use crate::lock;
 
+/// Prefix of the refs that only nodes write.
+const OWN: &str = "refs/velo/";
 /// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
 const STALE_LOCK: Duration = Duration::from_secs(10);
 
@@ -34,26 +41,37 @@ struct Way {
     undone: BTreeSet<String>,
 }
 
-impl Repositories {
+/// Loads logs, and applies them to local repositories.
+pub(super) struct Follower {
+    pub(super) node: NodeId,
+    pub(super) cluster_id: [u8; 32],
+    /// Whether `git fsck` runs before a new replica serves.
+    pub(super) check_first_copy: bool,
+    pub(super) heads: Arc<Heads>,
+    pub(super) store: Arc<LogStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) journal: Arc<Journal>,
+    pub(super) integrity: Arc<Integrity>,
+    pub(super) hooks: Arc<Hooks>,
+    pub(super) cleanup: Arc<Cleanup>,
+}
+
+impl Follower {
     /// Applies the missing updates. With `all`, also compares the refs that they do not change. Returns
     /// whether local changes were kept as conflicts. Does nothing on the primary, whose refs are ahead of the
     /// log.
-    pub(super) async fn follow_log(
-        self: &Arc<Self>,
-        hosted: &Arc<Hosted>,
-        all: bool,
-    ) -> Result<bool, RepositoryError> {
+    pub(super) async fn follow_log(&self, hosted: &Arc<Hosted>, all: bool) -> Result<bool, RepositoryError> {
         let mut log = hosted.log.lock().await;
         // Take the intents before reading the head: that head includes them, or no head ever will.
         let told = lock(&hosted.intents).committed();
-        let head = self.repository_head(&hosted.name)?;
+        let head = self.heads.repository_head(&hosted.name)?;
         // The previous holder of the lock may have made this node the primary.
         if head.writer == self.node {
             return Ok(false);
         }
-        let from = self.log_sources(head.writer);
-        self.fetch_blobs(&hosted.name, "the newest update", &[(head.id, None)], &from).await?;
-        let newest = self.read_update(&hosted.name, head.id).await?;
+        let from = self.store.log_sources(head.writer);
+        self.store.fetch_blobs(&hosted.name, "the newest update", &[(head.id, None)], &from).await?;
+        let newest = self.store.read_update(&hosted.name, head.id).await?;
         let recalled = self.recall(hosted, &mut log, head).await;
         lock(&hosted.shown).newest = newest.update.sequence;
         if recalled.is_err() || log.last.is_none() || !hosted.git.dir().exists() {
@@ -66,14 +84,14 @@ impl Repositories {
         let all = all || log.last.as_ref().is_none_or(|last| last.signer == self.node);
         let unlogged = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
         let kept = self.advance_to(hosted, &mut log, head, newest, all, unlogged).await?;
-        self.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
+        self.journal.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
         Ok(kept)
     }
 
     /// Advances the repository from the end of `log` to the `newest` update. Returns whether local changes
     /// were kept as conflicts.
     async fn advance_to(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         log: &mut Log,
         head: Head,
@@ -81,10 +99,10 @@ impl Repositories {
         mut all: bool,
         unlogged: BTreeSet<String>,
     ) -> Result<bool, RepositoryError> {
-        let (from, there) = (self.log_sources(head.writer), hosted.git.dir().exists());
+        let (from, there) = (self.store.log_sources(head.writer), hosted.git.dir().exists());
         let seen =
             log.last.as_ref().filter(|last| last.update.epoch == head.epoch).map(|last| last.update.sequence);
-        let chain = Chain::begin(&self.cluster.id, &hosted.name, (head.writer, head.epoch), seen, newest);
+        let chain = Chain::begin(&self.cluster_id, &hosted.name, (head.writer, head.epoch), seen, newest);
         let mut chain = chain.map_err(|source| self.refused(hosted, source))?;
         let mut is_whole = false;
         let mut way = match self.way(hosted, log, &mut chain, &from).await {
@@ -117,12 +135,12 @@ impl Repositories {
             false => self.take_updates(hosted, &way, all, &from).await?,
         };
         if let Some(own) = log.last.as_ref().filter(|last| last.signer == self.node) {
-            self.remember_former(&hosted.name, own.id).await?;
+            self.cleanup.remember_former(&hosted.name, own.id).await?;
         }
         let mut next = Log { last: way.from, refs: way.base, since: log.since, since_by: log.since_by };
         way.links.into_iter().for_each(|link| next.advance(link));
         *log = next;
-        self.remember_standing(hosted, log).await?;
+        self.registry.remember_standing(hosted, log).await?;
         // Refs that this node lost as primary are restored now.
         lock(&hosted.shown).lost = None;
         let last = log.last.as_ref().expect("the log has an end");
@@ -141,7 +159,7 @@ impl Repositories {
 
     /// Finds the steps from the local state to the head. Returns `None` if there is no common update.
     async fn way(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         log: &Log,
         chain: &mut Chain,
@@ -158,7 +176,7 @@ impl Repositories {
                     own.update.undo(&mut base);
                     undone.extend(own.update.changes.iter().map(|change| change.name.clone()));
                     let Some(before) = own.before() else { return Ok(None) };
-                    own = self.read_update(&hosted.name, before.id).await?;
+                    own = self.store.read_update(&hosted.name, before.id).await?;
                 }
             }
         }
@@ -168,23 +186,23 @@ impl Repositories {
 
     /// Fetches the next batch of older updates into the chain.
     async fn extend(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         chain: &mut Chain,
         from: &[NodeId],
     ) -> Result<(), RepositoryError> {
         let wanted: Vec<BlobId> = chain.wanted().to_vec();
         let blobs: Vec<(BlobId, Option<u64>)> = wanted.iter().map(|id| (*id, None)).collect();
-        self.fetch_blobs(&hosted.name, "a part of the log", &blobs, from).await?;
+        self.store.fetch_blobs(&hosted.name, "a part of the log", &blobs, from).await?;
         for id in wanted {
-            let link = self.read_update(&hosted.name, id).await?;
+            let link = self.store.read_update(&hosted.name, id).await?;
             chain.extend(link).map_err(|source| self.refused(hosted, source))?;
         }
         Ok(())
     }
 
     async fn links_since(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         chain: &mut Chain,
         known: Option<Position>,
@@ -198,23 +216,23 @@ impl Repositories {
 
     /// Fetches and installs the newest snapshot.
     async fn begin_from_snapshot(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         newest: &Link,
         from: &[NodeId],
     ) -> Result<Arc<Snapshot>, RepositoryError> {
         let (name, began) = (&hosted.name, Instant::now());
         let named = newest.update.snapshot;
-        self.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], from).await?;
-        let snapshot = self.read_snapshot(name, named.blob).await?;
-        self.fetch_content(name, "the packs", snapshot.content(), from).await?;
+        self.store.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], from).await?;
+        let snapshot = self.store.read_snapshot(name, named.blob).await?;
+        self.store.fetch_content(name, "the packs", snapshot.content(), from).await?;
         let mut sources = Vec::new();
         for content in snapshot.content() {
-            let (file, offset_bytes) = self.open_blob(content.blob).await?;
+            let (file, offset_bytes) = self.store.open_blob(content.blob).await?;
             sources.push(Source { file, offset_bytes });
         }
         let (path, hook, check) =
-            (hosted.git.dir().to_owned(), self.hook_command(), self.settings.check_first_copy);
+            (hosted.git.dir().to_owned(), self.hooks.hook_command(), self.check_first_copy);
         if path.is_symlink() && !path.exists() {
             return Err(RepositoryError::Refused(format!(
                 "the repository that {path} links to is gone: restore it, or delete the link so that this node fetches its own copy",
@@ -223,13 +241,13 @@ impl Repositories {
         }
         let first = !path.exists();
         if first {
-            self.note_soundness(hosted, Some("")).await?;
+            self.integrity.note_soundness(hosted, Some("")).await?;
         }
         let snapshot: Arc<Snapshot> = Arc::new(snapshot);
         let laid = Arc::clone(&snapshot);
         blocking(move || install(&path, &laid, &sources, &hook, check)).await?;
         if first && check {
-            self.note_soundness(hosted, None).await?;
+            self.integrity.note_soundness(hosted, None).await?;
         }
         let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
         let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -239,22 +257,22 @@ impl Repositories {
 
     /// Fetches the packs of the updates, checks connectivity, and updates the refs.
     async fn take_updates(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         way: &Way,
         all: bool,
         from: &[NodeId],
     ) -> Result<Applied, RepositoryError> {
         let content = way.links.iter().flat_map(|link| link.update.content());
-        self.fetch_content(&hosted.name, "a pack", content, from).await?;
+        self.store.fetch_content(&hosted.name, "a pack", content, from).await?;
         let packs: Vec<Named> = way.links.iter().filter_map(|link| link.update.pack).collect();
         let mut files = Vec::with_capacity(packs.len());
         for pack in &packs {
-            let (file, offset_bytes) = self.open_blob(pack.blob).await?;
+            let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
             files.push((file, offset_bytes, pack.size_bytes));
         }
         for link in &way.links {
-            self.put_large(hosted, &link.update.large).await?;
+            self.store.put_large(&hosted.git, &link.update.large).await?;
         }
         let mut refs = way.base.clone();
         way.links.iter().for_each(|link| link.update.apply(&mut refs));
@@ -297,44 +315,50 @@ impl Repositories {
     /// Applies the updates that a primary wrote after the backup from which it was restored. Otherwise it
     /// would log its old refs as changes, and all replicas would lose these pushes. Returns whether there
     /// were any.
-    async fn recover_own_updates(
-        self: &Arc<Self>,
-        hosted: &Hosted,
-        log: &mut Log,
-    ) -> Result<bool, RepositoryError> {
+    async fn recover_own_updates(&self, hosted: &Hosted, log: &mut Log) -> Result<bool, RepositoryError> {
         let name = &hosted.name;
-        let Ok(head) = self.own_head(name) else { return Ok(false) };
+        let Ok(head) = self.heads.own_head(name) else { return Ok(false) };
         if log.last.as_ref().is_some_and(|last| last.id == head.id) {
             return Ok(false);
         }
-        let Some(standing) = self.standing(name).await?.filter(|last| *last != head.id) else {
+        let Some(standing) = self.registry.standing(name).await?.filter(|last| *last != head.id) else {
             return Ok(false);
         };
         // A primary pins each update before publishing it. So a pinned head means that the node was killed
         // before it saved its checkpoint.
-        if self.is_pinned(head.id).await? {
+        if self.store.is_pinned(head.id).await? {
             return Ok(false);
         }
-        let from = self.log_sources(self.node);
-        self.fetch_blobs(name, "the newest update", &[(head.id, None)], &from).await?;
-        let newest = self.read_update(name, head.id).await?;
+        let from = self.store.log_sources(self.node);
+        self.store.fetch_blobs(name, "the newest update", &[(head.id, None)], &from).await?;
+        let newest = self.store.read_update(name, head.id).await?;
         tracing::warn!(repository = %name, sequence = newest.update.sequence, "this primary is behind its own log and fetches the later pushes");
         // If the old entries are gone, start from the newest snapshot.
-        *log = self.load_log(hosted, standing, &from).await.unwrap_or_default();
+        *log = self.store.load_log(&hosted.name, standing, &from).await.unwrap_or_default();
         self.advance_to(hosted, log, head, newest, false, BTreeSet::new()).await?;
         // The fetched updates are not pinned, so a new snapshot is due.
         log.since_by = None;
         Ok(true)
     }
 
-    async fn is_pinned(&self, update: BlobId) -> Result<bool, RepositoryError> {
-        Ok(self.velod.stat(vec![update]).await?.into_iter().flatten().any(|stat| stat.pinned))
+    /// Returns this primary's last update. If the node was killed between writing an update to etcd and
+    /// publishing it, it is published now.
+    async fn own_last(&self, hosted: &Hosted, head: Head) -> Result<BlobId, RepositoryError> {
+        let Some(etcd) = self.heads.etcd() else { return Ok(head.id) };
+        let found = etcd.read(&hosted.name).await?.filter(|found| found.primary == self.node);
+        let Some(found) = found.filter(|found| found.head != head.id) else { return Ok(head.id) };
+        let next = self.store.read_update(&hosted.name, found.head).await?;
+        if next.before().map(|before| before.id) != Some(head.id) {
+            return Ok(head.id);
+        }
+        self.heads.publish(&hosted.name, next.id, head.version).await?;
+        Ok(next.id)
     }
 
     /// Loads the log unless it is loaded: up to the head on the primary, and up to the checkpoint on a
     /// replica.
     pub(super) async fn recall(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
         log: &mut Log,
         head: Head,
@@ -345,11 +369,11 @@ impl Repositories {
         let last = if head.writer == self.node {
             Some(self.own_last(hosted, head).await?)
         } else {
-            self.standing(&hosted.name).await?
+            self.registry.standing(&hosted.name).await?
         };
         if let Some(last) = last {
-            *log = self.load_log(hosted, last, &self.log_sources(head.writer)).await?;
-            if head.writer == self.node && !self.is_pinned(last).await? {
+            *log = self.store.load_log(&hosted.name, last, &self.store.log_sources(head.writer)).await?;
+            if head.writer == self.node && !self.store.is_pinned(last).await? {
                 // The node fetched its own updates, but stopped before it wrote the next snapshot.
                 log.since_by = None;
             }

@@ -3,19 +3,26 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-use velo_git::{CONFLICTS, RepositoryName};
-use velo_object::BlobId;
+use tokio::sync::Notify;
+use velo_object::NodeId;
 use velo_proto::backoff::Backoff;
-use velo_proto::refs::REPOSITORIES;
 
-use super::acknowledgement::Reached;
-use super::log::Log;
-use super::{Head, Hosted, Repositories, RepositoryError, blocking};
+use super::error::{RepositoryError, blocking};
+use super::failover::Failover;
+use super::heads::{Head, Heads};
+use super::hooks::Hooks;
+use super::integrity::Integrity;
+use super::journal::Journal;
+use super::log::LogStore;
+use super::offer::Offers;
+use super::primary::Primary;
+use super::registry::{Hosted, Registry};
+use super::removal::Cleanup;
+use super::replica::Follower;
+use super::takeover::Takeovers;
+use crate::cluster::Cluster;
 use crate::lock;
 
-/// Metadata table: repository name → [`Standing`].
-pub(super) const STANDINGS: &str = "repositories";
 /// Interval of the loop in the absence of notifications.
 const LOOK: Duration = Duration::from_secs(1);
 /// Interval of the full scan, which finds changes that bypassed the hooks, and repairs the hooks.
@@ -23,62 +30,45 @@ const SCAN: Duration = Duration::from_secs(30);
 /// Initial and maximum delay after a failure.
 const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
 
-/// The stored position of a local repository in its log.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Standing {
-    /// The last applied update.
-    last: BlobId,
+/// Runs at most one synchronisation task for each repository.
+pub(super) struct Scheduler {
+    pub(super) node: NodeId,
+    pub(super) cluster: Arc<Cluster>,
+    /// Wakes the scheduler when a log or a repository has changed.
+    pub(super) wakeup: Arc<Notify>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) store: Arc<LogStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) journal: Arc<Journal>,
+    pub(super) integrity: Arc<Integrity>,
+    pub(super) hooks: Arc<Hooks>,
+    pub(super) cleanup: Arc<Cleanup>,
+    pub(super) follower: Arc<Follower>,
+    pub(super) primary: Arc<Primary>,
+    pub(super) offers: Arc<Offers>,
+    pub(super) takeovers: Arc<Takeovers>,
+    pub(super) failover: Arc<Failover>,
 }
 
-impl Hosted {
-    /// Updates the status from the log, and wakes the tasks that wait for an update.
-    pub(super) fn show(&self, log: &Log) {
-        let Some(last) = &log.last else { return };
-        self.reached.send_replace(Reached::of(log));
-        let mut shown = lock(&self.shown);
-        (shown.sequence, shown.newest) = (last.update.sequence, last.update.sequence);
-        shown.acknowledgement = Some(last.update.acknowledgement);
-        let from = log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
-        shown.conflicts = from.map(|(name, _)| name.clone()).collect();
-    }
-}
-
-impl Repositories {
-    pub(super) async fn standing(&self, name: &RepositoryName) -> Result<Option<BlobId>, RepositoryError> {
-        let value = self.velod.metadata_get(STANDINGS, name.as_str().as_bytes()).await?;
-        Ok(value
-            .and_then(|value| postcard::from_bytes::<Standing>(&value).ok())
-            .map(|standing| standing.last))
-    }
-
-    /// Stores the checkpoint of a repository and updates its status.
-    pub(super) async fn remember_standing(&self, hosted: &Hosted, log: &Log) -> Result<(), RepositoryError> {
-        let Some(last) = &log.last else { return Ok(()) };
-        let value = postcard::to_stdvec(&Standing { last: last.id }).expect("plain data");
-        self.velod.metadata_put(STANDINGS, hosted.name.as_str().as_bytes(), Some(value)).await?;
-        hosted.show(log);
-        Ok(())
-    }
-
+impl Scheduler {
     /// Loads the stored state of all local repositories, including those that were removed since.
-    pub(super) async fn recall_hosted(self: &Arc<Self>) -> Result<(), RepositoryError> {
-        for (name, _) in self.velod.metadata_scan(STANDINGS).await? {
-            let Ok(name) = String::from_utf8_lossy(&name).parse() else { continue };
-            let hosted = self.hosted(&name);
+    pub(super) async fn recall_hosted(&self) -> Result<(), RepositoryError> {
+        for name in self.registry.stored_names().await? {
+            let hosted = self.registry.hosted(&name);
             // The status may be requested before the log is loaded.
-            if let Ok(Some(last)) = self.standing(&name).await
-                && let Ok(last) = self.read_update(&name, last).await
+            if let Ok(Some(last)) = self.registry.standing(&name).await
+                && let Ok(last) = self.store.read_update(&name, last).await
             {
                 let mut shown = lock(&hosted.shown);
                 (shown.sequence, shown.newest) = (last.update.sequence, last.update.sequence);
             }
         }
-        self.recall_intents().await?;
-        self.recall_soundness().await
+        self.journal.recall_intents(&self.registry).await?;
+        self.integrity.recall_soundness(&self.registry).await
     }
 
     /// Synchronises the repositories for as long as the node runs.
-    pub(crate) async fn repositories_loop(self: Arc<Self>) {
+    pub(super) async fn repositories_loop(self: Arc<Self>) {
         while let Err(error) = self.recall_hosted().await {
             tracing::debug!(%error, "the repositories of this node are not known yet");
             tokio::time::sleep(LOOK).await;
@@ -87,38 +77,29 @@ impl Repositories {
         if let Err(error) = std::fs::create_dir_all(self.cluster.files.repositories_dir()) {
             tracing::warn!(%error, "there is no folder for repositories");
         }
-        if self.etcd.is_some() {
+        if self.heads.etcd().is_some() {
             let this = Arc::clone(&self);
             tokio::spawn(async move {
-                if let Some(etcd) = &this.etcd {
+                if let Some(etcd) = this.heads.etcd() {
                     etcd.stay_alive(this.node).await;
                 }
             });
         }
         loop {
-            for (name, head) in self.repository_heads() {
-                let hosted = self.hosted(&name);
-                self.look_after_primary(&hosted, head);
+            for (name, head) in self.heads.repository_heads() {
+                let hosted = self.registry.hosted(&name);
+                self.failover.look_after_primary(&hosted, head);
                 if self.is_due(&hosted, head) {
                     let this = Arc::clone(&self);
                     tokio::spawn(async move { this.work_on(hosted, head).await });
                 }
             }
-            self.give_up_removed();
+            self.cleanup.give_up_removed();
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}
-                () = self.news.notified() => {}
+                () = self.wakeup.notified() => {}
             }
         }
-    }
-
-    pub(super) fn repository_heads(&self) -> Vec<(RepositoryName, Head)> {
-        let refs = self.names.refs();
-        let held = refs.beginning_with(REPOSITORIES).filter_map(|held| {
-            let name = held.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
-            Some((name, Head::of(&held.current)?))
-        });
-        held.collect()
     }
 
     /// Returns whether work is due. If so, the repository is marked busy and the caller must do the work.
@@ -151,7 +132,8 @@ impl Repositories {
             self.serve_replica(&hosted, scan).await
         };
         // If the primary has changed meanwhile, the full scan must be repeated.
-        let same_primary = self.repository_head(&hosted.name).is_ok_and(|now| now.writer == head.writer);
+        let same_primary =
+            self.heads.repository_head(&hosted.name).is_ok_and(|now| now.writer == head.writer);
         let mut shown = lock(&hosted.shown);
         shown.busy = false;
         match done {
@@ -176,23 +158,19 @@ impl Repositories {
             }
         }
         drop(shown);
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 
-    async fn serve_primary(
-        self: &Arc<Self>,
-        hosted: &Arc<Hosted>,
-        scan: bool,
-    ) -> Result<(), RepositoryError> {
+    async fn serve_primary(&self, hosted: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
         if !hosted.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(hosted.name.clone()));
         }
-        let finished = self.finish_intents(hosted).await?;
-        self.log_changes(hosted, scan || finished).await?;
+        let finished = self.journal.finish_intents(hosted).await?;
+        self.primary.log_changes(hosted, scan || finished).await?;
         if scan {
-            self.renew_hooks(hosted).await;
-            self.release_old(hosted).await?;
-            self.release_former(hosted).await?;
+            self.hooks.renew_hooks(hosted).await;
+            self.cleanup.release_old(hosted).await?;
+            self.cleanup.release_former(hosted).await?;
             let git = hosted.git.clone();
             let removed = blocking(move || git.renew_index().map(|_| git.unlock_abandoned())).await?;
             if removed > 0 {
@@ -202,11 +180,7 @@ impl Repositories {
         Ok(())
     }
 
-    async fn serve_replica(
-        self: &Arc<Self>,
-        hosted: &Arc<Hosted>,
-        scan: bool,
-    ) -> Result<(), RepositoryError> {
+    async fn serve_replica(&self, hosted: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
         let new = !hosted.git.dir().exists();
         if new && !self.is_wanted_here(hosted, scan).await? {
             return Ok(());
@@ -214,26 +188,26 @@ impl Repositories {
         // A primary follows a new one only if etcd agrees.
         let own = !new && self.was_primary(hosted).await;
         if own || !new && scan {
-            match self.reclaim(hosted).await {
+            match self.takeovers.reclaim(hosted).await {
                 Ok(true) => return Ok(()),
                 Err(error) if own => return Err(error),
                 _ => {}
             }
         }
-        let kept = self.follow_log(hosted, scan).await?;
+        let kept = self.follower.follow_log(hosted, scan).await?;
         // This node may have become the primary while it waited for the log.
-        if self.repository_head(&hosted.name)?.writer == self.node {
+        if self.heads.repository_head(&hosted.name)?.writer == self.node {
             return Ok(());
         }
         if new {
-            tokio::spawn(Arc::clone(self).check_behind(Arc::clone(hosted)));
+            tokio::spawn(Arc::clone(&self.integrity).check_behind(Arc::clone(hosted)));
         }
         if scan || kept {
-            self.offer_conflicts(hosted).await?;
+            self.offers.offer_conflicts(hosted).await?;
         }
         if scan {
-            self.renew_hooks(hosted).await;
-            self.release_former(hosted).await?;
+            self.hooks.renew_hooks(hosted).await;
+            self.cleanup.release_former(hosted).await?;
             let git = hosted.git.clone();
             blocking(move || git.tidy().and_then(|()| git.renew_index())).await?;
         }
@@ -247,14 +221,14 @@ impl Repositories {
 
     /// Returns whether this node's zone keeps replicas. That needs the newest update, so a negative result is
     /// cached until the next scan.
-    async fn is_wanted_here(self: &Arc<Self>, hosted: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
+    async fn is_wanted_here(&self, hosted: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
         if lock(&hosted.shown).elsewhere && !scan {
             return Ok(false);
         }
-        let head = self.repository_head(&hosted.name)?;
-        let from = self.log_sources(head.writer);
-        self.fetch_blobs(&hosted.name, "the newest update", &[(head.id, None)], &from).await?;
-        let zones = self.read_update(&hosted.name, head.id).await?.update.zones;
+        let head = self.heads.repository_head(&hosted.name)?;
+        let from = self.store.log_sources(head.writer);
+        self.store.fetch_blobs(&hosted.name, "the newest update", &[(head.id, None)], &from).await?;
+        let zones = self.store.read_update(&hosted.name, head.id).await?.update.zones;
         let wanted = zones.is_empty() || zones.contains(&self.cluster.profile.zone);
         lock(&hosted.shown).elsewhere = !wanted;
         Ok(wanted)

@@ -1,18 +1,26 @@
 //! The status of repositories: where they are, how up to date each node is, and whether they are sound.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use velo_git::{CONFLICTS, Oid, RefChange, RepositoryName};
+use velo_api::Severity;
+use velo_git::RepositoryName;
 use velo_object::NodeId;
 use velo_proto::questions::{Copy, RepositoryRequest, RepositoryResponse};
 
-use super::{Repositories, RepositoryError, blocking};
+use super::client::Client;
+use super::error::RepositoryError;
+use super::heads::Heads;
+use super::registry::Registry;
+use crate::cluster::Cluster;
 use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 
 /// Maximum number of concurrent status requests.
 const AT_ONCE: usize = 16;
+/// Duration of failures after which the node's status reports them. Most are transient.
+const LASTING: Duration = Duration::from_secs(10);
 /// Maximum number of conflicts in a status.
 const MOST_CONFLICTS: usize = 100;
 
@@ -23,10 +31,19 @@ pub(crate) struct Whereabouts {
     pub(crate) copies: Vec<(NodeId, Result<Copy, String>)>,
 }
 
-impl Repositories {
+/// Reports the state of local and remote copies.
+pub(super) struct StatusReporter {
+    pub(super) node: NodeId,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) client: Arc<Client>,
+}
+
+impl StatusReporter {
     /// Returns the status of the local copy, if there is one.
     pub(super) fn repository_copy(&self, name: &RepositoryName) -> Option<Copy> {
-        let hosted = lock(&self.here).get(name).cloned()?;
+        let hosted = self.registry.find(name)?;
         let shown = lock(&hosted.shown);
         if !hosted.git.dir().is_dir() && shown.problem.is_none() {
             return None;
@@ -50,8 +67,8 @@ impl Repositories {
     }
 
     /// Returns all repositories, each with its primary and the status of the local copy.
-    pub(crate) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
-        let heads = self.repository_heads().into_iter();
+    pub(super) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
+        let heads = self.heads.repository_heads().into_iter();
         heads.map(|(name, head)| (name.clone(), head.writer, self.repository_copy(&name))).collect()
     }
 
@@ -59,14 +76,15 @@ impl Repositories {
     ///
     /// # Errors
     /// [`RepositoryError::Absent`].
-    pub(crate) async fn repository_status(
-        self: &Arc<Self>,
+    pub(super) async fn repository_status(
+        &self,
         name: &RepositoryName,
     ) -> Result<Whereabouts, RepositoryError> {
-        let primary = self.repository_head(name)?.writer;
+        let primary = self.heads.repository_head(name)?.writer;
         let others = self.cluster.reachable();
         let asked = others.into_iter().map(|node| async move {
-            let copy = self.ask_repository(node, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
+            let copy =
+                self.client.ask_repository(node, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
             match copy {
                 Ok(RepositoryResponse::Copy(copy)) => Some((node, Ok(copy?))),
                 Ok(_) => None,
@@ -80,54 +98,44 @@ impl Repositories {
         Ok(Whereabouts { primary, copies })
     }
 
-    /// Enables the object index of the local copy. Returns the number of objects.
-    ///
-    /// # Errors
-    /// [`RepositoryError`].
-    pub(crate) async fn index_repository(&self, name: &RepositoryName) -> Result<u64, RepositoryError> {
-        self.repository_head(name)?;
-        let git = self.hosted(name).git.clone();
-        if !git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(name.clone()));
+    /// Returns the problems of the local repositories, each with its remedy.
+    pub(super) fn repository_problems(&self) -> Vec<(Severity, String)> {
+        let mut found = Vec::new();
+        for (name, head) in self.heads.repository_heads() {
+            let Some(hosted) = self.registry.find(&name) else { continue };
+            let (path, primary) = (hosted.git.dir(), head.writer == self.node);
+            if primary && !path.is_dir() {
+                let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
+                found.push((
+                    Severity::Error,
+                    format!(
+                        "the repository `{name}`, whose primary is this node, is gone from {}: restore it (check that its disk is mounted), or run `velo repo promote --force {name}` on a node that has a replica; the replicas keep what they have",
+                        target.display()
+                    ),
+                ));
+                continue;
+            }
+            let shown = lock(&hosted.shown);
+            if let Some((gone, all)) = shown.lost.filter(|_| primary) {
+                found.push((
+                    Severity::Error,
+                    format!(
+                        "{gone} of {all} refs of the repository `{name}` have disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
+                        path.display()
+                    ),
+                ));
+            }
+            let lasts = shown.failing_since.is_some_and(|since| since.elapsed() >= LASTING);
+            if let Some(damage) = &shown.damage {
+                let text = format!(
+                    "the repository `{name}` is damaged on this node ({damage}): repair it, then run `velo repo verify {name}`"
+                );
+                found.push((Severity::Error, text));
+            } else if let Some(problem) = shown.problem.as_ref().filter(|_| lasts) {
+                let severity = if primary { Severity::Error } else { Severity::Warning };
+                found.push((severity, format!("the repository `{name}`: {problem}")));
+            }
         }
-        blocking(move || git.index()).await
-    }
-
-    /// Compares all local refs with the log and runs `git fsck`. Returns the problems found.
-    ///
-    /// # Errors
-    /// [`RepositoryError`] if the check could not run.
-    pub(crate) async fn verify_repository(
-        self: &Arc<Self>,
-        name: &RepositoryName,
-    ) -> Result<Vec<String>, RepositoryError> {
-        let head = self.repository_head(name)?;
-        let hosted = self.hosted(name);
-        if !hosted.git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(name.clone()));
-        }
-        if head.writer == self.node {
-            self.log_changes(&hosted, true).await?;
-        }
-        let mut log = hosted.log.lock().await;
-        self.recall(&hosted, &mut log, head).await?;
-        // Refs with a transaction in progress may differ.
-        let mut changing = lock(&hosted.intents).pending();
-        let (git, known, own) =
-            (hosted.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
-        let differing = blocking(move || Ok(RefChange::between(&known, &git.refs(None)?))).await?;
-        drop(log);
-        changing.extend(lock(&hosted.intents).pending());
-        let value = |oid: Option<Oid>| oid.map_or("gone".to_owned(), |oid| oid.to_string());
-        let differing = differing
-            .into_iter()
-            .filter(|change| !change.name.starts_with(&own) && !changing.contains(&change.name));
-        let mut wrong: Vec<String> = differing
-            .map(|change| {
-                format!("{} is {} here, and {} in the log", change.name, value(change.new), value(change.old))
-            })
-            .collect();
-        wrong.extend(self.check_objects(&hosted).await?);
-        Ok(wrong)
+        found
     }
 }

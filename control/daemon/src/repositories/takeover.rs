@@ -11,24 +11,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
-use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
-use velo_proto::refs::Change;
 
+use super::client::{Client, HAND_OVER};
+use super::error::RepositoryError;
 use super::etcd::Entry;
-use super::{Head, Hosted, Repositories, RepositoryError, blob, ref_name};
+use super::heads::Heads;
+use super::integrity::Integrity;
+use super::journal::Journal;
+use super::log::LogStore;
+use super::primary::Primary;
+use super::registry::{Hosted, Registry};
+use super::replica::Follower;
 use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 
 /// Time for which a primary refuses pushes after a handover.
 const CLOSED: Duration = Duration::from_secs(10);
-/// Time to wait for a pushed name update before synchronising with the primary.
-const NEWS: Duration = Duration::from_millis(300);
-/// Timeout of requests that make the primary write to its log.
-pub(super) const HAND_OVER: Duration = Duration::from_secs(30);
 
 /// The kind of takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,61 +44,30 @@ pub(crate) enum Manner {
     Alone,
 }
 
-impl Repositories {
-    /// Handles a request of another node.
-    pub(crate) async fn answer_repository(
-        self: &Arc<Self>,
-        from: NodeId,
-        question: RepositoryRequest,
-    ) -> RepositoryResponse {
-        let answered = match question {
-            RepositoryRequest::Copy(name) => Ok(RepositoryResponse::Copy(self.repository_copy(&name))),
-            RepositoryRequest::HandOver(name) => {
-                self.hand_over(from, &name).await.map(RepositoryResponse::Last)
-            }
-            RepositoryRequest::Keep(name, id) => {
-                self.take_offer(from, &name, id, true).await.map(RepositoryResponse::Last)
-            }
-            RepositoryRequest::Push(name, id) => {
-                self.take_offer(from, &name, id, false).await.map(RepositoryResponse::Last)
-            }
-            RepositoryRequest::Reached(name, update) => {
-                self.reach(&name, update).await.map(RepositoryResponse::Last)
-            }
-            RepositoryRequest::Acknowledge(name, level) => {
-                let set = self.set_acknowledgement(&name, level).await;
-                set.and_then(|()| Ok(RepositoryResponse::Last(self.repository_head(&name)?.id)))
-            }
-        };
-        answered.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))
-    }
+/// Both sides of a change of primary.
+pub(super) struct Takeovers {
+    pub(super) node: NodeId,
+    /// Wakes the scheduler when a log or a repository has changed.
+    pub(super) wakeup: Arc<Notify>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) store: Arc<LogStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) journal: Arc<Journal>,
+    pub(super) integrity: Arc<Integrity>,
+    pub(super) client: Arc<Client>,
+    pub(super) follower: Arc<Follower>,
+    pub(super) primary: Arc<Primary>,
+}
 
-    pub(super) async fn ask_repository(
-        &self,
-        node: NodeId,
-        question: RepositoryRequest,
-        timeout: Duration,
-    ) -> Result<RepositoryResponse, String> {
-        match self
-            .peers
-            .ask(node, &PeerRequest::Repository(question), timeout)
-            .await
-            .map_err(|error| error.to_string())?
-        {
-            PeerResponse::Repository(RepositoryResponse::Refused(reason)) => Err(reason),
-            PeerResponse::Repository(answer) => Ok(answer),
-            _ => Err("it sent an unexpected answer".to_owned()),
-        }
-    }
-
+impl Takeovers {
     /// Logs all local changes and briefly refuses new ones, so that the successor loses nothing. Returns the
     /// head.
-    async fn hand_over(
-        self: &Arc<Self>,
+    pub(super) async fn hand_over(
+        &self,
         to: NodeId,
         name: &RepositoryName,
     ) -> Result<BlobId, RepositoryError> {
-        let hosted = self.hosted(name);
+        let hosted = self.registry.hosted(name);
         self.reclaim(&hosted).await?;
         let taken = lock(&hosted.shown).handed_over;
         if taken.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
@@ -110,11 +82,7 @@ impl Repositories {
         handed_over
     }
 
-    async fn log_and_close(
-        self: &Arc<Self>,
-        hosted: &Arc<Hosted>,
-        to: NodeId,
-    ) -> Result<BlobId, RepositoryError> {
+    async fn log_and_close(&self, hosted: &Arc<Hosted>, to: NodeId) -> Result<BlobId, RepositoryError> {
         let began = Instant::now();
         while began.elapsed() < HAND_OVER {
             // Logging may take long; the caller waits no longer than this.
@@ -124,16 +92,16 @@ impl Repositories {
             }
             if lock(&hosted.intents).is_busy() {
                 // The process of a pending transaction may be dead.
-                self.finish_intents(hosted).await?;
+                self.journal.finish_intents(hosted).await?;
             }
             if lock(&hosted.intents).is_busy() {
                 break;
             }
-            self.log_changes(hosted, true).await?;
+            self.primary.log_changes(hosted, true).await?;
             // The lock keeps other writers out. A concurrent takeover by this node may have allowed changes
             // again.
             let _log = hosted.log.lock().await;
-            let last = self.own_head(&hosted.name)?.id;
+            let last = self.heads.own_head(&hosted.name)?.id;
             let all_logged = {
                 let mut intents = lock(&hosted.intents);
                 let all = intents.is_closed() && !intents.is_busy() && intents.committed().is_empty();
@@ -148,41 +116,17 @@ impl Repositories {
         Err(RepositoryError::Busy(hosted.name.clone()))
     }
 
-    /// Waits until the head is `last`. After a timeout, synchronises with the primary instead.
-    pub(super) async fn wait_for_name(
-        &self,
-        name: &RepositoryName,
-        last: BlobId,
-        primary: NodeId,
-    ) -> Result<(), RepositoryError> {
-        let began = Instant::now();
-        while began.elapsed() < NEWS {
-            if self.repository_head(name)?.id == last {
-                return Ok(());
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        // The name update was lost, or a later one has arrived already.
-        if let Err(error) = self.sync.sync_with(primary).await {
-            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
-        }
-        Ok(())
-    }
-
     /// Makes this node the primary.
-    ///
-    /// # Errors
-    /// [`RepositoryError`].
-    pub(crate) async fn promote_repository(
-        self: &Arc<Self>,
+    pub(super) async fn promote_repository(
+        &self,
         name: &RepositoryName,
         manner: Manner,
     ) -> Result<(), RepositoryError> {
-        let (before, primary) = self.primary_now(name).await?;
+        let (before, primary) = self.heads.primary_now(name).await?;
         if before.writer == self.node && primary == self.node {
             return Ok(());
         }
-        let hosted = self.hosted(name);
+        let hosted = self.registry.hosted(name);
         if !hosted.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
@@ -190,11 +134,16 @@ impl Repositories {
             return Ok(());
         }
         // This may take long, so it comes before the primary stops accepting pushes.
-        self.make_sure_it_is_sound(&hosted).await?;
+        self.integrity.make_sure_it_is_sound(&hosted).await?;
         // Probe first, so that an unreachable primary does not cost the long handover timeout.
-        let there = self.ask_repository(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
+        let there =
+            self.client.ask_repository(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
         let handed_over = match there {
-            Ok(_) => self.ask_repository(primary, RepositoryRequest::HandOver(name.clone()), HAND_OVER).await,
+            Ok(_) => {
+                self.client
+                    .ask_repository(primary, RepositoryRequest::HandOver(name.clone()), HAND_OVER)
+                    .await
+            }
             Err(reason) => Err(reason),
         };
         let began = Instant::now();
@@ -206,11 +155,11 @@ impl Repositories {
         match handed_over {
             Ok(RepositoryResponse::Last(last)) => {
                 whole = Some(last);
-                self.wait_for_name(name, last, primary).await?;
-                _ = self.follow_log(&hosted, false).await?;
+                self.heads.wait_for_name(name, last, primary).await?;
+                _ = self.follower.follow_log(&hosted, false).await?;
             }
             Err(reason) if manner == Manner::Asked => {
-                let primary = self.node_called(&primary);
+                let primary = self.heads.node_called(&primary);
                 return Err(RepositoryError::Silent { name: name.clone(), primary, why: reason });
             }
             // This node knows only its own log, and keeps its unlogged changes.
@@ -218,16 +167,16 @@ impl Repositories {
             _ => {
                 // A local failure, such as a ref lock, must not drop updates that have arrived. After other
                 // errors, continue with the current state.
-                let followed = self.follow_log(&hosted, false).await;
+                let followed = self.follower.follow_log(&hosted, false).await;
                 if let Err(error @ (RepositoryError::Git(_) | RepositoryError::Velod(_))) = followed {
                     return Err(error);
                 }
             }
         }
         let mut log = hosted.log.lock().await;
-        self.recall(&hosted, &mut log, before).await?;
+        self.follower.recall(&hosted, &mut log, before).await?;
         let last = log.position().ok_or_else(|| RepositoryError::NotHere(name.clone()))?;
-        let head = self.repository_head(name)?;
+        let head = self.heads.repository_head(name)?;
         if head.writer == self.node && before.writer != self.node {
             // A concurrent promotion has succeeded.
             return Ok(());
@@ -237,7 +186,7 @@ impl Repositories {
         if !whole.is_none_or(all) {
             return Err(RepositoryError::Busy(name.clone()));
         }
-        if let Some(etcd) = &self.etcd {
+        if let Some(etcd) = self.heads.etcd() {
             let found = etcd.read(name).await?;
             let next = Entry { primary: self.node, head: last.id };
             if manner == Manner::Alone && found.is_some_and(|found| found.head != last.id) {
@@ -254,56 +203,38 @@ impl Repositories {
                     ));
                 }
                 let primary = left.map_or(primary, |left| left.primary);
-                return Err(RepositoryError::Elsewhere {
-                    name: name.clone(),
-                    primary: self.node_called(&primary),
-                });
+                return Err(self.heads.not_primary(name, primary));
             }
         }
-        let change = Change { name: ref_name(name), id: Some(blob(last.id)), expect: Some(head.version) };
-        self.begin_as_primary(&hosted, &change).await?;
+        self.begin_as_primary(&hosted, last.id, head.version).await?;
         tracing::warn!(repository = %name, sequence = last.sequence, "this node is the primary now");
         // The former primary may be the only holder of the log so far.
-        self.renew_snapshot(&hosted, &mut log).await?;
+        self.primary.renew_snapshot(&hosted, &mut log).await?;
         // Force a full scan, which logs local refs that the log lacks.
         lock(&hosted.shown).scanned = None;
-        self.news.notify_one();
+        self.wakeup.notify_one();
         Ok(())
     }
 
     /// Takes over the log's name. This node accepts pushes from then on, even right after a handover.
     async fn begin_as_primary(
-        self: &Arc<Self>,
+        &self,
         hosted: &Hosted,
-        change: &Change,
+        update: BlobId,
+        version: u64,
     ) -> Result<(), RepositoryError> {
         lock(&hosted.intents).closed = None;
         lock(&hosted.shown).handed_over = None;
-        Ok(self.names.take_over_ref(change).await?)
-    }
-
-    /// Returns the head and the primary. They disagree if etcd records a takeover that this node has not
-    /// seen.
-    async fn primary_now(self: &Arc<Self>, name: &RepositoryName) -> Result<(Head, NodeId), RepositoryError> {
-        let head = self.repository_head(name)?;
-        let Some(etcd) = &self.etcd else { return Ok((head, head.writer)) };
-        let primary = etcd.read(name).await?.map_or(head.writer, |found| found.primary);
-        if primary == head.writer || primary == self.node {
-            return Ok((head, primary));
-        }
-        if let Err(error) = self.sync.sync_with(primary).await {
-            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
-        }
-        Ok((self.repository_head(name)?, primary))
+        self.heads.take_over(&hosted.name, update, version).await
     }
 
     /// Takes over the log's name if etcd lists this node as primary but the name does not. That happens after
     /// a crash during a takeover, or after two takeovers during a partition. Returns whether the name is now
     /// this node's again.
-    pub(super) async fn reclaim(self: &Arc<Self>, hosted: &Arc<Hosted>) -> Result<bool, RepositoryError> {
-        let Some(etcd) = &self.etcd else { return Ok(false) };
+    pub(super) async fn reclaim(&self, hosted: &Arc<Hosted>) -> Result<bool, RepositoryError> {
+        let Some(etcd) = self.heads.etcd() else { return Ok(false) };
         let name = &hosted.name;
-        if self.repository_head(name)?.writer == self.node {
+        if self.heads.repository_head(name)?.writer == self.node {
             return Ok(false);
         }
         let mut log = hosted.log.lock().await;
@@ -311,16 +242,16 @@ impl Repositories {
             return Ok(false);
         };
         // The head may have changed during the wait for the lock or for etcd.
-        let head = self.repository_head(name)?;
+        let head = self.heads.repository_head(name)?;
         if head.writer == self.node {
             return Ok(true);
         }
         if log.position().is_none_or(|last| last.id != found.head) {
-            *log = self.load_log(hosted, found.head, &self.log_sources(head.writer)).await?;
+            *log =
+                self.store.load_log(&hosted.name, found.head, &self.store.log_sources(head.writer)).await?;
         }
-        let change = Change { name: ref_name(name), id: Some(blob(found.head)), expect: Some(head.version) };
-        self.begin_as_primary(hosted, &change).await?;
+        self.begin_as_primary(hosted, found.head, head.version).await?;
         tracing::warn!(repository = %name, "this node is the primary according to etcd");
-        self.renew_snapshot(hosted, &mut log).await.map(|()| true)
+        self.primary.renew_snapshot(hosted, &mut log).await.map(|()| true)
     }
 }

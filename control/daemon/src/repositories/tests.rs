@@ -12,7 +12,8 @@ use velo_proto::refs::Change;
 
 use super::etcd::Entry;
 use super::etcd::tests::Server as Etcd;
-use super::{Manner, RepositoryError, blob, ref_name};
+use super::heads::{blob, ref_name};
+use super::{Manner, RepositoryError};
 use crate::lock;
 use crate::services::Services;
 use crate::tests::{Node, cluster, cluster_of, until};
@@ -83,26 +84,27 @@ impl Pair {
         let name = "x".parse().expect("a name");
         let [one, other] = [primary, replica].map(|at| &self.nodes[at].services);
         until("the replica hears of the update", || {
-            one.repositories.repository_head(&name).expect("there").id
-                == other.repositories.repository_head(&name).map_or(BlobId::of(b""), |head| head.id)
+            one.repositories.heads.repository_head(&name).expect("there").id
+                == other.repositories.heads.repository_head(&name).map_or(BlobId::of(b""), |head| head.id)
         })
         .await;
         share(&self.nodes[primary], &self.nodes[replica]);
-        other.repositories.follow_log(&other.repositories.hosted(&name), false).await
+        other.repositories.follower.follow_log(&other.repositories.registry.hosted(&name), false).await
     }
 
     /// Publishes an invalid update, and returns the replica's error.
     async fn refuse(&self, harm: impl FnOnce(&mut Update)) -> String {
         let (name, before) = ("x".parse().expect("a name"), git(&self.copy, &["for-each-ref"]));
         let primary: &Arc<Services> = &self.nodes[0].services;
-        let last = primary.repositories.hosted(&name).log.lock().await.last.clone().expect("there is one");
-        let good = primary.repositories.repository_head(&name).expect("there").id;
+        let last =
+            primary.repositories.registry.hosted(&name).log.lock().await.last.clone().expect("there is one");
+        let good = primary.repositories.heads.repository_head(&name).expect("there").id;
         let mut update = last.update.clone();
         update.sequence += 1;
         update.earlier.insert(0, last.id);
         update.pack = None;
         harm(&mut update);
-        let entry = primary.repositories.write_entry(&update).await.expect("written");
+        let entry = primary.repositories.scheduler.store.write_entry(&update).await.expect("written");
         self.point(entry.blob).await;
         let error = self.follow().await.expect_err("it does harm").to_string();
         assert_eq!(git(&self.copy, &["for-each-ref"]), before, "nothing changes");
@@ -146,8 +148,13 @@ async fn what_does_harm_is_refused_by_name_and_changes_nothing() {
     // A valid update, followed by a replay of its predecessor.
     let name = "x".parse().expect("a name");
     let primary = &pair.nodes[0].services;
-    let old = primary.repositories.repository_head(&name).expect("there").id;
-    primary.repositories.log_changes(&primary.repositories.hosted(&name), true).await.expect("published");
+    let old = primary.repositories.heads.repository_head(&name).expect("there").id;
+    primary
+        .repositories
+        .primary
+        .log_changes(&primary.repositories.registry.hosted(&name), true)
+        .await
+        .expect("published");
     pair.follow().await.expect("followed");
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), next.to_string());
     pair.point(old).await;
@@ -164,16 +171,28 @@ async fn a_former_primary_keeps_nothing_that_the_next_one_has() {
     let pins = |node: &Node| lock(&node.velod.state).pins.clone();
     assert!(!pins(one).is_empty(), "a primary keeps its log");
     other.services.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
-    let hosted = one.services.repositories.hosted(&name);
-    one.services.repositories.release_former(&hosted).await.expect("looked");
+    let hosted = one.services.repositories.registry.hosted(&name);
+    one.services.repositories.scheduler.cleanup.release_former(&hosted).await.expect("looked");
     assert!(!pins(one).is_empty(), "the next one may not have it yet");
     pair.follow_from(1, 0).await.expect("followed");
-    one.services.repositories.release_former(&hosted).await.expect("released");
+    one.services.repositories.scheduler.cleanup.release_former(&hosted).await.expect("released");
     assert_eq!(pins(one).len(), 0);
-    let last = other.services.repositories.hosted(&name).log.lock().await.last.clone().expect("there is one");
+    let last = other
+        .services
+        .repositories
+        .registry
+        .hosted(&name)
+        .log
+        .lock()
+        .await
+        .last
+        .clone()
+        .expect("there is one");
     let snapshot = other
         .services
         .repositories
+        .scheduler
+        .store
         .read_snapshot(&name, last.update.snapshot.blob)
         .await
         .expect("a snapshot");
@@ -192,17 +211,26 @@ async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_mo
     let name = "x".parse().expect("a name");
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
     commit(&pair.origin, "two");
-    one.repositories.log_changes(&one.repositories.hosted(&name), true).await.expect("it is the primary");
+    one.repositories
+        .primary
+        .log_changes(&one.repositories.registry.hosted(&name), true)
+        .await
+        .expect("it is the primary");
     pair.follow().await.expect("followed");
 
     // The primary is partitioned from the other node, but not from etcd.
     net.cut(pair.nodes[0].id(), true);
     other.repositories.promote_repository(&name, Manner::Forced).await.expect("promoted");
-    assert_eq!(one.repositories.repository_head(&name).expect("there").writer, one.node, "it does not know");
+    assert_eq!(
+        one.repositories.heads.repository_head(&name).expect("there").writer,
+        one.node,
+        "it does not know"
+    );
     commit(&pair.origin, "three");
     let refused = one
         .repositories
-        .log_changes(&one.repositories.hosted(&name), true)
+        .primary
+        .log_changes(&one.repositories.registry.hosted(&name), true)
         .await
         .expect_err("it was replaced");
     assert!(
@@ -212,7 +240,8 @@ async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_mo
     commit(&pair.copy, "another three");
     other
         .repositories
-        .log_changes(&other.repositories.hosted(&name), true)
+        .primary
+        .log_changes(&other.repositories.registry.hosted(&name), true)
         .await
         .expect("it is the primary now");
 
@@ -227,26 +256,31 @@ async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_mo
     share(&pair.nodes[1], &pair.nodes[0]);
     let three = git(&pair.origin, &["rev-parse", "main"]);
     one.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
-    assert_eq!(one.repositories.repository_head(&name).expect("there").writer, one.node);
+    assert_eq!(one.repositories.heads.repository_head(&name).expect("there").writer, one.node);
     assert_eq!(git(&pair.origin, &["rev-parse", "main"]), git(&pair.copy, &["rev-parse", "main"]));
     let kept = format!("refs/velo/conflict/{}/heads/main-{three}", one.node.short());
     assert_eq!(git(&pair.origin, &["rev-parse", &kept]), three, "nothing is lost");
-    one.repositories.log_changes(&one.repositories.hosted(&name), true).await.expect("it is the primary");
+    one.repositories
+        .primary
+        .log_changes(&one.repositories.registry.hosted(&name), true)
+        .await
+        .expect("it is the primary");
     pair.follow().await.expect("followed");
 
     // After a crash between the writes to etcd and to the name, the node in etcd continues.
-    let service = other.repositories.etcd.as_ref().expect("configured");
+    let service = other.repositories.heads.etcd().expect("configured");
     let found = service.read(&name).await.expect("it answers").expect("an entry");
     let next = Entry { primary: other.node, head: found.head };
     service.change(&name, Some(found), next, None).await.expect("it answers").expect("changed");
     other.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
-    assert_eq!(other.repositories.repository_head(&name).expect("there").writer, other.node);
+    assert_eq!(other.repositories.heads.repository_head(&name).expect("there").writer, other.node);
 
     drop(etcd);
     commit(&pair.copy, "four");
     let refused = other
         .repositories
-        .log_changes(&other.repositories.hosted(&name), true)
+        .primary
+        .log_changes(&other.repositories.registry.hosted(&name), true)
         .await
         .expect_err("nobody knows who may write");
     assert!(refused.to_string().contains("etcd"), "{refused}");

@@ -40,17 +40,23 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
     other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
     let pushed = push(other, &pair.copy, "main", "two").await;
     // Replica work that started before the takeover and resumes after it.
-    let hosted = other.repositories.hosted(&name());
-    assert!(!other.repositories.follow_log(&hosted, true).await.expect("there is nothing to follow"));
+    let hosted = other.repositories.registry.hosted(&name());
+    assert!(
+        !other.repositories.follower.follow_log(&hosted, true).await.expect("there is nothing to follow")
+    );
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), pushed.to_string());
-    other.repositories.log_changes(&hosted, false).await.expect("the change is still known");
+    other.repositories.primary.log_changes(&hosted, false).await.expect("the change is still known");
     pair.follow_from(1, 0).await.expect("followed");
     assert_eq!(refs(&pair.origin), refs(&pair.copy));
 
     // The former primary takes pushes as soon as it is the primary again.
     one.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted again");
     let pushed = push(one, &pair.origin, "main", "three").await;
-    one.repositories.log_changes(&one.repositories.hosted(&name()), false).await.expect("logged");
+    one.repositories
+        .primary
+        .log_changes(&one.repositories.registry.hosted(&name()), false)
+        .await
+        .expect("logged");
     pair.follow().await.expect("followed");
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), pushed.to_string());
 }
@@ -60,12 +66,13 @@ async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
     let ask = |from| one.repositories.answer_repository(from, RepositoryRequest::HandOver(name()));
-    let last = one.repositories.repository_head(&name()).expect("there").id;
+    let last = one.repositories.heads.repository_head(&name()).expect("there").id;
     assert!(matches!(ask(other.node).await, RepositoryResponse::Last(id) if id == last));
     commit(&pair.origin, "past the hook");
     let refused = one
         .repositories
-        .log_changes(&one.repositories.hosted(&name()), true)
+        .primary
+        .log_changes(&one.repositories.registry.hosted(&name()), true)
         .await
         .expect_err("it would be lost");
     assert!(matches!(refused, RepositoryError::Moving(_)), "{refused}");
@@ -78,12 +85,12 @@ async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
 async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
-    let hosted = one.repositories.hosted(&name());
+    let hosted = one.repositories.registry.hosted(&name());
     for branch in ["a", "b", "c"] {
         git(&pair.origin, &["branch", branch, "main"]);
     }
     git(&pair.origin, &["symbolic-ref", "refs/heads/master", "refs/heads/main"]);
-    one.repositories.log_changes(&hosted, true).await.expect("logged");
+    one.repositories.primary.log_changes(&hosted, true).await.expect("logged");
     pair.follow().await.expect("followed");
     let before = refs(&pair.copy);
     assert_eq!(refs(&pair.origin), before);
@@ -91,7 +98,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
 
     // Git reports only the target of the symbolic ref.
     push(one, &pair.origin, "main", "two").await;
-    one.repositories.log_changes(&hosted, false).await.expect("logged");
+    one.repositories.primary.log_changes(&hosted, false).await.expect("logged");
     pair.follow().await.expect("followed");
     let before = refs(&pair.copy);
     assert_eq!(refs(&pair.origin), before);
@@ -99,12 +106,12 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     git(&pair.origin, &["pack-refs", "--all"]);
     fs::write(pair.origin.join("packed-refs"), "").expect("emptied");
     assert_eq!(one.repositories.repository_problems().len(), 0);
-    one.repositories.log_changes(&hosted, true).await.expect("there is nothing to log");
+    one.repositories.primary.log_changes(&hosted, true).await.expect("there is nothing to log");
     pair.follow().await.expect("followed");
     assert_eq!(refs(&pair.copy), before);
     let [(severity, said)] = &one.repositories.repository_problems()[..] else { panic!("one problem") };
     assert!(said.contains("`x` have disappeared") && said.contains("packed-refs"), "{severity:?} {said}");
-    let copy = one.repositories.repository_copy(&name()).expect("it is here");
+    let copy = one.repositories.status.repository_copy(&name()).expect("it is here");
     assert!(copy.problem.is_some_and(|problem| problem.starts_with("5 of 5 refs have disappeared")));
     assert!(!one.repositories.verify_repository(&name()).await.expect("looked").is_empty());
 
@@ -124,7 +131,8 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
 async fn a_damaged_copy_does_not_become_the_primary_and_a_restart_knows_how_far_it_is() {
     let mut pair = pair().await;
     let other = Arc::clone(&pair.nodes[1].services);
-    let copy = |services: &Services| services.repositories.repository_copy(&name()).expect("it is here");
+    let copy =
+        |services: &Services| services.repositories.status.repository_copy(&name()).expect("it is here");
     assert_eq!(copy(&other).sequence, 1);
     let packs = pair.copy.join("objects/pack");
     let aside = pair.copy.join("aside");
@@ -136,7 +144,7 @@ async fn a_damaged_copy_does_not_become_the_primary_and_a_restart_knows_how_far_
 
     pair.nodes[1].restart().await;
     let other = Arc::clone(&pair.nodes[1].services);
-    other.repositories.recall_hosted().await.expect("read");
+    other.repositories.scheduler.recall_hosted().await.expect("read");
     assert!(copy(&other).problem.is_some(), "it is still damaged");
     fs::remove_dir(&packs).expect("empty");
     fs::rename(&aside, &packs).expect("moved back");
@@ -146,6 +154,6 @@ async fn a_damaged_copy_does_not_become_the_primary_and_a_restart_knows_how_far_
 
     pair.nodes[1].restart().await;
     let other = &pair.nodes[1].services;
-    other.repositories.recall_hosted().await.expect("read");
+    other.repositories.scheduler.recall_hosted().await.expect("read");
     assert_eq!(copy(other).sequence, 2, "before there is anything to do");
 }

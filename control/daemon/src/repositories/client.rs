@@ -1,0 +1,41 @@
+//! Sends repository requests to other nodes.
+
+use std::time::Duration;
+
+use velo_object::NodeId;
+use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
+
+use crate::peers::Peers;
+
+/// Timeout of requests that make the primary write to its log.
+pub(super) const HAND_OVER: Duration = Duration::from_secs(30);
+
+/// A client of the repository service of other nodes.
+pub(super) struct Client {
+    peers: Peers,
+}
+
+impl Client {
+    pub(super) fn new(peers: Peers) -> Self {
+        Self { peers }
+    }
+
+    pub(super) async fn ask_repository(
+        &self,
+        node: NodeId,
+        question: RepositoryRequest,
+        timeout: Duration,
+    ) -> Result<RepositoryResponse, String> {
+        match self
+            .peers
+            .ask(node, &PeerRequest::Repository(question), timeout)
+            .await
+            .map_err(|error| error.to_string())?
+        {
+            PeerResponse::Repository(RepositoryResponse::Refused(reason)) => Err(reason),
+            PeerResponse::Repository(answer) => Ok(answer),
+            _ => Err("it sent an unexpected answer".to_owned()),
+        }
+    }
+}

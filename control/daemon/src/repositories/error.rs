@@ -1,0 +1,79 @@
+//! The errors of the repository service.
+
+use std::time::Duration;
+
+use velo_git::{Acknowledgement, ChainError, GitError, RepositoryName, UpdateError};
+use velo_object::BlobId;
+
+use super::etcd::EtcdError;
+use crate::names::ChangeError;
+use crate::transfers::origin::OriginError;
+use crate::velod::VelodError;
+
+/// A failed operation on a repository.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RepositoryError {
+    #[error("there is no repository `{0}`: `velo repo ls` lists them")]
+    Absent(RepositoryName),
+    #[error(
+        "there is a repository `{name}` already, and {primary} is its primary: choose another name, or remove that one first"
+    )]
+    Taken { name: RepositoryName, primary: String },
+    #[error(
+        "`{name}` takes pushes on its primary, {primary}: push there, or make this node the primary with `velo repo promote {name}`"
+    )]
+    Elsewhere { name: RepositoryName, primary: String },
+    /// Another node is taking over.
+    #[error("`{0}` is being moved to another primary: push again in a few seconds")]
+    Moving(RepositoryName),
+    /// The handover did not complete in time.
+    #[error("`{0}` is busy and keeps its primary: its last push did not reach this node in time; try again")]
+    Busy(RepositoryName),
+    #[error("`{0}` is not on this node: `velo repo status {0}` says where it is")]
+    NotHere(RepositoryName),
+    /// The primary did not hand over.
+    #[error(
+        "{primary}, the primary of `{name}`, does not answer ({why}): `velo repo promote --force {name}` continues without it; its unreplicated pushes will be kept under `refs/velo/conflict/` when it returns"
+    )]
+    Silent { name: RepositoryName, primary: String, why: String },
+    /// Too few nodes acknowledged a push.
+    #[error(
+        "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
+        match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, patience.as_secs()
+    )]
+    Unacknowledged {
+        name: RepositoryName,
+        level: Acknowledgement,
+        /// The zones without an acknowledgement.
+        silent: String,
+        patience: Duration,
+    },
+    #[error(transparent)]
+    Etcd(#[from] EtcdError),
+    #[error("update {id} of `{name}` is refused: {source}")]
+    Update { name: RepositoryName, id: BlobId, source: UpdateError },
+    #[error("the log of `{name}` is refused: {source}")]
+    Chain { name: RepositoryName, source: ChainError },
+    #[error("{0}")]
+    Refused(String),
+    #[error("cannot fetch {what} of `{name}`: {why}")]
+    Missing { name: RepositoryName, what: String, why: String },
+    #[error(transparent)]
+    Git(#[from] GitError),
+    /// The name could not be written.
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    #[error(transparent)]
+    Velod(#[from] VelodError),
+    /// A blob could not be read.
+    #[error(transparent)]
+    Read(#[from] OriginError),
+}
+
+/// Runs blocking work, such as a Git command, on the blocking thread pool.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, GitError> + Send + 'static,
+) -> Result<T, RepositoryError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| RepositoryError::Refused(error.to_string()))?.map_err(RepositoryError::from)
+}

@@ -1,0 +1,204 @@
+//! The heads of the logs: the newest update and the primary of each repository, as recorded in the names and, if configured, in etcd.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::time::Instant;
+use velo_git::RepositoryName;
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_proto::refs::{Change, CheckedRef, REPOSITORIES, RefName};
+
+use super::error::RepositoryError;
+use super::etcd::Etcd;
+use crate::cluster::Cluster;
+use crate::names::WriteNames;
+use crate::peers::PeerError;
+use crate::sync::AntiEntropy;
+
+/// Time to wait for a pushed name update before synchronising with the primary.
+const NEWS: Duration = Duration::from_millis(300);
+
+/// Runs anti-entropy with one member.
+#[async_trait]
+pub(crate) trait Compare: Send + Sync {
+    /// [`AntiEntropy::sync_with`].
+    async fn sync_with(&self, node: NodeId) -> Result<(), PeerError>;
+}
+
+#[async_trait]
+impl Compare for Arc<AntiEntropy> {
+    async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
+        AntiEntropy::sync_with(self, node).await
+    }
+}
+
+/// The head of a log, as recorded in the name `repositories/NAME`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Head {
+    /// The newest update.
+    pub(super) id: BlobId,
+    /// The version of the name.
+    pub(super) version: u64,
+    /// The primary.
+    pub(super) writer: NodeId,
+    /// Increases with each takeover.
+    pub(super) epoch: u64,
+}
+
+impl Head {
+    fn of(record: &CheckedRef) -> Option<Self> {
+        let id = record.id().filter(|id| id.kind == ObjectKind::Blob)?.blob;
+        Some(Self { id, version: record.value().version, writer: record.writer(), epoch: record.record.life })
+    }
+}
+
+pub(super) fn ref_name(name: &RepositoryName) -> RefName {
+    // Every valid repository name is also valid as a part of a name.
+    format!("{REPOSITORIES}{name}").parse().expect("a valid name")
+}
+
+pub(super) fn blob(id: BlobId) -> ObjectId {
+    ObjectId { kind: ObjectKind::Blob, blob: id }
+}
+
+/// Reads and writes the heads of all logs.
+pub(super) struct Heads {
+    node: NodeId,
+    cluster: Arc<Cluster>,
+    names: Box<dyn WriteNames>,
+    sync: Box<dyn Compare>,
+    etcd: Option<Etcd>,
+}
+
+impl Heads {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        names: impl WriteNames + 'static,
+        sync: impl Compare + 'static,
+        etcd: Option<Etcd>,
+    ) -> Self {
+        Self { node: cluster.node, cluster, names: Box::new(names), sync: Box::new(sync), etcd }
+    }
+
+    /// Returns the current head of a repository's log.
+    pub(super) fn repository_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
+        let refs = self.names.refs();
+        let held = refs.live(&ref_name(name)).and_then(|held| Head::of(&held.current));
+        held.ok_or_else(|| RepositoryError::Absent(name.clone()))
+    }
+
+    pub(super) fn own_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
+        let head = self.repository_head(name)?;
+        if head.writer != self.node {
+            return Err(self.not_primary(name, head.writer));
+        }
+        Ok(head)
+    }
+
+    pub(super) fn repository_heads(&self) -> Vec<(RepositoryName, Head)> {
+        let refs = self.names.refs();
+        let held = refs.beginning_with(REPOSITORIES).filter_map(|held| {
+            let name = held.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
+            Some((name, Head::of(&held.current)?))
+        });
+        held.collect()
+    }
+
+    /// Returns the head and the primary. They disagree if etcd records a takeover that this node has not
+    /// seen.
+    pub(super) async fn primary_now(&self, name: &RepositoryName) -> Result<(Head, NodeId), RepositoryError> {
+        let head = self.repository_head(name)?;
+        let Some(etcd) = &self.etcd else { return Ok((head, head.writer)) };
+        let primary = etcd.read(name).await?.map_or(head.writer, |found| found.primary);
+        if primary == head.writer || primary == self.node {
+            return Ok((head, primary));
+        }
+        if let Err(error) = self.sync.sync_with(primary).await {
+            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
+        }
+        Ok((self.repository_head(name)?, primary))
+    }
+
+    /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
+    pub(super) fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
+        let refs = self.names.refs();
+        let held = refs.get(&ref_name(name))?;
+        held.current.id().is_none().then(|| held.current.writer())
+    }
+
+    /// Waits until the head is `last`. After a timeout, synchronises with the primary instead.
+    pub(super) async fn wait_for_name(
+        &self,
+        name: &RepositoryName,
+        last: BlobId,
+        primary: NodeId,
+    ) -> Result<(), RepositoryError> {
+        let began = Instant::now();
+        while began.elapsed() < NEWS {
+            if self.repository_head(name)?.id == last {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        // The name update was lost, or a later one has arrived already.
+        if let Err(error) = self.sync.sync_with(primary).await {
+            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
+        }
+        Ok(())
+    }
+
+    /// Makes `update` the head, if this node is the primary and the name is at `version`.
+    pub(super) async fn publish(
+        &self,
+        name: &RepositoryName,
+        update: BlobId,
+        version: u64,
+    ) -> Result<(), RepositoryError> {
+        let change = Change { name: ref_name(name), id: Some(blob(update)), expect: Some(version) };
+        self.names.write_ref(&change).await?.map(drop).map_err(|writer| self.not_primary(name, writer))
+    }
+
+    /// Starts a new epoch with this node as primary and `update` as head, if the name is at `version`.
+    pub(super) async fn take_over(
+        &self,
+        name: &RepositoryName,
+        update: BlobId,
+        version: u64,
+    ) -> Result<(), RepositoryError> {
+        let change = Change { name: ref_name(name), id: Some(blob(update)), expect: Some(version) };
+        Ok(self.names.take_over_ref(&change).await?)
+    }
+
+    /// Ends a log. The repository stays where it is on the primary; replicas are deleted.
+    pub(super) async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        self.repository_head(name)?;
+        // A leftover entry in etcd would prevent reuse of the name.
+        if let Some(etcd) = self.etcd() {
+            etcd.forget(name).await?;
+        }
+        self.names.change_ref(Change { name: ref_name(name), id: None, expect: None }).await?;
+        if let Some(etcd) = self.etcd() {
+            etcd.forget(name).await?;
+        }
+        self.names.changed().notify_one();
+        Ok(())
+    }
+
+    pub(super) fn etcd(&self) -> Option<&Etcd> {
+        self.etcd.as_ref()
+    }
+
+    /// Describes a node for messages.
+    pub(super) fn node_called(&self, node: &NodeId) -> String {
+        match self.cluster.name_of(node) {
+            name if name.is_empty() => format!("node {}", node.short()),
+            name => format!("node {name} ({})", node.short()),
+        }
+    }
+
+    /// Returns the error for a write that only `primary` may make.
+    pub(super) fn not_primary(&self, name: &RepositoryName, primary: NodeId) -> RepositoryError {
+        RepositoryError::Elsewhere { name: name.clone(), primary: self.node_called(&primary) }
+    }
+}

@@ -1,0 +1,158 @@
+//! Tracks the ref transactions of one repository from their start until they are in the log.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use velo_git::Oid;
+use velo_object::BlobId;
+
+use crate::now_ms;
+
+/// Time after which a process that is invisible from here counts as dead.
+const UNSEEN: Duration = Duration::from_secs(600);
+
+/// Time for the hook's final report to arrive.
+const SETTLE: Duration = Duration::from_secs(3);
+
+pub(super) type Key = [u8; 16];
+
+/// A ref transaction that has started.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Intent {
+    pub(super) written_ms: u64,
+    /// Id and start time of the process that runs it.
+    pub(super) process: Option<(u32, u64)>,
+    /// Ref name, old value and new value.
+    pub(super) changes: Vec<(String, Option<Oid>, Option<Oid>)>,
+    /// Monotonic creation time. A step of the wall clock must not make a running transaction look abandoned.
+    #[serde(skip, default = "Instant::now")]
+    pub(super) seen: Instant,
+    #[serde(skip)]
+    pub(super) committed: bool,
+    /// Whether it may be logged before Git applies it.
+    #[serde(skip)]
+    pub(super) logged: bool,
+}
+
+impl Intent {
+    pub(super) fn new(process: Option<(u32, u64)>, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Self {
+        Self { written_ms: now_ms(), process, changes, seen: Instant::now(), committed: false, logged: false }
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.seen.elapsed()
+    }
+
+    /// Returns whether the process of the transaction is gone.
+    pub(super) fn is_dead(&self) -> bool {
+        match self.process {
+            Some((process, start)) => self.age() > SETTLE && began(process) != Some(start),
+            None => self.age() > UNSEEN,
+        }
+    }
+}
+
+/// The transactions of one repository that have started and are not yet reconciled with the log.
+#[derive(Debug, Default)]
+pub(super) struct Intents {
+    pub(super) begun: BTreeMap<Key, Intent>,
+    /// Deadline until which new transactions are refused, because of a handover.
+    pub(super) closed: Option<Instant>,
+    /// Forwarded pushes for which Git holds ref locks, with their deadlines.
+    pub(super) held: HashMap<Key, Instant>,
+    /// Number of consecutive failures to install the hooks.
+    pub(super) hook_failures: u32,
+}
+
+impl Intents {
+    /// Returns the committed transactions and their refs. Omits those that share a ref with a transaction
+    /// that is logged ahead but not yet committed.
+    pub(super) fn committed(&self) -> Vec<(Key, Vec<String>)> {
+        let ahead = self.begun.values().filter(|intent| intent.logged && !intent.committed);
+        let ahead: HashSet<&String> =
+            ahead.flat_map(|intent| &intent.changes).map(|(name, ..)| name).collect();
+        let done = self.begun.iter().filter(|(_, intent)| intent.committed);
+        let done = done.filter(|(_, intent)| !intent.changes.iter().any(|(name, ..)| ahead.contains(name)));
+        done.map(|(key, intent)| (*key, intent.changes.iter().map(|(name, ..)| name.clone()).collect()))
+            .collect()
+    }
+
+    /// Returns whether new transactions are refused.
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Returns whether a forwarded push holds ref locks.
+    pub(super) fn is_held(&self) -> bool {
+        self.held.values().any(|until| Instant::now() < *until)
+    }
+
+    /// Returns the refs that Git is about to change.
+    pub(super) fn pending(&self) -> BTreeSet<String> {
+        let begun = self.begun.values().filter(|intent| !intent.committed);
+        begun.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
+    }
+
+    /// Registers a transaction that this process runs itself, and may log ahead.
+    pub(super) fn begin_own(&mut self, id: BlobId, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Key {
+        let (key, own) = (key_of(id), std::process::id());
+        let process = began(own).map(|began| (own, began));
+        let intent = Intent { logged: true, ..Intent::new(process, changes) };
+        self.begun.insert(key, intent);
+        key
+    }
+
+    /// Marks a transaction as ended, so that its refs are compared with the log. Returns whether it was
+    /// known.
+    pub(super) fn settle(&mut self, key: &Key) -> bool {
+        let intent = self.begun.get_mut(key);
+        intent.map(|intent| intent.committed = true).is_some()
+    }
+
+    /// Returns whether the process of a pending transaction has died.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.begun.values().any(|intent| !intent.committed && intent.is_dead())
+    }
+
+    /// Returns whether a transaction is pending.
+    pub(super) fn is_busy(&self) -> bool {
+        self.begun.values().any(|intent| !intent.committed)
+    }
+}
+
+pub(super) fn key_of(id: BlobId) -> Key {
+    id.as_bytes()[..16].try_into().expect("16 of 32 bytes")
+}
+
+/// Returns the start time of a process in clock ticks, or `None` if it is gone or invisible.
+fn began(process: u32) -> Option<u64> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    // The program name in parentheses may contain any character.
+    stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
+}
+
+/// Like [`began`], but only for Git. A process id from another container may belong to a different program
+/// here.
+pub(super) fn git_began(process: u32) -> Option<u64> {
+    let name = std::fs::read_to_string(format!("/proc/{process}/comm")).ok()?;
+    name.starts_with("git").then(|| began(process)).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_known_by_when_it_began() {
+        let own = std::process::id();
+        let intent =
+            |process| Intent { seen: Instant::now() - 2 * SETTLE, ..Intent::new(process, Vec::new()) };
+        let start = began(own).expect("this process");
+        assert!(!intent(Some((own, start))).is_dead());
+        assert!(intent(Some((own, start + 1))).is_dead(), "another one has its number now");
+        assert!(!Intent { written_ms: 0, ..intent(None) }.is_dead(), "the clock has only moved");
+        assert_eq!(git_began(own), None, "no process of Git, so one of another container has its number");
+    }
+}

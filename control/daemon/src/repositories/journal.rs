@@ -1,0 +1,126 @@
+//! The write-ahead journal of ref transactions.
+//!
+//! If Git is killed during a transaction, the transaction is completed from its stored intent, and its locks are removed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_git::{Applied, Oid, Refs, RepositoryName, Wanted};
+
+use super::error::{RepositoryError, blocking};
+use super::intents::{Intent, Key};
+use super::registry::{Hosted, Registry};
+use crate::velod::Velod;
+use crate::{lock, now_ms};
+
+/// Metadata table: repository name and transaction key → [`Intent`].
+const INTENTS: &str = "repository-changes";
+
+/// Maximum number of refs in a stored intent. A larger transaction is not completed after a crash; the next
+/// full scan logs its outcome.
+const MAX_REMEMBERED: usize = 20_000;
+
+fn book_key(name: &RepositoryName, key: &Key) -> Vec<u8> {
+    [name.as_str().as_bytes(), &[0], key].concat()
+}
+
+/// The stored intents of all local repositories.
+pub(super) struct Journal {
+    velod: Velod,
+}
+
+impl Journal {
+    pub(super) fn new(velod: Velod) -> Self {
+        Self { velod }
+    }
+
+    /// Stores an intent.
+    pub(super) async fn save(
+        &self,
+        name: &RepositoryName,
+        key: Key,
+        mut intent: Intent,
+    ) -> Result<(), RepositoryError> {
+        if intent.changes.len() > MAX_REMEMBERED {
+            intent.changes.clear();
+        }
+        let value = postcard::to_stdvec(&intent).expect("plain data");
+        Ok(self.velod.metadata_put(INTENTS, &book_key(name, &key), Some(value)).await?)
+    }
+
+    /// Removes intents that are logged or were aborted.
+    pub(super) async fn forget_intents(
+        &self,
+        hosted: &Hosted,
+        keys: Vec<Key>,
+    ) -> Result<(), RepositoryError> {
+        for key in keys {
+            self.velod.metadata_put(INTENTS, &book_key(&hosted.name, &key), None).await?;
+            lock(&hosted.intents).begun.remove(&key);
+        }
+        Ok(())
+    }
+
+    /// Loads the stored intents.
+    pub(super) async fn recall_intents(&self, registry: &Registry) -> Result<(), RepositoryError> {
+        for (key, value) in self.velod.metadata_scan(INTENTS).await? {
+            let intent: Option<Intent> = postcard::from_bytes(&value).ok();
+            let at = key.iter().position(|byte| *byte == 0).unwrap_or(0);
+            let name = String::from_utf8_lossy(&key[..at]).parse::<RepositoryName>();
+            let hash = key.get(at + 1..).and_then(|hash| Key::try_from(hash).ok());
+            let (Some(mut intent), Ok(name), Some(hash)) = (intent, name, hash) else { continue };
+            let age = Duration::from_millis(now_ms().saturating_sub(intent.written_ms));
+            intent.seen = intent.seen.checked_sub(age).unwrap_or(intent.seen);
+            lock(&registry.hosted(&name).intents).begun.entry(hash).or_insert(intent);
+        }
+        Ok(())
+    }
+
+    /// Completes transactions whose process was killed. If one ref has its new value, the others get theirs
+    /// too. Otherwise the transaction may have been refused, and is dropped. Returns whether there were any.
+    pub(super) async fn finish_intents(&self, hosted: &Arc<Hosted>) -> Result<bool, RepositoryError> {
+        let dead: Vec<(Key, Intent)> = {
+            let intents = lock(&hosted.intents);
+            let left = intents.begun.iter().filter(|(_, intent)| !intent.committed && intent.is_dead());
+            left.map(|(key, intent)| (*key, intent.clone())).collect()
+        };
+        for (key, intent) in &dead {
+            let (git, changes) = (hosted.git.clone(), intent.changes.clone());
+            let stale = intent.age();
+            let finished = blocking(move || {
+                let names: Vec<&str> = changes.iter().map(|(name, ..)| name.as_str()).collect();
+                git.unlock_after(&names, stale);
+                if changes.iter().any(|(_, _, new)| new.is_none()) {
+                    git.unlock_packed_after(stale);
+                }
+                let here = git.refs(Some(&names))?;
+                let done = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| {
+                    old != new && here.get(name) == new.as_ref()
+                };
+                if !changes.iter().any(done) {
+                    return Ok(Applied::default());
+                }
+                // Refs that no longer have their old value stay as they are. Deletions are skipped, because
+                // no client was told that they succeeded.
+                let left =
+                    changes.iter().filter(|(name, old, new)| new.is_some() && here.get(name) == old.as_ref());
+                let refs = left.map(|(name, _, new)| (name.clone(), *new)).collect();
+                let known: Refs = here;
+                git.apply(&Wanted { known: &known, refs, head: "", node: "", stale })
+            });
+            match finished.await {
+                Ok(applied) => {
+                    tracing::info!(repository = %hosted.name, refs = applied.changed, "finished a change whose process had ended");
+                }
+                // Its objects may never have arrived.
+                Err(error) => {
+                    tracing::warn!(repository = %hosted.name, %error, "a change whose process had ended is dropped");
+                }
+            }
+            if let Some(intent) = lock(&hosted.intents).begun.get_mut(key) {
+                intent.committed = true;
+            }
+        }
+        Ok(!dead.is_empty())
+    }
+}

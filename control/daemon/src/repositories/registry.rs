@@ -1,0 +1,221 @@
+//! The repositories on this node: their state in memory, and their stored checkpoints.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use velo_git::{Acknowledgement, CONFLICTS, Git, Position, RepositoryName};
+use velo_object::{BlobId, NodeId};
+use velo_proto::backoff::Backoff;
+
+use super::error::RepositoryError;
+use super::intents::Intents;
+use super::log::Log;
+use crate::lock;
+use crate::velod::Velod;
+
+/// Metadata table: repository name → [`Standing`].
+const STANDINGS: &str = "repositories";
+
+/// The stored position of a local repository in its log.
+#[derive(Debug, Serialize, Deserialize)]
+struct Standing {
+    /// The last applied update.
+    last: BlobId,
+}
+
+/// A repository on this node, as primary or replica.
+pub(super) struct Hosted {
+    pub(super) name: RepositoryName,
+    pub(super) git: Git,
+    /// Also serialises this node's work on the log and the repository.
+    pub(super) log: tokio::sync::Mutex<Log>,
+    /// Ref transactions that are not logged yet.
+    pub(super) intents: Mutex<Intents>,
+    /// Notified after each applied update.
+    pub(super) reached: watch::Sender<Reached>,
+    pub(super) shown: Mutex<Shown>,
+}
+
+impl Hosted {
+    /// Updates the status from the log, and wakes the tasks that wait for an update.
+    pub(super) fn show(&self, log: &Log) {
+        let Some(last) = &log.last else { return };
+        self.reached.send_replace(Reached::of(log));
+        let mut shown = lock(&self.shown);
+        (shown.sequence, shown.newest) = (last.update.sequence, last.update.sequence);
+        shown.acknowledgement = Some(last.update.acknowledgement);
+        let from = log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
+        shown.conflicts = from.map(|(name, _)| name.clone()).collect();
+    }
+}
+
+/// Progress, health and schedule of a repository. Readable without waiting for the lock of the log.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Shown {
+    /// Sequence number of the last applied update.
+    pub(super) sequence: u64,
+    /// The time since which an update is missing.
+    pub(super) behind_since: Option<Instant>,
+    /// The error of the last synchronisation, if it failed.
+    pub(super) problem: Option<String>,
+    pub(super) failing_since: Option<Instant>,
+    /// Earliest time of the next attempt.
+    pub(super) again: Option<Instant>,
+    pub(super) pauses: Option<Backoff>,
+    pub(super) busy: bool,
+    /// Sequence number of the newest known update.
+    pub(super) newest: u64,
+    /// The head at the last successful synchronisation.
+    pub(super) seen: Option<BlobId>,
+    /// Whether the repository is replicated only in other zones.
+    pub(super) elsewhere: bool,
+    /// Updates before this sequence number have been unpinned.
+    pub(super) released: u64,
+    /// Damage that `git fsck` has found.
+    pub(super) damage: Option<String>,
+    /// Whether this is an initial copy that `git fsck` has not checked yet.
+    pub(super) unchecked: bool,
+    /// Number of refs that disappeared from the primary without a push, and the number of all refs.
+    pub(super) lost: Option<(usize, usize)>,
+    /// The node that is taking over, and the deadline until which this node appends nothing.
+    pub(super) handed_over: Option<(NodeId, Instant)>,
+    /// The acknowledgement level, once the log is loaded.
+    pub(super) acknowledgement: Option<Acknowledgement>,
+    /// Start of the failover delay, while the primary is down.
+    pub(super) orphaned: Option<Instant>,
+    /// Whether a failover attempt is running.
+    pub(super) taking_over: bool,
+    /// Time of the last comparison of all refs with the log.
+    pub(super) scanned: Option<Instant>,
+    /// The conflict refs in the log.
+    pub(super) conflicts: Vec<String>,
+}
+
+/// The newest updates that a repository has applied.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Reached {
+    sequence: u64,
+    /// Newest first.
+    ids: Vec<BlobId>,
+}
+
+impl Reached {
+    pub(super) fn of(log: &Log) -> Self {
+        Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.earlier() }
+    }
+
+    /// Returns whether the update is in the list, or older than all updates in it.
+    pub(super) fn has(&self, update: Position) -> bool {
+        self.ids.contains(&update.id) || self.sequence >= update.sequence + self.ids.len().max(1) as u64
+    }
+}
+
+/// The set of local repositories, and their checkpoints.
+pub(super) struct Registry {
+    dir: PathBuf,
+    velod: Velod,
+    here: Mutex<BTreeMap<RepositoryName, Arc<Hosted>>>,
+    /// Additions share this lock, and the cleanup of removed repositories excludes them. A repository that is added again still looks removed until its first update is written.
+    additions: Arc<tokio::sync::RwLock<()>>,
+}
+
+impl Registry {
+    pub(super) fn new(dir: PathBuf, velod: Velod) -> Self {
+        Self { dir, velod, here: Mutex::default(), additions: Arc::default() }
+    }
+
+    /// Returns the path of a repository on this node: a directory, or a symbolic link to one.
+    pub(super) fn repository_path(&self, name: &RepositoryName) -> PathBuf {
+        self.dir.join(format!("{name}.git"))
+    }
+
+    /// Returns a repository, and registers it if it is new.
+    pub(super) fn hosted(&self, name: &RepositoryName) -> Arc<Hosted> {
+        let mut here = lock(&self.here);
+        let new = || {
+            let path = self.repository_path(name);
+            Arc::new(Hosted {
+                name: name.clone(),
+                git: Git::new(path),
+                log: tokio::sync::Mutex::default(),
+                intents: Mutex::default(),
+                reached: watch::Sender::default(),
+                shown: Mutex::default(),
+            })
+        };
+        Arc::clone(here.entry(name.clone()).or_insert_with(new))
+    }
+
+    /// Returns a repository if it is registered.
+    pub(super) fn find(&self, name: &RepositoryName) -> Option<Arc<Hosted>> {
+        lock(&self.here).get(name).cloned()
+    }
+
+    /// Delays the cleanup of removed repositories until the guard is dropped.
+    pub(super) async fn begin_addition(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
+        self.additions.read().await
+    }
+
+    /// Blocks additions until the guard is dropped. Returns `None` if an addition or a cleanup is running.
+    pub(super) fn try_block_additions(&self) -> Option<tokio::sync::OwnedRwLockWriteGuard<()>> {
+        Arc::clone(&self.additions).try_write_owned().ok()
+    }
+
+    /// Unregisters the idle repositories for which `removed_by` returns a node, and returns them with that node.
+    pub(super) fn take_removed(
+        &self,
+        removed_by: impl Fn(&RepositoryName) -> Option<NodeId>,
+    ) -> Vec<(NodeId, Arc<Hosted>)> {
+        let mut here = lock(&self.here);
+        let idle = |hosted: &Hosted| !lock(&hosted.shown).busy;
+        let gone = here.iter().filter(|(_, hosted)| idle(hosted));
+        let gone: Vec<_> = gone.filter_map(|(name, _)| Some((removed_by(name)?, name.clone()))).collect();
+        gone.into_iter().filter_map(|(writer, name)| Some((writer, here.remove(&name)?))).collect()
+    }
+
+    /// Returns the repositories that have a checkpoint.
+    pub(super) async fn stored_names(&self) -> Result<Vec<RepositoryName>, RepositoryError> {
+        let entries = self.velod.metadata_scan(STANDINGS).await?;
+        Ok(entries.iter().filter_map(|(name, _)| String::from_utf8_lossy(name).parse().ok()).collect())
+    }
+
+    pub(super) async fn standing(&self, name: &RepositoryName) -> Result<Option<BlobId>, RepositoryError> {
+        let value = self.velod.metadata_get(STANDINGS, name.as_str().as_bytes()).await?;
+        Ok(value
+            .and_then(|value| postcard::from_bytes::<Standing>(&value).ok())
+            .map(|standing| standing.last))
+    }
+
+    /// Stores the checkpoint of a repository and updates its status.
+    pub(super) async fn remember_standing(&self, hosted: &Hosted, log: &Log) -> Result<(), RepositoryError> {
+        let Some(last) = &log.last else { return Ok(()) };
+        let value = postcard::to_stdvec(&Standing { last: last.id }).expect("plain data");
+        self.velod.metadata_put(STANDINGS, hosted.name.as_str().as_bytes(), Some(value)).await?;
+        hosted.show(log);
+        Ok(())
+    }
+
+    pub(super) async fn remove_checkpoint(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        Ok(self.velod.metadata_put(STANDINGS, name.as_str().as_bytes(), None).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_has_long_been_passed_is_there() {
+        let id = |number: u64| BlobId::of(&number.to_le_bytes());
+        let reached = Reached { sequence: 20, ids: (12..=20).rev().map(id).collect() };
+        let at = |sequence| Position { sequence, id: id(sequence) };
+        assert!(reached.has(at(20)) && reached.has(at(12)) && reached.has(at(3)));
+        assert!(!reached.has(at(21)));
+        assert!(!reached.has(Position { id: id(99), ..at(19) }), "another one of that number");
+        assert!(!Reached::default().has(at(1)));
+    }
+}
