@@ -1,11 +1,11 @@
-//! A table that forgets the entry that was unused for the longest time.
+//! An LRU cache with a fixed capacity.
 
 use std::borrow::Borrow;
 use std::hash::Hash;
 
 use lru::LruCache;
 
-/// At most `MOST` entries. It takes memory only for those that it has.
+/// Holds at most `CAPACITY` entries, and allocates on demand.
 #[derive(Debug)]
 pub(crate) struct Bounded<K: Hash + Eq, V, const MOST: usize>(LruCache<K, V>);
 

@@ -1,4 +1,5 @@
-//! Work that is done once for all who want it at the same time: each takes a turn, and looks then whether it has been done.
+//! A lock for each key, to deduplicate concurrent work: each task takes the lock, then checks whether the
+//! work is done.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -7,12 +8,12 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::lock;
 
-/// Turns at work that has names.
+/// A set of asynchronous locks, created on demand.
 #[derive(Debug, Default)]
 pub(crate) struct KeyedLock(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
 impl KeyedLock {
-    /// Waits until nobody else works on this. The turn ends with what is returned.
+    /// Locks a key until the guard is dropped.
     pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let turn = {
             let mut turns = lock(&self.0);

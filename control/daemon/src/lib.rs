@@ -1,7 +1,8 @@
-//! The control plane of Velo: who is in the cluster, what names mean, who has what, and the HTTP that people and programs use.
+//! The control plane of Velo: membership, names, the content directory and the HTTP endpoints.
 //!
-//! velo-control moves no content: it speaks to velod over its local socket, and with the control services of other nodes by
-//! calls that velod carries over its sessions. What decides (refs, membership records, tokens) has neither socket nor clock.
+//! velo-control leaves transfers between nodes to velod, which it controls over the local socket. velod's
+//! sessions also carry its calls to other control services. The decision logic is in `velo-proto`, without
+//! I/O or clock.
 #![forbid(unsafe_code)]
 
 mod bounded;

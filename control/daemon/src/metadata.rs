@@ -20,12 +20,12 @@ pub(crate) const MEMBERS: &str = "members";
 pub(crate) const REFS: &str = "refs";
 /// The table of policies: id → signed policy.
 pub(crate) const POLICIES: &str = "policies";
-/// The table of what belongs to the cluster as a whole.
+/// The table of single values, such as the gossip key.
 pub(crate) const CLUSTER: &str = "cluster";
 
 const SEAL_BYTES: usize = 16;
 
-/// Marks values that this node has checked. Nobody else can: it follows from the node's key.
+/// A MAC key for verified values, derived from the node's private key.
 pub(crate) struct Seal([u8; 32]);
 
 impl std::fmt::Debug for Seal {
@@ -47,20 +47,20 @@ impl Seal {
         seal
     }
 
-    /// The value with its seal.
+    /// Appends the seal to a value.
     pub(crate) fn close(&self, table: &str, mut value: Vec<u8>) -> Vec<u8> {
         let seal = self.of(table, &value);
         value.extend_from_slice(&seal);
         value
     }
 
-    /// Whether a value of the book bears its seal.
+    /// Returns whether a stored value has a valid seal.
     fn holds(&self, table: &str, value: &[u8]) -> bool {
         value.split_last_chunk::<SEAL_BYTES>().is_some_and(|(value, seal)| *seal == self.of(table, value))
     }
 }
 
-/// What the book knows of the cluster.
+/// The stored state of the cluster.
 #[derive(Debug)]
 pub(crate) struct Recalled {
     pub(crate) refs: Refs,
@@ -68,7 +68,7 @@ pub(crate) struct Recalled {
     pub(crate) policies: Policies,
 }
 
-/// Reads it. What cannot be believed is left out, as are members that are out of the cluster.
+/// Loads the stored state. Skips invalid records and revoked members.
 pub(crate) async fn recall(
     velod: &Velod,
     seal: &Seal,
@@ -107,7 +107,7 @@ pub(crate) async fn recall(
     Ok(Recalled { refs, roster, policies })
 }
 
-/// All of a table whose values are signed statements.
+/// Loads and validates a table of signed statements.
 async fn statements<T: Statement, C>(
     velod: &Velod,
     seal: &Seal,

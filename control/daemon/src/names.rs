@@ -18,19 +18,19 @@ use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
 use crate::{lock, now_ms};
 
-/// How long a change waits for the members to confirm it.
+/// Maximum wait for the members to confirm a change.
 const TELL_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Why a name was not changed.
+/// A failed change of a name.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
-    /// The rules say no.
+    /// The change is not allowed.
     #[error(transparent)]
     Ref(#[from] RefError),
-    /// The book could not be written.
+    /// The metadata database could not be written.
     #[error(transparent)]
     Velod(#[from] VelodError),
-    /// The writer answered with something that is not believed.
+    /// A received record is invalid.
     #[error("{0}")]
     Record(String),
 }
@@ -43,16 +43,16 @@ pub(crate) struct Names {
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
     refs: Arc<Mutex<Refs>>,
-    /// Changes, one at a time.
+    /// Serialises changes.
     writes: tokio::sync::Mutex<()>,
     /// Locked for writing while changes are held back.
     open: Arc<RwLock<()>>,
-    /// A name means something else.
+    /// Notified when a record from another node has changed a name.
     pub(crate) changed: Arc<Notify>,
 }
 
 impl Names {
-    /// With those that the book has kept.
+    /// Creates the service with the stored names.
     pub(crate) fn new(cluster: Arc<Cluster>, refs: Refs) -> Self {
         let (peers, refs) = (cluster.peers(), Arc::new(Mutex::new(refs)));
         let kept = Arc::clone(&refs);
@@ -75,7 +75,7 @@ impl Names {
         Arc::clone(&self.open).write_owned().await
     }
 
-    /// Changes a name, here or at its writer. What it was and what it is.
+    /// Changes a name, locally or through its writer. Returns its new state.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -106,7 +106,7 @@ impl Names {
         }
     }
 
-    /// The change as the writer makes it; the writer's node where that is another.
+    /// Changes a name locally. If another node is its writer, the inner error is that node.
     pub(crate) async fn write_ref(
         self: &Arc<Self>,
         change: &Change,
@@ -114,7 +114,7 @@ impl Names {
         self.write_ref_where(change, |node| self.cluster.revoked(node)).await
     }
 
-    /// Makes this node the writer of a name, whoever was it before: that one cannot write it any more, as soon as it hears of this.
+    /// Makes this node the writer of a name. The previous writer stops once it receives the record.
     pub(crate) async fn take_over_ref(self: &Arc<Self>, change: &Change) -> Result<(), ChangeError> {
         self.write_ref_where(change, |_| true).await.map(drop)
     }
@@ -148,15 +148,16 @@ impl Names {
                 );
             }
         });
-        // Whoever asks another member next should find it there; but a member that is silent holds nobody up.
+        // Wait briefly, so that a following read on another member sees the change, but an unresponsive
+        // member does not block it.
         let _ = tokio::time::timeout(TELL_PATIENCE, telling).await;
         Ok(Ok(held))
     }
 
-    /// Names that a member has sent. Whether each was news, or why it is not believed or could not be kept.
+    /// Merges records from a member. Returns for each whether it was new, or the reason for its failure.
     pub(crate) async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
         let (cluster, count) = (self.cluster.id, signed.len());
-        // A thousand signatures take longer than a thread may be kept from others.
+        // Verifying a thousand signatures would block the runtime for too long.
         let checked = tokio::task::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
         let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
         let (mut heard, mut believed, mut places) = (Vec::with_capacity(count), Vec::new(), Vec::new());
@@ -178,7 +179,7 @@ impl Names {
 
     fn believe_ref(&self, from: NodeId, record: CheckedRef) -> Result<CheckedRef, String> {
         let writer = record.writer();
-        // Whoever has a session is a member, also where its record has not come yet.
+        // A node with a session is a member, even if its record has not arrived yet.
         if writer != from && !self.cluster.was_member(&writer) {
             return Err(format!(
                 "`{}` is signed by {}, which was never a member as far as this node knows",
@@ -189,7 +190,7 @@ impl Names {
         Ok(record)
     }
 
-    /// Merges records of another node; the book has each before this node shows it. Whether each was news.
+    /// Merges verified records, and returns whether each was new. Each is stored before it becomes visible.
     async fn take_refs(&self, records: &[CheckedRef]) -> Vec<Result<bool, ChangeError>> {
         let _one = self.writes.lock().await;
         let (mut taken, mut rest) = (Vec::with_capacity(records.len()), records);
@@ -204,7 +205,8 @@ impl Names {
         taken
     }
 
-    /// How many of the first of these can be merged without a look at each other: no name twice, and room for all.
+    /// Returns the length of the prefix that can be merged as one batch: distinct names that all fit into the
+    /// table.
     fn mergeable_together(&self, records: &[CheckedRef]) -> usize {
         if self.refs().room() < records.len() {
             return 1;
@@ -239,7 +241,7 @@ impl Names {
         records.iter().zip(merges).map(show).collect()
     }
 
-    /// What the book has of a name is shown from now on; `record` has brought it about.
+    /// Makes the stored result of merging `record` visible, and reports conflicts.
     fn show_ref(&self, record: &CheckedRef, merged: Merged, held: Held) {
         let displaced = {
             let mut refs = self.refs();
@@ -250,7 +252,7 @@ impl Names {
             refs.restore(held);
             displaced
         };
-        // Of a repository's log that is how another node becomes the primary.
+        // For a repository's log, this is a normal change of primary.
         let displaced = displaced && !record.record.name.as_str().starts_with(REPOSITORIES);
         if displaced {
             self.metrics.ref_conflicts.inc();
@@ -270,7 +272,7 @@ impl Names {
         }
     }
 
-    /// Forgets names that were deleted long ago.
+    /// Removes expired tombstones.
     pub(crate) async fn forget_names(&self) {
         let _one = self.writes.lock().await;
         let forgettable = self.refs().forgettable(self.node, now_ms());
@@ -278,13 +280,12 @@ impl Names {
         for (name, kept) in forgettable.iter().zip(self.velod.metadata_put_all(REFS, entries).await) {
             match kept {
                 Ok(()) => self.refs().forget(name),
-                // What the book still has comes back with a restart and is forgotten then.
                 Err(error) => tracing::debug!(%error, %name, "cannot purge a deleted name; retrying later"),
             }
         }
     }
 
-    /// What a name means.
+    /// Returns the content and version of a name.
     pub(crate) fn resolve_name(&self, name: &RefName) -> Option<(ObjectId, u64)> {
         let refs = self.refs();
         let held = refs.live(name)?;
@@ -297,13 +298,14 @@ impl Names {
         lock(&self.refs)
     }
 
-    /// What this node knows of all names. Only this service may change it, because the book has each change first.
+    /// Returns the table for reading. Only this service may change it, because each change must be stored
+    /// first.
     pub(crate) fn table(&self) -> Arc<Mutex<Refs>> {
         Arc::clone(&self.refs)
     }
 }
 
-/// What services ask that change names.
+/// The interface for services that change names.
 #[async_trait]
 pub(crate) trait WriteNames: Send + Sync {
     /// [`Names::refs`].

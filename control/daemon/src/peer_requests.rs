@@ -1,4 +1,5 @@
-//! Answers the questions of other nodes. Members are identified by their certificates; strangers may only ask to join.
+//! Dispatches the requests of other nodes. Members are identified by their certificates. Unauthenticated
+//! peers may only join, or renew an expired certificate.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,14 +16,14 @@ use crate::now_ms;
 use crate::services::Services;
 use crate::velod::{Incoming, VelodError};
 
-/// Questions of members that are answered at once.
+/// Maximum number of concurrent requests from members.
 const MEMBERS_AT_ONCE: usize = 64;
-/// Joins that are answered at once.
+/// Maximum number of concurrent requests from unauthenticated peers.
 const STRANGERS_AT_ONCE: usize = 4;
 
 impl Services {
-    /// Serves velod's calls for as long as the node runs. After each start of velod it is told all that it must know. `ready` hears of the
-    /// first time.
+    /// Serves the calls that velod delivers, and sends it the members and revocations after each reconnect.
+    /// Signals `ready` after the first connection. Never returns.
     pub(crate) async fn serve_loop(self: Arc<Self>, ready: tokio::sync::oneshot::Sender<()>) {
         let mut ready = Some(ready);
         let members = Arc::new(Semaphore::new(MEMBERS_AT_ONCE));
@@ -63,7 +64,7 @@ impl Services {
         self.velod.members(self.cluster.members()).await?;
         let calls = self.velod.serve().await?;
         self.cluster.look_for_velod().await;
-        // Those that run were begun by a control plane that is gone: nobody else feeds them.
+        // Jobs of a previous control service still need sources.
         tokio::spawn(Arc::clone(&self.transfers).feed_all());
         Ok(calls)
     }

@@ -11,39 +11,39 @@ use crate::metrics::Metrics;
 use crate::now_ms;
 use crate::velod::{Velod, VelodError};
 
-/// How long another node may take to answer.
+/// Timeout of an ordinary request.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long another node may take to keep a thousand records.
+/// Timeout for pushing up to a thousand records.
 pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a member may take to say what it has.
+/// Timeout of a query for content.
 pub(crate) const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Why another node's control plane gave no answer.
+/// A failed request to another control service.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerError {
     /// velod could not reach it, or is down itself.
     #[error("node {0} cannot be queried: {1}")]
     Unreachable(NodeId, VelodError),
-    /// It answered something that makes no sense.
+    /// The response is malformed or of the wrong kind.
     #[error("node {0} sent an unexpected answer")]
     Unexpected(NodeId),
-    /// No other node speaks with this one.
+    /// This node's certificate has expired.
     #[error("node {0} cannot be queried: the certificate of this node has expired and is being renewed")]
     Expired(NodeId),
 }
 
-/// The way to the control planes of other nodes.
+/// A client for the control services of other nodes.
 #[derive(Clone)]
 pub(crate) struct Peers {
     pub(crate) node: NodeId,
-    /// When the certificate of this node ends.
+    /// Expiry time of this node's certificate.
     pub(crate) expires_ms: Arc<AtomicU64>,
     pub(crate) velod: Velod,
     pub(crate) metrics: Arc<Metrics>,
 }
 
 impl Peers {
-    /// Asks another node's control plane.
+    /// Sends a request and waits for the response.
     ///
     /// # Errors
     /// [`PeerError`].

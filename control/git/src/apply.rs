@@ -1,4 +1,4 @@
-//! Letting refs point where a log says, all at once, without losing what somebody put there past the log.
+//! Updates refs to match a log, and preserves local changes that bypassed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,41 +8,42 @@ use crate::git::Input;
 use crate::refs::{Found, real_name, symbolic_names};
 use crate::{Git, GitError, Oid, RefChange, Refs};
 
-/// Where refs are kept that were changed past the log or by a node that was not the primary any more; the node's id follows.
+/// Prefix of the refs that preserve diverging changes: those that bypassed the log, or that a replaced
+/// primary made. The node's id follows.
 pub const CONFLICTS: &str = "refs/velo/conflict/";
-/// Locks that are removed in one change, at most.
+/// Maximum number of stale locks that one transaction removes.
 const MAX_LOCKS: u32 = 1000;
 
-/// What refs are to be.
+/// The desired state of some refs.
 #[derive(Debug)]
 pub struct Wanted<'a> {
-    /// What they were when they last agreed with the log.
+    /// Their values when they last matched the log.
     pub known: &'a Refs,
-    /// What each is to point to; none: it is to be gone.
+    /// The desired values. `None` deletes the ref.
     pub refs: BTreeMap<String, Option<Oid>>,
-    /// What HEAD is to point to; empty: what it does.
+    /// The desired target of HEAD. Empty leaves it unchanged.
     pub head: &'a str,
-    /// The name below [`CONFLICTS`] for what this node has and the log has not.
+    /// This node's directory below [`CONFLICTS`].
     pub node: &'a str,
-    /// A lock of at least this age belongs to nobody any more.
+    /// Age at which a lock counts as stale.
     pub stale: Duration,
 }
 
-/// What was done.
+/// The result of [`Git::apply`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// How many refs were changed.
+    /// Number of changed refs.
     pub changed: usize,
-    /// Names under which something was kept that would have been lost.
+    /// The conflict refs that were created.
     pub kept: Vec<String>,
 }
 
-/// Changes in the words of `git update-ref --stdin`.
+/// Input for `git update-ref --stdin`.
 #[derive(Debug, Default)]
 struct Commands(Vec<u8>);
 
 impl Commands {
-    /// Lets a ref of the log point to something else, or nowhere.
+    /// Creates, updates or deletes a ref, given its name in the log.
     fn set(&mut self, name: &str, new: Option<Oid>, old: Option<Oid>) {
         self.set_real(&real_name(name), new, old);
     }
@@ -57,13 +58,14 @@ impl Commands {
         self.0.extend([command.as_bytes(), b" ", name, b" ", values.as_bytes(), b"\n"].concat());
     }
 
-    /// Lets a ref point somewhere, whatever it was.
+    /// Sets a ref regardless of its old value.
     fn put(&mut self, name: &str, new: Oid) {
         self.0.extend([b"update ", &*real_name(name), b" ", new.to_string().as_bytes(), b"\n"].concat());
     }
 }
 
-/// Whether a ref that is to go stands in the way of one that comes: a branch `a` cannot go in the same transaction in which `a/b` comes.
+/// Returns whether a deletion and a creation conflict. Git cannot delete `a` and create `a/b` in one
+/// transaction.
 fn gives_way(wanted: &Wanted<'_>, found: &Found) -> bool {
     let (mut comes, mut goes) = (BTreeSet::new(), Vec::new());
     for (name, target) in &wanted.refs {
@@ -82,7 +84,7 @@ fn gives_way(wanted: &Wanted<'_>, found: &Found) -> bool {
 }
 
 impl Git {
-    /// Lets refs be what is wanted, in one transaction. Their objects must be there.
+    /// Sets refs to the desired values in one transaction. Their objects must exist.
     ///
     /// # Errors
     /// [`GitError`]; nothing was changed then.
@@ -119,7 +121,8 @@ impl Git {
                 && wanted.known.get(name) != Some(here)
                 && !target.is_some_and(|target| self.contains(target, *here))
             {
-                // With its value in the name: another conflict of the same ref, or of one below it, has another place.
+                // The value in the name keeps it distinct from other conflicts of this ref, or of refs below
+                // it.
                 let name = name.trim_start_matches("refs/");
                 let other = format!("{CONFLICTS}{}/{name}-{here}", wanted.node);
                 kept.put(&other, *here);
@@ -128,7 +131,7 @@ impl Git {
             let commands = if target.is_some() { &mut moved } else { &mut gone };
             commands.set(name, *target, here.copied());
         }
-        // Ordinary from now on, though the log does not change their value.
+        // These symbolic refs become ordinary ones with the same value.
         for name in unlinked.iter().filter(|name| !wanted.refs.contains_key(*name)) {
             applied.changed += 1;
             moved.set(name, end(name), end(name));
@@ -154,7 +157,7 @@ impl Git {
         Ok(applied)
     }
 
-    /// Makes these changes in one transaction, if all refs are what they say.
+    /// Applies changes in one transaction, provided that all refs have their old values.
     ///
     /// # Errors
     /// [`GitError`]; nothing was changed then.
@@ -162,10 +165,10 @@ impl Git {
         self.update_refs(&commands(changes), Duration::MAX, true)
     }
 
-    /// Whether [`Git::change`] would make these changes now.
+    /// Performs a dry run of [`Git::change`].
     ///
     /// # Errors
-    /// What it would say.
+    /// The error that the change would return.
     pub fn try_change(&self, changes: &[RefChange]) -> Result<(), GitError> {
         self.update_refs(&commands(changes), Duration::MAX, false)
     }
@@ -176,13 +179,14 @@ impl Git {
         flush_refs(self.dir(), [name.as_bytes()])
     }
 
-    /// Whether one commit has another in its history.
+    /// Returns whether `other` is an ancestor of `one`.
     fn contains(&self, one: Oid, other: Oid) -> bool {
         self.run(&["merge-base", "--is-ancestor", &other.to_string(), &one.to_string()], Input::Nothing)
             .is_ok()
     }
 
-    /// One durable transaction, in the words of `git update-ref --stdin`. A lock that a killed process has left is removed if it is old enough.
+    /// Runs one durable `git update-ref --stdin` transaction. Removes blocking locks that are older than
+    /// `stale`.
     fn update_refs(&self, commands: &[u8], stale: Duration, commit: bool) -> Result<(), GitError> {
         let end: &[u8] = if commit { b"commit" } else { b"abort" };
         let commands = [b"start\n", commands, b"prepare\n", end, b"\n"].concat();

@@ -1,17 +1,17 @@
-//! The log as somebody gets to know it: from the newest update backwards, until it meets what he has.
+//! Verifies a log from its newest update backwards, until it reaches the local state.
 //!
-//! No socket and no clock: the caller fetches what [`Chain::wanted`] names. What holds an update in its place is its id, which the next one names;
-//! the rules here are about who may have signed it, and in which order.
+//! The caller fetches the updates that [`Chain::wanted`] returns. Each update lists the id of its
+//! predecessor, which fixes the content. This module checks the signers and the order.
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId};
 
 use crate::{RepositoryName, Update};
 
-/// How far somebody is in a log.
+/// A position in a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// The number of an update.
+    /// Sequence number of the update.
     pub sequence: u64,
     /// Its id.
     pub id: BlobId,
@@ -22,71 +22,71 @@ pub struct Position {
 pub struct Link {
     /// Its id.
     pub id: BlobId,
-    /// Who signed it.
+    /// The node that signed it.
     pub signer: NodeId,
-    /// What it says.
+    /// The decoded update.
     pub update: Update,
 }
 
 impl Link {
-    /// Where it stands.
+    /// Returns the position of this update.
     pub fn position(&self) -> Position {
         Position { sequence: self.update.sequence, id: self.id }
     }
 
-    /// Where the one before it stands; none where it is the first.
+    /// Returns the position of the previous update, if there is one.
     pub fn before(&self) -> Option<Position> {
         let id = *self.update.earlier.first()?;
         Some(Position { sequence: self.update.sequence - 1, id })
     }
 }
 
-/// Why a log is not believed.
+/// The reason for rejecting a log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
-    /// It belongs elsewhere.
+    /// The update belongs to another repository or cluster.
     #[error("update {0} belongs to another repository or cluster")]
     Foreign(BlobId),
-    /// It does not stand where it should.
+    /// The update is not the expected predecessor.
     #[error("update {id} is out of order: it has number {found} instead of {expected}")]
     Order {
-        /// Which.
+        /// The update.
         id: BlobId,
-        /// Its number.
+        /// Its sequence number.
         found: u64,
-        /// The number that belongs there.
+        /// The expected sequence number.
         expected: u64,
     },
-    /// Its signer had no right to it.
+    /// The signer was not the primary.
     #[error("update {id} is signed by node {signer}, which was not the primary in epoch {epoch}")]
     Signer {
-        /// Which.
+        /// The update.
         id: BlobId,
-        /// Who signed.
+        /// Its signer.
         signer: NodeId,
-        /// In which epoch.
+        /// Its epoch.
         epoch: u64,
     },
-    /// The name went back to an update that was passed long ago.
+    /// The head has moved backwards within an epoch.
     #[error(
         "the name refers to update {found} again, though update {known} was seen in the same epoch: it was replayed"
     )]
     Replayed {
-        /// What the name means.
+        /// Sequence number of the head.
         found: u64,
-        /// What was seen.
+        /// The highest sequence number seen before.
         known: u64,
     },
 }
 
-/// How a log stands to what somebody has.
+/// The relation of a log to a local position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Meeting {
-    /// It goes on from there.
+    /// The log continues from that position.
     Joined,
-    /// Older updates are needed to tell.
+    /// Older updates are needed to decide.
     Further,
-    /// What he has last is not in this log: that update must be taken back.
+    /// The last local update is not in the log and must be undone.
     Apart,
 }
 
@@ -98,7 +98,8 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// Begins with what the name means now. `writer` is who writes the name, `epoch` since when; `seen` is how far the log was seen in that epoch.
+    /// Starts a chain at the head. `writer` and `epoch` come from the log's name; `seen` is the highest
+    /// sequence number seen in that epoch.
     ///
     /// # Errors
     /// [`ChainError`].
@@ -133,7 +134,7 @@ impl Chain {
         &self.links[0]
     }
 
-    /// The updates before the oldest one here, the newest first; none where there are none.
+    /// Returns the ids of the next older updates, newest first.
     pub fn wanted(&self) -> &[BlobId] {
         &self.oldest().update.earlier
     }
@@ -159,7 +160,7 @@ impl Chain {
         Ok(())
     }
 
-    /// How this log stands to who has all up to `known`; none where he has nothing.
+    /// Compares the chain with a local position. `None` stands for an empty repository.
     pub fn meets(&self, known: Option<Position>) -> Meeting {
         let oldest = self.oldest();
         if oldest.before() == known || self.links.iter().any(|link| Some(link.position()) == known) {

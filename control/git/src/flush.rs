@@ -38,7 +38,7 @@ pub(crate) fn flush_refs<'a>(
     Ok(())
 }
 
-/// Flushes changes that Git has committed. They are given as Git reports them: `OLD NEW REF` in each line.
+/// Flushes changes that Git has committed, given as lines of `OLD NEW REF`.
 ///
 /// # Errors
 /// [`GitError::Io`].

@@ -1,11 +1,11 @@
-//! Having git look at every object.
+//! Checks all objects with `git fsck`.
 
 use std::io::{Read as _, Seek as _};
 
 use crate::git::{COMPLAINTS, Input, io_error};
 use crate::{Git, GitError};
 
-/// What old tools wrote into commits, tags and trees, and what hosts of repositories accept. None of it is damage: the objects are what their names say.
+/// Checks that are ignored. Old tools wrote such objects and Git hosts accept them; they are not damaged.
 const OLD_FORMS: [&str; 24] = [
     "badDate",
     "badDateOverflow",
@@ -32,29 +32,29 @@ const OLD_FORMS: [&str; 24] = [
     "treeNotSorted",
     "zeroPaddedDate",
 ];
-/// How much is kept of what git finds missing, in bytes.
+/// Maximum length of the list of missing objects in an error.
 const MAX_FOUND_BYTES: u64 = 500;
 
-/// Whether git complains only about symbolic refs whose target does not exist. Those are no refs, and no object is missing for them.
+/// Returns whether Git reports only dangling symbolic refs, which do not indicate damage.
 fn is_harmless(said: &str) -> bool {
     let dangles =
         |line: &str| line.starts_with("error: refs/") && line.contains(": invalid sha1 pointer 0000000000");
     let lines: Vec<&str> = said.split("; ").collect();
-    // Earlier complaints than these are not known here.
+    // If the output was truncated, the dropped lines may report damage.
     lines.len() < COMPLAINTS && lines.iter().all(|line| dangles(line) || line.starts_with("notice: "))
 }
 
 impl Git {
-    /// Checks every object, and that all that refs need is there.
+    /// Checks the integrity and connectivity of all objects.
     ///
     /// # Errors
-    /// [`GitError::Refused`] with what is wrong.
+    /// [`GitError::Refused`] describes the damage.
     pub fn check(&self) -> Result<(), GitError> {
         let settings: Vec<String> = OLD_FORMS.iter().map(|form| format!("fsck.{form}=ignore")).collect();
         let settings = settings.iter().flat_map(|setting| ["-c", setting.as_str()]);
         let command = ["fsck", "--full", "--no-dangling", "--no-progress"];
         let arguments: Vec<&str> = settings.chain(command).collect();
-        // What is damaged is said as an error, and what is missing is printed.
+        // Git reports damaged objects on stderr, and missing ones on stdout.
         let mut printed = tempfile::tempfile().map_err(io_error(&std::env::temp_dir()))?;
         match self.run_into(&arguments, Input::Nothing, Some(&printed)) {
             Err(GitError::Refused { dir, said, .. }) => {

@@ -1,4 +1,4 @@
-//! Running `git`: in an environment of its own, with bounded output, and with errors that say what it said.
+//! Runs `git` in a clean environment, without hooks and with bounded output.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -11,57 +11,58 @@ use std::time::Duration;
 use crate::ObjectFormat;
 use crate::flush::FSYNC;
 
-/// Where programs are when nobody says so.
+/// Used if `PATH` is not set.
 const USUAL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
-/// The most that is read of what a command prints, in bytes: a million refs.
+/// Maximum size of a command's stdout, enough for a million refs.
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
-/// How much of its complaints is kept.
+/// Maximum size of the tail of stderr that is kept.
 const MAX_COMPLAINT_BYTES: usize = 4 << 10;
-/// And how many lines of them, the last ones.
+/// Maximum number of lines in that tail.
 pub(crate) const COMPLAINTS: usize = 6;
-/// What every command is told. No hook runs for what Velo does itself, and nothing is tidied up behind its back.
+/// Settings for every command: no hooks and no automatic maintenance.
 const SETTINGS: [&str; 4] =
     ["core.hooksPath=/dev/null", "gc.auto=0", "maintenance.auto=false", "advice.graftFileDeprecated=false"];
 
-/// What stands in the files that keep new packs from being repacked before refs point into them, and for how long that may take.
+/// Content of Velo's `.keep` files, which protect new packs from repacking until refs point into them.
 pub(crate) const KEEP: &[u8] = b"velo\n";
 const KEPT_FOR: Duration = Duration::from_secs(3600);
 
-/// Why something could not be done in a repository.
+/// A failed operation in a repository.
 #[derive(Debug, thiserror::Error)]
 pub enum GitError {
-    /// There is no such program.
+    /// Git is not installed.
     #[error("`git` is not installed: install the package `git` on this node")]
     Missing,
-    /// Git said no.
+    /// A Git command failed.
     #[error("`git {command}` in {dir} failed: {said}", dir = dir.display())]
     Refused {
-        /// What was asked.
+        /// The first arguments of the command.
         command: String,
-        /// Where.
+        /// The repository.
         dir: PathBuf,
-        /// What it said.
+        /// The tail of stderr, or the exit status.
         said: String,
     },
     /// A file could not be used.
     #[error("{path}: {source}", path = path.display())]
     Io {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// The repository is not what can be replicated, or answered something else than expected.
+    /// The repository cannot be replicated, or Git's output is unexpected.
     #[error("{dir}: {why}", dir = dir.display())]
     Unfit {
-        /// Which.
+        /// The repository.
         dir: PathBuf,
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
 
-/// Where `git` is. A process that has a path is started without a copy of this one's page tables, which takes longer than most of what git does here.
+/// Returns the path of `git`. With a full path, spawning avoids copying the page tables, which takes longer
+/// than most commands here.
 pub fn git_program() -> PathBuf {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();
     if let Some(found) = FOUND.get() {
@@ -69,7 +70,7 @@ pub fn git_program() -> PathBuf {
     }
     let path = std::env::var_os("PATH").unwrap_or_else(|| USUAL_PATH.into());
     let found = std::env::split_paths(&path).map(|dir| dir.join("git")).find(|git| git.is_file());
-    // Where there is none yet, it may be installed later.
+    // A failure is not cached, because Git may be installed later.
     found.map_or_else(|| "git".into(), |found| FOUND.get_or_init(|| found).clone())
 }
 
@@ -78,15 +79,15 @@ pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> GitError {
     move |source| GitError::Io { path, source }
 }
 
-/// What a command reads.
+/// The standard input of a command.
 pub(crate) enum Input<'a> {
     Nothing,
     Bytes(&'a [u8]),
-    /// A part of a file: where it begins, and its size.
+    /// A range of a file: offset and size.
     Part(&'a File, u64, u64),
 }
 
-/// Copies a part of a file, whatever position the descriptor has: it may be shared.
+/// Copies a range of a file without using the descriptor's position, which may be shared.
 pub(crate) fn copy_part(file: &File, mut at: u64, size_bytes: u64, to: &mut impl Write) -> io::Result<()> {
     let end = at + size_bytes;
     let mut buffer = vec![0; 256 << 10];
@@ -103,21 +104,21 @@ pub(crate) fn copy_part(file: &File, mut at: u64, size_bytes: u64, to: &mut impl
     Ok(())
 }
 
-/// A repository, as `git` works in it.
+/// Runs Git commands in one bare repository.
 #[derive(Debug, Clone)]
 pub struct Git {
     pub(crate) dir: PathBuf,
-    /// Where new objects go instead of the repository.
+    /// A directory that receives new objects instead of the repository.
     pub(crate) quarantine: Option<PathBuf>,
 }
 
 impl Git {
-    /// The bare repository in this folder; nothing is looked at yet.
+    /// Creates a handle without accessing the directory.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), quarantine: None }
     }
 
-    /// Its folder.
+    /// Returns the directory of the repository.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -136,7 +137,7 @@ impl Git {
             ("GIT_CONFIG_NOSYSTEM", "1"),
             ("GIT_CONFIG_GLOBAL", "/dev/null"),
             ("GIT_NO_REPLACE_OBJECTS", "1"),
-            // Nothing that the repository's own configuration names is run for objects that are missing.
+            // A missing object must not start a program from the repository's configuration.
             ("GIT_NO_LAZY_FETCH", "1"),
             ("GIT_TERMINAL_PROMPT", "0"),
         ];
@@ -150,12 +151,12 @@ impl Git {
         command
     }
 
-    /// Runs a command; what it printed.
+    /// Runs a command and returns its stdout.
     pub(crate) fn run(&self, arguments: &[&str], input: Input<'_>) -> Result<Vec<u8>, GitError> {
         self.run_into(arguments, input, None)
     }
 
-    /// The same; what it prints may go into a file.
+    /// Runs a command, optionally with stdout redirected to a file.
     pub(crate) fn run_into(
         &self,
         arguments: &[&str],
@@ -174,7 +175,7 @@ impl Git {
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (printed, said) = std::thread::scope(|scope| {
             scope.spawn(move || {
-                // Where git stops to read, its status says why.
+                // If Git stops reading, its exit status reports the reason.
                 let Some(mut stdin) = stdin else { return };
                 let _ = match input {
                     Input::Nothing => Ok(()),
@@ -193,7 +194,8 @@ impl Git {
         });
         let status = child.wait().map_err(io())?;
         let printed = printed.map_err(io())?;
-        // A list of refs leaves out what is broken, says so and ends well; what is left out would be taken for deleted.
+        // `for-each-ref` skips broken refs with a warning and succeeds. They must not be mistaken for deleted
+        // refs.
         let whole = said.is_empty() || arguments.first() != Some(&"for-each-ref");
         if status.success() && whole {
             return Ok(printed);
@@ -209,10 +211,10 @@ impl Git {
         Ok(String::from_utf8_lossy(&printed).trim_end().to_owned())
     }
 
-    /// The hash that it uses.
+    /// Returns the hash algorithm of the repository.
     ///
     /// # Errors
-    /// [`GitError`], also where this is no bare repository, or one that lacks a part of its history.
+    /// [`GitError`], also if the repository is shallow, partial or not bare.
     pub fn format(&self) -> Result<ObjectFormat, GitError> {
         let said = self.line(&[
             "rev-parse",
@@ -231,23 +233,23 @@ impl Git {
         }
     }
 
-    /// The branch that HEAD points to, also where there is none of that name yet; empty where HEAD is detached.
+    /// Returns the branch that HEAD points to, even if it is unborn. Empty if HEAD is detached.
     pub fn head(&self) -> String {
         let printed = self.run(&["symbolic-ref", "--quiet", "HEAD"], Input::Nothing).unwrap_or_default();
-        // A name that is not UTF-8 has no place in the log.
+        // The log cannot represent a HEAD that is not UTF-8.
         String::from_utf8(printed).unwrap_or_default().trim_end().to_owned()
     }
 
-    /// Makes sure that everything that its refs need is there; where it has a bitmap of what can be reached, that says so at once.
+    /// Checks that all objects reachable from refs exist. A reachability bitmap makes this fast.
     ///
     /// # Errors
-    /// [`GitError::Refused`] with what is missing.
+    /// [`GitError::Refused`] if an object is missing.
     pub fn check_connected(&self) -> Result<(), GitError> {
         let command = ["rev-list", "--objects", "--all", "--count", "--use-bitmap-index"];
         self.run(&command, Input::Nothing).map(drop)
     }
 
-    /// Joins small packs, which come with every update. Nothing is dropped.
+    /// Merges the small packs that updates add. No object is dropped.
     ///
     /// # Errors
     /// [`GitError`].
@@ -259,7 +261,7 @@ impl Git {
         let of_kind = |kind: &'static str| {
             files.iter().filter(move |path| path.extension().is_some_and(|of| of == kind))
         };
-        // What a crash has left of a quarantine would keep its packs apart for ever.
+        // A `.keep` file left by a crash would exclude its pack from repacking forever.
         for keep in of_kind("keep").filter(|keep| std::fs::read(keep).is_ok_and(|text| text == KEEP)) {
             let age = std::fs::metadata(keep)
                 .and_then(|file| file.modified())
@@ -277,12 +279,13 @@ impl Git {
     }
 }
 
-/// The command that joins packs in this version of Git (as `git version` names it). It drops nothing: objects that no ref needs may be on their way.
+/// Returns the repack command for this output of `git version`. It keeps unreachable objects, whose refs may
+/// be about to arrive.
 fn joining(version: &str) -> &'static [&'static str] {
     let number = version.trim_start_matches("git version ");
     let mut parts = number.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
     match (parts.next(), parts.next()) {
-        // Those do not know how to leave the large packs alone.
+        // These versions lack geometric repacking.
         (Some(major), Some(minor)) if (major, minor) < (2, 32) => {
             &["repack", "-a", "-d", "--keep-unreachable", "-q"]
         }
@@ -290,7 +293,7 @@ fn joining(version: &str) -> &'static [&'static str] {
     }
 }
 
-/// The end of what somebody says, without more memory than that.
+/// Returns the last lines of a stream, using bounded memory.
 pub(crate) fn last_words(mut from: impl Read) -> String {
     let (mut kept, mut buffer) = (Vec::new(), [0; 4096]);
     while let Ok(read @ 1..) = from.read(&mut buffer) {
@@ -299,7 +302,7 @@ pub(crate) fn last_words(mut from: impl Read) -> String {
         kept.drain(..excess);
     }
     let said = String::from_utf8_lossy(&kept);
-    // A symbolic ref whose target does not exist, or not yet, is no ref.
+    // Dangling symbolic refs are harmless.
     let dangles = |line: &str| line.starts_with("warning: ignoring dangling symref ");
     let lines = said.lines().map(str::trim).filter(|line| !line.is_empty() && !dangles(line));
     let lines: Vec<&str> = lines.collect();

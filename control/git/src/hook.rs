@@ -1,8 +1,11 @@
-//! The hooks through which a repository tells its nodes of every push and every other change of a ref, before Git makes it.
+//! Installs the hooks that report each push and each other ref change to the nodes, before Git applies it.
 //!
-//! They lie in a folder of the repository's own, `velo/hooks`. The repository's configuration includes `velo/config`, which makes Git use that folder,
-//! whatever `core.hooksPath` says elsewhere. The hooks of the repository's owner are run from there. `velo/config` also hands all pushes to the hook
-//! `proc-receive` (see `receive.rs`): Git refuses a push where it cannot find that hook, so that no setting lets a push pass unnoticed.
+//! The hooks are in the repository's `velo/hooks`. Its configuration includes `velo/config`, which overrides
+//! `core.hooksPath`; Velo's hooks then run those of the repository's owner. `velo/config` also routes all
+//! pushes to the hook `proc-receive` (see `receive.rs`). Git refuses a push if that hook is missing, so no
+//! setting lets a push go unnoticed. Other changes are reported by the hook `reference-transaction`.
+//!
+//! `velo/nodes` lists the nodes to notify, so one repository may have several names.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write as _};
@@ -17,13 +20,13 @@ use crate::flush::FSYNC;
 use crate::git::io_error;
 use crate::{Git, GitError, RepositoryName};
 
-/// What Velo keeps in a repository.
+/// Velo's directory in a repository.
 const FOLDER: &str = "velo";
 /// The folder of hooks, in the repository.
 pub(crate) const HOOKS: &str = "velo/hooks";
-/// The script behind all hooks.
+/// The script that all hooks link to.
 const SCRIPT: &str = "run";
-/// What the repository's own configuration says; a path there begins where the configuration lies.
+/// The section added to the repository's configuration. The path is relative to that file.
 pub(crate) const INCLUDE: &str = "[include]\n\tpath = velo/config\n";
 /// The hooks that Git may run in a bare repository and in working trees of one.
 const NAMES: [&str; 21] = [
@@ -49,19 +52,19 @@ const NAMES: [&str; 21] = [
     "sendemail-validate",
     "update",
 ];
-/// Git does something else where these exist: they are there only where the repository's owner has them.
+/// Hooks whose mere presence changes Git's behaviour. They are installed only if the owner has them.
 const MEANINGFUL: [&str; 2] = ["push-to-checkout", "post-index-change"];
 
-/// The one hook that version 0.1.0 put among those of the owner, and a line in it.
+/// The hook that version 0.1.0 installed among the owner's hooks, and the line that identifies it.
 const OLD_HOOK: &str = "reference-transaction";
 const OLD_MARK: &str = "# velo: every change of a ref is logged before it is made";
-/// Version 0.1.0 added this to the name of a hook that it found there.
+/// The suffix with which version 0.1.0 renamed the owner's hook.
 const SET_ASIDE: &str = ".before-velo";
 
-/// How long another process that changes the configuration is waited for.
+/// Maximum wait for the lock of the configuration.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A node, as its hooks need it.
+/// The paths through which hooks reach a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HookNode {
     /// The program `velo`.
@@ -70,10 +73,10 @@ pub struct HookNode {
     pub data_dir: PathBuf,
 }
 
-/// A node that is told of all changes of a repository.
+/// A node that is notified of all changes of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watcher {
-    /// What the repository is called there.
+    /// The name of the repository on that node.
     pub name: RepositoryName,
     /// The node's data directory.
     pub data_dir: PathBuf,
@@ -85,13 +88,13 @@ fn quoted(path: &Path) -> Vec<u8> {
     [b"'", parts.join(&br"'\''"[..]).as_slice(), b"'"].concat()
 }
 
-/// The script that Git runs for every hook; its own name says which.
+/// Returns the hook script, which dispatches on the name by which it is called.
 fn script(program: &Path) -> Vec<u8> {
     let (before, after) = include_str!("hook.sh").split_once("@VELO@").expect("a place for the program");
     [before.as_bytes(), &quoted(program), after.as_bytes()].concat()
 }
 
-/// The program in a script that is there.
+/// Extracts the path of `velo` from an installed script.
 fn program_in(script: &[u8]) -> Option<PathBuf> {
     let line = script.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"program="))?;
     let text = line.strip_prefix(b"'")?.strip_suffix(b"'")?;
@@ -99,7 +102,7 @@ fn program_in(script: &[u8]) -> Option<PathBuf> {
     Some(parts.replace(r"'\''", "'").into())
 }
 
-/// `velo/config` of the repository that lies here.
+/// Returns the content of `velo/config`.
 fn settings(repository: &Path) -> Vec<u8> {
     let mut text =
         b"# Every push goes through the hooks of Velo; `velo repo remove` takes them away.\n".to_vec();
@@ -112,7 +115,7 @@ fn settings(repository: &Path) -> Vec<u8> {
     text
 }
 
-/// The list of nodes: the name of the repository there and the data directory, one in each line.
+/// Returns the content of `velo/nodes`: one line for each node, with repository name and data directory.
 fn list(watchers: &[Watcher]) -> Vec<u8> {
     let line = |watcher: &Watcher| {
         [watcher.name.as_str().as_bytes(), b" ", watcher.data_dir.as_os_str().as_bytes(), b"\n"].concat()
@@ -120,10 +123,10 @@ fn list(watchers: &[Watcher]) -> Vec<u8> {
     watchers.iter().flat_map(line).collect()
 }
 
-/// The nodes that are told of changes of the repository in this folder.
+/// Returns the nodes that the hooks of a repository notify.
 ///
 /// # Errors
-/// [`GitError::Io`] where the list is there and cannot be read.
+/// [`GitError::Io`] if the list exists but cannot be read.
 pub fn watchers(repository: &Path) -> Result<Vec<Watcher>, GitError> {
     let path = repository.join(FOLDER).join("nodes");
     let text = match fs::read(&path) {
@@ -138,20 +141,21 @@ pub fn watchers(repository: &Path) -> Result<Vec<Watcher>, GitError> {
     Ok(text.split(|byte| *byte == b'\n').filter_map(of_line).collect())
 }
 
-/// Whether two paths name one folder.
+/// Returns whether two paths resolve to the same location.
 fn is_same(one: &Path, other: &Path) -> bool {
     one == other
         || matches!((fs::canonicalize(one), fs::canonicalize(other)), (Ok(one), Ok(other)) if one == other)
 }
 
-/// Whether hooks keep the program that they have. A link to the new one stays right when that is updated and the file that the link leads to goes.
+/// Returns whether the hooks should keep their path of `velo`. A symbolic link to the new executable is
+/// preferred, because it survives upgrades.
 fn is_better(there: &Path, new: &Path) -> bool {
     let is_link = fs::canonicalize(there).is_ok_and(|file| file != there);
     there.is_file() && (!new.is_file() || is_link && is_same(there, new))
 }
 
 impl Watcher {
-    /// Whether its node has moved away or given the repository up.
+    /// Returns whether the node has moved or no longer has this repository.
     fn is_gone(&self, repository: &Path) -> bool {
         match fs::canonicalize(self.data_dir.join(format!("repositories/{}.git", self.name))) {
             Ok(there) => there != repository,
@@ -160,12 +164,12 @@ impl Watcher {
     }
 }
 
-/// A repository whose hooks are changed. Only one process does so at a time.
+/// Exclusive access to the hooks of a repository.
 struct Hooked<'a> {
     git: &'a Git,
-    /// Where it lies, without links.
+    /// The canonical path.
     dir: PathBuf,
-    /// New files belong to whoever owns the repository: it may be root who adds it.
+    /// New files get the owner of the repository, because root may be adding it.
     owner: Metadata,
     _lock: File,
 }
@@ -183,11 +187,11 @@ impl<'a> Hooked<'a> {
     }
 
     fn give(&self, path: &Path) {
-        // Whoever may not give files away owns the repository, or its group does.
+        // Without the right to chown, this user or its group already owns the repository.
         let _ = lchown(path, Some(self.owner.uid()), Some(self.owner.gid()));
     }
 
-    /// Writes a file durably where it has other content. Whether it did.
+    /// Writes a file durably if its content or mode differs. Returns whether it did.
     fn put(&self, name: &str, content: &[u8], mode: u32) -> Result<bool, GitError> {
         let path = self.dir.join(name);
         let is_right = |found: &Metadata| found.permissions().mode() & 0o777 == mode;
@@ -202,7 +206,7 @@ impl<'a> Hooked<'a> {
         Ok(true)
     }
 
-    /// Makes the repository's own configuration include that of Velo, after everything else that it says of hooks.
+    /// Includes `velo/config` after all other hook settings. Returns whether the configuration changed.
     fn include(&self) -> Result<bool, GitError> {
         let used = self.git.line(&["config", "--local", "--includes", "--get", "core.hooksPath"]);
         if used.is_ok_and(|used| Path::new(&used) == self.dir.join(HOOKS)) {
@@ -224,7 +228,7 @@ impl<'a> Hooked<'a> {
         }
     }
 
-    /// Adds a section at the end of the configuration, with the lock that Git takes for that.
+    /// Appends the include section to the configuration, under Git's lock file.
     fn append(&self, config: &Path) -> io::Result<()> {
         let config = fs::canonicalize(config)?;
         let mut lock = config.clone().into_os_string();
@@ -254,13 +258,14 @@ impl<'a> Hooked<'a> {
         flush_parent(&config)
     }
 
-    /// The folder whose hooks Git would run without those of Velo, as far as the repository's own configuration says.
+    /// Returns the hook directory that the repository's own configuration selects.
     fn owners_hooks(&self) -> PathBuf {
         let said = self.git.line(&["config", "--local", "--path", "--get", "core.hooksPath"]);
         self.dir.join(said.ok().filter(|path| !path.is_empty()).unwrap_or_else(|| "hooks".to_owned()))
     }
 
-    /// Takes away the hook of version 0.1.0, if it is there and `is_meant`, and puts back what it had set aside. Whether it did.
+    /// Removes the hook of version 0.1.0 if `is_meant` accepts its text, and restores the owner's hook.
+    /// Returns whether it did.
     fn remove_old(&self, is_meant: impl Fn(&str) -> bool) -> Result<bool, GitError> {
         let dir = self.owners_hooks();
         let (hook, before) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{SET_ASIDE}")));
@@ -278,7 +283,7 @@ fn flush_parent(path: &Path) -> io::Result<()> {
     File::open(path.parent().unwrap_or(path))?.sync_all()
 }
 
-/// Writes a new file under a name that nobody knows, and gives it its name then: one that is there could be a link to another.
+/// Writes a temporary file and renames it, because the existing path could be a symbolic link.
 fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let dir = path.parent().unwrap_or(path);
     let mut new = tempfile::NamedTempFile::new_in(dir)?;
@@ -288,8 +293,8 @@ fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<
     new.persist(path).map(drop).map_err(|error| error.error)
 }
 
-/// Lets the hooks of a repository tell this node of its changes, as well as those that they tell already. What version 0.1.0 had installed is replaced. Whether
-/// anything had to be changed.
+/// Installs or repairs the hooks, and adds this node to those that they notify. Replaces the hook of version
+/// 0.1.0. Returns whether anything changed.
 ///
 /// # Errors
 /// [`GitError`].
@@ -329,14 +334,14 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         changed = true;
     }
     changed |= hooked.put("velo/config", &settings(dir), 0o644)?;
-    // Pushes that have begun before still use the old hook: it goes the next time.
+    // Running pushes may still use the old hook, so the next call removes it.
     if hooked.include()? {
         return Ok(true);
     }
     Ok(hooked.remove_old(|_| true)? || changed)
 }
 
-/// The same for a repository that is being made in `staging` and will lie at `dir`.
+/// Installs the hooks in a new repository that will be moved from `staging` to `dir`.
 pub(crate) fn put_hooks(
     staging: &Path,
     dir: &Path,
@@ -357,13 +362,13 @@ pub(crate) fn put_hooks(
     put().map_err(io_error(&hooks))
 }
 
-/// The hooks tell this node no more. Where they tell no other one, they are taken away.
+/// Removes this node from those that the hooks notify. The hooks are removed with the last node.
 ///
 /// # Errors
 /// [`GitError`].
 pub fn remove_hook(git: &Git, data_dir: &Path, name: &RepositoryName) -> Result<(), GitError> {
     let hooked = Hooked::new(git)?;
-    // That of version 0.1.0 names the repository at the end of its command.
+    // The hook of version 0.1.0 has the repository name at the end of its command.
     hooked.remove_old(|text| text.contains(&format!(" {name} \"$1\"")))?;
     let mut left = watchers(&hooked.dir)?;
     left.retain(|other| {
@@ -380,7 +385,7 @@ pub fn remove_hook(git: &Git, data_dir: &Path, name: &RepositoryName) -> Result<
     }
 }
 
-/// What the owner of a repository has as this hook in a folder.
+/// Returns the owner's executable hook of this name, if there is one.
 pub(crate) fn owners_hook(folder: &Path, name: &str) -> Option<PathBuf> {
     let is_old = |path: &Path| {
         name == OLD_HOOK && fs::read(path).is_ok_and(|text| String::from_utf8_lossy(&text).contains(OLD_MARK))

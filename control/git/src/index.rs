@@ -1,7 +1,8 @@
-//! Where each object of a repository lies: Git's own multi-pack-index, which maps the id of every packed object to a pack and a place in it. Git uses it as
-//! well, keeps it right when packs go, and makes it anew from their indexes.
+//! Locates objects through Git's multi-pack-index, which maps each packed object to a pack and an offset. Git
+//! maintains it when packs are removed. A separate index would have to track every `git gc` of the
+//! repository's owner.
 //!
-//! Its format stands in gitformat-pack(5), "multi-pack-index (MIDX) files".
+//! The format is specified in gitformat-pack(5), "multi-pack-index (MIDX) files".
 
 use std::fs::{self, File};
 use std::io;
@@ -12,23 +13,23 @@ use crate::git::{Input, io_error};
 use crate::{Git, GitError, ObjectFormat, Oid};
 
 const FILE: &str = "objects/pack/multi-pack-index";
-/// The repository's own setting that says that it is to have one.
+/// The repository setting that enables the index.
 const SETTING: &str = "velo.index";
-/// A header and the table of chunks are less than this, and the names of packs than the other, in bytes.
+/// Limits for reading a possibly damaged index.
 const MAX_CHUNKS: usize = 64;
 const MAX_NAMES_BYTES: u64 = 64 << 20;
 
-/// Where an object lies.
+/// The location of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectLocation {
     /// In a pack.
     Packed {
-        /// The name of its file.
+        /// File name of the pack.
         pack: String,
-        /// Where in it the object begins.
+        /// Offset of the object in the pack.
         offset_bytes: u64,
     },
-    /// In a file of its own.
+    /// In a loose object file.
     Loose(PathBuf),
 }
 
@@ -38,7 +39,7 @@ struct PackIndex {
     file: File,
     format: ObjectFormat,
     packs: Vec<String>,
-    /// Where the parts begin: how many ids begin with up to each byte, the ids, their offsets, and those that need 64 bits.
+    /// File offsets of the chunks: fanout table, object ids, offsets, and 64-bit offsets.
     fan: u64,
     ids: u64,
     offsets: u64,
@@ -99,7 +100,7 @@ impl PackIndex {
         self.file.read_exact_at(&mut bytes, at).map(|()| u32::from_be_bytes(bytes))
     }
 
-    /// How many objects it has.
+    /// Returns the number of objects.
     fn count(&self) -> io::Result<u64> {
         self.number(self.fan + 255 * 4).map(u64::from)
     }
@@ -147,7 +148,7 @@ impl Git {
         PackIndex::open(&self.dir.join(FILE)).ok()
     }
 
-    /// Makes an index of all packs, and has it renewed by [`Git::renew_index`] from now on; how many objects it has.
+    /// Enables the index and builds it. Returns the number of objects.
     ///
     /// # Errors
     /// [`GitError`].
@@ -158,7 +159,7 @@ impl Git {
         self.pack_index().map_or(Ok(0), |index| index.count().map_err(io_error(&path)))
     }
 
-    /// Makes the index anew where it is wanted, and lacks a pack or is lost. Whether it did.
+    /// Rebuilds the index if it is enabled, and missing or outdated. Returns whether it did.
     ///
     /// # Errors
     /// [`GitError`].
@@ -179,10 +180,10 @@ impl Git {
         self.run(&["multi-pack-index", "write", "--no-progress"], Input::Nothing).map(|_| true)
     }
 
-    /// Where an object lies: one look into the index, and one for a file of its own.
+    /// Finds an object in the index, or as a loose file.
     ///
     /// # Errors
-    /// [`GitError::Io`] where the index cannot be read.
+    /// [`GitError::Io`] if the index cannot be read.
     pub fn locate(&self, oid: &Oid) -> Result<Option<ObjectLocation>, GitError> {
         let path = self.dir.join(FILE);
         let packed = match self.pack_index() {
@@ -194,7 +195,7 @@ impl Git {
         Ok(packed.or_else(|| self.dir.join(&loose).is_file().then_some(ObjectLocation::Loose(loose))))
     }
 
-    /// What an object is, and its size; none where it is not here.
+    /// Returns the type and size of an object, if it exists.
     ///
     /// # Errors
     /// [`GitError`].
@@ -209,7 +210,7 @@ impl Git {
         Ok(found.and_then(|(kind, size)| Some((kind.to_owned(), size.parse().ok()?))))
     }
 
-    /// Writes the content of an object into a file; trees as people read them.
+    /// Writes the content of an object to a file. Trees are pretty-printed.
     ///
     /// # Errors
     /// [`GitError`].

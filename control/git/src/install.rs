@@ -1,4 +1,5 @@
-//! Laying a repository down from a snapshot: Git's files are put where they belong, and nothing is indexed again.
+//! Creates a repository from a snapshot. Packs and their indexes are hard-linked or copied, and not indexed
+//! again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
@@ -17,9 +18,9 @@ use crate::hook::{INCLUDE, put_hooks};
 use crate::snapshot::PACK_FILES;
 use crate::{FileBlob, Git, GitError, HookNode, ObjectFormat, Oid, Snapshot};
 
-/// Files that are written and flushed side by side.
+/// Maximum number of files that are written and flushed concurrently.
 const AT_ONCE: usize = 32;
-/// What a new repository consists of besides its objects, to be flushed.
+/// The paths of a new repository that must be flushed, apart from its object files.
 const SKELETON: [&str; 13] = [
     "HEAD",
     "config",
@@ -35,16 +36,16 @@ const SKELETON: [&str; 13] = [
     "refs",
     ".",
 ];
-/// Who may read a replica: its node, and the group of those who may use the node.
+/// A replica is readable by the node's user and group.
 const MODE: u32 = 0o750;
-/// How folders of repositories begin that are not whole yet.
+/// Prefix of staging directories.
 const UNFINISHED: &str = ".incoming-";
 /// Device and inode of linked files whose flush has failed. Linux reports a lost write once: a second flush of the same file
 /// would succeed although the disk does not have it.
 static LOST: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 const LOST_BYTES: &str = "the disk has lost bytes of a stored pack: `velo verify` finds the damaged content";
 
-/// Removes what a crash has left of [`install`] below the folder of all repositories.
+/// Removes the staging directories that an interrupted [`install`] has left below `dir`.
 pub fn remove_unfinished(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -52,7 +53,7 @@ pub fn remove_unfinished(dir: &Path) {
             continue;
         }
         if name.starts_with(UNFINISHED) {
-            // What cannot be removed costs room, and nothing else.
+            // A failure only wastes space.
             let _ = fs::remove_dir_all(entry.path());
         } else {
             remove_unfinished(&entry.path());
@@ -60,18 +61,20 @@ pub fn remove_unfinished(dir: &Path) {
     }
 }
 
-/// Where the content of a file of a snapshot lies.
+/// The location of a snapshot file's content.
 #[derive(Debug)]
 pub struct Source {
-    /// In this file.
+    /// The file that contains it.
     pub file: File,
-    /// From here on.
+    /// Its offset in that file.
     pub offset_bytes: u64,
 }
 
-/// Puts a snapshot into a folder that holds no repository yet; it appears there when it is whole. Where there is one already, it gets the objects
-/// alone. The sources are those of the snapshot's files, in their order, and then those of its content of Git LFS; its hooks tell `node` of
-/// changes. Whoever signed the snapshot has made sure that nothing is missing in it; with `check`, git looks at every object before the repository appears.
+/// Creates a repository atomically from a snapshot, with hooks that notify `node`. An existing repository
+/// gets only the objects.
+///
+/// `sources` are in the order of [`Snapshot::content`]. The signer of the snapshot has checked its
+/// connectivity. With `check`, `git fsck` also runs before the repository appears.
 ///
 /// # Errors
 /// [`GitError`].
@@ -103,7 +106,7 @@ pub fn install(
     put_objects(staging.path(), &files)?;
     put_skeleton(staging.path(), snapshot)?;
     std::thread::scope(|scope| {
-        // A process takes as long as all that is done here meanwhile.
+        // Running Git takes about as long as the remaining steps, so they overlap.
         let refs = scope.spawn(|| check_refs(&git, snapshot));
         put_large(&git)?;
         put_hooks(staging.path(), &dir, node, &snapshot.repository)?;
@@ -113,14 +116,14 @@ pub fn install(
     if check {
         git.check()?;
     }
-    // The repository may be private where it comes from. Here it is for those who may use the node, whatever the umask says.
+    // The original may be private, so restrict access regardless of the umask.
     fs::set_permissions(staging.path(), fs::Permissions::from_mode(MODE)).map_err(io_error(at))?;
     fs::rename(staging.path(), at).map_err(io_error(at))?;
     let _ = staging.keep();
     File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error(parent))
 }
 
-/// Does something for each, side by side: what is flushed together takes the time that one takes.
+/// Runs `work` for each item on its own thread. Concurrent flushes take about as long as one.
 fn together<T: Sync, R: Send>(some: &[T], work: impl Fn(&T) -> io::Result<R> + Sync) -> io::Result<Vec<R>> {
     std::thread::scope(|scope| {
         let working: Vec<_> = some.iter().map(|one| scope.spawn(|| work(one))).collect();
@@ -130,7 +133,7 @@ fn together<T: Sync, R: Send>(some: &[T], work: impl Fn(&T) -> io::Result<R> + S
     })
 }
 
-/// Flushes files and folders of a repository, as far as they are there.
+/// Flushes the listed paths of a repository that exist.
 fn flush(repository: &Path, names: &[&str]) -> Result<(), GitError> {
     let flush_one = |name: &&str| match File::open(repository.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -143,8 +146,8 @@ fn is_lost(file: &Metadata) -> bool {
     LOST.lock().unwrap_or_else(PoisonError::into_inner).contains(&(file.dev(), file.ino()))
 }
 
-/// Gives the file of a source another name. Not where that is more than the content, lies in another file system, belongs to somebody else, could be
-/// written to, or could not be flushed before.
+/// Hard-links a source file. Fails if it contains other data, is on another file system, belongs to another
+/// user, is writable, or has failed a flush.
 fn link(source: &Source, size_bytes: u64, to: &Path) -> io::Result<File> {
     let found = source.file.metadata()?;
     let whole = source.offset_bytes == 0 && found.len() == size_bytes;
@@ -155,7 +158,7 @@ fn link(source: &Source, size_bytes: u64, to: &Path) -> io::Result<File> {
     source.file.try_clone()
 }
 
-/// The id of what a file holds.
+/// Computes the blob id of a file.
 fn id_of(file: &File, size_bytes: u64) -> io::Result<BlobId> {
     let mut piece = Vec::new();
     if size_bytes <= PIECE_BYTES {
@@ -184,7 +187,8 @@ fn put_file(
     names.prefix("tmp_velo_");
     if let Ok(new) = names.make_in(dir, |to| link(source, size_bytes, to)) {
         let found = new.as_file().metadata()?;
-        // The store may have left flushing to the kernel, so this can be the first to hear of a lost write.
+        // The store may have left flushing to the kernel, so this flush can be the first to report a lost
+        // write.
         if flush(new.as_file()).is_ok() {
             return Ok(new);
         }
@@ -192,7 +196,7 @@ fn put_file(
     }
     let mut new = names.tempfile_in(dir)?;
     copy_part(&source.file, source.offset_bytes, size_bytes, &mut new)?;
-    // Some file systems also drop from memory what they could not write.
+    // Some file systems also drop pages that they could not write.
     if is_lost(&source.file.metadata()?) && id_of(new.as_file(), size_bytes)? != content.blob {
         return Err(io::Error::new(io::ErrorKind::InvalidData, LOST_BYTES));
     }
@@ -201,13 +205,14 @@ fn put_file(
     Ok(new)
 }
 
-/// Puts files below `objects/`. What the store has in a file of its own is not copied: neither it nor Git ever changes such a file.
+/// Installs files below `objects/`. Hard links are safe, because neither the store nor Git modifies such
+/// files.
 fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), GitError> {
     let objects = repository.join("objects");
     for dir in ["pack", "info"] {
         fs::create_dir_all(objects.join(dir)).map_err(io_error(&objects))?;
     }
-    // Indexes last: Git takes a pack for whole as soon as its index is there.
+    // Indexes come last, because Git uses a pack as soon as its index exists.
     let rank =
         |path: &str| PACK_FILES.iter().position(|kind| path.ends_with(kind)).unwrap_or(PACK_FILES.len());
     let mut files = files.to_vec();
@@ -226,7 +231,7 @@ fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), 
     Ok(())
 }
 
-/// Makes sure that the refs of a snapshot point to objects that are there.
+/// Checks that the targets of all refs exist.
 fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
     let mut tips: Vec<Oid> = snapshot.refs.iter().map(|(_, oid)| *oid).collect();
     tips.sort();
@@ -237,15 +242,15 @@ fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
     Ok(())
 }
 
-/// Writes what a bare repository has besides objects, with the refs of a snapshot, as `git init` and `git pack-refs` do (gitrepository-layout(5)): a process
-/// for each would take longer than all else here.
+/// Writes the configuration, HEAD and refs of a bare repository (gitrepository-layout(5)). Running `git init`
+/// and `git pack-refs` would take longer than the rest of the installation.
 fn put_skeleton(repository: &Path, snapshot: &Snapshot) -> Result<(), GitError> {
     for dir in ["refs/heads", "refs/tags"] {
         fs::create_dir_all(repository.join(dir)).map_err(io_error(repository))?;
     }
     // Names and ids have been checked: none has a line break.
     let refs: String = snapshot.refs.iter().map(|(name, oid)| format!("{oid} {name}\n")).collect();
-    // Where it pointed to no branch there, it points to one that may not exist, as in a new repository.
+    // A detached HEAD becomes a possibly unborn branch, as in a new repository.
     let head = if snapshot.head.is_empty() { "refs/heads/main" } else { &snapshot.head };
     let (version, extensions) = match snapshot.format {
         ObjectFormat::Sha1 => (0, String::new()),
@@ -270,13 +275,13 @@ mod tests {
 
     use super::*;
 
-    /// A file that can be linked, as the store has it.
+    /// Creates a read-only file, like those of the store.
     fn stored(dir: &Path, bytes: &[u8]) -> (Source, Named) {
         let path = dir.join("stored");
         fs::write(&path, bytes).expect("room");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("ours");
         let source = Source { file: File::open(&path).expect("there"), offset_bytes: 0 };
-        // It may have the inode of a file of another test, whose flush failed there and that is gone.
+        // The inode may be reused from another test's file whose flush failed.
         let found = source.file.metadata().expect("open");
         LOST.lock().unwrap_or_else(PoisonError::into_inner).remove(&(found.dev(), found.ino()));
         (source, Named { blob: BlobId::of(bytes), size_bytes: bytes.len() as u64 })
@@ -309,9 +314,9 @@ mod tests {
     fn a_file_whose_flush_has_failed_is_never_linked_again() {
         let dir = tempfile::tempdir().expect("a folder");
         let (source, content) = stored(dir.path(), b"a pack");
-        // The disk takes nothing for a while: neither the linked file nor its copy.
+        // Flushes fail for both the link and the copy.
         assert!(put_file(dir.path(), &source, &content, |_| Err(io::ErrorKind::Other.into())).is_err());
-        // Then it does. The kernel has nothing left to write of the linked file.
+        // The disk recovers, but the kernel has no dirty pages of the linked file left.
         let copied = put_file(dir.path(), &source, &content, |_| Ok(())).expect("copied");
         assert_ne!(inode(copied.as_file()), inode(&source.file));
 

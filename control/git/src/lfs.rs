@@ -1,5 +1,5 @@
-//! Content of Git LFS: Git's objects have small pointers, which name it by its SHA-256, and the files lie beside them, where `git lfs` puts them for a
-//! repository that it reaches by a path.
+//! Reads and writes Git LFS files. Pointers in Git objects refer to them by SHA-256. They are stored where
+//! `git lfs` expects them in a local remote.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -14,14 +14,14 @@ use crate::git::{Input, copy_part, io_error};
 use crate::pack::lines;
 use crate::{Git, GitError, Oid};
 
-/// Where the files lie in a repository.
+/// The LFS directory, relative to the repository.
 const DIR: &str = "lfs/objects";
-/// The largest pointer, in bytes, as its specification has it.
+/// Maximum size of a pointer according to the LFS specification.
 const MAX_POINTER_BYTES: usize = 1024;
-/// Objects that are looked at at once.
+/// Number of objects for each `git cat-file` call.
 const AT_ONCE: usize = 10_000;
 
-/// What Git LFS calls a content: its SHA-256.
+/// The id of a Git LFS file: its SHA-256.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LargeOid(pub [u8; 32]);
 
@@ -38,7 +38,7 @@ impl fmt::Debug for LargeOid {
 }
 
 impl LargeOid {
-    /// From its 64 digits.
+    /// Parses 64 lowercase hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
         let mut bytes = [0; 32];
         let lower = !text.bytes().any(|byte| byte.is_ascii_uppercase());
@@ -52,27 +52,27 @@ impl LargeOid {
     }
 }
 
-/// A content of Git LFS, and the blob that has it.
+/// A Git LFS file, and the blob with its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LargeFile {
-    /// What Git LFS calls it.
+    /// The LFS id.
     pub oid: LargeOid,
-    /// The same for Velo.
+    /// The blob.
     pub content: Named,
 }
 
-/// A content of Git LFS that lies in a repository.
+/// An open Git LFS file of a repository.
 #[derive(Debug)]
 pub struct StoredFile {
-    /// What it is called.
+    /// The LFS id.
     pub oid: LargeOid,
     /// Its content.
     pub file: File,
-    /// Bytes.
+    /// Its size.
     pub size_bytes: u64,
 }
 
-/// What a pointer names.
+/// Parses an LFS pointer.
 fn pointer(text: &[u8]) -> Option<LargeOid> {
     let text = std::str::from_utf8(text).ok()?;
     let mut lines = text.lines();
@@ -83,13 +83,13 @@ fn pointer(text: &[u8]) -> Option<LargeOid> {
     LargeOid::parse(lines.find_map(|line| line.strip_prefix("oid sha256:"))?)
 }
 
-/// What `git cat-file --batch` printed: the content of each object.
+/// Splits the output of `git cat-file --batch` into object contents.
 fn contents(mut printed: &[u8]) -> Vec<&[u8]> {
     let mut found = Vec::new();
     while let Some(end) = printed.iter().position(|byte| *byte == b'\n') {
         let (head, rest) = (String::from_utf8_lossy(&printed[..end]), &printed[end + 1..]);
         let size = head.rsplit(' ').next().and_then(|size| size.parse::<usize>().ok());
-        // One that is missing has no content.
+        // A missing object has no content.
         let Some(size) = size.filter(|size| *size < rest.len()) else {
             printed = rest;
             continue;
@@ -101,7 +101,7 @@ fn contents(mut printed: &[u8]) -> Vec<&[u8]> {
 }
 
 impl Git {
-    /// A content of Git LFS, if it lies here.
+    /// Opens a file if it exists.
     ///
     /// # Errors
     /// [`GitError::Io`].
@@ -114,7 +114,7 @@ impl Git {
         }
     }
 
-    /// The content of Git LFS that `wanted` needs, that who has all of `there` may lack, and that lies here.
+    /// Opens the local files that are reachable from `wanted` but not from `there`.
     ///
     /// # Errors
     /// [`GitError`].
@@ -139,7 +139,7 @@ impl Git {
         oids.into_iter().filter_map(|oid| self.large_file(oid).transpose()).collect()
     }
 
-    /// All content of Git LFS that lies here.
+    /// Lists all files.
     ///
     /// # Errors
     /// [`GitError`].
@@ -157,7 +157,7 @@ impl Git {
                 let names = inside(&two)?
                     .into_iter()
                     .filter_map(|path| path.file_name()?.to_str().map(str::to_owned));
-                // What is half written has another name.
+                // Temporary files have other names.
                 found.extend(names.filter_map(|name| LargeOid::parse(&name)));
             }
         }
@@ -165,10 +165,10 @@ impl Git {
         Ok(found)
     }
 
-    /// Puts a content where `git lfs` looks for it, a part of a file; only if it is what its name says.
+    /// Stores a range of `from` as an LFS file, after verifying its hash.
     ///
     /// # Errors
-    /// [`GitError::Unfit`] where it is something else.
+    /// [`GitError::Unfit`] if the hash does not match.
     pub fn take_large_file(
         &self,
         oid: LargeOid,
@@ -202,16 +202,16 @@ impl Git {
 }
 
 impl StoredFile {
-    /// Whether its content is what its name says.
+    /// Returns whether the content matches its id.
     ///
     /// # Errors
-    /// Where it cannot be read.
+    /// The I/O error of the read.
     pub fn is_whole(&self) -> io::Result<bool> {
         Ok(copy_hashed(&self.file, 0, self.size_bytes, &mut io::sink())? == self.oid)
     }
 }
 
-/// Hands on what is written to it, and hashes it.
+/// A writer that hashes the bytes that pass through it.
 struct Hashing<'a, W> {
     to: &'a mut W,
     context: Context,

@@ -1,7 +1,7 @@
-//! Git repositories, as Velo replicates them: the log of their changes, and everything that is done in a repository itself.
+//! Operations on the Git repositories that Velo replicates.
 //!
-//! The log ([`Update`], [`Snapshot`], [`Chain`]) is formats and rules: no clock, no socket. What touches a repository runs the real `git`
-//! ([`Git`]), in an environment of its own and with bounded output. Who is asked and when is decided by velo-control.
+//! Commands run the real `git` ([`Git`]), in a clean environment and with bounded output. The formats of the
+//! log come from [`velo_proto::repository`]. velo-control decides when to call these operations.
 #![forbid(unsafe_code)]
 
 mod apply;
@@ -43,5 +43,5 @@ pub use refs::{changes_in_text, is_reserved, symbolic_refs, with_symbolic};
 pub use snapshot::{FileBlob, Snapshot, VERSION as SNAPSHOT_VERSION};
 pub use update::{Acknowledgement, EARLIER, RefChange, Update, UpdateError, VERSION as UPDATE_VERSION};
 
-/// The refs of a repository: names and what they point to.
+/// The refs of a repository: name → object id.
 pub type Refs = std::collections::BTreeMap<String, Oid>;

@@ -1,4 +1,4 @@
-//! Locks that killed processes have left: git waits for nobody, and refuses every later change of that ref.
+//! Removes the ref locks of killed processes. Git does not, and refuses all later changes of those refs.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,17 +13,17 @@ use rustix::io::Errno;
 use crate::Git;
 use crate::refs::real_name;
 
-/// Git holds a lock for moments; one of this age may have been left.
+/// Age at which a lock may be stale. Git holds locks only briefly.
 const OLD: Duration = Duration::from_secs(10);
-/// The same where Git may be at work and not be seen from here: in another container, or on another host.
+/// The same age if Git processes may be invisible: in another container, or on another host.
 const OLD_UNSEEN: Duration = Duration::from_secs(3600);
-/// By how much the clock of files and that of processes may differ.
+/// Maximum difference between file timestamps and the clock of process start times.
 const INACCURACY: Duration = Duration::from_millis(100);
-/// How often a lock is looked at that may have been left.
+/// Polling interval for a possibly stale lock.
 const LOOK: Duration = Duration::from_millis(200);
-/// The name of the first namespace of processes, whose members see all others (`PROC_PID_INIT_INO` in the kernel).
+/// The initial PID namespace, in which all processes are visible (`PROC_PID_INIT_INO` in the kernel).
 const ALL_PROCESSES: &str = "pid:[4026531836]";
-/// Refs may be nested so deep.
+/// Maximum nesting depth of refs.
 const MAX_DEPTH: u32 = 64;
 
 fn age(lock: &Path) -> Option<Duration> {
@@ -36,7 +36,7 @@ fn is_from_the_future(lock: &Path) -> bool {
     made.is_ok_and(|made| made.elapsed().is_err_and(|ahead| ahead.duration() >= OLD))
 }
 
-/// Locks of refs below a folder.
+/// Collects the lock files below a directory.
 fn find(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     for entry in entries {
@@ -49,35 +49,35 @@ fn find(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Whether every process that may work in this folder can be seen from here.
+/// Returns whether all processes that may use this directory are visible.
 pub(crate) fn sees_all(dir: &Path) -> bool {
-    // Where processes of others are hidden, the first one is.
+    // If other users' processes are hidden, so is process 1.
     let here = Path::new("/proc/1").exists()
         && fs::read_link("/proc/self/ns/pid").is_ok_and(|space| space == Path::new(ALL_PROCESSES));
     here && velo_files::disk::is_shared(dir).is_ok_and(|shared| !shared)
 }
 
-/// Commands of Git that change no refs, and may run for long.
+/// Long-running Git commands that change no refs.
 const READERS: [&str; 3] = ["upload-pack", "git-upload-pack", "pack-objects"];
 
-/// How long a process has run.
+/// Returns the age of a process.
 fn running(process: &Path) -> Option<Duration> {
     let stat = fs::read_to_string(process.join("stat")).ok()?;
-    // The name of the program, in brackets, may have anything in it.
+    // The program name in parentheses may contain any character.
     let start: f64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let start = Duration::from_secs_f64(start / rustix::param::clock_ticks_per_second() as f64);
     Some(Duration::try_from(now).ok()?.saturating_sub(start))
 }
 
-/// How long the oldest process of git has run that may be at work in a repository and change refs; none where there is none. It cannot hold a lock
-/// that is older.
+/// Returns the age of the oldest Git process that may be changing refs in a repository. It cannot hold a lock
+/// older than itself.
 fn at_work(dir: &Path) -> Option<Duration> {
     let place = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     let own = place(dir).ok();
     let is_at_work = |process: &Path| {
         let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
-        // `git daemon` leaves all work to others.
+        // `git daemon` leaves all work to child processes.
         if name.trim_end() != "git" && !name.starts_with("git-") || name.starts_with("git-daemon") {
             return false;
         }
@@ -90,9 +90,9 @@ fn at_work(dir: &Path) -> Option<Duration> {
         }
         let cwd = process.join("cwd");
         match place(&cwd) {
-            // In another container the repository has another path, and is the same folder all the same.
+            // Compare inodes too, because the repository has a different path in another container.
             Ok(found) => Some(found) == own || fs::read_link(cwd).is_ok_and(|cwd| cwd.starts_with(dir)),
-            // One that ends just now has no folder any more.
+            // An exiting process has no working directory.
             Err(error) => {
                 error.kind() != std::io::ErrorKind::NotFound
                     && error.raw_os_error() != Some(Errno::SRCH.raw_os_error())
@@ -104,18 +104,18 @@ fn at_work(dir: &Path) -> Option<Duration> {
     working.map(|process| running(&process).unwrap_or(Duration::MAX)).max()
 }
 
-/// What becomes of a lock.
+/// The state of a lock file.
 #[derive(Debug, PartialEq, Eq)]
 enum Lock {
     /// It is gone, or a process may hold it.
     Left,
-    /// Nobody can be seen that holds it, but it is young.
+    /// No visible process can hold it, but it is too recent to remove.
     Young,
-    /// Nobody holds it any more.
+    /// It is stale.
     Abandoned,
 }
 
-/// Judges a lock, where the oldest process at work has run this long.
+/// Classifies a lock, given the age of the oldest Git process in the repository.
 fn judge(lock: &Path, at_work: Option<Duration>, old: Duration) -> Lock {
     match age(lock) {
         Some(age) if at_work.is_some_and(|running| age <= running.saturating_add(INACCURACY)) => Lock::Left,
@@ -161,15 +161,15 @@ fn free_locks(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
 }
 
 impl Git {
-    /// Removes locks that nobody holds any more: old ones that no process of git at work here can have taken. How many.
+    /// Removes old locks that no running Git process can hold. Returns their number.
     pub fn unlock_abandoned(&self) -> usize {
         let Ok(dir) = fs::canonicalize(self.dir()) else { return 0 };
         let old = if sees_all(&dir) { OLD } else { OLD_UNSEEN };
         unlock_older(&dir, old)
     }
 
-    /// Removes the locks that a killed process has left of refs that are to be changed. Where such a lock is young, `wait` is told, and it is waited
-    /// until the lock is old enough. What somebody may hold stays: Git says so.
+    /// Removes stale locks of refs that are about to change. If one is too recent, calls `wait` once and
+    /// waits until it is old enough. A lock that may be held stays, and Git reports it.
     pub(crate) fn free(&self, refs: &BTreeSet<Vec<u8>>, wait: impl FnOnce()) {
         let Ok(dir) = fs::canonicalize(self.dir()) else { return };
         let locks = refs.iter().map(|name| {
@@ -182,7 +182,7 @@ impl Git {
         }
     }
 
-    /// Removes the locks that a process held which has ended: those of these refs that are at least as old as its change. Younger ones belong to others.
+    /// Removes the locks of a dead process: those of these refs that are at least as old as its transaction.
     pub fn unlock_after(&self, refs: &[&str], age_of_change: Duration) {
         let mut names: Vec<Vec<u8>> = refs.iter().map(|name| real_name(name)).collect();
         // Git locks HEAD only where it points to one of them. Otherwise that lock belongs to another process.
@@ -207,7 +207,7 @@ impl Git {
         }
     }
 
-    /// Removes the lock that git complains about, if it is at least that old. Whether it did.
+    /// Removes the lock named in a Git error if it is at least `stale` old. Returns whether it did.
     pub(crate) fn unlock(&self, said: &str, stale: Duration) -> bool {
         let lock =
             said.split('\'').find(|part| part.ends_with(".lock") && part.starts_with('/')).map(Path::new);
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(judge(&lock, None, OLD) == Lock::Abandoned, sees_all(dir.path()));
     }
 
-    /// A process by the name of Git that is at work in a folder.
+    /// A process with a Git-like name that runs in a directory.
     struct AtWork(Child);
 
     impl AtWork {
@@ -255,7 +255,7 @@ mod tests {
             fs::copy("/bin/sleep", &program).expect("a program");
             let child = Command::new(&program).args(arguments).current_dir(dir).stdin(Stdio::null()).spawn();
             let child = child.expect("it runs");
-            // The system names a process after its program a moment after that has begun.
+            // The kernel updates the process name shortly after the spawn.
             let name = format!("/proc/{}/comm", child.id());
             while fs::read_to_string(&name).expect("it runs").trim_end() != "git-held" {
                 std::thread::yield_now();
@@ -300,7 +300,7 @@ mod tests {
     #[test]
     fn after_a_change_that_was_broken_off_only_its_own_locks_go() {
         let (dir, git) = locked(&["refs/heads/a", "refs/heads/b", "HEAD", "packed-refs"], 60);
-        // The least that Git takes for a repository.
+        // The minimum that Git accepts as a repository.
         fs::create_dir(dir.path().join("objects")).expect("made");
         fs::write(dir.path().join("HEAD"), "ref: refs/heads/a\n").expect("made");
         fs::write(dir.path().join("refs/heads/c.lock"), "").expect("a young one");

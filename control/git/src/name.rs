@@ -1,4 +1,4 @@
-//! What repositories are called, and which names of refs are taken from others.
+//! Validates the names of repositories and refs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 /// The longest name of a repository, in bytes.
 pub const MAX_NAME_BYTES: usize = 150;
-/// The longest name of a ref, in bytes: what a file system takes in one path, with room for the folder.
+/// Maximum length of a ref name. It must fit into a path together with the repository's directory.
 const MAX_REF_BYTES: usize = 1024;
 
-/// The name of a repository: parts of `a-z A-Z 0-9 . _ -` between slashes. It is a path below the folder of repositories, so that nothing in it
-/// may lead elsewhere.
+/// The name of a repository: parts of `a-z A-Z 0-9 . _ -` between slashes. It is used as a relative path, so
+/// it must not allow path traversal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RepositoryName(String);
 
-/// Why a text names no repository.
+/// An invalid repository name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a valid repository name: use at most 150 bytes of letters, digits, `.`, `_` and `-`, with `/` between parts; no part may end with `.git` or `.lock`"
@@ -66,11 +66,11 @@ impl FromStr for RepositoryName {
     }
 }
 
-/// Whether a ref may have this name: the rules of `git check-ref-format`, and it must stand below `refs/`. Git would refuse others as well; but
-/// what is refused here is never handed to it.
+/// Checks that a ref name is below `refs/` and follows the rules of `git check-ref-format`. Invalid names are
+/// never passed to Git.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The rule that the name breaks.
 pub fn check_ref_name(name: &str) -> Result<(), &'static str> {
     let Some(rest) = name.strip_prefix("refs/") else { return Err("it does not begin with `refs/`") };
     if name.len() > MAX_REF_BYTES {

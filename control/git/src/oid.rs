@@ -1,21 +1,21 @@
-//! Names of Git's objects, in either of its two formats.
+//! Git object ids, in SHA-1 or SHA-256.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Which hash a repository uses.
+/// The hash algorithm of a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ObjectFormat {
-    /// SHA-1, Git's first and usual one.
+    /// SHA-1, Git's default.
     Sha1,
     /// SHA-256.
     Sha256,
 }
 
 impl ObjectFormat {
-    /// As `git init --object-format` has it.
+    /// Returns the value for `git init --object-format`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Sha1 => "sha1",
@@ -23,7 +23,7 @@ impl ObjectFormat {
         }
     }
 
-    /// What Git writes where there is no object.
+    /// Returns the null id, which stands for "no object".
     pub fn zero(self) -> String {
         "0".repeat(match self {
             Self::Sha1 => 40,
@@ -43,7 +43,7 @@ impl FromStr for ObjectFormat {
     }
 }
 
-/// The name of an object.
+/// A Git object id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Oid {
     /// Of a SHA-1 repository.
@@ -52,13 +52,13 @@ pub enum Oid {
     Sha256([u8; 32]),
 }
 
-/// Why a text names no object.
+/// An invalid object id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not the name of a Git object")]
 pub struct OidError(String);
 
 impl Oid {
-    /// The format of the repository that it belongs to.
+    /// Returns the hash algorithm of this id.
     pub fn format(&self) -> ObjectFormat {
         match self {
             Self::Sha1(_) => ObjectFormat::Sha1,
@@ -74,7 +74,7 @@ impl Oid {
         }
     }
 
-    /// Reads what may be all zeros, as Git writes where there is no object.
+    /// Parses an id. The null id gives `None`.
     ///
     /// # Errors
     /// [`OidError`].

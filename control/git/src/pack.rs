@@ -1,4 +1,4 @@
-//! Taking objects out of a repository: what others lack, or everything as it lies there.
+//! Exports the objects of a repository, as a thin pack or as all its pack files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -11,17 +11,17 @@ use crate::refs::is_empty_tree;
 use crate::snapshot::{COMMIT_GRAPH, PACK_FILES, is_object_file};
 use crate::{Git, GitError, Oid};
 
-/// How often the list of packs is read again, where somebody repacks meanwhile.
+/// Maximum number of attempts to list the packs during a concurrent repack.
 const TRIES: u32 = 5;
 
-/// A file of Git's object store, open: it may be gone from its folder.
+/// An open file of Git's object store. It may have been unlinked since.
 #[derive(Debug)]
 pub struct ObjectFile {
     /// Its path below `objects/`.
     pub path: String,
     /// Its content.
     pub file: File,
-    /// Bytes.
+    /// Its size.
     pub size_bytes: u64,
 }
 
@@ -31,7 +31,8 @@ pub(crate) fn lines(wanted: &[Oid], there: &[Oid]) -> Vec<u8> {
 }
 
 impl Git {
-    /// Writes a thin pack with what `wanted` needs and who has all of `there` lacks into an empty file. Whether there was anything.
+    /// Writes a thin pack of the objects reachable from `wanted` but not from `there` to an empty file.
+    /// Returns whether it has any objects.
     ///
     /// # Errors
     /// [`GitError`].
@@ -40,7 +41,7 @@ impl Git {
             ["pack-objects", "--revs", "--thin", "--stdout", "--delta-base-offset", "-q"];
         let first = self.run_into(&COMMAND, Input::Bytes(&lines(wanted, there)), Some(to));
         if let Err(error) = first {
-            // What others still have may have been pruned here, after a forced push.
+            // After a forced push, an excluded object may have been pruned here.
             let there = self.existing(there)?;
             let again = |source| GitError::Io { path: self.dir().to_owned(), source };
             to.set_len(0).and_then(|()| std::io::Seek::rewind(&mut &*to)).map_err(again)?;
@@ -48,7 +49,7 @@ impl Git {
                 return Err(error);
             }
         }
-        // The header of a pack ends with how many objects it has.
+        // The pack header ends with the number of objects.
         let mut count = [0; 4];
         to.read_exact_at(&mut count, 8).map_err(io_error(self.dir()))?;
         Ok(count != [0; 4])
@@ -61,7 +62,7 @@ impl Git {
         Ok(String::from_utf8_lossy(&printed).lines().filter_map(|line| line.parse().ok()).collect())
     }
 
-    /// The names of the objects that lie in files of their own, one in each line.
+    /// Returns the ids of all loose objects, one on each line.
     fn loose_objects(&self) -> Result<Vec<u8>, GitError> {
         let objects = self.dir().join("objects");
         let names = |dir: &Path| -> Result<Vec<String>, GitError> {
@@ -82,13 +83,14 @@ impl Git {
         Ok(found)
     }
 
-    /// All files that together have what these need: packs with what belongs to them, and one new pack of what lay loose.
+    /// Opens files that contain all objects reachable from `tips`: the existing packs with their auxiliary
+    /// files, and a new pack of the loose objects.
     ///
     /// # Errors
     /// [`GitError`].
     pub fn object_files(&self, tips: &[Oid]) -> Result<Vec<ObjectFile>, GitError> {
         if tips.iter().any(is_empty_tree) {
-            // Git knows it without a file; older nodes that get a ref to it look for one.
+            // Git knows the empty tree implicitly, but older nodes need it stored.
             self.run(&["hash-object", "-w", "-t", "tree", "--stdin"], Input::Nothing)?;
         }
         let objects = self.dir().join("objects");
@@ -97,17 +99,17 @@ impl Git {
         let base = scratch.path().join("pack");
         let base =
             base.to_str().ok_or_else(|| self.unfit("the path of the temporary directory is not UTF-8"))?;
-        // Git writes a pack into its folder for new objects and renames it, which works only within one file system. The repository may lie
-        // in another one, or be readable only.
+        // Git writes a pack in its object directory and renames it, which works only within one file system.
+        // The repository may be on another one, or read-only.
         let new = scratch.path().join("objects");
         fs::create_dir(&new).map_err(io_error(&new))?;
         let beside = Self { quarantine: Some(new), ..self.clone() };
-        // Not `--unpacked`: that passes over loose trees of a commit that is packed, as `git maintenance` may leave them.
+        // Not `--unpacked`: it skips loose trees of a packed commit, which `git maintenance` can leave.
         let loose = ["pack-objects", "--incremental", "--non-empty", "--delta-base-offset", "-q", base];
         let needed = ["pack-objects", "--revs", "--non-empty", "--delta-base-offset", "-q", base];
         let packed =
             if borrows { None } else { beside.run(&loose, Input::Bytes(&self.loose_objects()?)).ok() };
-        // Slower, but no object that nobody needs can stop it: one that is damaged, or pruned meanwhile.
+        // Slower, but unaffected by unreachable objects that are damaged or were just pruned.
         if packed.is_none() {
             beside.run(&needed, Input::Bytes(&lines(tips, &[])))?;
         }
@@ -115,14 +117,15 @@ impl Git {
         if borrows {
             return Ok(found);
         }
-        // In this order: what was loose before and is packed by now is in one of these.
+        // List the packs after the loose objects, so that an object that is packed meanwhile is not missed.
         let dir = objects.join("pack");
         let mut known: BTreeSet<String> = found.iter().map(|file| file.path.clone()).collect();
         let (mut gone, mut settled) = (BTreeSet::new(), false);
         for _ in 0..TRIES {
             let (packs, missing) = open_packs(&dir)?;
             found.extend(packs.into_iter().filter(|file| known.insert(file.path.clone())));
-            // Somebody who repacks has put others in their place. An index that has lost its pack for good is none to Git either.
+            // A newly missing pack indicates a repack. An index whose pack stays missing is ignored, as Git
+            // does.
             settled = missing.is_subset(&gone);
             if settled {
                 break;
@@ -141,7 +144,8 @@ impl Git {
     }
 }
 
-/// Opens all packs in a folder that Git reads, whatever they are called: each index with a pack beside it. Also the indexes whose packs are gone.
+/// Opens all packs in a directory that have an index, whatever their names. Also returns the indexes without
+/// a pack.
 fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitError> {
     let (mut found, mut gone) = (BTreeMap::new(), BTreeSet::new());
     let entries = fs::read_dir(dir).map_err(io_error(dir))?;
@@ -157,7 +161,7 @@ fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitErr
         };
         let stem = snapshot_name(&index, &pack).map_err(io_error(&index))?;
         let mut files = Vec::with_capacity(PACK_FILES.len());
-        // A cruft pack as well, as an ordinary one: a ref may have returned to what lies there.
+        // Cruft packs are included as ordinary packs, because a ref may point into them again.
         for kind in PACK_FILES {
             let path = index.with_extension(kind);
             match File::open(&path) {
@@ -171,7 +175,7 @@ fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitErr
         }
         let whole = ["pack", "idx"].iter().all(|kind| files.iter().any(|file| file.path.ends_with(kind)));
         if whole {
-            // The same pack may lie there under two names.
+            // The same pack may exist under two names.
             found.insert(stem, files);
         } else {
             gone.insert(index);
@@ -180,13 +184,15 @@ fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitErr
     Ok((found.into_values().flatten().collect(), gone))
 }
 
-/// What a snapshot calls a pack: by its hash, with which it ends. `git maintenance` and others begin the name of the file with another word.
+/// Returns the name of a pack in a snapshot, `pack/pack-HASH`. `git maintenance` and other tools use other
+/// prefixes.
 fn snapshot_name(index: &Path, pack: &File) -> io::Result<String> {
     let own = index.file_stem().and_then(|stem| stem.to_str()).map(|stem| format!("pack/{stem}"));
     if let Some(own) = own.filter(|own| is_object_file(&format!("{own}.pack"))) {
         return Ok(own);
     }
-    // The index ends with the hash of the pack and its own, which are as long as the names of the repository's objects.
+    // The index ends with the pack's checksum and its own. Comparing them with the pack's trailer gives the
+    // hash length.
     let mut end = [0; 64];
     let file = File::open(index)?;
     let size_bytes = file.metadata()?.len();

@@ -1,11 +1,11 @@
-//! The lines in which Git speaks with the hook `proc-receive` (gitprotocol-common(5), "pkt-line").
+//! The pkt-line format of the hook `proc-receive` (gitprotocol-common(5)).
 
 use std::io::{self, Read, Write};
 
-/// The most that one line may have, with its length.
+/// Maximum size of a line, including its length prefix.
 const MAX_BYTES: usize = 65_520;
 
-/// Reads a line without its end; none where a list ends.
+/// Reads a line without its newline. Returns `None` for a flush packet.
 pub(crate) fn read(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, "Git sent a malformed packet line");
     let mut length = [0; 4];
@@ -23,7 +23,7 @@ pub(crate) fn read(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Reads lines up to the end of their list.
+/// Reads lines up to the next flush packet.
 pub(crate) fn read_list(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
     while let Some(line) = read(from)? {
@@ -32,12 +32,12 @@ pub(crate) fn read_list(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
     Ok(lines)
 }
 
-/// Whether the first line of a list, `version=1` and words behind it, has this word.
+/// Returns whether a version line lists this capability.
 pub(crate) fn has_word(greeting: &[u8], word: &[u8]) -> bool {
     greeting.split(|byte| matches!(byte, 0 | b' ')).any(|other| other == word)
 }
 
-/// Writes a line; what is too long for one is cut.
+/// Writes a line, truncated to the maximum size.
 pub(crate) fn write(to: &mut impl Write, line: &[u8]) -> io::Result<()> {
     let line = &line[..line.len().min(MAX_BYTES - 5)];
     write!(to, "{:04x}", line.len() + 5)?;
@@ -45,7 +45,7 @@ pub(crate) fn write(to: &mut impl Write, line: &[u8]) -> io::Result<()> {
     to.write_all(b"\n")
 }
 
-/// Writes a list of lines.
+/// Writes lines and a flush packet.
 pub(crate) fn write_list<'a>(
     to: &mut impl Write,
     lines: impl IntoIterator<Item = &'a [u8]>,

@@ -1,4 +1,5 @@
-//! Where packs of others wait until all is known to be good: a folder of objects that no reader of the repository looks into.
+//! A temporary object directory in which received packs are checked before readers of the repository can see
+//! them.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,10 +10,10 @@ use crate::git::{Input, KEEP, io_error};
 use crate::snapshot::PACK_FILES;
 use crate::{Git, GitError, Oid};
 
-/// Git's own prefix for such folders: its housekeeping removes one that a crash has left.
+/// Uses Git's prefix for such directories, so that `git gc` removes them after a crash.
 const PREFIX: &str = "tmp_objdir-velo-";
 
-/// Packs that are not in the repository yet; dropped, they never will be.
+/// Packs that are not in the repository yet. They are deleted on drop.
 #[derive(Debug)]
 pub struct Quarantine {
     git: Git,
@@ -31,7 +32,7 @@ impl Drop for Kept {
 }
 
 impl Quarantine {
-    /// An empty one in this repository.
+    /// Creates an empty quarantine in a repository.
     ///
     /// # Errors
     /// [`GitError::Io`].
@@ -44,20 +45,21 @@ impl Quarantine {
         Ok(Self { git, dir, objects })
     }
 
-    /// Takes a thin pack, a part of a file: every object is checked, and what its deltas build on is added from the repository.
+    /// Indexes a thin pack from a range of a file. Checks every object, and adds the delta bases from the
+    /// repository.
     ///
     /// # Errors
-    /// [`GitError::Refused`] with what is wrong with it.
+    /// [`GitError::Refused`] if the pack is invalid.
     pub fn take(&self, pack: &File, offset_bytes: u64, size_bytes: u64) -> Result<(), GitError> {
-        // Not `--strict`: it refuses what old tools wrote, and the primary has taken it already.
+        // Not `--strict`: it rejects objects from old tools that the primary has already accepted.
         let command = ["index-pack", "--stdin", "--fix-thin"];
         self.git.run(&command, Input::Part(pack, offset_bytes, size_bytes)).map(drop)
     }
 
-    /// Makes sure that everything that these need is in here or in the repository.
+    /// Checks that all objects reachable from `tips` are in the quarantine or the repository.
     ///
     /// # Errors
-    /// [`GitError::Refused`] with what is missing.
+    /// [`GitError::Refused`] if an object is missing.
     pub fn check(&self, tips: &[Oid]) -> Result<(), GitError> {
         if tips.is_empty() {
             return Ok(());
@@ -67,7 +69,7 @@ impl Quarantine {
         self.git.run(&command, Input::Bytes(tips.as_bytes())).map(drop)
     }
 
-    /// Moves all packs into the repository. They are kept there at least until what this gives is dropped: point refs to them first.
+    /// Moves all packs into the repository. Update the refs before dropping the returned guard.
     ///
     /// # Errors
     /// [`GitError::Io`].

@@ -1,8 +1,9 @@
 //! The hook `proc-receive`: Git leaves the refs of a push to it, and it changes them in one transaction.
 //!
-//! Git itself changes each ref of a push by itself, and calls the hook `reference-transaction` twice for each. With this hook the nodes hear of a push
-//! once, however many refs it has, and the log gets one entry. What Git decides by the repository's configuration, such as whether the current branch
-//! may be deleted, is left to Git ("fall-through" in githooks(5)).
+//! Git would change each ref of a push separately, and call the hook `reference-transaction` twice for each.
+//! This hook locks all refs, notifies the nodes once, and commits, so the log gets one entry. Cases that
+//! depend on the repository's configuration, such as deleting the current branch, are left to Git
+//! ("fall-through" in githooks(5)).
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -18,34 +19,34 @@ use crate::relay::{self, Pattern};
 use crate::update_ref::Transaction;
 use crate::{check_ref_name, flush_changes, packet};
 
-/// So many symbolic refs are followed from one to the next, as Git does.
+/// Maximum depth of symbolic refs, as in Git.
 const MAX_LINKS: usize = 5;
-/// What HEAD seems to point to where refs are not kept in files.
+/// The placeholder in the file HEAD if refs are not stored as files.
 const ELSEWHERE: &[u8] = b"refs/heads/.invalid";
 
-/// Who hears of changes. They are told as Git tells them, `OLD NEW REF` in each line, with the process that makes them.
+/// An observer of ref transactions. It gets the process id, and the changes as lines of `OLD NEW REF`.
 pub trait Witness {
     /// All refs are locked, and nothing has changed.
     ///
     /// # Errors
-    /// Why the change must not be made.
+    /// The reason for aborting the transaction.
     fn prepared(&mut self, process: u32, changes: &[u8]) -> Result<(), String>;
-    /// It is done.
+    /// The transaction was committed.
     fn committed(&mut self, process: u32, changes: &[u8]);
-    /// It is not going to happen.
+    /// The transaction was aborted.
     fn aborted(&mut self, process: u32, changes: &[u8]);
 }
 
-/// What becomes of a ref.
+/// The outcome of a ref update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Outcome {
-    /// Git changes it itself, or says why not.
+    /// Git applies or refuses it.
     LeftToGit,
     Changed,
     Refused(String),
 }
 
-/// A ref that is to be changed.
+/// One requested ref update of a push.
 #[derive(Debug, Clone)]
 pub(crate) struct Wish {
     old: String,
@@ -77,12 +78,12 @@ impl Wish {
         self.new.bytes().all(|byte| byte == b'0')
     }
 
-    /// As Git writes it; the ref may have another name there.
+    /// Formats the update as `OLD NEW NAME`.
     pub(crate) fn line(&self, name: &[u8]) -> Vec<u8> {
         [self.old.as_bytes(), b" ", self.new.as_bytes(), b" ", name].concat()
     }
 
-    /// In the words of `git update-ref --stdin`.
+    /// Formats the update for `git update-ref --stdin`.
     fn command(&self) -> Vec<u8> {
         let (old, new, name) = (self.old.as_bytes(), self.new.as_bytes(), self.name.as_slice());
         match (self.creates(), self.deletes()) {
@@ -93,23 +94,23 @@ impl Wish {
     }
 }
 
-/// What the configuration and the state of a repository leave to Git.
+/// The settings and state that decide which updates are left to Git.
 #[derive(Debug, Default)]
 struct Rules {
-    /// Refs have other names here than in the push, or a push may make the repository shallow.
+    /// Set if a namespace is in use, or the repository is or may become shallow.
     all: bool,
     /// A branch may be checked out in a working tree.
     branches: bool,
     deny_deletes: bool,
     deny_non_fast_forwards: bool,
-    /// The ref that HEAD means.
+    /// The target of HEAD.
     head: Vec<u8>,
-    /// For which refs the owner has a hook `proc-receive`.
+    /// The patterns of the owner's hook `proc-receive`.
     relayed: Vec<String>,
 }
 
 impl Rules {
-    /// From what `git config --null --get-regexp` prints.
+    /// Parses the output of `git config --null --get-regexp`.
     fn parse(printed: &[u8]) -> Self {
         let mut rules = Self::default();
         for entry in String::from_utf8_lossy(printed).split('\0') {
@@ -123,7 +124,7 @@ impl Rules {
                 _ => {}
             }
         }
-        // Velo's own, which is read last.
+        // Drop Velo's own pattern, which comes last.
         if let Some(own) = rules.relayed.iter().rposition(|value| value == "refs") {
             rules.relayed.remove(own);
         }
@@ -131,7 +132,7 @@ impl Rules {
     }
 
     fn leave(&self, wish: &Wish, is_ancestor: impl Fn(&str, &str) -> bool) -> bool {
-        // Git says what is wrong with `refs/x`, and with deleting what is not there.
+        // Git reports the errors for `refs/x` and for deleting a missing ref.
         let has_folder = wish.name.strip_prefix(b"refs/").is_some_and(|rest| rest.contains(&b'/'));
         if self.all || !has_folder || wish.creates() && wish.deletes() {
             return true;
@@ -149,7 +150,7 @@ impl Rules {
     }
 }
 
-/// Why refs are not changed.
+/// The reason for a failed transaction.
 enum Refusal {
     /// Git cannot change at least one of them. The others may be changed without it.
     Some(String),
@@ -163,12 +164,12 @@ struct Push<'a> {
     /// The folder with the hooks of the repository's owner.
     hooks: &'a Path,
     witness: &'a mut dyn Witness,
-    /// What was said last.
+    /// The last printed message.
     said: String,
 }
 
 impl Push<'_> {
-    /// Tells whoever pushes; what holds for many refs is said once.
+    /// Prints a message for the user, unless it repeats the previous one.
     fn say(&mut self, what: &str) {
         if self.said != what {
             eprintln!("{what}");
@@ -176,7 +177,7 @@ impl Push<'_> {
         }
     }
 
-    /// Lets the owner's hook `reference-transaction` have its say.
+    /// Runs the owner's hook `reference-transaction`, if any. Returns whether it accepts.
     fn ask_owner(&self, phase: &str, changes: &[u8]) -> bool {
         let Some(hook) = owners_hook(self.hooks, "reference-transaction") else { return true };
         run(Command::new(hook).arg(phase), changes).is_ok_and(|status| status.success())
@@ -204,14 +205,14 @@ impl Push<'_> {
         }
         let done = transaction.commit();
         self.ask_owner(if done.is_ok() { "committed" } else { "aborted" }, &changes);
-        // Before the nodes hear of it: after a power loss, the refs must not be behind the log.
+        // Flush before notifying the nodes: after a power loss, the refs must not be behind the log.
         let flushed = flush_changes(self.repository, &changes).map_err(|error| format!("error: {error}"));
-        // Where the commit failed in the middle, some refs may have changed: the nodes look.
+        // Even a failed commit may have changed some refs, so the nodes must check.
         self.witness.committed(process, &changes);
         done.and(flushed).map_err(Refusal::All)
     }
 
-    /// Changes as many of these refs as can be changed, in as few transactions as that takes.
+    /// Applies as many updates as possible. A failed transaction is split in half and retried.
     fn change_most(&mut self, wishes: &mut [Wish]) {
         let outcome = match self.change(wishes) {
             Ok(()) => Outcome::Changed,
@@ -232,7 +233,7 @@ impl Push<'_> {
         wishes.iter_mut().for_each(|wish| wish.outcome = outcome.clone());
     }
 
-    /// Why a ref may not be changed, whatever becomes of the others.
+    /// Checks the ref name and runs the owner's hook `update`. Returns the reason for a refusal.
     fn refuse(&mut self, wish: &Wish) -> Option<String> {
         let name = String::from_utf8_lossy(&wish.name);
         if let Err(reason) = check_ref_name(&name)
@@ -269,26 +270,26 @@ impl Push<'_> {
     }
 }
 
-/// Git in a repository, as whoever pushes runs it.
+/// Returns a Git command with the environment of the pushing user.
 fn git(repository: &Path) -> Command {
     let mut command = Command::new("git");
     command.env("GIT_DIR", repository);
     command
 }
 
-/// Runs a hook of the owner. Whoever pushes reads what it prints.
+/// Runs a hook of the owner, with its output sent to the pushing user.
 fn run(hook: &mut Command, input: &[u8]) -> io::Result<ExitStatus> {
     let output = io::stderr().as_fd().try_clone_to_owned()?;
     let mut child = hook.stdin(Stdio::piped()).stdout(output).spawn()?;
     if let Some(mut stdin) = child.stdin.take() {
-        // It need not read it.
+        // The hook need not read its input.
         let _ = stdin.write_all(input);
     }
     child.wait()
 }
 
-/// The ref that is changed when this one is: another one where it is symbolic. Symbolic refs that are not files are not found here, but when all refs are
-/// compared with the log.
+/// Resolves a symbolic ref. Those that are not stored as files are missed here, and found by the next full
+/// scan.
 fn target(repository: &Path, name: &[u8]) -> Vec<u8> {
     let mut name = name.to_vec();
     for _ in 0..MAX_LINKS {
@@ -299,7 +300,7 @@ fn target(repository: &Path, name: &[u8]) -> Vec<u8> {
     name
 }
 
-/// Frees refs that a push which was killed has left locked.
+/// Removes the locks that a killed push has left on these refs.
 fn free(repository: &Path, rules: &Rules, wishes: &[Wish]) {
     let mut refs: BTreeSet<Vec<u8>> = wishes.iter().map(|wish| target(repository, &wish.name)).collect();
     refs.extend(wishes.iter().map(|wish| wish.name.clone()));
@@ -314,11 +315,11 @@ fn free(repository: &Path, rules: &Rules, wishes: &[Wish]) {
     });
 }
 
-/// Answers receive-pack as the hook `proc-receive` of this repository (githooks(5)). `hooks` is the folder with the hooks of the repository's owner. Without a
-/// witness Git changes all refs itself.
+/// Serves receive-pack as the hook `proc-receive` (githooks(5)). `hooks` is the owner's hook directory.
+/// Without `witness`, all updates are left to Git.
 ///
 /// # Errors
-/// What broke the connection to Git, which refuses the push then.
+/// An I/O or protocol error. Git then refuses the push.
 pub fn receive(
     repository: &Path,
     hooks: &Path,
@@ -328,7 +329,7 @@ pub fn receive(
 ) -> io::Result<()> {
     let greeting = packet::read_list(input)?.into_iter().next().unwrap_or_default();
     let owners = owners_hook(hooks, "proc-receive");
-    // Only the owner's hook wants them.
+    // Only the owner's hook needs push options.
     let with_options = owners.is_some() && packet::has_word(&greeting, b"push-options");
     let answer = if with_options { &b"version=1\0push-options"[..] } else { b"version=1" };
     packet::write_list(output, [answer])?;
@@ -354,7 +355,7 @@ pub fn receive(
         reports = relay::ask(&hook, &greeting, &theirs, &options)?;
         wishes = others;
     }
-    // An atomic push is one transaction of Git's, of which the nodes hear once as well.
+    // Git applies an atomic push in one transaction, so the nodes are notified only once anyway.
     if let Some(witness) = witness.filter(|_| !packet::has_word(&greeting, b"atomic")) {
         Push { repository, hooks, witness, said: String::new() }.take(&rules, &mut wishes);
     }

@@ -1,4 +1,4 @@
-//! The refs of a repository in the form that its log has.
+//! Reads refs, and converts them to and from their encoding in the log.
 //!
 //! The log maps names, which are UTF-8, to objects. Two kinds of refs do not fit, and are written there as ordinary refs below `refs/velo/`. A node that
 //! does not know these forms keeps them like any other ref.
@@ -14,17 +14,18 @@ use crate::{Git, GitError, ObjectFormat, Oid, RefChange, Refs, check_ref_name};
 
 const BYTES: &str = "refs/velo/bytes/";
 const SYMBOLIC: &str = "refs/velo/symbolic/";
-/// What stands between a symbolic ref and its target.
+/// Separates a symbolic ref from its target.
 const TO: &str = "/=/";
 /// The empty tree, in both formats of objects.
 const EMPTY_TREE: [&str; 2] = [
     "4b825dc642cb6eb9a060e54bf8d69288fbee4904",
     "6ef19b41225c5369f1c104d45d8d85efa9b057b53b14b4b9b939dd74decc5321",
 ];
-/// A longer list of names does not fit into a command line, and takes as long as all refs.
+/// Maximum number of names passed to `for-each-ref`. More may not fit into a command line, and take as long
+/// as listing all refs.
 const MAX_PATTERNS: usize = 100;
 
-/// The name that the log has for a ref.
+/// Encodes a ref name for the log.
 fn logged_name(name: &[u8]) -> String {
     if let Ok(name) = std::str::from_utf8(name) {
         return name.to_owned();
@@ -39,7 +40,7 @@ fn logged_name(name: &[u8]) -> String {
     text
 }
 
-/// The name in the repository of a ref that the log names.
+/// Decodes a ref name of the log.
 pub(crate) fn real_name(logged: &str) -> Vec<u8> {
     let decoded = logged.strip_prefix(BYTES).and_then(|rest| {
         let mut parts = rest.split('%');
@@ -50,23 +51,23 @@ pub(crate) fn real_name(logged: &str) -> Vec<u8> {
         }
         Some(name)
     });
-    // A name that is written in another way than above means itself: no two names of the log mean the same ref.
+    // A non-canonical encoding is taken literally, so that no two names decode to the same ref.
     decoded.filter(|name| logged_name(name) == logged).unwrap_or_else(|| logged.as_bytes().to_vec())
 }
 
-/// Whether the log has another name for a ref than the repository.
+/// Returns whether this is the encoding of a name that is not UTF-8.
 fn stands_for_bytes(name: &str) -> bool {
     name.starts_with(BYTES) && real_name(name) != name.as_bytes()
 }
 
-/// The entry of the log that says that a ref is symbolic; none where the log cannot say so: its value is there all the same.
+/// Returns the entry that marks a ref as symbolic. If it cannot be encoded, the log has only the ref's value.
 fn symbolic_entry(name: &str, target: &str) -> Option<String> {
     let entry = format!("{SYMBOLIC}{}{TO}{}", name.strip_prefix("refs/")?, target.strip_prefix("refs/")?);
     let read = symbolic_names(&entry).is_some_and(|read| read == (name.to_owned(), target.to_owned()));
     (read && check_ref_name(&entry).is_ok()).then_some(entry)
 }
 
-/// The symbolic ref and the target that an entry of the log names.
+/// Decodes such an entry into the symbolic ref and its target.
 pub(crate) fn symbolic_names(entry: &str) -> Option<(String, String)> {
     let (name, target) = entry.strip_prefix(SYMBOLIC)?.split_once(TO)?;
     let (name, target) = (format!("refs/{name}"), format!("refs/{target}"));
@@ -74,7 +75,8 @@ pub(crate) fn symbolic_names(entry: &str) -> Option<(String, String)> {
     (!target.contains(TO) && name != target && plain(&name) && plain(&target)).then_some((name, target))
 }
 
-/// Whether only nodes write refs of this name: everything below `refs/velo/`, but for names that are not UTF-8.
+/// Returns whether only nodes may write this ref: all below `refs/velo/`, except encoded names that are not
+/// UTF-8.
 pub fn is_reserved(name: &str) -> bool {
     name.starts_with("refs/velo/") && !stands_for_bytes(name)
 }
@@ -85,13 +87,14 @@ pub fn symbolic_refs(refs: &Refs) -> impl Iterator<Item = (String, String)> + '_
     entries.filter_map(|(entry, _)| symbolic_names(entry))
 }
 
-/// Adds to changes of a log those of the symbolic refs that point to a changed ref: Git tells of the target alone. In order of their names.
+/// Adds changes for the symbolic refs whose target has changed, because Git reports only the target. Sorts by
+/// name.
 pub fn with_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> {
     let mut new: BTreeMap<&str, Option<Oid>> = BTreeMap::new();
     changes.iter().for_each(|change| _ = new.insert(&change.name, change.new));
     let mut added = Vec::new();
     for (name, target) in symbolic_refs(refs) {
-        // One that becomes an ordinary ref does not follow any more.
+        // A ref that stops being symbolic no longer follows its target.
         let ends = symbolic_entry(&name, &target).is_some_and(|entry| new.contains_key(entry.as_str()));
         if let Some(new) = new.get(target.as_str()).filter(|_| !ends && !new.contains_key(name.as_str())) {
             let old = refs.get(&name).copied();
@@ -103,7 +106,7 @@ pub fn with_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange>
     changes
 }
 
-/// What Git tells a hook about changed refs (`OLD NEW NAME` in each line), with the names that the log has.
+/// Encodes the names in a hook's input (lines of `OLD NEW NAME`) for the log.
 pub fn changes_in_text(lines: &[u8]) -> String {
     let line = |line: &[u8]| {
         let mut words = line.splitn(3, |byte| *byte == b' ');
@@ -117,14 +120,14 @@ pub fn changes_in_text(lines: &[u8]) -> String {
     lines.split(|byte| *byte == b'\n').map(line).collect()
 }
 
-/// Refs as they lie in a repository.
+/// The refs as stored in a repository.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
-    /// What they point to, by the names that the log has.
+    /// Their values, by encoded name.
     pub(crate) refs: Refs,
     /// Those that are symbolic, and their targets.
     pub(crate) symbolic: BTreeMap<String, String>,
-    /// Entries of a log that lie here as refs of their own: a node wrote them that does not know these forms, or a first copy has just been laid down.
+    /// Encoded entries that are stored literally: by an older node, or by the installation of a snapshot.
     pub(crate) entries: Refs,
 }
 
@@ -151,7 +154,7 @@ impl Found {
         Ok(found)
     }
 
-    /// The same as a log has it.
+    /// Converts the refs to their form in the log.
     fn logged(self) -> Refs {
         let mut refs = self.refs;
         for (name, target) in &self.symbolic {
@@ -179,7 +182,7 @@ pub(crate) fn is_empty_tree(oid: &Oid) -> bool {
 }
 
 impl Git {
-    /// Its refs: all, or those with these names.
+    /// Returns all refs, or those with these names.
     ///
     /// # Errors
     /// [`GitError`].
@@ -198,7 +201,7 @@ impl Git {
             return Ok(Found::default());
         }
         let mut arguments = vec!["for-each-ref", "--format=%(objectname) %(refname) %(symref)"];
-        // Names of the log that mean others are found among all.
+        // Encoded names cannot be used as patterns, so all refs are listed.
         let patterns = names.filter(|names| names.len() <= MAX_PATTERNS);
         let patterns = patterns.filter(|names| {
             names.iter().all(|name| !stands_for_bytes(name) && symbolic_names(name).is_none())
@@ -222,7 +225,7 @@ mod tests {
             assert!(!is_reserved(&logged));
         }
         assert_eq!(logged_name(b"refs/heads/caf\xe9"), "refs/velo/bytes/heads/caf%e9");
-        // These mean themselves: UTF-8, a form that is never written, and what leads elsewhere.
+        // These are taken literally: UTF-8 names, non-canonical encodings, and path traversal.
         for name in [
             "refs/heads/café",
             "refs/heads/a%e9",

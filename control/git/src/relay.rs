@@ -1,4 +1,4 @@
-//! Refs of a push for which the repository's owner has a hook `proc-receive`, such as `refs/for/` of a server for reviews.
+//! Relays ref updates to the owner's own hook `proc-receive`, such as `refs/for/` on a code review server.
 
 use std::io;
 use std::path::Path;
@@ -14,7 +14,7 @@ pub(crate) struct Pattern {
     created: bool,
     deleted: bool,
     modified: bool,
-    /// It means all other refs.
+    /// Whether the prefix match is inverted.
     negative: bool,
 }
 
@@ -37,7 +37,7 @@ impl Pattern {
     }
 }
 
-/// Asks the owner's hook; what it reports of these refs.
+/// Runs the owner's hook, and returns its report.
 pub(crate) fn ask(
     hook: &Path,
     greeting: &[u8],

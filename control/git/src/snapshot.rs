@@ -1,7 +1,8 @@
 //! A whole repository at one point of its log: all refs, and the files of Git's own object store, each a blob.
 //!
-//! Who has nothing yet begins here. The files are taken as they are: their ids say that they are what the primary signed, so that nothing need be
-//! indexed again. Written with `postcard`, beginning with [`VERSION`], as the body of a signed statement.
+//! A new replica starts here. The blob ids prove that the files are those that the primary signed, so they
+//! need not be indexed again. A snapshot is the body of a signed statement, encoded with `postcard` and
+//! starting with [`VERSION`].
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Named};
@@ -15,7 +16,7 @@ pub const VERSION: u8 = 2;
 /// A file below `objects/`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileBlob {
-    /// Its path there.
+    /// Its path, relative to `objects/`.
     pub path: String,
     /// Its content.
     pub content: Named,
@@ -30,29 +31,30 @@ pub struct Snapshot {
     pub cluster: [u8; 32],
     /// The repository.
     pub repository: RepositoryName,
-    /// The last update that is in it, 0 where it is older than the log; the next one is the first that names it.
+    /// Sequence number of the last included update, or 0 for the initial snapshot. The next update is the
+    /// first to refer to it.
     pub sequence: u64,
     /// The id of that update.
     pub last: Option<BlobId>,
-    /// The hash of its objects.
+    /// The hash algorithm.
     pub format: ObjectFormat,
-    /// What HEAD points to; empty where it is no branch.
+    /// The target of HEAD. Empty if HEAD is detached.
     pub head: String,
     /// All refs, in order.
     pub refs: Vec<(String, Oid)>,
     /// Packs, with their indexes.
     pub files: Vec<FileBlob>,
-    /// All content of Git LFS that is there.
+    /// All Git LFS files.
     pub large: Vec<LargeFile>,
 }
 
 impl Snapshot {
-    /// Writes it.
+    /// Encodes the snapshot.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("plain data")
     }
 
-    /// Reads and checks one.
+    /// Decodes and validates a snapshot.
     ///
     /// # Errors
     /// [`UpdateError`].
@@ -61,7 +63,7 @@ impl Snapshot {
         snapshot.check().map(|()| snapshot)
     }
 
-    /// Whether it holds together by itself.
+    /// Checks that the snapshot is well-formed.
     ///
     /// # Errors
     /// [`UpdateError`].
@@ -83,7 +85,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// The blobs that it consists of: files of Git's, then content of Git LFS.
+    /// Returns its blobs: Git's files, then the LFS files.
     pub fn content(&self) -> impl Iterator<Item = Named> + '_ {
         let files = self.files.iter().map(|file| file.content);
         files.chain(self.large.iter().map(|large| large.content))
@@ -95,7 +97,8 @@ impl Snapshot {
     }
 }
 
-/// Whether a path below `objects/` is one that a snapshot may bring: it must lead nowhere else, and be nothing that Git takes orders from.
+/// Returns whether a snapshot may contain this path below `objects/`. Excludes path traversal, and files that
+/// control Git's behaviour.
 pub(crate) fn is_object_file(path: &str) -> bool {
     if path == COMMIT_GRAPH {
         return true;
@@ -108,9 +111,9 @@ pub(crate) fn is_object_file(path: &str) -> bool {
         && PACK_FILES.contains(&kind)
 }
 
-/// Where Git keeps its commit-graph, below `objects/`.
+/// Path of the commit-graph, relative to `objects/`.
 pub(crate) const COMMIT_GRAPH: &str = "info/commit-graph";
-/// What belongs to a pack, in the order in which it must appear: Git takes a pack for whole as soon as its index is there.
+/// The extensions of a pack's files, in installation order. Git uses a pack as soon as its index exists.
 pub(crate) const PACK_FILES: [&str; 4] = ["pack", "rev", "bitmap", "idx"];
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! One entry of a repository's log: which refs changed, and the pack with the objects that came with them.
 //!
-//! An update is the body of a signed statement, and that is a blob; the name `repositories/NAME` means the newest one. Each names the ones before
-//! it, so that whoever has the newest can find all others, and can trust them as much. Written with `postcard`, beginning with [`VERSION`].
+//! An update is the body of a signed statement, stored as a blob. The name `repositories/NAME` refers to the
+//! newest one. Each update lists the ids of its predecessors, so the newest one authenticates the entire log.
+//! It is encoded with `postcard` and starts with [`VERSION`].
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Named};
@@ -10,14 +11,12 @@ use crate::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
 
 /// The version of this format.
 pub const VERSION: u8 = 2;
-/// How many updates before it an update names, so that who is behind asks for several at once.
+/// Number of predecessors that an update lists, so that a lagging replica can fetch them in batches.
 pub const EARLIER: usize = 8;
-/// The most zones.
 const MAX_ZONES: usize = 64;
-/// The longest name of a zone, in bytes.
 const MAX_ZONE_BYTES: usize = 64;
 
-/// Who must have a push before it is done.
+/// The nodes that must have a push before it succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Acknowledgement {
@@ -26,12 +25,12 @@ pub enum Acknowledgement {
     Local,
     /// Another node of its zone as well.
     Zone,
-    /// A node in each of most zones.
+    /// One node in each of a majority of zones.
     Quorum,
 }
 
 impl Acknowledgement {
-    /// The word for it.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Local => "local",
@@ -49,14 +48,14 @@ impl std::str::FromStr for Acknowledgement {
     }
 }
 
-/// What became of one ref.
+/// The change of one ref.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefChange {
-    /// Its whole name.
+    /// The full ref name.
     pub name: String,
-    /// What it pointed to; none: it was not there.
+    /// The old value, or `None` if the ref is created.
     pub old: Option<Oid>,
-    /// What it points to; none: it is gone.
+    /// The new value, or `None` if the ref is deleted.
     pub new: Option<Oid>,
 }
 
@@ -65,59 +64,59 @@ pub struct RefChange {
 pub struct Update {
     /// [`VERSION`].
     pub version: u8,
-    /// The cluster, so that it never passes in another.
+    /// The cluster id, which prevents replay in another cluster.
     pub cluster: [u8; 32],
     /// The repository.
     pub repository: RepositoryName,
-    /// Rises when another node becomes the primary; within one epoch one node signs.
+    /// Increases when another node becomes the primary; within one epoch one node signs.
     pub epoch: u64,
-    /// The first update has 1.
+    /// Sequence number, starting at 1.
     pub sequence: u64,
-    /// The ids of the updates before it, the one just before it first.
+    /// The ids of the preceding updates, newest first.
     pub earlier: Vec<BlobId>,
     /// When it was written, in ms since 1970.
     pub written_ms: u64,
-    /// The hash of its objects.
+    /// The hash algorithm.
     pub format: ObjectFormat,
-    /// The zones that keep replicas; none for all.
+    /// The zones that keep replicas. Empty means all.
     pub zones: Vec<String>,
-    /// Who must have a push before it is done, from now on.
+    /// The acknowledgement level from this update on.
     pub acknowledgement: Acknowledgement,
-    /// What HEAD points to; empty where it is no branch.
+    /// The target of HEAD. Empty if HEAD is detached.
     pub head: String,
-    /// The objects that these changes need and that replicas lack; none where they lack none.
+    /// A thin pack of the new objects, if there are any.
     pub pack: Option<Named>,
-    /// Content of Git LFS that came with them.
+    /// The new Git LFS files.
     pub large: Vec<LargeFile>,
-    /// In order of their names.
+    /// The changed refs, sorted by name.
     pub changes: Vec<RefChange>,
-    /// The newest [`Snapshot`](crate::Snapshot), for who has nothing yet.
+    /// The newest [`Snapshot`](super::Snapshot), from which new replicas start.
     pub snapshot: Named,
 }
 
-/// Why an update is refused.
+/// An invalid update or snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
-    /// It cannot be read.
+    /// It cannot be decoded.
     #[error("it cannot be read")]
     Garbled,
-    /// Another version wrote it.
+    /// It has another format version.
     #[error("it has version {0} of the format, and this node reads version {VERSION}: update this node")]
     Version(u8),
-    /// A ref has a name that it must not have.
+    /// It contains an invalid ref name.
     #[error("it names the ref {name:?}: {why}")]
     Name {
         /// The name.
         name: String,
-        /// What is wrong.
+        /// The rule that the name breaks.
         why: &'static str,
     },
-    /// Something else does not hold together.
+    /// It breaks another rule.
     #[error("{0}")]
     Shape(&'static str),
 }
 
-/// Checks a list of names that must be in order.
+/// Checks that ref names are valid and strictly ascending.
 pub(crate) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<(), UpdateError> {
     let mut before = "";
     for name in names {
@@ -131,12 +130,12 @@ pub(crate) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
     Ok(())
 }
 
-/// Checks what HEAD is said to point to.
+/// Checks the target of HEAD.
 pub(crate) fn check_head(head: &str) -> Result<(), UpdateError> {
     if head.is_empty() { Ok(()) } else { check_names(std::iter::once(head)) }
 }
 
-/// Reads what begins with its version, and ends where `bytes` do.
+/// Decodes a value that starts with its version. Rejects trailing bytes.
 pub(crate) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u8) -> Result<T, UpdateError> {
     match bytes.first() {
         Some(found) if *found == version => {}
@@ -150,12 +149,12 @@ pub(crate) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u8) -> Res
 }
 
 impl Update {
-    /// Writes it.
+    /// Encodes the update.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("plain data")
     }
 
-    /// Reads and checks one.
+    /// Decodes and validates an update.
     ///
     /// # Errors
     /// [`UpdateError`].
@@ -164,7 +163,7 @@ impl Update {
         update.check().map(|()| update)
     }
 
-    /// Whether it holds together by itself.
+    /// Checks that the update is well-formed.
     ///
     /// # Errors
     /// [`UpdateError`].
@@ -195,17 +194,17 @@ impl Update {
         Ok(())
     }
 
-    /// The blobs that came with it.
+    /// Returns its blobs: the pack, then the LFS files.
     pub fn content(&self) -> impl Iterator<Item = Named> + '_ {
         self.pack.into_iter().chain(self.large.iter().map(|large| large.content))
     }
 
-    /// Makes its changes in a list of refs.
+    /// Applies its changes to `refs`.
     pub fn apply(&self, refs: &mut Refs) {
         self.changes.iter().for_each(|change| set(refs, &change.name, change.new));
     }
 
-    /// Takes its changes back.
+    /// Reverts its changes in `refs`.
     pub fn undo(&self, refs: &mut Refs) {
         self.changes.iter().for_each(|change| set(refs, &change.name, change.old));
     }
@@ -219,7 +218,7 @@ fn set(refs: &mut Refs, name: &str, value: Option<Oid>) {
 }
 
 impl RefChange {
-    /// What leads from one list of refs to another, in order of their names.
+    /// Returns the changes from `old` to `new`, sorted by name.
     pub fn between(old: &Refs, new: &Refs) -> Vec<Self> {
         let gone = old.keys().filter(|name| !new.contains_key(*name));
         let mut changes: Vec<Self> = gone

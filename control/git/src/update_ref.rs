@@ -1,4 +1,4 @@
-//! A transaction of `git update-ref` that somebody else may still refuse.
+//! A two-phase transaction of `git update-ref`.
 
 use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -15,10 +15,10 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
-    /// Locks the refs that these commands name, in the words of `git update-ref --stdin`. `git` runs Git in the repository. It calls no hooks.
+    /// Locks the refs of these `git update-ref --stdin` commands. Runs no hooks.
     ///
     /// # Errors
-    /// What Git says, such as that a ref has another value than expected.
+    /// Git's message, for example if a ref has an unexpected value.
     pub(crate) fn prepare(mut git: Command, commands: impl Iterator<Item = Vec<u8>>) -> Result<Self, String> {
         git.args(["-c", "core.hooksPath=/dev/null", "update-ref", "-m", "push", "--stdin"]);
         git.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -32,7 +32,7 @@ impl Transaction {
         let written: io::Result<()> = std::iter::once(b"start\n".to_vec())
             .chain(commands)
             .try_for_each(|command| transaction.words.write_all(&command));
-        // Where Git has stopped to read, it has said why.
+        // If Git has stopped reading, its stderr has the reason.
         if written.is_ok() && transaction.ask("prepare") { Ok(transaction) } else { Err(transaction.end()) }
     }
 
@@ -44,7 +44,7 @@ impl Transaction {
     /// Changes the refs.
     ///
     /// # Errors
-    /// What Git says. Some refs may have been changed.
+    /// Git's message. Some refs may have been changed.
     pub(crate) fn commit(mut self) -> Result<(), String> {
         let done = self.ask("commit");
         let said = self.end();
@@ -57,7 +57,7 @@ impl Transaction {
         self.end();
     }
 
-    /// Says a word, and waits until it is done.
+    /// Sends a command, and returns whether Git confirms it.
     fn ask(&mut self, word: &str) -> bool {
         let asked = writeln!(self.words, "{word}").and_then(|()| self.words.flush());
         let (done, mut line) = (format!("{word}: ok\n"), String::new());
@@ -70,10 +70,10 @@ impl Transaction {
         false
     }
 
-    /// Ends the process; what it has complained of.
+    /// Ends the process, and returns its error message.
     fn end(self) -> String {
         let Self { mut child, words, said, .. } = self;
-        // Not flushed: what is left of a command would be taken for a whole one.
+        // Do not flush: Git could mistake a partial command for a complete one.
         drop(words.into_parts());
         let status = child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());
         let said = said.join().unwrap_or_default();

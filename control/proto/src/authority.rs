@@ -1,11 +1,12 @@
-//! A copy of the cluster's authority, on its way to a member that is to hold it too.
+//! The message that copies the cluster's certificate authority to another member.
 
 use serde::{Deserialize, Serialize};
 
 /// The longest key and the longest certificate, in bytes.
 const MAX_PEM_BYTES: usize = 16 << 10;
 
-/// The key of the authority and its certificate. Only who has them can make one, so a member believes it whoever sends it.
+/// The key and certificate of the authority. They prove their own authenticity, so the sender does not
+/// matter.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct AuthorityCopy {
     /// The key, in PEM.

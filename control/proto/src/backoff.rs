@@ -1,8 +1,8 @@
-//! Pauses between attempts: each twice as long as the one before, up to a limit.
+//! Exponential backoff.
 
 use std::time::Duration;
 
-/// The pauses to come.
+/// A delay that doubles with each attempt, up to a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,
@@ -11,27 +11,27 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The first pause, and the longest.
+    /// Creates a backoff with an initial and a maximum delay.
     pub const fn new(first: Duration, longest: Duration) -> Self {
         Self { first, next: first, longest }
     }
 
-    /// Begins anew with the first pause: an attempt has succeeded.
+    /// Returns to the initial delay.
     pub fn reset(&mut self) {
         self.next = self.first;
     }
 
-    /// The pause that [`Backoff::pause`] will return.
+    /// Returns the next delay without advancing.
     pub const fn peek(&self) -> Duration {
         self.next
     }
 
-    /// The pause before the next attempt.
+    /// Returns the next delay and advances.
     pub fn pause(&mut self) -> Duration {
         self.pause_within(self.longest)
     }
 
-    /// The same, where this attempt must not wait for longer than `most`.
+    /// Like [`Backoff::pause`], but limits this delay to `most`.
     pub fn pause_within(&mut self, most: Duration) -> Duration {
         let pause = self.next.min(most);
         self.next = (pause * 2).min(self.longest);

@@ -1,8 +1,8 @@
 //! The budget of requests for the Hugging Face hub, which the whole cluster shares.
 //!
-//! The hub counts each request for a file, and refuses more than so many within some minutes. It answers with an address elsewhere, whose requests
-//! it does not count. One member keeps the account: whoever wants to ask the hub for a file asks that member before. It says when, or which address
-//! another member has got already. This module has no I/O and no clock.
+//! The hub rate-limits requests for files, and redirects them to a URL that it does not limit. One member
+//! tracks the budget of each account. Other members request a permit from it first, and get the permit, a
+//! delay, or the URL that another member has already obtained.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,69 +11,69 @@ use serde::{Deserialize, Serialize};
 
 use crate::readers::Key;
 
-/// For how long an address counts for those who do not know it yet. The hub signs addresses for an hour.
+/// Time for which a redirect URL is shared. The hub signs them for an hour.
 const ADDRESS_LASTS: Duration = Duration::from_secs(15 * 60);
-/// For how long others wait for the answer that one member gets.
+/// Time for which other members wait for one member's request to the hub.
 const ANSWER_TAKES: Duration = Duration::from_secs(10);
-/// How soon they ask again.
+/// Their polling interval.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
-/// Files and accounts that are remembered.
+/// Maximum number of tracked files, and of accounts.
 const MOST: usize = 4096;
 
-/// What a member says to the keeper of an account.
+/// A request to the member that tracks an account.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubRequest {
-    /// It wants to ask the hub for a file.
+    /// Requests a permit to query the hub for a file.
     Turn {
         /// The hub and the token.
         account: Key,
         /// The file.
         file: Key,
-        /// The hash of an address that is refused by now.
+        /// The hash of a redirect URL that no longer works.
         refused: Option<Key>,
     },
-    /// The hub has answered.
+    /// Reports the hub's response.
     Heard {
         /// The hub and the token.
         account: Key,
         /// The file.
         file: Key,
-        /// Where its bytes are.
+        /// The location of its content.
         place: HubLocation,
-        /// How many more requests the hub allows, and for how many milliseconds, if it says so.
+        /// The remaining requests and the milliseconds until the limit resets, if the hub reports them.
         allows: Option<(u64, u64)>,
     },
-    /// It wants an answer of the hub, which does not answer now.
+    /// Requests a cached response, because the hub is unreachable.
     Known(Key),
-    /// An answer of the hub, to be kept for that time.
+    /// Stores a response of the hub in that cache.
     Keep(Key, #[serde(with = "serde_bytes")] Vec<u8>),
 }
 
-/// Where the bytes of a file are.
+/// The location of a file's content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubLocation {
-    /// The hub has not said it.
+    /// The hub did not report it.
     Unknown,
     /// The hub sends them itself: each range is a request to it.
     Hub,
-    /// At this URL, for a while.
+    /// At this temporary URL.
     Elsewhere(String),
 }
 
-/// What the keeper answers.
+/// The response to a [`HubRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubResponse {
-    /// The hub may be asked.
+    /// The caller may query the hub.
     Go,
-    /// Another member is asking for this file: in so many milliseconds.
+    /// Another member is querying this file. Retry after this many milliseconds.
     Soon(u64),
-    /// The hub allows nothing more for so many milliseconds.
+    /// The budget is exhausted for this many milliseconds.
     Later(u64),
     /// The file is at this URL.
     At(String),
-    /// It has been noted.
+    /// The report was recorded.
     Noted,
-    /// What the hub has said, if the callee knows it.
+    /// The cached response, if there is one.
     Known(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
 }
 
@@ -85,7 +85,7 @@ struct Account {
 
 #[derive(Debug, Clone)]
 enum File {
-    /// Somebody is asking the hub.
+    /// A member is querying the hub.
     Asked(Instant),
     /// The hub sends it itself.
     Hub(Instant),
@@ -110,7 +110,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Answers a member.
+    /// Handles a member's request.
     pub fn answer(&mut self, now: Instant, question: HubRequest) -> HubResponse {
         if self.files.len() >= MOST {
             self.files.retain(|_, file| file.is_current(now));
@@ -133,13 +133,13 @@ impl Budget {
                 if let Some((left, ms)) = allows.filter(|_| self.accounts.len() < MOST) {
                     let until = now + Duration::from_millis(ms.min(3_600_000));
                     let known = self.accounts.entry(account).or_insert(Account { left, until });
-                    // Answers overtake each other: within one period only fewer are left.
+                    // Reports may be reordered, so the budget only decreases within a period.
                     let is_same = known.until > now && known.until + Duration::from_secs(2) > until;
                     *known = Account { left: if is_same { left.min(known.left) } else { left }, until };
                 }
                 HubResponse::Noted
             }
-            // These are no requests to the hub.
+            // Cache requests do not affect the budget.
             HubRequest::Known(_) => HubResponse::Known(None),
             HubRequest::Keep(..) => HubResponse::Noted,
         }
@@ -192,14 +192,14 @@ mod tests {
         let at = |url: &str| HubLocation::Elsewhere(url.to_owned());
         budget.answer(now, heard(1, at("a"), None));
         assert_eq!(budget.answer(now, turn(1)), HubResponse::At("a".to_owned()));
-        // It has ended: the first who notices gets a new one, the others take that.
+        // The URL has expired. The first member to notice gets a new one, which the others reuse.
         let refused = Some(*blake3::hash(b"a").as_bytes());
         let again = HubRequest::Turn { account: ACCOUNT, file: [1; 32], refused };
         assert_eq!(budget.answer(now, again.clone()), HubResponse::Go);
         budget.answer(now, heard(1, at("b"), None));
         assert_eq!(budget.answer(now, again), HubResponse::At("b".to_owned()));
         assert_eq!(budget.answer(now + ADDRESS_LASTS, turn(1)), HubResponse::Go);
-        // Another token may not be used for it.
+        // URLs are not shared between tokens.
         let other = HubRequest::Turn { account: [2; 32], file: [1; 32], refused: None };
         assert_eq!(budget.answer(now, other), HubResponse::Go);
     }

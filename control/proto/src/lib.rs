@@ -1,24 +1,26 @@
-//! What the control planes of a cluster say to each other, and the rules by which each of them decides.
+//! The messages between the control services of a cluster, and the rules by which each of them decides.
 //!
-//! Nothing here opens a socket, reads a file or asks for the time: callers pass in what has arrived and what time it is, and carry out what comes out.
-//! So whole clusters can be simulated (`tests/src/sim`).
+//! **Architecture invariant:** this crate opens no socket or file, reads no clock, and depends on no Velo
+//! crate that does. Callers pass in events and the time, and perform the resulting actions. So entire
+//! clusters can be simulated (`tests/src/sim`).
 //!
-//! | module | what |
+//! | module | content |
 //! |---|---|
-//! | [`signed`] | statements that bear the signature of a node |
-//! | [`authority`] | a copy of the cluster's authority on its way to another member |
-//! | [`membership`] | records of members, gossip, and the keys that seal it |
-//! | [`refs`] | names, and how changes of them are merged |
-//! | [`versions`] | the names of deltas, and chains of them |
-//! | [`directory`] | which members hold what |
-//! | [`replication`] | policies, and where copies belong |
-//! | [`readers`] | which node reads a file elsewhere for all |
-//! | [`mapping`] | which content a URL had |
-//! | [`hub`] | the budget of requests for the Hugging Face hub |
-//! | [`warming`] | content that is brought to nodes ahead of time |
-//! | [`messages`] | the questions and answers that nodes exchange |
-//! | [`questions`] | those of them about files elsewhere and repositories |
-//! | [`backoff`] | pauses between attempts |
+//! | [`signed`] | signed statements |
+//! | [`authority`] | the transfer of the certificate authority to another member |
+//! | [`membership`] | member records, gossip and its keys |
+//! | [`refs`] | names, and how their changes are merged |
+//! | [`versions`] | the names of deltas, and delta chains |
+//! | [`directory`] | the index of content holders |
+//! | [`replication`] | policies, and the placement of copies |
+//! | [`repository`] | the log of a Git repository |
+//! | [`readers`] | the choice of the node that reads a remote file |
+//! | [`mapping`] | the mapping from URLs to content |
+//! | [`hub`] | the request budget for the Hugging Face hub |
+//! | [`warming`] | messages for fetching content ahead of time |
+//! | [`messages`] | the requests and responses between nodes |
+//! | [`questions`] | their parts that concern remote files and repositories |
+//! | [`backoff`] | exponential backoff |
 #![forbid(unsafe_code)]
 
 pub mod authority;

@@ -1,4 +1,4 @@
-//! Signed records of which content a URL had, and the rule that removes them from a node's book.
+//! Signed mappings from URLs to content, and the rule for their expiry.
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId};
@@ -6,15 +6,15 @@ use velo_object::{BlobId, NodeId};
 use crate::questions::SourceFile;
 use crate::signed::{Signed, Statement};
 
-/// The most entries in a node's table of URLs.
+/// Maximum number of entries in a node's table of URLs.
 pub const MAX_MAPPINGS: usize = 100_000;
 
 /// One version of a file, and the content that it had.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mapping {
-    /// The cluster in which this was said.
+    /// The cluster id.
     pub cluster: [u8; 32],
-    /// Which version of which file.
+    /// The file and its version.
     pub file: SourceFile,
     /// Its content.
     pub blob: BlobId,
@@ -22,8 +22,8 @@ pub struct Mapping {
     pub size_bytes: u64,
     /// When it was read.
     pub read_ms: u64,
-    /// Who has read some of it, too, where its origin gives no digest. For a file in segments: one vouch of each
-    /// node that has read some of them.
+    /// Attestations of the nodes that spot-checked a file without a digest. For a segmented file, one of each
+    /// node that read segments.
     pub vouches: Vec<Signed>,
 }
 
@@ -31,10 +31,12 @@ impl Statement for Mapping {
     const DOMAIN: &'static str = "velo mapping of a URL, version 2";
 }
 
-/// The keys of the entries that are to be removed from the table of URLs. A removed mapping is read again when somebody asks for its URL.
+/// Returns the keys to remove from the table of URLs. A URL without a mapping is read again when it is
+/// requested.
 ///
-/// A mapping is useless once its signer or one of its vouchers is no longer `trusted`. If more than [`MAX_MAPPINGS`] entries remain, the oldest go
-/// until a quarter of the room is free. Entries that are not mappings (the trees of listings) count as the oldest.
+/// A mapping is useless once its signer or an attesting node is no longer `trusted`. If more than
+/// [`MAX_MAPPINGS`] entries remain, the oldest are removed until a quarter of the table is free. Entries that
+/// are not mappings (the trees of listings) count as the oldest.
 pub fn forgettable<'a>(
     entries: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
     now_ms: u64,

@@ -1,7 +1,10 @@
 //! The messages between control services: one [`PeerRequest`] is answered by one [`PeerResponse`]. The sessions of velod carry them as calls.
 //!
-//! A message consists of a version byte and `postcard`. velod limits it to 4 MiB. The certificate of the session identifies the sender. Everything
-//! that must be believed beyond that (records, names, keys, lists) has its own signature.
+//! A message is a version byte followed by `postcard`. velod limits it to 4 MiB. The session's certificate
+//! identifies the sender. Data that nodes forward (records, names, keys, lists) has its own signature.
+//!
+//! To add a request, append variants to both enums, limit it in [`PeerRequest::within_limits`], and handle it
+//! in velo-control's `peer_requests.rs`. Older releases refuse it.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,141 +21,142 @@ use crate::warming::{WarmContent, WarmState, WarmingRequest};
 
 /// Version of these messages.
 const VERSION: u8 = 3;
-/// The largest message, in bytes: what velod carries.
+/// Maximum size of a message, as limited by velod.
 pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
-/// The most ids in one question.
+/// Maximum number of ids in one request.
 pub const MAX_IDS: usize = 4096;
-/// The most trees in one question.
+/// Maximum number of trees in one request.
 pub const MAX_TREES: usize = 16;
-/// The most ids with a policy in one question.
+/// Maximum number of ids with a policy in one request.
 pub const MAX_POLICY_IDS: usize = 512;
-/// The most names in one page of digests.
+/// Maximum number of names in one page of digests.
 pub const PAGE_NAMES: usize = 1000;
-/// The most records that one message pushes.
+/// Maximum number of records that one message pushes.
 pub const MAX_RECORDS: usize = 1000;
 
-/// The most that one speed test makes, in bytes and in contents.
+/// Maximum total size of a speed test.
 pub const MAX_TEST_BYTES: u64 = 4 << 30;
-/// Likewise.
+/// Maximum number of blobs in a speed test.
 pub const MAX_TEST_BLOBS: u32 = 1000;
-/// The largest outboard that comes with a question: that of a segment.
+/// Maximum size of an outboard in a request, enough for one segment.
 const MAX_OUTBOARD_BYTES: usize = 16 << 10;
 /// The longest URL, in bytes.
 pub const MAX_URL_BYTES: usize = 16 << 10;
 
-/// A question.
+/// A request to another control service. Each variant links to its response.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// Anti-entropy: what the caller knows. Answered by [`PeerResponse::Sync`].
+    /// Starts anti-entropy with a summary of the caller's state. [`PeerResponse::Sync`].
     Sync(Box<Knowledge>),
     /// One page of the names that the caller knows, after `after` (all to the end, if `last`). [`PeerResponse::Names`].
     Names {
         /// Begin after this name.
         after: Option<RefName>,
-        /// In order.
+        /// Digests, sorted by name.
         page: Vec<RefDigest>,
         /// Whether the caller knows no names after these.
         last: bool,
     },
-    /// News. [`PeerResponse::Done`], or [`PeerResponse::Refused`].
+    /// Delivers signed records. [`PeerResponse::Done`], or [`PeerResponse::Refused`].
     Push(Vec<News>),
     /// A change of a name that the callee writes. [`PeerResponse::Changed`].
     ChangeRef(Change),
-    /// What the callee has of these. [`PeerResponse::Have`].
+    /// Queries the callee's state of these blobs. [`PeerResponse::Have`].
     Have {
-        /// Which.
+        /// The blobs.
         ids: Vec<BlobId>,
-        /// Whether the caller is pulling them now, so that those who pull them too can take it as a source.
+        /// Whether the caller is fetching them, and can serve as a source for others.
         pulling: bool,
     },
-    /// Ids that begin so. [`PeerResponse::Ids`].
+    /// Queries the ids with this prefix. [`PeerResponse::Ids`].
     Resolve(IdPrefix),
     /// A new certificate for the caller, from the authority. [`PeerResponse::Certificate`].
     Renew {
         /// A signing request with the caller's key, in DER.
         request: Vec<u8>,
     },
-    /// How much of these trees the callee has. [`PeerResponse::Trees`].
+    /// Queries the completeness of these trees. [`PeerResponse::Trees`].
     Trees(Vec<BlobId>),
-    /// What time it is there. [`PeerResponse::Clock`].
+    /// Queries the callee's time. [`PeerResponse::Clock`].
     Clock,
-    /// The callee makes contents that nobody else has, to be measured with. [`PeerResponse::TestContent`].
+    /// Requests unique blobs for a speed test. [`PeerResponse::TestContent`].
     TestContent {
-        /// How many.
+        /// Number of blobs.
         count: u32,
         /// The size of each.
         size_bytes: u64,
     },
     /// An [`Announcement`](crate::directory::Announcement) of what the caller holds. [`PeerResponse::Done`], or [`PeerResponse::Later`].
     Announce(Signed),
-    /// Whom the callee's index names for these. [`PeerResponse::Named`].
+    /// Looks up keys in the callee's index. [`PeerResponse::Named`].
     Find {
-        /// Which.
+        /// The keys.
         keys: Vec<Key>,
-        /// Whether the caller is getting them now, so that it is named to others.
+        /// Whether to list the caller as fetching them.
         pulling: bool,
-        /// About how many members are to be named for each.
+        /// Approximate limit on the members returned for each key.
         most: u16,
     },
-    /// Whom the callee's index names for ids that begin with these 32 bits. [`PeerResponse::Named`], as for one id.
+    /// Looks up a 32-bit id prefix in the callee's index. [`PeerResponse::Named`], as for one key.
     FindPrefix(u32),
-    /// A member turned out not to have these. [`PeerResponse::Done`].
+    /// Reports wrong index entries. [`PeerResponse::Done`].
     Disprove {
-        /// Who.
+        /// The listed holder.
         node: NodeId,
-        /// What.
+        /// The content that it lacks.
         keys: Vec<Key>,
     },
     /// Anti-entropy of policies: the caller's hashes, one for each part. [`PeerResponse::Policies`].
     Policies(Vec<[u8; 8]>),
-    /// How far the callee's copies of these are. [`PeerResponse::Copies`].
+    /// Queries the state of the callee's copies. [`PeerResponse::Copies`].
     Copies(Vec<ObjectId>),
-    /// From the node that reconciles their policies: what the callee is to keep, and what not any more. [`PeerResponse::Done`].
+    /// A reconciler's order to keep or release copies. [`PeerResponse::Done`].
     Keep {
-        /// To be fetched, if need be, and pinned.
+        /// The copies to fetch and pin.
         keep: Vec<ObjectId>,
-        /// Enough others have these.
+        /// The surplus copies.
         release: Vec<ObjectId>,
     },
-    /// How these policies stand, which the callee reconciles. [`PeerResponse::Reports`].
+    /// Queries the status of policies that the callee reconciles. [`PeerResponse::Reports`].
     Reports(Vec<ObjectId>),
-    /// A file elsewhere that the callee is to read for all. [`PeerResponse::Fetching`].
+    /// Requests that the callee read a remote file for the cluster. [`PeerResponse::Fetching`].
     Fetch {
-        /// Which version of which.
+        /// The file and its version.
         file: SourceFile,
-        /// With what it is read.
+        /// The bearer token for the origin.
         token: Option<String>,
     },
-    /// Which content a file elsewhere has, signed by the caller. [`PeerResponse::Done`].
+    /// Delivers a signed mapping from a URL to content. [`PeerResponse::Done`].
     Mapped(Signed),
     /// About a Git repository. [`PeerResponse::Repository`].
     Repository(RepositoryRequest),
-    /// The caller has read a file elsewhere that has no digest: the callee is to look at some of it, too. [`PeerResponse::Second`].
+    /// Requests a spot check of a remote file without a digest, which the caller has read.
+    /// [`PeerResponse::Second`].
     Second {
-        /// Which version of which.
+        /// The file and its version.
         file: SourceFile,
-        /// With what it is read.
+        /// The bearer token for the origin.
         token: Option<String>,
-        /// The content that it had.
+        /// The content that the caller has read.
         blob: BlobId,
-        /// Its outboard; empty where it has none.
+        /// Its outboard; empty if it has none.
         #[serde(with = "serde_bytes")]
         outboard: Vec<u8>,
     },
     /// About requests to the Hugging Face hub, whose account the callee keeps. [`PeerResponse::Hub`].
     Hub(HubRequest),
-    /// About content that the callee is to have ahead of time. [`PeerResponse::Warm`], or [`PeerResponse::Drained`].
+    /// Controls warming on the callee. [`PeerResponse::Warm`], or [`PeerResponse::Drained`].
     Warm(WarmingRequest),
-    /// The callee is to hold the cluster's authority, too. [`PeerResponse::Done`].
+    /// Delivers a copy of the cluster's authority. [`PeerResponse::Done`].
     HoldAuthority(AuthorityCopy),
 }
 
-/// What a node knows, in few bytes.
+/// A summary of a node's replicated state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Knowledge {
     /// The members, and the versions of their records.
     pub members: Vec<(NodeId, u64)>,
-    /// Number of the list of revocations.
+    /// Number of the revocation list.
     pub revoked_serial: u64,
     /// Epoch of the gossip key.
     pub gossip_epoch: Option<u32>,
@@ -162,14 +166,14 @@ pub struct Knowledge {
     pub policies: [u8; 32],
 }
 
-/// News that bears its own signature.
+/// A signed record that is replicated to all members.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum News {
     /// A member's record.
     Member(Signed),
     /// The state of a name.
     Ref(Signed),
-    /// A list of revocations.
+    /// A revocation list.
     Revoked(Signed),
     /// A gossip key.
     GossipKey(Signed),
@@ -177,31 +181,31 @@ pub enum News {
     Policy(Signed),
 }
 
-/// What the callee has of a blob.
+/// A member's state of one blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holding {
     /// Its size, if known.
     pub size_bytes: Option<u64>,
-    /// Whether all of it is there.
+    /// Whether the blob is complete.
     pub complete: bool,
-    /// How many pieces are there.
+    /// Number of stored pieces.
     pub pieces: u64,
-    /// Whether a job is getting it.
+    /// Whether a job is fetching it.
     pub pulling: bool,
-    /// Where a job is getting it and the callee may read it from the origin: how many bytes of it have been read so far.
+    /// Bytes read from the origin so far, if a job is fetching the blob and may use the origin.
     pub origin_bytes: Option<u64>,
 }
 
-/// Members named for ids.
+/// The result of an index lookup: a list of members for each key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Named {
     nodes: Vec<NodeId>,
-    /// For each id, places in `nodes`.
+    /// For each key, indexes into `nodes`.
     of: Vec<Vec<u16>>,
 }
 
 impl Named {
-    /// Names these for the next id.
+    /// Appends the list for the next key.
     pub fn push(&mut self, nodes: &[NodeId]) {
         let place = |node: &NodeId| {
             let known = self.nodes.iter().position(|known| known == node);
@@ -215,12 +219,12 @@ impl Named {
         self.of.push(places);
     }
 
-    /// All of them.
+    /// Returns the distinct members of all lists.
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
-    /// Each with the id that it is named for, `most` for one at most; these are the ids that were asked about.
+    /// Pairs the requested `keys` with their members, at most `most` for each key.
     pub fn iter<'a>(&'a self, keys: &'a [Key], most: usize) -> impl Iterator<Item = (Key, NodeId)> + 'a {
         let named = move |places: &'a Vec<u16>| {
             places.iter().take(most).filter_map(|place| self.nodes.get(usize::from(*place)))
@@ -229,25 +233,25 @@ impl Named {
     }
 }
 
-/// How much of a tree is somewhere.
+/// The completeness of a tree on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeHolding {
-    /// The packs and large files that it names and that are complete.
+    /// Number of complete packs and large files.
     pub complete: u64,
-    /// All that it names.
+    /// Number of all packs and large files.
     pub total: u64,
 }
 
-/// An answer.
+/// The response to a [`PeerRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum PeerResponse {
-    /// What the caller lacks; whether the callee lacks something; whether names differ.
+    /// The differences from the caller's summary.
     Sync {
-        /// What the caller lacks.
+        /// The records that the caller lacks.
         news: Vec<News>,
-        /// Members of which the caller knows newer records: it should push them.
+        /// Whether the caller has newer member records, which it should push.
         want_members: bool,
-        /// The callee's number of the list of revocations.
+        /// The callee's number of the revocation list.
         revoked_serial: u64,
         /// The callee's epoch.
         gossip_epoch: Option<u32>,
@@ -258,62 +262,63 @@ pub enum PeerResponse {
     },
     /// Records that the caller lacks, and names that the callee wants.
     Names {
-        /// To be merged.
+        /// The records for the caller to merge.
         records: Vec<Signed>,
-        /// To be pushed.
+        /// The names for the caller to push.
         want: Vec<RefName>,
     },
-    /// Done: all news that was pushed is known to the callee now, and kept.
+    /// Success. Pushed records have been stored.
     Done,
     /// The new record, or why there is none.
     Changed(Result<Signed, RefError>),
     /// One for each id.
     Have(Vec<Option<Holding>>),
-    /// The ids that begin so; a kind where it is known.
+    /// The ids with the prefix, each with its kind if known.
     Ids(Vec<(BlobId, Option<ObjectId>)>),
     /// A certificate in DER.
     Certificate(Vec<u8>),
-    /// One for each tree; none where its table is not there.
+    /// One entry for each tree, or `None` if its table is missing.
     Trees(Vec<Option<TreeHolding>>),
-    /// News that was pushed and that the callee did not believe or could not keep: which by number, and why. All other news was taken.
+    /// Index and reason for each pushed record that was rejected or could not be stored. All others were
+    /// accepted.
     Refused(Vec<(u32, String)>),
     /// Milliseconds since the Unix epoch.
     Clock(u64),
-    /// The contents that were made.
+    /// The created blobs.
     TestContent(Vec<BlobId>),
-    /// Not now: again after so many milliseconds.
+    /// Retry after this many milliseconds.
     Later(u64),
-    /// The callee is drained: it may have it, and serves nobody.
+    /// The callee is drained. It may have the content, but does not serve it.
     Drained,
-    /// Members that are said to hold what was asked for, or get it.
+    /// The members that the index lists as holding or fetching the content.
     Named(Named),
     /// Policies that the caller may lack, and the callee's hashes.
     Policies {
-        /// To be merged.
+        /// The policies for the caller to merge.
         policies: Vec<Signed>,
         /// One for each part.
         digests: Vec<[u8; 8]>,
     },
-    /// One for each id; none where nothing of it is there.
+    /// One entry for each id, or `None` if the callee has nothing of it.
     Copies(Vec<Option<Seen>>),
-    /// One for each id; none where the callee has not come to it.
+    /// One entry for each id, or `None` if the callee has not reconciled it yet.
     Reports(Vec<Option<Report>>),
-    /// Where it stands with the file.
+    /// The progress of reading a remote file.
     Fetching(Fetching),
     /// About a Git repository.
     Repository(RepositoryResponse),
-    /// Whether a second node has read the same.
+    /// The result of a spot check.
     Second(Second),
     /// About requests to the Hugging Face hub.
     Hub(HubResponse),
-    /// How far the callee is with it; none where it does not know the number.
+    /// The progress of warming, or `None` if the task is unknown.
     Warm(Option<WarmState>),
 }
 
-/// Why a message is not understood.
+/// A message that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// It speaks another version.
+    /// It has another protocol version.
     #[error("it speaks version {0} of the control protocol, this node speaks {VERSION}")]
     Version(u8),
     /// It cannot be read, or exceeds a limit.
@@ -343,7 +348,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
 }
 
 impl PeerRequest {
-    /// Whether it keeps the limits.
+    /// Returns whether the request is within the size limits.
     pub fn within_limits(&self) -> bool {
         match self {
             Self::Sync(knowledge) => knowledge.members.len() <= crate::membership::MAX_MEMBERS,
@@ -404,7 +409,7 @@ mod tests {
         for cut in 1..bytes.len() {
             assert!(decode::<PeerRequest>(&bytes[..cut]).is_err());
         }
-        // A length that promises more than there is allocates nothing of that size.
+        // An excessive length prefix must not cause a large allocation.
         assert_eq!(
             decode::<PeerRequest>(&[VERSION, 2, 0xff, 0xff, 0xff, 0xff, 0x7f]).err(),
             Some(MessageError::Format)

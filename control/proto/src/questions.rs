@@ -7,44 +7,44 @@ use velo_object::BlobId;
 use crate::readers::Key;
 use crate::signed::{Signed, Statement};
 
-/// Names one version of a file.
+/// Identifies one version of a remote file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Version {
     /// The SHA-256 of its content.
     Sha256([u8; 32]),
-    /// The SHA-1 that git gives its content.
+    /// Its Git blob id (SHA-1).
     Git([u8; 20]),
-    /// The strong entity tag that its server gives it.
+    /// Its strong ETag.
     Tag(String),
-    /// When it was changed last, its size and its weak entity tag, as far as its server says them: `modified DATE; SIZE bytes; TAG`. Otherwise
-    /// when it was looked at. Release 0.1.0 wrote the tag or the date alone.
+    /// Weak validators, as far as the server reports them: `modified DATE; SIZE bytes; TAG`. Otherwise the
+    /// time of the probe. Release 0.1.0 wrote only the tag or the date.
     Seen(String),
 }
 
 impl Version {
-    /// Whether it says what its content must hash to.
+    /// Returns whether the version is a digest of the content.
     pub fn tells_digest(&self) -> bool {
         matches!(self, Self::Sha256(_) | Self::Git(_))
     }
 }
 
-/// One version of one file elsewhere.
+/// One version of a remote file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceFile {
-    /// Where it is read.
+    /// Its URL.
     pub url: String,
-    /// Which version.
+    /// Its version.
     pub version: Version,
-    /// Its size, if its server says it; that of the part, where it is one.
+    /// The size of the file or of `part`, if the server reports it.
     pub size_bytes: Option<u64>,
-    /// Whether its server gives parts of it.
+    /// Whether the server supports range requests.
     pub ranges: bool,
-    /// Only the bytes from here to there are meant.
+    /// Start and end offset, if only a part of the file is meant.
     pub part: Option<(u64, u64)>,
 }
 
 impl SourceFile {
-    /// Names it: where a digest is known by the content alone, wherever it lies.
+    /// Returns the key of this version. With a digest, the key does not depend on the URL.
     pub fn key(&self) -> Key {
         let mut hasher = blake3::Hasher::new_derive_key("velo 2026 a file elsewhere");
         let mut part = |bytes: &[u8]| _ = hasher.update(&(bytes.len() as u64).to_le_bytes()).update(bytes);
@@ -61,83 +61,83 @@ impl SourceFile {
     }
 }
 
-/// Where the reader of a file stands.
+/// The state of the node that reads a remote file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Fetching {
-    /// It reads; so many bytes have come.
+    /// It has read this many bytes.
     Reading(u64),
-    /// The content is there: a signed mapping.
+    /// It has finished, and returns the signed mapping.
     Done(Signed),
     /// It cannot be read.
     Failed(String),
-    /// It is not known here, and is read in segments by whoever wants it.
+    /// It has no mapping, and the requester must import the file in segments.
     InSegments,
-    /// Others come first; so many bytes of all that is read here have come.
+    /// The read is queued. The number counts the bytes of all reads on that node.
     Queued(u64),
-    /// It reads, and its origin puts it off. Nodes of 0.1.0 take this for silence, and ask the next reader.
+    /// The origin delays the read. Nodes of 0.1.0 treat this as no response, and try the next reader.
     Waiting {
-        /// So many bytes have come.
+        /// Bytes read so far.
         read_bytes: u64,
-        /// What the origin says.
+        /// The origin's message.
         why: String,
-        /// How long until the next attempt.
+        /// Time until the next attempt.
         seconds: u32,
     },
 }
 
-/// What the second node says.
+/// The result of a spot check by a second node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Second {
-    /// What it has read is the same: a signed vouch. None: none of the ranges that it reads lay there.
+    /// The content matches. Contains a signed attestation, unless no range was sampled.
     Same(Option<Signed>),
-    /// It is not.
+    /// The content differs.
     Differs,
-    /// It cannot read it.
+    /// The node cannot read the file.
     Unable(String),
 }
 
-/// What nodes ask each other about repositories.
+/// A request about a Git repository.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RepositoryRequest {
-    /// How far the callee is with it.
+    /// Queries the status of the callee's copy.
     Copy(RepositoryName),
-    /// The caller takes over: the callee is to log all that it has, and to take no pushes for a moment.
+    /// Requests a handover: the callee logs all its changes, and briefly refuses pushes.
     HandOver(RepositoryName),
-    /// An update of the caller with refs that are to be kept as conflicts.
+    /// Offers an update with the caller's conflict refs.
     Keep(RepositoryName, BlobId),
-    /// An update of the caller with a push that it took for the primary.
+    /// Offers an update with a forwarded push.
     Push(RepositoryName, BlobId),
-    /// The callee is to answer when it has this update.
+    /// Waits until the callee has this update.
     Reached(RepositoryName, Position),
-    /// The primary is to say who must have a push before it is done.
+    /// Sets the acknowledgement level on the primary.
     Acknowledge(RepositoryName, Acknowledgement),
 }
 
-/// The answers.
+/// The response to a [`RepositoryRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RepositoryResponse {
-    /// None: it is not there.
+    /// The status, or `None` if the callee has no copy.
     Copy(Option<Copy>),
     /// The last update.
     Last(BlobId),
-    /// It is not done, and why.
+    /// The reason for a refusal.
     Refused(String),
 }
 
-/// How far a node is with a repository.
+/// The status of one node's copy of a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copy {
-    /// The last update that it has.
+    /// Sequence number of the last applied update.
     pub sequence: u64,
-    /// How many it lacks, as far as it has heard.
+    /// Number of known updates that it lacks.
     pub behind_updates: u64,
-    /// For how long it has lacked one.
+    /// Time for which it has been behind.
     pub behind_ms: u64,
-    /// Who must have a push before it is done.
+    /// The acknowledgement level.
     pub acknowledgement: Acknowledgement,
-    /// What is wrong.
+    /// The current problem, if any.
     pub problem: Option<String>,
-    /// Refs that were changed apart, and kept.
+    /// The refs that preserve diverging changes.
     pub conflicts: Vec<String>,
 }
 

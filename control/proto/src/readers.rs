@@ -1,5 +1,5 @@
-//! Reading files from outside once for the whole cluster: which node reads what, when the next one takes over, how a large file is divided, how
-//! far ahead it is read, and what a second node checks. This module has no I/O and no clock; the simulation of `velo-tests` runs the same code.
+//! Rules for reading a remote file once for the entire cluster: the choice of the reader, failover, segments,
+//! read-ahead and spot checks. The simulation in `velo-tests` runs the same code.
 
 use std::time::{Duration, Instant};
 
@@ -8,104 +8,109 @@ use velo_object::rendezvous::{node_key, weight};
 
 use crate::backoff::Backoff;
 
-/// Names what is read: a version of a file, or of a part of it.
+/// Identifies a version of a file, or of a part of it.
 pub type Key = [u8; 32];
 
-/// A file, or a segment, is read by ranges of so many bytes, and so many of them at once.
+/// Size of one range request.
 pub const RANGE_BYTES: u64 = 4 << 20;
-/// See [`RANGE_BYTES`].
+/// Number of concurrent range requests for one file or segment.
 pub const RANGES: usize = 8;
-/// What a node reads for others at once, in bytes of ranges that are on their way: the rest waits for its turn, in the order of asking.
+/// Maximum bytes in flight that a node reads for others. Further reads queue in order of arrival.
 pub const READ_BYTES: u64 = 3 * RANGES as u64 * RANGE_BYTES;
-/// How long a reader may take to answer.
+/// Timeout of a request to a reader.
 pub const ANSWER: Duration = Duration::from_secs(3);
-/// How long a node may take to show that it lives, before it is asked to look at what another one has read.
+/// Timeout of the liveness probe before a spot check.
 pub const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
-/// Segments of one file that a node brings at once: while some spread, others must be on their way from the origin.
+/// Number of segments of one file that a node fetches concurrently, so that origin reads overlap with
+/// distribution.
 pub const AHEAD: usize = 16;
-/// About how many segments a file is cut into, within the bounds of their size.
+/// Target number of segments in a file, subject to their size limits.
 const SEGMENTS: u64 = 2048;
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 32 << 20..=128 << 20;
-/// How long a transfer from the members may bring nothing until it is asked whether anybody has all of it: its reader may have died.
+/// Idle time after which a transfer checks whether any member has the complete content. Its reader may have
+/// died.
 pub const LOOK_AGAIN: Duration = Duration::from_secs(3);
-/// How long a reader that answers may stand still before the next one takes over: longer than an origin may take for a first byte.
+/// Time without progress after which the next reader takes over. It exceeds an origin's time to first byte.
 pub const TAKE_OVER: Duration = Duration::from_secs(75);
-/// How often it may fail to answer, one after the other.
+/// Number of consecutive missing responses after which the next reader takes over.
 const SILENCES: u32 = 2;
-/// Nodes that are tried.
+/// Maximum number of readers to try.
 const MOST_READERS: usize = 8;
-/// Of them, those that may say that it cannot be read: the others are hardly better off.
+/// Number of failed readers after which the read fails. Others would hardly do better.
 const MOST_FAILURES: usize = 2;
-/// Nodes that may say that they lack credentials or a way there, before the one that asks does so itself. If that cannot either, nobody else is asked.
+/// Number of readers without access after which the requester tries itself. If it has no access either, the
+/// read fails.
 const MOST_REFUSALS: usize = 3;
-/// The least and the most time between two questions. It doubles, until the reader's progress shows when it will be done.
+/// Minimum and maximum polling interval. It doubles until the reader's rate gives an estimate.
 const PAUSES: [Duration; 2] = [Duration::from_millis(15), Duration::from_millis(500)];
-/// Of so many ranges that one node has read another one reads one, too.
+/// A second node checks one in this many ranges.
 const SECOND_LOOK: u64 = 100;
 
-/// Bytes of the segments in which a file is read that has so many. Part of what a segment is called, so all nodes must have the same.
+/// Returns the segment size for a file. It affects the keys of segments, so all nodes must agree on it.
 pub fn segment_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(SEGMENTS).next_power_of_two().clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end())
 }
 
-/// The nodes in the order in which they are to read something.
+/// Sorts nodes by their rank as readers of `key`.
 pub fn in_order(key: &Key, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
     let what = u64::from_le_bytes(key[..8].try_into().expect("eight of 32 bytes"));
     nodes.sort_by_cached_key(|node| std::cmp::Reverse((weight(what, node_key(node)), *node)));
     nodes
 }
 
-/// What a node says that was asked to read something, and has not done so yet.
+/// The state of a reader that has not finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Said {
-    /// It reads; so many bytes have come.
+    /// It has read this many bytes.
     Reading(u64),
-    /// Other things come first; so many bytes of them have come.
+    /// The read is queued behind others, of which this many bytes have arrived.
     Queued(u64),
-    /// It lives, and answers another time.
+    /// It is alive, but too busy to respond.
     Busy,
-    /// It cannot be read there.
+    /// The read has failed.
     Failed,
-    /// That node cannot read it, and others may: it lacks credentials, or a way to the origin.
+    /// It lacks credentials or a route to the origin. Other nodes may succeed.
     Refused,
-    /// Its origin has put it off and says until when. That counts as progress.
+    /// The origin has requested a delay. That counts as progress.
     Waiting,
-    /// This is not read by one node.
+    /// It does not read this file as a single reader.
     Declined,
-    /// Nothing.
+    /// It did not respond.
     Nothing,
 }
 
-/// What to do next.
+/// The next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Ask [`Following::reader`] after so long.
+    /// Poll [`Following::reader`] after this delay.
     PeerRequest(Duration),
-    /// Nobody reads it.
+    /// No reader is left.
     GiveUp,
 }
 
-/// Waits until one of the nodes has read something, and goes from one to the next.
+/// Polls the reader of a file, and fails over to the next one.
 #[derive(Debug)]
 pub struct Following {
     order: Vec<NodeId>,
     at: usize,
     size_bytes: u64,
-    /// Who asks, if it can read this itself.
+    /// The requester, if it can read the file itself.
     own: Option<NodeId>,
     failures: usize,
     refusals: usize,
     silences: u32,
     pauses: Backoff,
-    /// How far the present reader is, and since when: whether it reads, and how many bytes have come.
+    /// The current reader's progress: whether it has started, and its byte count. `since` is the time of its
+    /// last progress.
     came: Option<(bool, u64)>,
     since: Instant,
-    /// When it was first heard to read, and how far it was.
+    /// Time and byte count of its first report of reading.
     first: Option<(Instant, u64)>,
 }
 
 impl Following {
-    /// Of these nodes, which are at least one, and of something that has about so many bytes. The first is to be asked at once.
+    /// Starts with the first reader, which should be polled at once. `nodes` must not be empty; `size_bytes`
+    /// may be an estimate.
     pub fn new(now: Instant, key: &Key, size_bytes: u64, nodes: Vec<NodeId>) -> Self {
         Self {
             order: in_order(key, nodes),
@@ -122,17 +127,17 @@ impl Following {
         }
     }
 
-    /// The node that asks has seen the source: it takes over early where others may not read it.
+    /// Declares that the requester has access, so that it takes over early if others have none.
     pub fn asked_by(self, own: NodeId) -> Self {
         Self { own: Some(own), ..self }
     }
 
-    /// Whom to ask.
+    /// Returns the current reader.
     pub fn reader(&self) -> NodeId {
         self.order[self.at]
     }
 
-    /// The reader has said something, or has not answered.
+    /// Handles the result of a poll.
     pub fn heard(&mut self, now: Instant, said: Said) -> Step {
         self.silences = if said == Said::Nothing { self.silences + 1 } else { 0 };
         let came = match said {
@@ -167,7 +172,7 @@ impl Following {
         Step::PeerRequest(self.pauses.pause())
     }
 
-    /// How long the reader will need, if it goes on as it has.
+    /// Estimates the remaining time from the reader's rate.
     fn left(&mut self, now: Instant, said: Said) -> Option<Duration> {
         let Said::Reading(bytes) = said else { return None };
         let (at, before) = *self.first.get_or_insert((now, bytes));
@@ -196,15 +201,15 @@ impl Following {
     }
 }
 
-/// Which ranges a node reads a second time of those that others have read: one in a hundred, at random.
+/// Samples ranges for spot checks: one in a hundred, at random.
 #[derive(Debug, Default)]
 pub struct SecondLook {
-    /// Ranges until the next that it reads; 0: not drawn yet.
+    /// Distance to the next sampled range, or 0 if it is not drawn yet.
     until: u64,
 }
 
 impl SecondLook {
-    /// Of the next so many. `random` gives any number.
+    /// Returns the sampled indexes among the next `ranges` ranges.
     pub fn choose(&mut self, ranges: u64, mut random: impl FnMut() -> u64) -> Vec<u64> {
         let (mut at, mut chosen) = (0, Vec::new());
         loop {
@@ -281,7 +286,7 @@ mod tests {
             asked.push(following.reader());
         }
         assert_eq!(asked, [order[0], order[1], order[2], own]);
-        // Failures still end it, whoever has refused.
+        // Failures still end the read, regardless of refusals.
         let mut following = Following::new(now, &[7; 32], 1000, many).asked_by(own);
         let said = [Said::Refused, Said::Failed, Said::Refused, Said::Failed];
         assert_eq!(

@@ -16,16 +16,16 @@ pub trait Statement: Serialize + DeserializeOwned {
     const DOMAIN: &'static str;
 }
 
-/// Why a statement is not believed.
+/// An invalid key or statement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     /// The key is not an ed25519 key in PKCS#8.
     #[error("not an ed25519 key in PKCS#8")]
     Key,
-    /// The signature does not belong to it.
+    /// The signature is invalid.
     #[error("a statement does not have a valid signature of {0}")]
     Signature(NodeId),
-    /// The body is not what its kind asks for.
+    /// The body cannot be decoded.
     #[error("a statement signed by {0} cannot be read")]
     Body(NodeId),
 }
@@ -63,7 +63,7 @@ impl Signer {
         Signed { signer: self.public(), body, signature }
     }
 
-    /// A secret that only who has this key can make, always the same for one purpose.
+    /// Derives a deterministic secret for `purpose` from the private key.
     pub fn secret(&self, purpose: &str) -> [u8; 32] {
         // A signature of ed25519 depends on nothing but the key and the message; this one never leaves the process.
         let signature = self.0.sign(&message("velo/secret/1", purpose.as_bytes()));
@@ -75,11 +75,11 @@ fn message(domain: &str, body: &[u8]) -> Vec<u8> {
     [domain.as_bytes(), &[0], body].concat()
 }
 
-/// How many signatures are checked together where many come at once.
+/// Number of signatures in one batch verification.
 pub const BATCH: usize = 256;
 
-/// Checks many statements, `batch` signatures at once, which takes half the time of one after the other. Where a batch is not good, each of it is
-/// checked by itself, so that only the bad ones are refused. Each with who signed it.
+/// Verifies statements in batches, which halves the time, and returns each with its signer. If a batch fails,
+/// its statements are verified individually.
 pub fn open_all<T: Statement>(
     statements: &[Signed],
     batch: usize,
@@ -95,7 +95,8 @@ pub fn open_all<T: Statement>(
     opened
 }
 
-/// Reads statements, each with whether its signature was checked before. The signatures of the others are checked together.
+/// Decodes statements. Each comes with whether its signature was verified before; the others are verified in
+/// batches.
 pub fn recall<T: Statement>(statements: Vec<(Signed, bool)>) -> Vec<Result<(T, Signed), SignatureError>> {
     let unchecked: Vec<Signed> =
         statements.iter().filter(|(_, checked)| !checked).map(|(signed, _)| signed.clone()).collect();
@@ -133,10 +134,10 @@ fn verify_batch(statements: &[Signed], domain: &str) -> bool {
     ed25519_dalek::verify_batch(&messages, &signatures, &keys).is_ok()
 }
 
-/// A statement with its signature; believed only through [`Signed::open`].
+/// A statement with its signature. It is untrusted until [`Signed::open`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signed {
-    /// Who is said to have signed.
+    /// The claimed signer.
     pub signer: NodeId,
     #[serde(with = "serde_bytes")]
     body: Vec<u8>,
@@ -156,7 +157,7 @@ impl Signed {
         self.read()
     }
 
-    /// Reads the statement without its signature: only for what was checked before.
+    /// Decodes the statement without verifying its signature.
     pub fn read<T: Statement>(&self) -> Result<T, SignatureError> {
         match postcard::take_from_bytes(&self.body) {
             Ok((statement, [])) => Ok(statement),
@@ -164,7 +165,7 @@ impl Signed {
         }
     }
 
-    /// The same, where only one signer will do.
+    /// Like [`Signed::open`], but requires this signer.
     ///
     /// # Errors
     /// [`SignatureError`].
@@ -175,14 +176,14 @@ impl Signed {
         self.open()
     }
 
-    /// The hash of the statement and its signature: equal only for equal ones.
+    /// Returns a hash of signer, signature and body.
     pub fn digest(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
         hasher.update(self.signer.as_bytes()).update(&self.signature).update(&self.body);
         *hasher.finalize().as_bytes()
     }
 
-    /// Bytes of all of it in a message.
+    /// Returns the encoded size.
     pub fn encoded_bytes(&self) -> usize {
         postcard::to_stdvec(self).map_or(0, |bytes| bytes.len())
     }

@@ -1,66 +1,66 @@
-//! What members say to each other when content is brought to nodes ahead of time.
+//! Messages for warming: fetching content to nodes ahead of time.
 
 use serde::{Deserialize, Serialize};
 use velo_object::ObjectId;
 use velo_socket::ErrorCode;
 
-/// What is to be brought.
+/// The content to fetch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WarmContent {
     /// Content of the cluster.
     Id(ObjectId),
-    /// What a URL names.
+    /// The content at a URL.
     Url {
         /// `s3://…`, `https://…` or `hf://…`.
         url: String,
-        /// The hub behind `hf://`, and a bearer token for it. Without a hub, the callee asks its own.
+        /// The hub for `hf://`. Defaults to the callee's own.
         hub: Option<String>,
-        /// See `hub`.
+        /// A bearer token for the hub.
         token: Option<String>,
     },
 }
 
-/// What a member is asked to do.
+/// A request about a warming task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WarmingRequest {
-    /// To bring this into its store.
+    /// Starts to fetch this content into the store.
     Begin(WarmContent),
-    /// To say how far it is with what has this number there.
+    /// Queries the task with this number.
     Look(u64),
-    /// To end it. What has come stays.
+    /// Stops the task. Fetched data stays.
     Stop(u64),
 }
 
-/// How far a member is.
+/// The progress of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WarmState {
-    /// The number by which it is asked about this.
+    /// The task's number on that member.
     pub number: u64,
-    /// Bytes that are there.
+    /// Bytes stored.
     pub done_bytes: u64,
-    /// Bytes in all, as far as is known.
+    /// Total size, as far as it is known.
     pub total_bytes: u64,
-    /// For people: what it waits for.
+    /// A description of the current delay, if any.
     pub waiting: Option<String>,
-    /// How it ended, if it has.
+    /// The outcome, once the task has ended.
     pub ended: Option<WarmEnd>,
 }
 
-/// How it ended.
+/// The outcome of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WarmEnd {
-    /// All is there. Files that could not be read are counted.
+    /// The content is stored.
     Complete {
-        /// What it is.
+        /// Its id.
         id: ObjectId,
-        /// Files that are not part of it.
+        /// Number of files that were omitted because they could not be read.
         left_out: u64,
     },
-    /// It is not.
+    /// The task has failed.
     Failed {
-        /// For programs.
+        /// The kind of error.
         code: ErrorCode,
-        /// For people.
+        /// The error message.
         why: String,
     },
 }

@@ -1,24 +1,24 @@
-//! Which addresses this node advertises to others.
+//! Determines the addresses that this node advertises.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use velo_object::NodeId;
 
-/// What `run/velod.json` says, as far as control needs it.
+/// The fields of `run/velod.json` that the control service needs.
 #[derive(serde::Deserialize)]
 struct VelodJson {
     node: String,
     listen: Vec<SocketAddr>,
 }
 
-/// Where velod listens, once it has said so in `run/velod.json`.
+/// Returns velod's listening addresses from `run/velod.json`.
 pub(crate) fn listens(ready: &Path, own: NodeId) -> Option<Vec<SocketAddr>> {
     let ready: VelodJson = serde_json::from_slice(&std::fs::read(ready).ok()?).ok()?;
     (ready.node == own.to_hex()).then_some(ready.listen)
 }
 
-/// How listened-on addresses become advertised ones.
+/// Converts listening addresses to advertised ones.
 #[derive(Debug, Clone)]
 pub struct Reach {
     configured: Vec<SocketAddr>,
@@ -26,24 +26,24 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// With what the configuration says, and the address of a peer if one is known: this machine's own address is the one that the kernel
-    /// would send to it from. Nothing is sent.
+    /// Determines the local address from the kernel's route to `peer`, or from the default route. Sends
+    /// nothing.
     pub(crate) fn new(configured: &[SocketAddr], peer: Option<&SocketAddr>) -> Self {
-        // 192.0.2.1 is nobody's (RFC 5737): it finds the default route.
+        // 192.0.2.1 is reserved (RFC 5737), so it selects the default route.
         let peer = peer.copied().unwrap_or_else(|| SocketAddr::from(([192, 0, 2, 1], 9)));
         let routes = || std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-        // A network that leads nowhere else has no default route.
+        // An isolated network has no default route.
         let found = own_address(peer).or_else(|| own_address((a_neighbour(&routes())?, 9).into()));
         Self { configured: configured.to_vec(), outward: found.unwrap_or(Ipv4Addr::LOCALHOST.into()) }
     }
 
-    /// Where a listener on `listen` is reached.
+    /// Returns the address at which peers reach a listener.
     pub(crate) fn at(&self, listen: SocketAddr) -> SocketAddr {
         let ip = if listen.ip().is_unspecified() { self.outward } else { listen.ip() };
         SocketAddr::new(ip, listen.port())
     }
 
-    /// What the configuration says, else where these listeners are reached.
+    /// Returns the configured addresses, or else those of the listeners.
     pub(crate) fn advertised(&self, listens: &[SocketAddr]) -> Vec<SocketAddr> {
         if !self.configured.is_empty() {
             return self.configured.clone();

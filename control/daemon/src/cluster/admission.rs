@@ -1,4 +1,7 @@
-//! Who may take part: newcomers with a token, and members whose certificates are renewed. `holders.rs` has what concerns the holders of the authority.
+//! Admits new nodes with a token, and renews certificates.
+//!
+//! A node with an expired certificate gets no session. It sends a signing request and its old certificate
+//! through the join protocol instead.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -17,55 +20,53 @@ use crate::cluster::identity::{Identity, own_certificate, validity_ms};
 use crate::peers::CALL_TIMEOUT;
 use crate::{lock, now_ms};
 
-/// The longest life of a token.
 const MAX_TOKEN_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
-/// How often a node looks whether its certificate is to be renewed. A machine that was suspended finds that its clock has moved by weeks.
+/// Interval of the renewal check. One long sleep would miss the weeks for which a machine was suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// How soon a renewal that failed is tried again, and how soon once the certificate has ended.
+/// Delay after a failed renewal, and the shorter delay without a valid certificate.
 const RENEW_AGAIN: Duration = Duration::from_secs(60);
 const RENEW_EXPIRED: Duration = Duration::from_secs(10);
-/// How long before the end of its certificate a node accepts one that has not begun: 5 days.
+/// Remaining validity below which a node accepts a certificate that is not valid yet: 5 days.
 const LAST_RESORT_MS: u64 = 5 * 24 * 3600 * 1000;
-/// How long the authority may take over the request of a node whose certificate has ended.
+/// Timeout for renewing an expired certificate.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// In place of [`JOIN_VERSION`] in a request whose body is a [`Renewal`]. Releases that do not know it refuse it by its number.
 const RENEWAL_VERSION: u32 = 2;
 
-/// What a node brings whose certificate has ended.
+/// The request to renew an expired certificate.
 #[derive(Debug, Serialize, Deserialize)]
 struct Renewal {
     /// A signing request for its key, in DER.
     request: Vec<u8>,
-    /// The certificate that has ended, in DER.
+    /// The expired certificate, in DER.
     certificate: Vec<u8>,
 }
 
-/// Members that a newcomer is told of.
+/// Maximum number of members in a join response.
 const MOST_SEEDS: usize = 16;
 
-/// Lets nodes in and shuts them out, and keeps this node's own certificate.
+/// Admits and revokes nodes, and renews this node's certificate.
 pub(crate) struct Admission {
     pub(super) node: NodeId,
     pub(crate) cluster: Arc<Cluster>,
-    /// The cluster's authority and the tokens that this node has given, where it holds a copy.
+    /// The authority and this node's join tokens, if this node holds a copy.
     authority: ArcSwapOption<(Authority, Tokens)>,
-    /// Why the certificate was not renewed when that was last tried.
+    /// The error of the last renewal.
     pub(crate) renewal_failure: Mutex<Option<String>>,
 }
 
 impl Admission {
-    /// With the cluster's authority, where it is on this node.
     pub(crate) fn new(cluster: Arc<Cluster>, authority: Option<(Authority, Tokens)>) -> Self {
         let authority = ArcSwapOption::from_pointee(authority);
         Self { node: cluster.node, cluster, authority, renewal_failure: Mutex::default() }
     }
 
-    /// The cluster's authority, where this node holds a copy.
+    /// Returns the authority if this node holds a copy.
     pub(crate) fn authority(&self) -> Option<Arc<(Authority, Tokens)>> {
         self.authority.load_full()
     }
 
-    /// This node holds a copy now, or no longer.
+    /// Sets or clears the local authority, and publishes the change.
     pub(super) async fn set_authority(&self, authority: Option<(Authority, Tokens)>) {
         self.cluster.has_authority.store(authority.is_some(), Ordering::Relaxed);
         self.authority.store(authority.map(Arc::new));
@@ -111,7 +112,7 @@ impl Admission {
         Ok(Token { cluster: authority.cluster(), secret, expires_s })
     }
 
-    /// Answers somebody without a certificate: a token gets one, everything else gets a refusal.
+    /// Handles a request of an unauthenticated peer: a join, or the renewal of an expired certificate.
     pub(crate) async fn answer_stranger(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -154,7 +155,8 @@ impl Admission {
                     .to_owned(),
             ));
         };
-        // The certificate is made first, so that no use is lost to a request that cannot be read; it leaves only after the use is on the disk.
+        // Issue first, so that a malformed request does not consume the token. The certificate is sent only
+        // after the use is on disk.
         let (node, certificate) = authority.issue(&request.request, CERTIFICATE_LIFETIME)?;
         if self.cluster.revoked(&node) {
             return Err(AuthorityError::Refused("this key is revoked: join with a new one".to_owned()));
@@ -162,15 +164,15 @@ impl Admission {
         tokens.take(&request.secret, node, now_ms())?;
         let mut members = self.cluster.members();
         members.retain(|member| member.node != node);
-        // This node first: it is the one that the newcomer can surely reach.
+        // This node comes first, because the new node is known to reach it.
         members.sort_by_key(|member| member.node != self.node);
         members.truncate(MOST_SEEDS);
         let authority = authority.certificate().to_vec();
         Ok((node, Joined { certificate: certificate.to_vec(), authority, members }))
     }
 
-    /// Certifies the key of a member whose certificate has ended, so that no session lets it in. The signing request proves that it has the key, the old
-    /// certificate that it was a member.
+    /// Renews an expired certificate. The signing request proves possession of the key, and the old
+    /// certificate proves membership.
     fn renew_expired(&self, request: &[u8]) -> Result<(NodeId, Vec<u8>), AuthorityError> {
         let refused = |reason: &str| AuthorityError::Refused(reason.to_owned());
         let held = self.authority();
@@ -191,7 +193,8 @@ impl Admission {
         Ok((node, certificate.to_vec()))
     }
 
-    /// Renews this node's certificate when two thirds of its life are over, or if it has not begun. Runs as long as the node.
+    /// Renews this node's certificate after two thirds of its lifetime, or if it is not valid yet. Never
+    /// returns.
     pub(crate) async fn renewal_loop(self: Arc<Self>) {
         loop {
             let identity = self.cluster.identity.load_full();
@@ -275,7 +278,8 @@ impl Admission {
                 Err(error) => last = error,
             }
         }
-        // If it is this node's clock that is wrong, such a certificate is good. So it is accepted before the present one ends.
+        // If this node's own clock is wrong, such a certificate is valid. So accept it before the current one
+        // expires.
         let ends_soon = self.cluster.identity.load().expires_ms <= now_ms() + LAST_RESORT_MS;
         not_begun.filter(|_| ends_soon).ok_or(last)
     }
@@ -292,20 +296,21 @@ impl Admission {
         }
     }
 
-    /// Asks the authority's node for a new certificate after the old one has ended: velod carries that to where newcomers ask to join.
+    /// Renews an expired certificate. velod sends the request through the join protocol.
     async fn ask_as_stranger(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, String> {
         let text = |error: AuthorityError| error.to_string();
         let renewal = Renewal { request, certificate: own_certificate(&self.cluster.files).map_err(text)? };
         let request = postcard::to_stdvec(&renewal).map_err(|error| error.to_string())?;
         let request = JoinRequest { version: RENEWAL_VERSION, secret: [0; 16], request };
         let payload = postcard::to_stdvec(&request).map_err(|error| error.to_string())?;
-        // At the start velod may not have been told yet where the members are.
+        // Right after the start, velod may not have the member list yet.
         self.cluster.velod.members(self.cluster.members()).await.map_err(|error| error.to_string())?;
         let answered = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;
         answered.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
     }
 
-    /// A certificate from elsewhere must be of this node, by this cluster's authority, and not expired. Returns when it begins.
+    /// Checks that a received certificate is for this node, signed by the authority, and not expired. Returns
+    /// the start of its validity.
     fn check_certificate(&self, der: &[u8]) -> Result<u64, AuthorityError> {
         let identity = self.cluster.identity.load();
         let refused = |reason: &str| {

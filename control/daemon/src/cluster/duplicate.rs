@@ -12,20 +12,20 @@ use crate::cluster::{Cluster, stamp};
 use crate::metadata::CLUSTER;
 use crate::{lock, now_ms};
 
-/// In [`CLUSTER`]: where the process was reached for which this node gave way.
+/// Key in [`CLUSTER`]: the gossip address of the process to which this node yielded.
 const GAVE_WAY: &[u8] = b"gave-way";
-/// How long after it was last seen a duplicate is told of.
+/// Time for which a duplicate is reported after it was last seen.
 const TOLD: Duration = Duration::from_secs(900);
 
-/// What this node knows of other processes with its identity.
+/// The known processes that share this node's identity.
 #[derive(Debug)]
 pub(crate) struct Doubles {
     finder: OnceLock<Arc<Duplicates>>,
-    /// A record of this node that another process has signed, to be looked into.
+    /// A record of this node that another process has signed, and that is not investigated yet.
     strange: Mutex<Option<MemberRecord>>,
-    /// Where one was last seen that began after this one, and when.
+    /// Address and last sighting of a younger duplicate.
     seen: Mutex<Option<(SocketAddr, Instant)>>,
-    /// Where an older one runs.
+    /// Address of an older duplicate.
     older: watch::Sender<Option<SocketAddr>>,
 }
 
@@ -36,7 +36,7 @@ impl Default for Doubles {
     }
 }
 
-/// Why this node does not take part: another process with its identity has run for longer.
+/// This node must stop, because an older process has the same identity.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "another node runs with the identity of this one (gossip at {0}): this data directory is a copy of that node's. Identities must be unique, so this node stops. To run it as a separate node, remove its data directory and join with a new token (`velo cluster token`); to replace the other node by this one, stop that one first"
@@ -44,7 +44,7 @@ impl Default for Doubles {
 pub(crate) struct Doubled(SocketAddr);
 
 impl Doubles {
-    /// What people are to know of a duplicate that began after this node.
+    /// Returns the message about a recently seen younger duplicate.
     pub(crate) fn problem(&self) -> Option<String> {
         let (address, _) = lock(&self.seen).filter(|(_, at)| at.elapsed() < TOLD)?;
         Some(format!(
@@ -52,19 +52,19 @@ impl Doubles {
         ))
     }
 
-    /// Whether there is such a record to be looked into.
+    /// Returns whether a foreign record awaits investigation.
     pub(crate) fn is_suspicious(&self) -> bool {
         lock(&self.strange).is_some()
     }
 
-    /// A record of this node has come that it has not signed itself in this run.
+    /// Notes a record of this node that this process has not signed.
     pub(crate) fn suspect(&self, record: &MemberRecord) {
         *lock(&self.strange) = Some(record.clone());
     }
 }
 
 impl Cluster {
-    /// Before this node takes part: looks for an older process with its identity wherever one was reached before.
+    /// Probes the previously known addresses for an older duplicate. Call it before gossip starts.
     ///
     /// # Errors
     /// [`Doubled`].
@@ -87,10 +87,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Another process with this node's identity has asked.
+    /// Handles a probe from a duplicate.
     pub(crate) async fn meet_duplicate(self: Arc<Self>, found: Duplicate) {
         if found.older {
-            // What somebody asks may be an old question that is sent again; an answer is not.
+            // A probe may be replayed, so confirm it with a fresh nonce.
             self.look_at(found.gossip).await;
         } else {
             self.note_duplicate(found.gossip);
@@ -107,13 +107,13 @@ impl Cluster {
         }
     }
 
-    /// Looks into a record of this node that another process has signed: one that still runs, or an earlier one that is gone.
+    /// Checks whether the process that signed a foreign record still runs.
     pub(crate) async fn look_into_strange_record(self: Arc<Self>) {
         let Some(record) = lock(&self.doubles.strange).take() else { return };
         if self.look_at(record.gossip).await {
             return;
         }
-        // The others hear only the latest start of a node, and that was the other one's.
+        // Peers accept only a node's highest generation, which was that of the other process.
         let generation = now_ms().max(record.started_ms.saturating_add(1));
         if let Err(error) = stamp::keep(&self.velod, generation).await {
             tracing::debug!(%error, "cannot save the start time");
@@ -123,7 +123,7 @@ impl Cluster {
         }
     }
 
-    /// Whether an older process with this node's identity runs there: then this one gives way.
+    /// Probes an address. If an older duplicate runs there, yields to it and returns true.
     async fn look_at(&self, gossip: SocketAddr) -> bool {
         let finder = self.doubles.finder.get().filter(|finder| !finder.is_here(gossip));
         let found = match finder {
@@ -145,7 +145,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until an older process with this node's identity was found, and ends this one's sessions: they would take the place of the other's.
+    /// Waits until an older duplicate is found. Then closes this node's sessions, which would displace the
+    /// duplicate's.
     pub(crate) async fn displaced(&self) -> Doubled {
         let mut older = self.doubles.older.subscribe();
         let address = match older.wait_for(Option::is_some).await {

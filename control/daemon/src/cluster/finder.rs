@@ -1,10 +1,11 @@
 //! Finds another process with the identity of this node, which runs from a copy of its data directory.
 //!
-//! Other members identify both processes by the same key and accept only the one that started last, which disconnects the original. Therefore a
-//! node asks at every address where its record says that it was reached. A process with the same key answers there and signs the nonce of the
-//! question. The process that has run for less time stops.
+//! Peers identify both processes by the same key and accept only the one that started last, which disconnects
+//! the original. So a node probes each gossip address that its records have listed. A process with the same
+//! key responds by signing the probe's nonce. The younger process stops.
 //!
-//! Question and answer are datagrams to the gossip port: [`MAGIC`] and a signed statement. Releases that do not know them drop them.
+//! Probe and response are datagrams on the gossip port: [`MAGIC`] and a signed statement. Older releases drop
+//! them.
 
 use std::net::{SocketAddr, UdpSocket as StdSocket};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,21 +22,21 @@ use crate::cluster::identity::Identity;
 const MAGIC: &[u8; 8] = b"VELODUP1";
 /// The largest datagram, in bytes.
 const MAX_BYTES: usize = 512;
-/// How long an answer is waited for after each question, in ms. In tests somebody always answers, but perhaps late.
+/// Timeout of each attempt. In tests a response always comes, but it may be late.
 const PATIENCE_MS: [u64; 3] = if cfg!(test) { [100, 1000, 60_000] } else { [100, 200, 500] };
-/// Of processes that began within this time of each other, their random numbers decide.
+/// If the uptimes differ by less than this, the random instance ids break the tie.
 const TOGETHER_MS: u64 = 2000;
-/// The least time between two questions that are looked at: whoever sends invented ones costs no more than that.
+/// Minimum interval between two verified probes, which limits the cost of forged ones.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// "Does anybody run here with my identity?"
 #[derive(Debug, Serialize, Deserialize)]
 struct Question {
     cluster: [u8; 32],
-    /// Drawn for this question.
+    /// Random for each probe.
     nonce: [u8; 16],
     process: Process,
-    /// Where the gossip of who asks is reached.
+    /// The sender's gossip address.
     gossip: SocketAddr,
 }
 
@@ -57,13 +58,13 @@ impl Statement for Answer {
 /// One process of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Process {
-    /// How long it has run: clocks need not agree on who began first.
+    /// Uptime, which does not depend on synchronised clocks.
     up_ms: u64,
-    /// Drawn at its start.
+    /// Random for each process.
     instance: [u8; 16],
 }
 
-/// Asks for such processes, and answers theirs.
+/// Sends probes for duplicates, and responds to theirs.
 #[derive(Debug)]
 pub struct Duplicates {
     identity: Arc<Identity>,
@@ -83,10 +84,10 @@ fn datagram(statement: &Signed) -> Vec<u8> {
 }
 
 impl Duplicates {
-    /// For a process that began at `started` and whose gossip is reached at `gossip`.
+    /// Creates a prober for the process with this gossip address and start time.
     ///
     /// # Errors
-    /// Where the system has no randomness.
+    /// Fails if the system has no randomness.
     pub fn new(
         identity: Arc<Identity>,
         gossip: SocketAddr,
@@ -95,7 +96,6 @@ impl Duplicates {
         Ok(Self { identity, gossip, instance: random()?, started, looked: Mutex::default() })
     }
 
-    /// Where the gossip of this process is reached.
     #[cfg(test)]
     pub fn gossip(&self) -> SocketAddr {
         self.gossip
@@ -106,34 +106,34 @@ impl Duplicates {
         Process { up_ms, instance: self.instance }
     }
 
-    /// None where it is this very process, which an address can lead back to.
+    /// Decides which process is older. Returns `None` if a probe has looped back to this process.
     fn compare(&self, other: Process, gossip: SocketAddr) -> Option<Duplicate> {
         let own = self.process();
-        // Both must come to the same answer, and each hears the other's time a little late.
+        // Both sides must agree, although each sees the other's uptime with a delay.
         let together = other.up_ms.abs_diff(own.up_ms) < TOGETHER_MS;
         let older = if together { other.instance > own.instance } else { other.up_ms > own.up_ms };
         (other.instance != self.instance).then_some(Duplicate { gossip, older })
     }
 
-    /// A statement of whoever has this node's key.
+    /// Decodes a statement that is signed with this node's key.
     fn read<T: Statement + DeserializeOwned>(&self, datagram: &[u8]) -> Option<T> {
         let signed: Signed = postcard::from_bytes(datagram.strip_prefix(MAGIC)?).ok()?;
         signed.open_by(self.identity.node).ok()
     }
 
-    /// Whether this node itself is reached there, so that nobody else can be.
+    /// Returns whether this process itself listens at the address.
     pub fn is_here(&self, address: SocketAddr) -> bool {
         address == self.gossip && StdSocket::bind((address.ip(), 0)).is_ok()
     }
 
-    /// Asks at an address where a process with this identity was reached. None where none answers.
+    /// Probes an address. Returns `None` if no duplicate responds.
     pub async fn look(&self, address: SocketAddr) -> Option<Duplicate> {
         let any: SocketAddr = if address.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
         let socket = UdpSocket::bind(any).await.ok()?;
         socket.connect(address).await.ok()?;
         let nonce = random().ok()?;
         for patience_ms in PATIENCE_MS {
-            // An error says that nobody listens there.
+            // An error means that the port is closed.
             socket.send(&self.question(nonce)).await.ok()?;
             let timeout = Duration::from_millis(patience_ms);
             if let Ok(answered) = tokio::time::timeout(timeout, self.answered(&socket, nonce)).await {
@@ -164,7 +164,7 @@ impl Duplicates {
         datagram.starts_with(MAGIC)
     }
 
-    /// The answer to a question, and who asks it; none where it is no question of somebody with this identity.
+    /// Returns the response to a probe and its sender, if it comes from a duplicate.
     pub fn answer(&self, question: &[u8]) -> Option<(Vec<u8>, Duplicate)> {
         {
             let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);

@@ -15,7 +15,7 @@ use velo_proto::signed::Signed;
 use super::finder::Duplicates;
 use crate::now_ms;
 
-/// Commands and events that may wait.
+/// Capacity of the command and event queues.
 const QUEUE: usize = 1024;
 
 enum Command {
@@ -30,17 +30,18 @@ enum Command {
     Leave(oneshot::Sender<()>),
 }
 
-/// A running gossip.
+/// A handle of the gossip task.
 #[derive(Debug, Clone)]
 pub struct Gossip {
     commands: mpsc::Sender<Command>,
 }
 
 impl Gossip {
-    /// Starts gossip on a socket, as a task. Its events come out of the receiver. `duplicates` answers other processes with this node's identity.
+    /// Spawns the task, and returns its handle and events. `duplicates` handles probes from processes with
+    /// this node's identity.
     ///
     /// # Errors
-    /// Where the system has no randomness.
+    /// Fails if the system has no randomness.
     pub fn start(
         socket: UdpSocket,
         options: GossipOptions,
@@ -55,48 +56,49 @@ impl Gossip {
         Ok((Self { commands }, outbox))
     }
 
-    /// Says hello to members whose gossip is (or was) there.
+    /// Announces this node to members at their last known addresses.
     pub async fn announce(&self, members: Vec<(NodeId, SocketAddr)>) {
         let _ = self.commands.send(Command::Announce(members)).await;
     }
 
-    /// Spreads a record.
+    /// Broadcasts a record.
     pub async fn spread(&self, record: &Signed) {
         let _ = self.commands.send(Command::Spread(record.clone())).await;
     }
 
-    /// Spreads what this node holds and many ask for. Does not wait: what is lost where the queue is full, the index holders know.
+    /// Broadcasts hot content. Drops it if the queue is full, because the index holders know it anyway.
     pub fn spread_holds(&self, announcement: Signed) {
         let _ = self.commands.try_send(Command::SpreadHolds(announcement));
     }
 
-    /// Spreads that there is a list of revocations with this number.
+    /// Broadcasts the serial number of a revocation list.
     pub async fn spread_revoked(&self, serial: u64) {
         let _ = self.commands.send(Command::SpreadRevoked(serial)).await;
     }
 
-    /// Tells it whose records have come by another way. Does not wait: who hears gossip may say it. What is lost where the queue is full,
-    /// gossip learns from the next record.
+    /// Reports records that have arrived outside of gossip. Never blocks, because the consumer of the events
+    /// calls it. If the queue is full, the next gossiped record has the same effect.
     pub fn prove(&self, nodes: Vec<NodeId>) {
         let _ = self.commands.try_send(Command::Prove(nodes));
     }
 
-    /// Hears these nodes no more.
+    /// Ignores these nodes from now on.
     pub async fn block(&self, nodes: Vec<NodeId>) {
         let _ = self.commands.send(Command::Block(nodes)).await;
     }
 
-    /// Forgets what it remembers of nodes that are no members any more.
+    /// Removes the state of former members.
     pub async fn forget(&self, nodes: Vec<NodeId>) {
         let _ = self.commands.send(Command::Forget(nodes)).await;
     }
 
-    /// Goes on with a higher generation: the others have heard another process with this node's identity, and would not hear this one any more.
+    /// Raises the generation, so that peers accept this node again after another process has used its
+    /// identity.
     pub async fn renew(&self, generation: u64) {
         let _ = self.commands.send(Command::Renew(generation)).await;
     }
 
-    /// Tells the others that this node goes, and ends the task.
+    /// Announces that this node leaves, and ends the task.
     pub async fn leave(&self) {
         let (done, left) = oneshot::channel();
         if self.commands.send(Command::Leave(done)).await.is_ok() {
@@ -176,9 +178,9 @@ impl Task {
         }
         while let Some(event) = self.machine.poll_event() {
             match event {
-                // Said once only.
+                // Liveness is reported only once, so it must not be dropped.
                 GossipEvent::Liveness(..) => drop(self.events.send(event).await),
-                // A full queue loses nothing for good: anti-entropy brings it again.
+                // Anti-entropy recovers dropped records.
                 _ => drop(self.events.try_send(event)),
             }
         }

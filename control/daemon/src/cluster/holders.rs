@@ -1,4 +1,5 @@
-//! What only holders of the cluster's authority can do: revoke nodes, change the gossip key, and give a copy of the authority to another member.
+//! Operations of the holders of the authority: revoking nodes, rotating the gossip key, and copying the
+//! authority to another member.
 //!
 //! Every holder has the same key, so that the cluster depends on no single machine. `docs/operation.md` gives the reason against a threshold scheme.
 
@@ -15,13 +16,13 @@ use crate::cluster::authority::{self, AuthorityError, Tokens};
 use crate::peers::CALL_TIMEOUT;
 use crate::{lock, now_ms};
 
-/// How often a node looks whether something is to be signed.
+/// Interval of the check for diverged lists and an old gossip key.
 const LOOK_EVERY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
-/// A new record of a member comes within a round of gossip.
+/// Maximum wait for gossip to deliver a new holder's record.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
 
-/// What a revocation did.
+/// The result of a revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revoking {
     /// Number of the list.
@@ -33,7 +34,7 @@ pub struct Revoking {
 }
 
 impl Admission {
-    /// Shuts a node out: signs the list, tells everybody, and gives all others a new gossip key.
+    /// Revokes a node, and broadcasts the new list with a new gossip key.
     ///
     /// # Errors
     /// [`AuthorityError`].
@@ -47,20 +48,20 @@ impl Admission {
         self.sign_revocations(Some(node)).await
     }
 
-    /// Signs a list of all revoked nodes, and perhaps one more, and the gossip key that goes with it.
+    /// Signs and broadcasts a list of all revoked nodes plus `more`, with its gossip key.
     async fn sign_revocations(&self, more: Option<NodeId>) -> Result<Revoking, AuthorityError> {
         let held = self.own_authority()?;
         let (authority, _) = &*held;
         let failed =
             |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), why: reason };
-        // One at a time, from the number of the list to the key: two lists with one number would leave the members divided for ever.
+        // Hold the lock until the key is installed. Two lists with one serial would never converge.
         let one = self.cluster.revoking.lock().await;
         let list = self.cluster.revocations().next(more, now_ms())?;
         let epoch = authority::next_epoch(lock(&self.cluster.keyring).epoch(), now_ms());
         let out: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
         let key = authority.gossip_key(epoch, &out, list.serial);
         let (list, key) = (authority.signer().sign(&list), authority.signer().sign(&key));
-        // The list before the key, here and at all others: nobody hands the new key to a node of which he does not know yet that it is out.
+        // The list precedes the key everywhere, so that no member passes the new key to the revoked node.
         if !self.cluster.take_revoked(&one, &list).await.map_err(failed)? {
             return Err(failed("this node already has a newer revocation list; try again".to_owned()));
         }
@@ -73,7 +74,7 @@ impl Admission {
         Ok(Revoking { serial, told, silent })
     }
 
-    /// Makes one list of several that do not follow from each other, and a new gossip key once a month, for as long as the node runs.
+    /// Merges diverged revocation lists, and rotates the gossip key monthly. Never returns.
     pub(crate) async fn holders_loop(self: Arc<Self>) {
         let mut seen = (None, Instant::now());
         loop {
@@ -90,7 +91,7 @@ impl Admission {
         }
     }
 
-    /// Where two holders have revoked nodes without knowing of each other, a holder signs a list with the nodes of both. Others show it the lists.
+    /// Merges diverged lists if this node holds the authority, and otherwise sends them to a holder.
     pub(crate) async fn unite_revocations(&self) {
         let Some(lists) = self.cluster.revocations().divided() else { return };
         if self.authority().is_some() {

@@ -1,4 +1,4 @@
-//! Who this node is: its key, its certificate and the cluster that issued it.
+//! This node's identity: its key, its certificate and the cluster that issued it.
 
 use std::path::Path;
 
@@ -10,12 +10,12 @@ use velo_proto::signed::Signer;
 
 use crate::cluster::authority::{self, AuthorityError};
 
-/// This node's identity, as it stands in `identity/`.
+/// The contents of `identity/`.
 #[derive(Debug)]
 pub struct Identity {
     /// The node: its public key.
     pub node: NodeId,
-    /// Signs what this node says.
+    /// Signs this node's statements.
     pub signer: Signer,
     /// The cluster.
     pub cluster: [u8; 32],
@@ -23,9 +23,9 @@ pub struct Identity {
     pub authority: NodeId,
     /// The authority's certificate, in DER.
     pub authority_certificate: Vec<u8>,
-    /// When the certificate began.
+    /// Start of the certificate's validity.
     pub begins_ms: u64,
-    /// When it ends.
+    /// End of the certificate's validity.
     pub expires_ms: u64,
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn own_certificate(files: &Paths) -> Result<Vec<u8>, AuthorityError> 
     certificate(&files.node_certificate()).map(|der| der.to_vec())
 }
 
-/// When a certificate (DER) begins and ends.
+/// Returns the validity period of a certificate in DER.
 pub(crate) fn validity_ms(path: &Path, der: &[u8]) -> Result<(u64, u64), AuthorityError> {
     let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(|error| malformed(path, error))?;
     let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
@@ -52,10 +52,10 @@ pub(crate) fn validity_ms(path: &Path, der: &[u8]) -> Result<(u64, u64), Authori
 }
 
 impl Identity {
-    /// Reads it.
+    /// Loads the identity from a data directory.
     ///
     /// # Errors
-    /// [`AuthorityError::Io`], or [`AuthorityError::Malformed`] where key and certificate do not belong together.
+    /// [`AuthorityError::Io`], or [`AuthorityError::Malformed`] if key and certificate do not belong together.
     pub fn load(data_dir: &Path) -> Result<Self, AuthorityError> {
         let files = Paths::new(data_dir.to_owned());
         let (key_path, path) = (files.node_key(), files.node_certificate());
@@ -79,12 +79,12 @@ impl Identity {
         })
     }
 
-    /// Whether the certificate has begun and has not ended. One that an authority issued while its clock was ahead has not begun.
+    /// Returns whether the certificate is valid now. One issued with a fast clock may not be valid yet.
     pub fn is_valid(&self, now_ms: u64) -> bool {
         (self.begins_ms..self.expires_ms).contains(&now_ms)
     }
 
-    /// When the certificate is to be renewed: at two thirds of its life.
+    /// Returns the renewal time, at two thirds of the certificate's lifetime.
     pub fn renew_at_ms(&self) -> u64 {
         self.begins_ms + self.expires_ms.saturating_sub(self.begins_ms) / 3 * 2
     }

@@ -1,17 +1,21 @@
-//! The cluster: its members, their keys, who is revoked, and the authority that certifies them.
+//! Cluster membership: members, keys, revocations and the certificate authority.
 //!
-//! | here | what |
+//! | file | content |
 //! |---|---|
-//! | `service.rs` | the members, this node's own record, and what gossip tells |
-//! | `news.rs` | records, revocations and keys that other members send |
-//! | `admission.rs` | newcomers, and renewed certificates |
-//! | `holders.rs` | what only holders of the authority can do: revocations, the gossip key, further copies of the authority |
-//! | `authority/` | the keys and files of the cluster's authority |
-//! | `identity.rs` | this node's key and certificate |
-//! | `gossip.rs` | the socket of gossip |
-//! | `finder.rs`, `duplicate.rs` | finds other processes with this identity, and decides which one goes on |
-//! | `address.rs` | the addresses that others are told to dial |
-//! | `stamp.rs` | a number for each start, higher than all before |
+//! | `service.rs` | the roster, this node's record, and gossip events |
+//! | `updates.rs` | records, revocations and keys from other members |
+//! | `admission.rs` | joins and certificate renewal |
+//! | `holders.rs` | revocation, key rotation, and copies of the authority |
+//! | `authority/` | the keys and files of the authority and of this node |
+//! | `gossip.rs` | the gossip socket |
+//! | `finder.rs`, `duplicate.rs` | detection of other processes with this identity |
+//! | `address.rs` | the advertised addresses |
+//! | `stamp.rs` | a number that increases with each start |
+//!
+//! A control service that stops cleanly publishes a record that marks its node as left. After a crash, gossip
+//! reports the node as down. Either way it stops being an index holder or a target for warming, and its
+//! copies and primaries are replaced after the configured delays. velod keeps it in its member list, because
+//! only the control service may have stopped.
 
 pub(crate) mod address;
 pub(crate) mod admission;

@@ -10,11 +10,11 @@ use crate::cluster::service::{GOSSIP_KEY, Revoking};
 use crate::metadata::{CLUSTER, MEMBERS};
 use crate::{lock, now_ms};
 
-/// The most members that are forgotten at once.
+/// Maximum number of members that are evicted at once.
 const FORGOTTEN_AT_ONCE: usize = 500;
 
 impl Cluster {
-    /// Records of members, whose signatures are checked here.
+    /// Verifies and merges member records. Returns whether each was new.
     pub(crate) async fn apply_members(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
         let (mut heard, mut new) = (Vec::with_capacity(signed.len()), Vec::new());
         for signed in signed {
@@ -55,7 +55,7 @@ impl Cluster {
         self.roster().merge(member)
     }
 
-    /// Somebody may remember this node with a later version than it does: it must rise above that.
+    /// Publishes a higher version if a peer has a newer or conflicting record of this node.
     async fn correct_own_record(&self, member: &CheckedMember) -> bool {
         let behind = lock(&self.own).as_ref().is_some_and(|own| {
             own.record.version < member.record.version
@@ -71,7 +71,7 @@ impl Cluster {
         behind
     }
 
-    /// New records of other members.
+    /// Stores new records of other members.
     async fn keep_members(&self, members: &[CheckedMember]) {
         let others: Vec<&CheckedMember> =
             members.iter().filter(|member| member.node() != self.node).collect();
@@ -86,7 +86,7 @@ impl Cluster {
             (member.node().as_bytes().to_vec(), Some(value))
         };
         let entries = others.iter().map(entry).collect();
-        // The book is only where a restart begins: the cluster itself knows better.
+        // A failure is harmless: stored records only seed the next start.
         for kept in self.velod.metadata_put_all(MEMBERS, entries).await {
             if let Err(error) = kept {
                 tracing::debug!(%error, "cannot save a member's record");
@@ -95,8 +95,8 @@ impl Cluster {
         self.members_changed.notify_one();
     }
 
-    /// Forgets members that are gone for so long that their certificates have ended, to make room for others. Who has signed a name or a policy stays:
-    /// newcomers believe only what a member has signed.
+    /// Evicts inactive members with expired certificates from a full roster. Signers of stored records stay,
+    /// because new nodes accept only signatures of known members.
     async fn forget_members(&self) {
         let mut gone = self.roster().forgettable(now_ms(), |entry| self.takes_part(entry));
         if gone.is_empty() {
@@ -112,7 +112,7 @@ impl Cluster {
         self.erase_members(gone).await;
     }
 
-    /// Forgets long absent members.
+    /// Removes long absent members.
     pub(crate) async fn forget_absent_members(&self) {
         let signers = self.signers();
         let gone = self.roster().forget_absent(now_ms(), |entry| self.takes_part(entry), &signers);
@@ -122,7 +122,7 @@ impl Cluster {
         }
     }
 
-    /// Removes forgotten members from the book, from gossip and from velod.
+    /// Removes members from the metadata database, from gossip and from velod.
     async fn erase_members(&self, gone: Vec<NodeId>) {
         let entries = gone.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
         self.velod.metadata_put_all(MEMBERS, entries).await;
@@ -137,7 +137,7 @@ impl Cluster {
         self.take_key(&one, signed).await
     }
 
-    /// [`apply_gossip_key`] for whoever holds `revoking` already.
+    /// Like [`Self::apply_gossip_key`], for a caller that holds the lock.
     pub(crate) async fn take_key(&self, _one: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
         let authority = self.identity.load().authority;
         let heard = self.revocations().serial();
@@ -145,7 +145,7 @@ impl Cluster {
         if lock(&self.keyring).epoch() >= Some(key.epoch) {
             return Ok(false);
         }
-        // The book before the keyring: what could not be kept must be news again when it comes again.
+        // Store first: after a failure, the key must still count as new when it arrives again.
         let value = postcard::to_stdvec(signed).map_err(|error| error.to_string())?;
         let kept = self.velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
         kept.map_err(|error| error.to_string())?;
@@ -159,7 +159,7 @@ impl Cluster {
         self.take_revoked(&one, signed).await
     }
 
-    /// [`apply_revocations`] for whoever holds `revoking` already.
+    /// Like [`Self::apply_revocations`], for a caller that holds the lock.
     pub(crate) async fn take_revoked(&self, _one: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
         let mut next = self.revocations().clone();
         let heard = next.merge(signed);
@@ -184,7 +184,7 @@ impl Cluster {
             gossip.block(nodes.clone()).await;
             gossip.spread_revoked(serial).await;
         }
-        // A velod that is down is told when it is back.
+        // If velod is down, it gets the list when it reconnects.
         if let Err(error) = self.velod.revoked(nodes).await {
             tracing::warn!(%error, "velod does not know of the revocation yet");
         }

@@ -1,6 +1,6 @@
 //! The members of the cluster: their records, which of them are alive, which are revoked, and the gossip key.
 //!
-//! **Architecture invariant:** a list of revocations and a gossip key are stored before they are acknowledged.
+//! **Architecture invariant:** a revocation list and a gossip key are stored before they are acknowledged.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -35,42 +35,42 @@ use crate::peers::{ASK_TIMEOUT, CALL_TIMEOUT, PeerError, Peers};
 use crate::velod::{self, Velod, VelodError};
 use crate::{lock, now_ms};
 
-/// In [`CLUSTER`]: the key of gossip, as the authority has signed it.
+/// Key in [`CLUSTER`]: the signed gossip key.
 pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
 
-/// How long after the start a member counts as living of which gossip has not told.
+/// Time after the start for which members of unknown liveness count as live.
 pub(crate) const UNHEARD: Duration = Duration::from_secs(60);
-// Otherwise a starting node would replace the copies of members that it has not heard of yet.
+// Otherwise a starting node would replace the copies of members whose liveness is still unknown.
 const _: () = assert!(UNHEARD.as_secs() < velo_proto::replication::STARTING.as_secs());
-/// Members that are asked, or told, at once.
+/// Maximum number of concurrent requests in a broadcast.
 const AT_ONCE: usize = 32;
 
-/// What a member has told by gossip of the content that many ask it for.
+/// A member's gossiped announcement of hot content.
 pub(crate) type HotHoldings = (NodeId, Box<Announcement>);
 
-/// Adds the nodes whose signature something bears that is still kept.
+/// A callback that adds the signers of a service's stored records.
 type Signers = Box<dyn Fn(&mut HashSet<NodeId>) + Send + Sync>;
 
-/// What this node tells others of itself, and whom it knows at the start.
+/// The advertised properties of this node, and its seeds.
 #[derive(Debug, Clone)]
 pub struct Profile {
-    /// What people call it.
+    /// Its display name.
     pub name: String,
     /// Its zone.
     pub zone: String,
-    /// Where its velod is reached, as far as is known at the start.
+    /// The addresses of its velod at the start.
     pub addresses: Vec<SocketAddr>,
-    /// How that follows from `run/velod.json`, which changes with velod; none where it does not.
+    /// Derives new addresses from `run/velod.json` after a restart of velod. `None` keeps them fixed.
     pub reach: Option<Reach>,
-    /// Where its gossip is reached.
+    /// Its gossip address.
     pub gossip: SocketAddr,
-    /// Fabrics that its velod is to have, best first.
+    /// The configured fabrics, best first.
     pub fabrics: Vec<String>,
-    /// Members to begin with, from the join.
+    /// The members from the join response.
     pub seeds: Vec<Member>,
 }
 
-/// Why a control plane does not start.
+/// A failure to start the control service.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Its identity cannot be read.
@@ -99,25 +99,25 @@ pub(crate) struct Cluster {
     pub(super) has_authority: AtomicBool,
     pub(super) velod: Velod,
     pub(super) peers: Peers,
-    /// Marks what this node has checked and put into the book.
+    /// Authenticates verified values in the metadata database.
     pub(crate) seal: Seal,
     pub(crate) started: Instant,
-    /// The time of this start, or more where the clock was set back: higher than at any before.
+    /// The start time, raised if necessary to exceed all earlier starts.
     pub(crate) started_ms: u64,
     /// Whether this node begins no transfers and is no source for new ones, because it is to be stopped.
     pub(crate) drained: AtomicBool,
     pub(crate) doubles: Doubles,
-    /// How many members others were told of that asked for newer ones: each time they hear of the next.
+    /// Cursor for sending member records in rotation.
     members_told: AtomicUsize,
     pub(crate) gossip: OnceLock<Gossip>,
     pub(crate) keyring: Arc<Mutex<Keyring>>,
-    /// Lists of revocations and keys are taken over one at a time.
+    /// Serialises changes of the revocation list and the gossip key.
     pub(super) revoking: tokio::sync::Mutex<()>,
-    /// Lists of revocations do not follow from each other: a holder of the authority is to sign one.
+    /// Notified when revocation lists have diverged.
     pub(super) revocations_divided: Notify,
-    /// velod is to be told who is in the cluster.
+    /// Notified when velod needs a new member list.
     pub(crate) members_changed: Notify,
-    /// Somebody knows something that this node does not.
+    /// Notified when a peer has newer state.
     pub(crate) sync_wanted: Notify,
     signers: Mutex<Vec<Signers>>,
     roster: Mutex<Roster>,
@@ -126,11 +126,12 @@ pub(crate) struct Cluster {
     addresses: ArcSwap<Vec<SocketAddr>>,
 }
 
-/// The right to change the list of revocations and the gossip key.
+/// The right to change the revocation list and the gossip key.
 pub(crate) type Revoking<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 impl Cluster {
-    /// Reads what the disk and the book know. Gives the names and policies of the book, too: the same pass reads them.
+    /// Loads the identity and the stored state. Also returns the names and policies, which the same pass
+    /// reads.
     ///
     /// # Errors
     /// [`StartError`].
@@ -202,23 +203,24 @@ impl Cluster {
         Ok((Arc::new(cluster), refs, policies))
     }
 
-    /// This node has a new certificate.
+    /// Switches to a renewed certificate.
     pub(super) fn take_identity(&self, identity: Identity) {
         self.peers.expires_ms.store(identity.expires_ms, Ordering::Relaxed);
         self.identity.store(Arc::new(identity));
     }
 
-    /// The way to the control planes of the members.
+    /// Returns a client for the control services of other members.
     pub(crate) fn peers(&self) -> Peers {
         self.peers.clone()
     }
 
-    /// Registers who has signed something that is kept: newcomers believe it only while its signer is known as a member, so that one is not forgotten.
+    /// Registers a source of signers that must stay in the roster. New nodes accept only signatures of known
+    /// members.
     pub(crate) fn keep_signers(&self, signers: impl Fn(&mut HashSet<NodeId>) + Send + Sync + 'static) {
         lock(&self.signers).push(Box::new(signers));
     }
 
-    /// All who have signed something that is kept.
+    /// Returns the signers of all stored records.
     pub(super) fn signers(&self) -> HashSet<NodeId> {
         let mut nodes = HashSet::new();
         lock(&self.signers).iter().for_each(|signers| signers(&mut nodes));
@@ -245,8 +247,8 @@ impl Cluster {
             || self.profile.seeds.iter().any(|seed| seed.node == *node)
     }
 
-    /// Whether a member takes part, as far as is known here. Gossip does not tell of those that had died before this node began: who has not been heard of
-    /// for a while is one of them.
+    /// Returns whether a member is active. Gossip never reports members that died before this node started,
+    /// so unknown liveness eventually counts as dead.
     pub(crate) fn takes_part(&self, entry: &RosterEntry) -> bool {
         entry.member.node() == self.node
             || !entry.member.record.left
@@ -257,7 +259,7 @@ impl Cluster {
                 }
     }
 
-    /// Members that may answer a call, seeds among them that have not shown a record yet.
+    /// Returns the other members that may respond, including seeds without a record.
     pub(crate) fn reachable(&self) -> Vec<NodeId> {
         let mut nodes = self.roster().reachable(self.node);
         for seed in &self.profile.seeds {
@@ -269,12 +271,13 @@ impl Cluster {
         nodes
     }
 
-    /// A node's name, for people; empty if it is not known.
+    /// Returns a node's display name, or an empty string.
     pub(crate) fn name_of(&self, node: &NodeId) -> String {
         self.roster().get(node).map(|entry| entry.member.record.name.clone()).unwrap_or_default()
     }
 
-    /// What velod is told: all members, and the seeds that have not shown a record yet.
+    /// Returns the member list for velod, including seeds without a record. Members that are down or have
+    /// left stay in it, because their velod may still run.
     pub(crate) fn members(&self) -> Vec<Member> {
         let roster = self.roster();
         let mut members = roster.members();
@@ -285,7 +288,7 @@ impl Cluster {
         members
     }
 
-    /// Signs this node's record anew if something in it has changed or it is old (or `again`), keeps it and spreads it.
+    /// Signs, stores and gossips this node's record if it has changed, is old, or `again` is set.
     pub(crate) async fn publish(&self, left: bool, again: bool) {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
@@ -334,12 +337,12 @@ impl Cluster {
         self.members_changed.notify_one();
     }
 
-    /// Where velod is reached.
+    /// Returns the advertised addresses of velod.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.load().to_vec()
     }
 
-    /// velod may have begun anew, on another port.
+    /// Publishes new addresses if velod has restarted on another port.
     pub(crate) async fn look_for_velod(&self) {
         let Some(reach) = &self.profile.reach else { return };
         let Some(listens) = address::listens(&self.files.velod_ready(), self.node) else { return };
@@ -357,17 +360,17 @@ impl Cluster {
 
     pub(crate) async fn keep_member(&self, member: &CheckedMember) {
         let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
-        // The book is only where a restart begins: the cluster itself knows better.
+        // A failure is harmless: stored records only seed the next start.
         if let Err(error) = self.velod.metadata_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
             tracing::debug!(%error, "cannot save a member's record");
         }
     }
 
-    /// Tells velod who is in the cluster whenever that changes.
+    /// Sends the member list to velod whenever it changes.
     pub(crate) async fn members_loop(self: Arc<Self>) {
         loop {
             self.members_changed.notified().await;
-            // Changes come in groups.
+            // Batch bursts of changes.
             tokio::time::sleep(Duration::from_millis(20)).await;
             if let Err(error) = self.velod.members(self.members()).await {
                 tracing::debug!(%error, "cannot send the member list to velod; retrying when it reconnects");
@@ -387,7 +390,7 @@ impl Cluster {
         stream::iter(asks).buffer_unordered(AT_ONCE).collect().await
     }
 
-    /// Takes over what gossip hears, and calls members that gossip has lost.
+    /// Handles gossip events, and reconnects to lost members.
     pub(crate) async fn gossip_loop(
         self: Arc<Self>,
         mut events: mpsc::Receiver<GossipEvent>,
@@ -452,12 +455,12 @@ impl Cluster {
         }
     }
 
-    /// Keeps this node's record true.
+    /// Keeps this node's record up to date.
     pub(crate) async fn record_loop(self: Arc<Self>) {
         loop {
             tokio::time::sleep(velo_proto::membership::RECORD_LOOK).await;
             self.publish(false, false).await;
-            // A key that gossip got late opens the way for the record.
+            // Gossip again, in case there was no key at the first attempt.
             if lock(&self.keyring).epoch().is_some()
                 && let (Some(gossip), Some(record)) = (self.gossip.get(), self.own_record())
             {
@@ -466,7 +469,7 @@ impl Cluster {
         }
     }
 
-    /// Records of members, other ones each time where there are more than `most`: the other side does not say which it lacks.
+    /// Returns at most `most` member records, in rotation, because a peer does not report which it lacks.
     pub(crate) fn members_in_turn(&self, most: usize) -> Vec<Signed> {
         let roster = self.roster();
         let first = self.members_told.fetch_add(most, Ordering::Relaxed) % roster.passed_on().count().max(1);
@@ -474,7 +477,7 @@ impl Cluster {
         in_turn.take(most).map(|entry| entry.member.signed.clone()).collect()
     }
 
-    /// All other members that have not left, whether or not they are heard.
+    /// Returns all other members that have not left, regardless of liveness.
     pub(crate) fn members_but_this_one(&self) -> Vec<NodeId> {
         let roster = self.roster();
         let others =
@@ -482,7 +485,7 @@ impl Cluster {
         others.map(|entry| entry.member.node()).collect()
     }
 
-    /// Tells all reachable members; gives those that took all of it, and those that did not or did not answer.
+    /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.
     pub(crate) async fn tell_all(&self, news: Vec<News>) -> (Vec<NodeId>, Vec<NodeId>) {
         let ask = PeerRequest::Push(news);
         let told = self.reachable().into_iter().map(|node| {

@@ -10,10 +10,10 @@ use crate::velod::{Velod, VelodError};
 
 /// In [`CLUSTER`]: the latest time with which this node has signed or sealed something, in ms since the Unix epoch (little-endian).
 const STAMP: &[u8] = b"stamp";
-/// How often it is kept while the node runs.
+/// Interval at which the timestamp is saved.
 pub(crate) const KEEP_EVERY: Duration = Duration::from_secs(600);
 
-/// The number of this start. `known_ms` is another one that this node is known to have used.
+/// Returns and stores the number of this start. It also exceeds `known_ms`.
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
     let kept = velod.metadata_get(CLUSTER, STAMP).await?;
     let kept = kept.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
@@ -22,13 +22,13 @@ pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError
     Ok(next)
 }
 
-/// Keeps the latest time that was used.
+/// Stores the latest timestamp in use.
 pub(crate) async fn keep(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError> {
     velod.metadata_put(CLUSTER, STAMP, Some(stamp_ms.to_le_bytes().to_vec())).await
 }
 
-/// The time, if it is later than what was kept. If not, what was used after it was kept is left out as well; but not so much that the others take the clock
-/// for a wrong one, however often the node starts.
+/// Returns the current time if it exceeds the stored one. Otherwise skips the timestamps that may have been
+/// used since the last save, without letting repeated starts add up to more skew than peers tolerate.
 fn after(kept_ms: u64, now_ms: u64) -> u64 {
     if now_ms > kept_ms {
         return now_ms;

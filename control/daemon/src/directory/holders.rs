@@ -1,4 +1,4 @@
-//! What other services ask the directory.
+//! The interface of the directory for other services.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,25 +12,26 @@ use velo_proto::messages::Named;
 
 use super::{Answered, DirectoryService, Purpose};
 
-/// Knows which members have something.
+/// Finds the holders of content.
 #[async_trait]
 pub(crate) trait Holders: Send + Sync {
-    /// Asks members what they have of these, and delivers each answer as it comes.
+    /// Queries members for these blobs, and streams their responses.
     fn search(&self, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered>;
 
-    /// The members that any index holder names for each of these. Where none is named: all members.
+    /// Returns the members that any index holder lists for each key, or all members if none is listed.
     async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>>;
 
-    /// The members that this node's index names for each of these, `most` at most. `asker` is named to others from now on if it is `pulling`.
+    /// Looks up about `most` members for each key in the local index. If `pulling`, records `asker` as
+    /// fetching.
     fn named(&self, asker: NodeId, keys: &[Key], pulling: bool, most: usize) -> Named;
 
-    /// The members that this node's index names for keys that begin so.
+    /// Looks up a 32-bit id prefix in the local index.
     fn begin_with(&self, first: u32) -> Vec<NodeId>;
 
     /// The index holders of a key.
     fn indexers(&self, key: Key) -> Vec<NodeId>;
 
-    /// A member does not have what the index says.
+    /// Reports that a listed holder lacks this content.
     fn disprove(&self, node: NodeId, keys: &[Key]);
 }
 

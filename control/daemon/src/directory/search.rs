@@ -1,6 +1,7 @@
-//! Searches for holders of content: index holders name members, and those members say what they have.
+//! Searches for content: queries the index holders, and then the members that they list.
 //!
-//! Answers are delivered as they arrive, so a transfer starts with the first holder and does not wait for a silent member.
+//! Responses are streamed, so a transfer starts with the first holder and does not wait for an unresponsive
+//! member.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -17,42 +18,42 @@ use velo_proto::messages::{Holding, MAX_IDS, Named, PeerRequest, PeerResponse};
 use super::DirectoryService;
 use crate::peers::ASK_TIMEOUT;
 
-/// Members that are asked at once.
+/// Maximum number of concurrent requests.
 const AT_ONCE: usize = 32;
-/// How many members an index holder names for an id to somebody who gets it.
+/// Number of members requested from an index for a fetch.
 const SOURCES: usize = 32;
-/// The most members that one search asks.
+/// Maximum number of members that one search asks.
 const MAX_ASKED: usize = 2048;
-/// How many to somebody who wants to know all.
+/// Number of members requested from an index for a complete listing.
 pub(crate) const EVERYBODY: usize = 1024;
 
-/// What something is looked for.
+/// The purpose of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// To get it, from now on: whoever does so is named to others who get it.
+    /// Starting a fetch. The index then lists this node for others.
     Pull,
-    /// To go on getting it.
+    /// Continuing a fetch.
     PullOn,
-    /// To say who has it.
+    /// Listing the holders.
     Show,
 }
 
-/// What one member answered; none: it did not.
+/// One member's state of each blob, or `None` if it did not respond.
 pub(crate) type Answered = (NodeId, Option<Vec<Option<Holding>>>);
 
-/// What has come of one question.
+/// The result of one request.
 enum Heard {
-    /// Whom an index holder names for these.
+    /// An index holder's lists for these keys.
     Named(Vec<Key>, Named),
-    /// What a member has.
+    /// A member's holdings.
     Has(Answered),
-    /// A member is drained: that it gives nothing says nothing of what it has.
+    /// The member is drained, so its index entries may still be correct.
     Drained(NodeId),
 }
 
 impl DirectoryService {
-    /// Asks the members that the index names for these ids what they have of them, and delivers each answer. If the index names nobody for an id, all members
-    /// are asked; a search that goes on for long does that less often.
+    /// Queries the listed members, and streams their responses. If no holder of an id is found, queries all
+    /// members; for a continued fetch, that is rate-limited.
     pub(crate) fn search(self: &Arc<Self>, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered> {
         let ids = ids[..ids.len().min(MAX_IDS)].to_vec();
         let (answers, receiver) = mpsc::channel(AT_ONCE);
@@ -70,7 +71,7 @@ impl DirectoryService {
         receiver
     }
 
-    /// Whom any index holder names for each of these; of what nobody is named for, all members.
+    /// Returns the members that any index holder lists for each key, or all members if none is listed.
     pub(crate) async fn named_by_all(self: &Arc<Self>, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
         let mut named: HashMap<Key, BTreeSet<NodeId>> = HashMap::new();
         let mut note = |keys: &[Key], found: &Named| {
@@ -99,13 +100,13 @@ impl DirectoryService {
         let of = |key: &Key| {
             let nodes =
                 named.get(key).map_or_else(|| everybody.clone(), |nodes| nodes.iter().copied().collect());
-            // An index names nobody to himself.
+            // An index never lists the requester.
             nodes.into_iter().chain([self.node]).collect()
         };
         keys.iter().map(|key| (*key, of(key))).collect()
     }
 
-    /// A search over the index holders of these, but this node.
+    /// Starts a lookup over the remote index holders of these keys.
     fn lookup(&self, keys: &[Key]) -> Lookup {
         let directory = self.index();
         Lookup::new(keys.iter().map(|key| {
@@ -116,17 +117,17 @@ impl DirectoryService {
     }
 }
 
-/// A search that goes on.
+/// A running search.
 struct Search {
     directory: Arc<DirectoryService>,
     ids: Arc<[BlobId]>,
     purpose: Purpose,
-    /// Members that have been asked what they have.
+    /// The members queried so far.
     asked: HashSet<NodeId>,
     turns: Arc<Semaphore>,
-    /// Who is named for what.
+    /// The entries that indexes have returned.
     claims: HashSet<(NodeId, Key)>,
-    /// Who says that it has nothing of it.
+    /// The content that members have reported as missing.
     lacking: HashSet<(NodeId, Key)>,
     answers: mpsc::Sender<Answered>,
 }
@@ -151,7 +152,7 @@ impl Search {
         self.ask_named(&mut questions, &keys, &here);
         loop {
             if questions.is_empty() || self.pulling() {
-                // Whoever gets something tells all who index it, whether or not it is found before.
+                // A fetch registers with all index holders, even if the content is already found.
                 for (node, keys) in lookup.next(|key| !held.contains(&key), self.pulling()) {
                     questions.push(self.ask_index(node, keys));
                 }

@@ -16,19 +16,19 @@ use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
 use crate::{lock, now_ms};
 
-/// How often it is looked whether the store has changed.
+/// Interval of the check for changes of the store and the members.
 const LOOK: Duration = Duration::from_secs(1);
-/// Of the time, how much may go into listing the store: one part in so many.
+/// The pause after listing the store is at least this multiple of the listing's duration.
 const LISTING: u32 = 20;
-/// Announcements that wait to be checked.
+/// Maximum number of announcements that await verification.
 const MAX_RECEIVED: usize = 4096;
 
-/// Those whose announcement is being checked.
+/// The requests that wait for their announcement's result.
 pub(crate) type Tickets = std::collections::HashMap<u64, oneshot::Sender<Result<(), Refusal>>>;
 
 static TICKET: AtomicU64 = AtomicU64::new(0);
 
-/// The directory of who holds what, kept going and asked.
+/// Drives this node's [`Directory`].
 pub(crate) struct DirectoryService {
     pub(crate) node: NodeId,
     velod: Velod,
@@ -36,14 +36,14 @@ pub(crate) struct DirectoryService {
     pub(super) cluster: Arc<Cluster>,
     /// Locked only by [`DirectoryService::index`].
     machine: Mutex<Directory>,
-    /// The roster's changes that the machine knows.
+    /// The roster version that the state machine has seen.
     indexed_changes: AtomicU64,
     news: Notify,
     tickets: Mutex<Tickets>,
 }
 
 impl DirectoryService {
-    /// An empty one.
+    /// Creates the service with an empty index.
     ///
     /// # Errors
     /// The system has no randomness.
@@ -67,11 +67,11 @@ impl DirectoryService {
         })
     }
 
-    /// The directory, which knows the members as the roster does.
+    /// Locks the state machine, and updates its members from the roster.
     pub(crate) fn index(&self) -> std::sync::MutexGuard<'_, Directory> {
         let mut directory = lock(&self.machine);
         let roster = self.cluster.roster();
-        // Who has not been heard of goes when the time for that is over.
+        // The end of the grace period for unknown liveness is a change too.
         let changes = roster.changes() << 1 | u64::from(self.cluster.started.elapsed() >= UNHEARD);
         if self.indexed_changes.swap(changes, Ordering::Relaxed) != changes {
             let living = roster.iter().filter(|entry| self.cluster.takes_part(entry));
@@ -85,7 +85,7 @@ impl DirectoryService {
         directory
     }
 
-    /// Keeps the directory going for as long as the node runs.
+    /// Runs the timers and sends announcements. Never returns.
     pub(crate) async fn directory_loop(self: Arc<Self>) {
         tokio::spawn(Arc::clone(&self).holdings_loop());
         loop {
@@ -104,7 +104,7 @@ impl DirectoryService {
                 }
                 directory.poll_timeout()
             };
-            // Changes of the members are seen at the next turn.
+            // Wake up regularly to notice membership changes.
             let due = due.min(Instant::now() + LOOK).max(Instant::now() + Duration::from_millis(5));
             tokio::select! {
                 () = tokio::time::sleep_until(due.into()) => {}
@@ -133,7 +133,7 @@ impl DirectoryService {
         self.news.notify_one();
     }
 
-    /// An announcement of another node.
+    /// Verifies and indexes another node's announcement.
     pub(crate) async fn accept_announcement(
         &self,
         from: NodeId,
@@ -163,7 +163,7 @@ impl DirectoryService {
         }
     }
 
-    /// Tells the directory what this node holds, whenever that has changed.
+    /// Reports the local content to the state machine whenever it changes.
     async fn holdings_loop(self: Arc<Self>) {
         let mut seen = None;
         loop {
@@ -185,7 +185,7 @@ impl DirectoryService {
         }
     }
 
-    /// What differs whenever the store holds something else.
+    /// Returns counters that change whenever the content of the store does.
     async fn store_changes(&self) -> Result<Vec<u64>, VelodError> {
         const OF: [&str; 7] = [
             "store_committed_total",
@@ -201,7 +201,7 @@ impl DirectoryService {
         Ok(values.filter(|(name, _)| OF.contains(&name.as_str())).map(|(_, value)| *value).collect())
     }
 
-    /// Whom the index here names for each of these.
+    /// Looks up keys in the local index.
     pub(crate) fn named(&self, asker: NodeId, keys: &[Key], pulling: bool, most: usize) -> Named {
         let mut named = Named::default();
         let mut directory = self.index();
@@ -212,7 +212,7 @@ impl DirectoryService {
         named
     }
 
-    /// A read has shown that a member has not what the index says: those who index it are told.
+    /// Removes the entries of a member that lacks this content, here and at the index holders.
     pub(crate) fn disprove(self: &Arc<Self>, node: NodeId, keys: &[Key]) {
         let mut told: std::collections::HashMap<NodeId, Vec<Key>> = Default::default();
         {
@@ -227,13 +227,13 @@ impl DirectoryService {
         for (indexer, keys) in told {
             let this = Arc::clone(self);
             tokio::spawn(async move {
-                // One that is not told finds out by itself.
+                // Best effort: index entries are only hints.
                 let _ = this.peers.ask(indexer, &PeerRequest::Disprove { node, keys }, CALL_TIMEOUT).await;
             });
         }
     }
 
-    /// Takes over what gossip tells of content that many ask for, and keeps the latest time, for as long as the node runs.
+    /// Indexes gossiped announcements, and periodically saves the latest timestamp.
     pub(crate) async fn hot_loop(self: Arc<Self>, mut holdings: mpsc::Receiver<HotHoldings>) {
         let mut keep = tokio::time::interval(stamp::KEEP_EVERY);
         keep.tick().await;
@@ -248,7 +248,7 @@ impl DirectoryService {
         }
     }
 
-    /// Keeps the latest time that this node has signed something with.
+    /// Saves the latest timestamp that this node has signed.
     pub(crate) async fn keep_stamp(&self) {
         let latest_ms = self.index().last_ms().max(self.cluster.started_ms).max(now_ms());
         if let Err(error) = stamp::keep(&self.velod, latest_ms).await {

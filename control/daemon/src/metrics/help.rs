@@ -1,6 +1,6 @@
-//! The help texts of velod's metrics.
+//! The help texts of velod's metrics. Each new family needs a line here.
 
-/// By the name without `velo_`; in order, so that one is found quickly.
+/// Sorted by name, without the prefix `velo_`, for binary search.
 const FAMILIES: &[(&str, &str)] = &[
     ("blobs_active", "Blobs that are being received now"),
     ("blobs_completed_total", "Blobs completed by transfers"),
@@ -146,7 +146,7 @@ const FAMILIES: &[(&str, &str)] = &[
     ("worker_idle_seconds_total", "Idle time of a worker"),
 ];
 
-/// What a family means; of one that nobody has described, its name in words.
+/// Returns the help text of a family, or else its name with spaces.
 pub(super) fn of(family: &str) -> String {
     match FAMILIES.binary_search_by_key(&family, |(name, _)| name) {
         Ok(at) => FAMILIES[at].1.to_owned(),

@@ -11,7 +11,7 @@ use prometheus::{
 };
 use velo_socket::Status;
 
-/// Where something may be found.
+/// A storage tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tier {
     /// This host.
@@ -37,7 +37,7 @@ impl Tier {
     }
 }
 
-/// Of each tier its name, hits and misses.
+/// Name, hits and misses of each tier.
 pub(crate) type Lookups = [(&'static str, u64, u64); Tier::ALL.len()];
 
 /// The states of members (see [`velo_proto::membership::RosterEntry::state`]).
@@ -46,12 +46,12 @@ const STATES: [&str; 4] = ["alive", "left", "down", "unknown"];
 /// The buckets of lookups: this host answers in a tenth of a millisecond, an origin in tenths of a second.
 const LOOKUP_SECONDS: [f64; 10] = [0.0001, 0.0005, 0.002, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
-/// Who reads the metrics.
+/// The audience of a scrape.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reader {
     /// The bearer of the token, who may read everything.
     Trusted,
-    /// Everybody who reaches the port: no names of repositories.
+    /// An unauthenticated client, which sees no repository names.
     Anybody,
 }
 
@@ -62,62 +62,60 @@ pub struct Metrics {
     /// Families of which only [`Reader::Trusted`] sees the labels, and the same without labels.
     labelled: Registry,
     unlabelled: Registry,
-    /// Questions to other control planes.
     pub calls_sent: IntCounter,
-    /// Those that got no answer.
+    /// Sent requests without a response.
     pub calls_failed: IntCounter,
-    /// Questions of other control planes.
     pub calls_answered: IntCounter,
-    /// Questions that were refused: of revoked nodes, of strangers, or not understood.
+    /// Requests refused as unauthorised, invalid or over a limit.
     pub calls_refused: IntCounter,
     /// Rounds of anti-entropy.
     pub syncs: IntCounter,
     /// Pulls begun.
     pub pulls: IntCounter,
-    /// Bytes of the packs with what was pushed to repositories whose primary this node is.
+    /// Pack bytes of the pushes that this node has logged as primary.
     pub pushed_pack_bytes: IntCounter,
     /// Bytes read from the origin.
     pub origin_read_bytes: IntCounter,
-    /// Bytes that the cluster got by them.
+    /// Bytes of content imported by those reads.
     pub origin_needed_bytes: IntCounter,
     /// The ratio of both.
     pub origin_amplification: Gauge,
     /// Bytes written to the origin.
     pub origin_written_bytes: IntCounter,
-    /// Values of the cache that were not what their id says.
+    /// Cache entries with a hash mismatch.
     pub cache_poisoned: IntCounter,
-    /// Lookups by tier: found and not, and the bytes found.
+    /// Hits, misses and bytes, by tier.
     pub tiers: [IntCounterVec; 3],
-    /// What they took, in seconds.
+    /// Duration of lookups, by tier.
     pub tier_seconds: HistogramVec,
     /// Whether the cache that is configured does not answer.
     pub cache_down: IntGauge,
     /// Bytes of the deltas that were put here.
     pub delta_bytes: IntCounter,
-    /// Bytes of what they make.
+    /// Bytes of the targets of those deltas.
     pub delta_target_bytes: IntCounter,
     /// Creations of names that lost.
     pub ref_conflicts: IntCounter,
     /// HTTP requests.
     pub http_requests: IntCounter,
-    /// HTTP requests that were refused for want of a token, or for their Host or Origin.
+    /// HTTP requests refused for their token, Host or Origin.
     pub http_refused: IntCounter,
-    /// Nodes that were let in.
+    /// Admitted nodes.
     pub joins: IntCounter,
     members: IntGaugeVec,
-    /// How far replicas of repositories are behind: updates, and seconds. For each of them, and the most of all.
+    /// Replica lag in updates and in seconds, each by repository and as the maximum.
     repositories: [(GaugeVec, Gauge); 2],
     /// Names.
     pub refs: IntGauge,
-    /// Contents that this node looks after and that have fewer copies than their policy wants.
+    /// Policies that this node reconciles and that lack copies.
     pub replication_deficit: IntGauge,
-    /// Peers that give far less than others do while much is read.
+    /// Peers that are much slower than others under load.
     pub slow_sources: IntGauge,
     /// Whether velod answers.
     pub velod_up: IntGauge,
     /// Members that hold the cluster's authority and answer.
     pub authority_holders: IntGauge,
-    /// When this node's certificate ends, in seconds since the epoch.
+    /// Expiry of this node's certificate, in Unix seconds.
     pub certificate_expiry: IntGauge,
 }
 
@@ -128,7 +126,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// All zero.
+    /// Registers all metrics.
     pub fn new() -> Self {
         let [registry, labelled, unlabelled] = std::array::from_fn(|_| Registry::new());
         let counter = |name: &str, help: &str| {
@@ -152,7 +150,7 @@ impl Metrics {
             let counters = Opts::new(format!("velo_tier_{name}_total"), help);
             let counters = IntCounterVec::new(counters, &["tier"]).expect("a valid name");
             registry.register(Box::new(counters.clone())).expect("registered once");
-            // Nothing yet is 0, not unknown.
+            // Export 0 rather than no series.
             Tier::ALL.iter().for_each(|tier| drop(counters.with_label_values(&[tier.name()])));
             counters
         });
@@ -251,7 +249,7 @@ impl Metrics {
         }
     }
 
-    /// Notes a lookup in a tier: the bytes found, or none, and what it took.
+    /// Records a lookup in a tier. `None` is a miss.
     pub(crate) fn looked(&self, tier: Tier, found_bytes: Option<u64>, took: Duration) {
         let name = &[tier.name()];
         let [hits, misses, bytes] = &self.tiers;
@@ -265,7 +263,7 @@ impl Metrics {
         self.tier_seconds.with_label_values(name).observe(took.as_secs_f64());
     }
 
-    /// Lookups of each tier since the beginning: those that found something, and those that did not.
+    /// Returns the total hits and misses of each tier.
     pub(crate) fn lookups(&self) -> Lookups {
         let of = |counters: &IntCounterVec, tier: Tier| counters.with_label_values(&[tier.name()]).get();
         Tier::ALL.map(|tier| (tier.name(), of(&self.tiers[0], tier), of(&self.tiers[1], tier)))
@@ -276,7 +274,7 @@ impl Metrics {
         self.tiers[2].with_label_values(&[Tier::L2.name()]).get()
     }
 
-    /// So many bytes of a job came from the members.
+    /// Records bytes fetched from peers.
     pub(crate) fn came_from_members(&self, bytes: u64) {
         self.tiers[2].with_label_values(&[Tier::L3.name()]).inc_by(bytes);
     }
@@ -292,7 +290,7 @@ impl Metrics {
         }
     }
 
-    /// Notes how far the replicas of this node are behind: name, updates, milliseconds.
+    /// Sets the lag of the local replicas: name, updates, milliseconds.
     pub fn set_repositories(&self, lags: impl Iterator<Item = (String, u64, u64)>) {
         for (each, most) in &self.repositories {
             each.reset();
@@ -307,7 +305,7 @@ impl Metrics {
         }
     }
 
-    /// Everything in the text format of Prometheus.
+    /// Renders all metrics in the text format of Prometheus.
     pub(crate) fn render(&self, velod: Option<&Status>, reader: Reader) -> String {
         let needed_bytes = self.origin_needed_bytes.get();
         let ratio = self.origin_read_bytes.get() as f64 / needed_bytes as f64;

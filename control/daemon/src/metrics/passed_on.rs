@@ -8,13 +8,13 @@ use super::help;
 /// The parts of a histogram, which belong to one family.
 const PARTS: [&str; 3] = ["_bucket", "_sum", "_count"];
 
-/// One family on its way into the text.
+/// The samples of one metric family.
 struct Family<'a> {
     kind: &'a str,
     samples: Vec<(String, f64)>,
 }
 
-/// Writes each family once, with what it means and its kind; `kind` is that of all but histograms.
+/// Writes each family with its help text and type. `kind` is the type of all except histograms.
 pub(super) fn write(text: &mut String, kind: &str, samples: &[(String, u64)]) {
     let mut families: BTreeMap<String, Family<'_>> = BTreeMap::new();
     for (name, value) in samples {
@@ -33,7 +33,7 @@ pub(super) fn write(text: &mut String, kind: &str, samples: &[(String, u64)]) {
     }
 }
 
-/// Prometheus wants seconds. What counts something else, as the buckets of a histogram do, keeps its value.
+/// Converts times to seconds. The buckets and counts of histograms keep their values.
 fn in_base_units(name: &str, value: u64) -> (String, f64) {
     let counts = name.contains("_bucket{") || name.ends_with("_count");
     for (unit, parts) in [("_microseconds", 1e6), ("_milliseconds", 1e3)] {

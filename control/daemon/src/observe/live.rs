@@ -1,4 +1,5 @@
-//! Samples the state of the node every two seconds and keeps one hour of history.
+//! Samples the state of the node every two seconds for the live page and `velo top`, and keeps one hour of
+//! history.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -25,17 +26,17 @@ const EVERY: Duration = Duration::from_secs(2);
 const SAMPLES: usize = 60 * 60 / EVERY.as_secs() as usize;
 /// Samples of 15 minutes, over which lookups are counted.
 const LOOKUPS: usize = SAMPLES / 4;
-/// How long trouble counts as present after it was last seen.
+/// Time for which a problem is reported after it was last seen.
 const TROUBLE: Duration = Duration::from_secs(120);
-/// Transfers that have ended and are still shown, and for how long.
+/// Number of finished transfers of each size class that are displayed, and their retention.
 const ENDED: usize = 50;
 const ENDED_FOR: Duration = Duration::from_secs(300);
-/// Sources of a transfer that are named.
+/// Maximum number of sources listed for a transfer.
 const NAMED: usize = 8;
-/// The weight of the newest sample in the pace of a transfer: some ten seconds decide.
+/// Weight of the newest sample in a transfer's moving average, which spans about ten seconds.
 const NEWEST: f64 = 0.25;
 
-/// What was sampled, and whom to ask for more.
+/// The sampler and its history.
 pub(crate) struct Live {
     node: NodeId,
     velod: Velod,
@@ -45,16 +46,16 @@ pub(crate) struct Live {
     urls: Arc<Urls>,
     pub(super) services: Vec<Arc<dyn Reports>>,
     history: Mutex<VecDeque<Sample>>,
-    /// What had been looked up in the tiers at each of these samples.
+    /// The tier counters at each recent sample.
     lookups: Mutex<VecDeque<Lookups>>,
     troubles: Mutex<VecDeque<(Instant, Watched)>>,
-    /// Peers that give far less than others do, and when that was last seen: it is seen only while much is read.
+    /// Slow peers, with the time of the last detection. They can be detected only under load.
     slow: Mutex<BTreeMap<String, Instant>>,
     now: watch::Sender<Arc<Moment>>,
 }
 
 impl Live {
-    /// Nothing yet. These services are asked what is wrong with them.
+    /// Creates a sampler that also collects the problems of `services`.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         names: Arc<Mutex<Refs>>,
@@ -83,17 +84,17 @@ impl Live {
         lock(&self.history).iter().cloned().collect()
     }
 
-    /// The present moment, and those to come.
+    /// Subscribes to the current and future samples.
     pub(crate) fn follow(&self) -> watch::Receiver<Arc<Moment>> {
         self.now.subscribe()
     }
 
-    /// The counters that stand for trouble as they were some minutes ago.
+    /// Returns the error counters at the start of the reporting window.
     pub(crate) fn before(&self) -> Option<Watched> {
         lock(&self.troubles).front().map(|(_, watched)| *watched)
     }
 
-    /// Peers that give far less than others do while much is read, by their ids.
+    /// Returns the ids of the slow peers.
     pub(crate) fn slow(&self) -> Vec<String> {
         lock(&self.slow).keys().cloned().collect()
     }
@@ -104,7 +105,7 @@ impl Live {
         slow.retain(|_, seen| now.duration_since(*seen) < TROUBLE);
     }
 
-    /// What came of the lookups of the last 15 minutes.
+    /// Returns the hits and misses of the last 15 minutes.
     fn tiers(&self, now: Lookups) -> Vec<TierNow> {
         let mut lookups = lock(&self.lookups);
         if lookups.len() >= LOOKUPS {
@@ -127,7 +128,7 @@ impl Live {
         if let Some(status) = status {
             let (mut troubles, now) = (lock(&self.troubles), Instant::now());
             let watched = problems::watched(status);
-            // velod counts from nothing when it begins anew.
+            // A restart of velod resets its counters.
             if troubles
                 .back()
                 .is_some_and(|(_, last)| last.iter().zip(&watched).any(|(last, new)| new < last))
@@ -142,14 +143,14 @@ impl Live {
     }
 }
 
-/// What the sampler compares with.
+/// The previous sample, from which rates are computed.
 #[derive(Default)]
 struct Before {
     counters: HashMap<String, u64>,
     peers: HashMap<NodeId, (u64, u64)>,
-    /// Bytes that were moved, and the pace in bytes per second.
+    /// Progress, and rate in bytes per second.
     jobs: HashMap<JobId, (Moved, f64)>,
-    /// What jobs are called: names are looked up once for each.
+    /// Cached display names of jobs.
     names: HashMap<JobId, String>,
     cache: u64,
     origin: u64,
@@ -179,7 +180,7 @@ impl Live {
         }
     }
 
-    /// The members in short.
+    /// Returns a summary of each member.
     pub(crate) fn members_now(&self) -> Vec<MemberNow> {
         let roster = self.cluster.roster();
         let members = roster.iter().map(|entry| MemberNow {
@@ -204,7 +205,7 @@ impl Live {
         let (cache, origin) = (self.metrics.cache_bytes(), self.metrics.origin_read_bytes.get());
         let mut next = Before { cache, origin, ..Before::default() };
         let known = before.take();
-        // The first sample of a velod that has run for long is no rate.
+        // A rate needs a previous value.
         let rate = |new: u64, old: Option<u64>| {
             old.filter(|old| *old <= new).map_or(0, |old| ((new - old) as f64 / took) as u64)
         };
@@ -274,7 +275,7 @@ impl Live {
         }
     }
 
-    /// Those that go on, and the last that ended, newest first.
+    /// Returns the active transfers, then the recently finished ones, each newest first.
     fn transfers(
         &self,
         jobs: Vec<JobStatus>,
@@ -284,7 +285,7 @@ impl Live {
     ) -> Vec<Transfer> {
         let goes_on = |job: &JobStatus| matches!(job.state, JobState::Running | JobState::Waiting);
         let (mut shown, mut ended): (Vec<_>, Vec<_>) = jobs.into_iter().partition(goes_on);
-        // Their numbers begin at the time.
+        // Job ids are based on the start time.
         let since = now_ms().saturating_sub(ENDED_FOR.as_millis() as u64);
         ended.retain(|job| job.job + job.elapsed_ms >= since);
         shown.extend(last_ended(ended, |job| job.total_bytes));
@@ -332,11 +333,11 @@ impl Live {
         shown.into_iter().map(transfer).collect()
     }
 
-    /// A name that means one of these now, else the URL or the id of the first.
+    /// Returns a name that refers to one of the roots, or else the URL or id of the first.
     fn called(&self, roots: &[ObjectId]) -> String {
         let refs = lock(&self.names);
         let means = |held: &&Held| held.current.value().id.is_some_and(|id| roots.contains(&id));
-        // Names of deltas and repositories are for programs.
+        // Prefer users' names to internal ones.
         let for_programs = |held: &&Held| is_internal(held.current.record.name.as_str());
         let named = refs.iter_live().filter(means).min_by_key(for_programs);
         match (named, roots) {

@@ -1,4 +1,4 @@
-//! What people and programs see of a node: the live page, problems in words, and measurements between nodes.
+//! Observability: live samples, problem reports and speed tests.
 
 pub(crate) mod live;
 mod paces;

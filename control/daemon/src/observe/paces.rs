@@ -2,28 +2,28 @@
 
 use std::collections::HashMap;
 
-/// Below this many bytes per second over all peers nobody is compared: little is asked of them.
+/// Minimum total rate, in bytes per second, at which peers are compared.
 const BUSY: u64 = 5_000_000;
 /// The weight of the newest sample.
 const NEWEST: f64 = 0.2;
-/// Samples that a peer must have been compared in before it may be called slow.
+/// Minimum number of samples before a peer can count as slow.
 const SAMPLES: u32 = 5;
-/// A slow one gives less than the best divided by this.
+/// A peer is slow if the fastest one exceeds its rate by this factor.
 const FAR: f64 = 5.0;
 
-/// How fast each peer has given content lately, while there was much to give.
+/// The moving average of each peer's rate under load, and its number of samples.
 #[derive(Debug, Default)]
 pub(crate) struct Paces(HashMap<String, (f64, u32)>);
 
 impl Paces {
-    /// Takes what came from each peer in bytes per second; gives the slow ones. Nobody is slow while little is read.
+    /// Adds a sample of rates in bytes per second, and returns the slow peers. Returns none under light load.
     pub(crate) fn sample(&mut self, received: &[(String, u64)]) -> Vec<String> {
         if received.iter().map(|(_, rate)| rate).sum::<u64>() < BUSY {
             return Vec::new();
         }
         self.0.retain(|node, _| received.iter().any(|(other, _)| other == node));
         for (node, rate) in received {
-            // One that was never asked for anything is not slow.
+            // A peer that was never used is not slow.
             if *rate > 0 || self.0.contains_key(node) {
                 let (pace, samples) = self.0.entry(node.clone()).or_insert((*rate as f64, 0));
                 *pace += NEWEST * (*rate as f64 - *pace);
@@ -31,7 +31,7 @@ impl Paces {
             }
         }
         let best = self.0.values().map(|(pace, _)| *pace).fold(0.0, f64::max);
-        // What has ended to give at all is another matter: it has no more, or is down.
+        // Nor is a peer that has stopped sending: it has nothing more, or is down.
         let slow = |node: &String, pace: f64, samples: u32| {
             let gives = received.iter().any(|(other, rate)| other == node && *rate > 0);
             gives && samples >= SAMPLES && pace * FAR < best

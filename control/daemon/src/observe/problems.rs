@@ -11,12 +11,12 @@ use crate::observe::live::Live;
 use crate::velod::{VelodError, gauge};
 use velo_api::{Problem, Severity};
 
-/// What a store needs to take anything at all.
+/// Free space below which the disk counts as full.
 const ROOM_BYTES: u64 = 64 << 20;
-/// Members that are named, where several are meant.
+/// Maximum number of members listed in a message.
 const NAMED: usize = 5;
 
-/// Counters of velod whose growth means trouble, and what it means then.
+/// velod's error counters, with the problem that an increase indicates.
 const GROWING: [(&str, Severity, &str); 4] = [
     (
         "store_full_total",
@@ -40,16 +40,16 @@ const GROWING: [(&str, Severity, &str); 4] = [
     ),
 ];
 
-/// The counters of [`GROWING`], to be remembered for a while.
+/// The values of the counters in [`GROWING`].
 pub(crate) type Watched = [u64; GROWING.len()];
 
-/// Picks them out.
+/// Extracts the error counters.
 pub(crate) fn watched(status: &Status) -> Watched {
     GROWING
         .map(|(name, ..)| status.counters.iter().find(|(own, _)| own == name).map_or(0, |(_, value)| *value))
 }
 
-/// Everything that is wrong now, the worst first. `before` is what [`watched`] gave a while ago.
+/// Returns all current problems, most severe first. `before` is an earlier result of [`watched`].
 pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Option<Watched>) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut say = |severity, text: String| found.push(Problem { severity, text });
@@ -149,7 +149,7 @@ pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Opti
     found
 }
 
-/// The holders of the cluster's authority that are down, in words.
+/// Describes the holders of the authority that are down.
 fn lost_authority(roster: &Roster) -> Option<String> {
     let gone = |entry: &RosterEntry| entry.liveness == Liveness::Down || entry.member.record.left;
     let named = |entry: &RosterEntry| entry.member.record.name.clone();
@@ -167,7 +167,7 @@ fn lost_authority(roster: &Roster) -> Option<String> {
     })
 }
 
-/// The members that are down, in words.
+/// Describes the members that are down.
 fn silent_members(roster: &Roster) -> Option<String> {
     let down = roster.iter().filter(|entry| entry.liveness == Liveness::Down && !entry.member.record.left);
     let names: Vec<&str> = down.map(|entry| entry.member.record.name.as_str()).collect();

@@ -1,4 +1,4 @@
-//! What services say of their own problems.
+//! The problem reports of individual services.
 
 use crate::cluster::admission::Admission;
 use crate::replication::Replication;
@@ -7,12 +7,12 @@ use crate::transfers::cache::Cache;
 use crate::{lock, now_ms};
 use velo_api::Severity;
 
-/// A certificate that has not renewed itself by then will not do so by itself.
+/// Remaining validity below which automatic renewal has evidently failed.
 const CERTIFICATE_LEFT_MS: u64 = 7 * 24 * 3_600_000;
 
-/// A service that knows what is wrong with it.
+/// A service that reports its problems.
 pub(crate) trait Reports: Send + Sync {
-    /// In sentences that say what to do.
+    /// Returns the current problems, each with its remedy.
     fn problems(&self) -> Vec<(Severity, String)>;
 }
 

@@ -16,13 +16,13 @@ use crate::peers::{ASK_TIMEOUT, PeerError, Peers};
 use crate::velod::Velod;
 use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 
-/// How long it may take to make them.
+/// Timeout for creating the test content.
 const MAKING: Duration = Duration::from_secs(60);
-/// How long they stay. They are cache, and give way earlier where room is needed.
+/// Lifetime of the test content. It is not pinned, so it may be evicted earlier.
 const KEPT: Duration = Duration::from_secs(120);
 const CHUNK: usize = 1 << 20;
 
-/// Bytes that follow from a seed alone and that nothing compresses.
+/// Generates incompressible bytes from a seed.
 fn content(
     seed: &[u8; 32],
     size_bytes: u64,
@@ -44,12 +44,11 @@ pub(crate) struct SpeedTests {
     velod: Velod,
     peers: Peers,
     cluster: Arc<Cluster>,
-    /// Contents are made for one at a time.
+    /// Held while test content is being created.
     one_at_a_time: tokio::sync::Mutex<()>,
 }
 
 impl SpeedTests {
-    /// Of the members of this cluster.
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let peers = cluster.peers();
         Self { velod: peers.velod.clone(), peers, cluster, one_at_a_time: tokio::sync::Mutex::new(()) }
@@ -87,7 +86,7 @@ impl SpeedTests {
         Ok(blobs)
     }
 
-    /// Has a member make content to be measured with.
+    /// Requests test content from a member.
     pub(crate) async fn ask_for_test_content(
         &self,
         node: NodeId,
@@ -103,7 +102,7 @@ impl SpeedTests {
         }
     }
 
-    /// How far the clocks of the members are ahead of this one, as far as a round trip can tell.
+    /// Estimates the clock offset of each member from one round trip.
     pub(crate) async fn clocks(&self) -> ClocksView {
         let asks = self.cluster.reachable().into_iter().map(|node| async move {
             let asked = now_ms();
@@ -120,7 +119,7 @@ impl SpeedTests {
     }
 }
 
-/// Says what the content is called, and writes it into a pipe.
+/// Reports the id of the content, then writes the content to a pipe.
 fn write(seed: &[u8; 32], size_bytes: u64, into: OwnedFd, say: impl FnOnce(BlobId)) -> std::io::Result<()> {
     let mut hasher = blake3::Hasher::new();
     content(seed, size_bytes, |part| {

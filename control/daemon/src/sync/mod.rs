@@ -1,4 +1,5 @@
-//! Anti-entropy: two nodes compare what they know, and each gets what it lacks.
+//! Anti-entropy: two nodes compare their members, keys, names and policies, and exchange the differences.
+//! Changes are pushed at once; this repairs missed pushes.
 
 mod policies;
 
@@ -23,25 +24,25 @@ use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError, Peers};
 use crate::replication::Replication;
 use crate::{lock, now_ms};
 
-/// With how many members a node compares what it knows when somebody asks for a name that it has not heard of, and how long that may take.
+/// Number of peers, and the timeout, for catching up after a request for an unknown name.
 const CAUGHT_UP_WITH: usize = 3;
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// How long a node tries to compare with a member after its start, and the pause after an attempt that failed.
+/// Timeout of the initial synchronisation, and the delay after a failed attempt.
 const AFTER_START: Duration = Duration::from_secs(10);
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
-/// Says in the log what is not believed.
+/// Logs the rejected records.
 fn note_refused(from: NodeId, heard: &[Result<bool, String>]) {
     for error in heard.iter().filter_map(|heard| heard.as_ref().err()) {
         tracing::debug!(error, from = %from.short(), "rejected an update from another node");
     }
 }
 
-/// Takes over what members have signed.
+/// Merges signed records of one kind.
 #[async_trait]
 pub(crate) trait TakeRecords: Send + Sync {
-    /// Whether each was news, or why it is not believed or could not be kept.
+    /// Returns for each record whether it was new, or the reason for its failure.
     async fn take(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
 }
 
@@ -59,22 +60,21 @@ impl TakeRecords for Arc<Replication> {
     }
 }
 
-/// Records that all members are to have.
+/// A table that is replicated to all members.
 pub(crate) struct Shared<T> {
-    /// Those that this node has.
+    /// The local records.
     known: Arc<Mutex<T>>,
-    /// The service that takes new ones.
+    /// The service that merges new records.
     keeper: Box<dyn TakeRecords>,
 }
 
 impl<T> Shared<T> {
-    /// Those of this service.
     pub(crate) fn new(known: Arc<Mutex<T>>, keeper: impl TakeRecords + 'static) -> Self {
         Self { known, keeper: Box::new(keeper) }
     }
 }
 
-/// Compares what this node knows with what others know.
+/// The anti-entropy service.
 pub(crate) struct AntiEntropy {
     peers: Peers,
     metrics: Arc<Metrics>,
@@ -84,7 +84,6 @@ pub(crate) struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    /// Of all that these know.
     pub(crate) fn new(cluster: Arc<Cluster>, names: Shared<Refs>, policies: Shared<Policies>) -> Self {
         let peers = cluster.peers();
         Self { metrics: Arc::clone(&peers.metrics), peers, cluster, names, policies }
@@ -104,7 +103,7 @@ impl AntiEntropy {
         }
     }
 
-    /// What somebody with this knowledge lacks. Lists of revocations come first.
+    /// Responds to a peer's summary with the records that it lacks. The revocation list comes first.
     pub(crate) fn answer_sync(&self, theirs: &Knowledge) -> PeerResponse {
         let mut news = Vec::new();
         let revoked_serial = {
@@ -126,7 +125,7 @@ impl AntiEntropy {
         PeerResponse::Sync { news, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
-    /// One page of names of another node.
+    /// Responds to one page of a peer's name digests.
     pub(crate) fn answer_names(&self, ask: &PeerRequest) -> Option<PeerResponse> {
         let PeerRequest::Names { after, page, last } = ask else { return None };
         let (records, want) =
@@ -134,7 +133,7 @@ impl AntiEntropy {
         Some(PeerResponse::Names { records, want })
     }
 
-    /// Compares with one node, both ways.
+    /// Synchronises with one node in both directions.
     ///
     /// # Errors
     /// [`PeerError`].
@@ -170,7 +169,7 @@ impl AntiEntropy {
         Ok(())
     }
 
-    /// Compares with a few members at once: this node may have joined a moment ago, and not heard yet what others know.
+    /// Synchronises with a few members concurrently, in case this node has only just joined.
     pub(crate) async fn catch_up(&self) {
         let members = self.cluster.reachable().into_iter().take(CAUGHT_UP_WITH);
         let syncs = members.map(|node| tokio::time::timeout(CATCH_UP, self.sync_with(node)));
@@ -226,7 +225,7 @@ impl AntiEntropy {
             let PeerResponse::Names { records, want } = reply else {
                 return Err(PeerError::Unexpected(node));
             };
-            // An answer has room for so many: what comes behind the last of them in this page is asked for next.
+            // If the response was truncated, continue after its last name.
             let cut = (records.len() >= MAX_RECORDS)
                 .then(|| records.last()?.read::<RefRecord>().ok().map(|record| record.name))
                 .flatten()
@@ -249,15 +248,16 @@ impl AntiEntropy {
         }
     }
 
-    /// Compares with one member after another for as long as the node runs: soon while it has no gossip key or somebody is new,
-    /// every few seconds otherwise.
+    /// Synchronises with the members in rotation: every few seconds, and sooner without a gossip key or on
+    /// request. Never returns.
     pub(crate) async fn sync_loop(self: Arc<Self>) {
         let mut turn: usize = 0;
         loop {
             let keyless = lock(&self.cluster.keyring).epoch().is_none();
             let mut nodes = self.cluster.reachable();
             if nodes.is_empty() {
-                // Where gossip hears nobody, calls may still come through: another node may have taken this one's place in gossip.
+                // Calls may work although gossip sees no member, for example after a duplicate has displaced
+                // this node.
                 nodes = self.cluster.members_but_this_one();
             }
             let mut pause = Duration::from_millis(if keyless { 300 } else { 4000 });
@@ -269,7 +269,7 @@ impl AntiEntropy {
                     pause = pause.min(Duration::from_secs(1));
                 }
             }
-            // Spread out, so that nodes that start together do not ask in step.
+            // Jitter keeps nodes that start together from synchronising in step.
             let mut random = [0; 2];
             let _ = getrandom::fill(&mut random);
             let jitter = Duration::from_millis(u64::from(u16::from_le_bytes(random) % 500));
@@ -280,7 +280,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Takes news over that a member sent. Whether each was any, or why it is not believed or could not be kept.
+    /// Merges records from a member. Returns for each whether it was new, or the reason for its failure.
     pub(crate) async fn apply_news(&self, from: NodeId, news: Vec<News>) -> Vec<Result<bool, String>> {
         let mut heard: Vec<Result<bool, String>> = vec![Ok(false); news.len()];
         let (mut members, mut refs, mut policies) = (Vec::new(), Vec::new(), Vec::new());
@@ -293,7 +293,7 @@ impl AntiEntropy {
                 News::Policy(signed) => policies.push((place, signed)),
             }
         }
-        // Members first: of the others only what one has signed is believed.
+        // Members come first, because names and policies need a known signer.
         let (places, members): (Vec<usize>, Vec<Signed>) = members.into_iter().unzip();
         places
             .into_iter()

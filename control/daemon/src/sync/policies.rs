@@ -10,31 +10,33 @@ use super::{AntiEntropy, note_refused};
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError};
 use crate::{lock, now_ms};
 
-/// Rounds in which two members exchange the policies of one part, at most.
+/// Maximum number of rounds for one partition.
 const MAX_ROUNDS: usize = 100;
 
 impl AntiEntropy {
-    /// Exchanges policies with a member that knows others.
+    /// Exchanges policies with a member whose digest differs.
     pub(super) async fn sync_policies(&self, node: NodeId) -> Result<(), PeerError> {
         let mut theirs = Vec::new();
         if self.sync_parts(node, 0..PARTS, &mut theirs).await? {
             return Ok(());
         }
-        // A message has no room for all that differ: it always brings the same ones, whether or not they are news. Those of one part it does.
+        // The differences exceed one message, and a repeat would return the same ones. A single partition
+        // fits.
         for part in 0..PARTS {
             self.sync_parts(node, part..part + 1, &mut theirs).await?;
         }
         Ok(())
     }
 
-    /// Exchanges the policies of some parts. `theirs`, the member's hashes, may be empty. Whether all that differed had room in a message each way.
+    /// Exchanges the policies of some partitions. `theirs` caches the peer's hashes, and may be empty.
+    /// Returns whether all differences fitted into the messages.
     async fn sync_parts(
         &self,
         node: NodeId,
         parts: Range<usize>,
         theirs: &mut Vec<[u8; 8]>,
     ) -> Result<bool, PeerError> {
-        // What is said of the other parts is what the member knows itself: so it does not send them.
+        // For other partitions, echo the peer's hashes, so that it does not send them.
         let said = |theirs: &[[u8; 8]]| {
             let mut said = lock(&self.policies.known).digests(now_ms());
             said.iter_mut().zip(theirs).enumerate().for_each(|(part, (own, theirs))| {
@@ -66,7 +68,7 @@ impl AntiEntropy {
         let push = {
             let mine = said(theirs);
             let policies = lock(&self.policies.known);
-            // Of a part that is the same, or not asked for here, the member's own hash is given.
+            // Use the local hash for equal or excluded partitions, so that they are not pushed.
             let theirs: Vec<[u8; 8]> = policies
                 .digests(now_ms())
                 .into_iter()

@@ -1,4 +1,4 @@
-//! Members that were away for long, or whose clock or identity is not what it was.
+//! Tests of long absences, wrong clocks and duplicate identities.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ fn id(kind: ObjectKind, n: u32) -> ObjectId {
     ObjectId { kind, blob: BlobId::of(&n.to_le_bytes()) }
 }
 
-/// Sets policies as if this node had done so while the others listened.
+/// Signs policies with `by`, and merges them directly into `all`.
 fn know(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Option<u16>) {
     for n in 0..count {
         let wanted = copies.map(|copies| Wanted::new(copies, Default::default()).expect("good"));
@@ -39,7 +39,7 @@ fn know(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Opti
 async fn policies_and_removals_come_through_whatever_else_there_is() {
     let (nodes, _net) = cluster(2, None).await;
     let (first, second) = (&nodes[0], &nodes[1]);
-    // More than a message has room for, and more behind them in the order of ids.
+    // More policies than fit into one message.
     know(&first.services, &[first, second], ObjectKind::Blob, 1500, Some(2));
     know(&first.services, &[first], ObjectKind::Tree, 1200, Some(2));
     know(&first.services, &[first], ObjectKind::Blob, 700, None);
@@ -77,7 +77,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
     assert_eq!(known(&nodes[1]), names);
     nodes[1].restart().await;
     assert_eq!(known(&nodes[1]), names, "from the book");
-    // What the book has is believed for its seal, and without one only for its signature.
+    // A stored value needs a valid seal or, failing that, a valid signature.
     let entries = nodes[1].services.velod.metadata_scan(crate::metadata::REFS).await.expect("read");
     let damaged = |at: usize, change: fn(&mut Vec<u8>)| {
         let (key, mut value) = entries[at].clone();
@@ -94,7 +94,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
     assert_eq!(known(&nodes[1]), names - 1, "only the record that was changed is left out");
 }
 
-/// Gives a node a certificate that has ended.
+/// Gives a node an expired certificate.
 async fn expire(nodes: &mut [Node], at: usize) {
     let files = Paths::new(nodes[at].dir.path().to_owned());
     let key = std::fs::read_to_string(files.node_key()).expect("a key");
@@ -164,7 +164,7 @@ async fn members_that_are_long_gone_make_room_for_new_ones() {
     for n in 0..MAX_MEMBERS {
         services.cluster.roster().merge(&gone(n));
     }
-    // The oldest has signed a name, which newcomers believe only of a member.
+    // The oldest member has signed a name, so it must stay.
     let writer = gone(0).node();
     let mut signed = own.signed.clone();
     signed.signer = writer;
@@ -206,7 +206,7 @@ async fn long_absent_members_leave_the_book_and_do_not_come_back_from_others() {
     assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1);
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1, "they are not asked for");
-    // A node that has not forgotten them sends them with its answer.
+    // A node that still has these records includes them in its response.
     nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
     for node in &nodes {
         node.services.cluster.forget_absent_members().await;
@@ -255,7 +255,7 @@ async fn a_drained_member_says_that_its_copies_do_not_come() {
     assert!(matches!(copies[1], Some(Seen { complete: true, failed: false, .. })), "{copies:?}");
 }
 
-/// Another process with the identity of a node, which has run for so long.
+/// Starts a duplicate of a node with this uptime.
 async fn double(of: &Node, ran: Duration) -> Arc<Duplicates> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let gossip = socket.local_addr().expect("its address");
@@ -307,7 +307,7 @@ async fn the_copy_of_a_node_gives_way_and_the_original_goes_on() {
     let displaced = original.services.cluster.displaced().await.to_string();
     assert!(displaced.contains(&older.gossip().to_string()), "{displaced}");
     assert_eq!(lock(&original.velod.state).revoked, [nodes[0].id()], "its sessions end");
-    // It does not begin again while the other one runs.
+    // The node does not restart while the older duplicate runs.
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.look_for_older(finder(&nodes[1])).await.is_err());
 }

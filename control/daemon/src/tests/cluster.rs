@@ -140,7 +140,7 @@ async fn creations_on_both_sides_of_a_cut_meet_again() {
         assert_eq!(read(&node.services, "many/19"), Some((id(19), 1)));
         let refs = node.services.names.refs();
         let held = refs.live(&"x".parse().expect("a name")).expect("there");
-        // Reported where the two met, at the one that lost among them.
+        // Only the nodes that saw both creations record the conflict.
         let lost = held.lost.as_ref().map(|lost| lost.writer);
         assert_eq!(lost, Some(nodes[2].id()).filter(|_| node.id() != nodes[1].id()));
     }
@@ -172,7 +172,8 @@ async fn names_of_strangers_and_of_no_honest_clock_are_refused() {
     assert!(hear(insider.signer.sign(&record(now, u64::MAX))).await.is_err());
     assert_eq!(read(&nodes[0].services, "x"), Some((id(1), 1)));
 
-    // The most that an insider can claim still leaves room above, and its writer notices; once it is revoked the name is anybody's.
+    // Even the highest valid epoch can be superseded. The former writer notices the takeover, and can reclaim
+    // the name after a revocation.
     let most = insider.signer.sign(&record(velo_proto::refs::highest_number(now), now));
     for node in &nodes[..2] {
         assert_eq!(node.services.sync.hear(nodes[2].id(), News::Ref(most.clone())).await, Ok(true));
@@ -249,7 +250,7 @@ async fn a_revoked_node_is_out_and_the_key_of_gossip_is_another() {
         .ask(nodes[1].id(), &PeerRequest::Sync(Box::new(knowledge)), Duration::from_secs(1))
         .await;
     assert!(matches!(asked, Err(PeerError::Unreachable(..))), "{asked:?}");
-    // Its record does not come back with somebody's news, and its names can be taken over.
+    // Its record is rejected if a peer sends it, and its names can be taken over.
     let record = nodes[2].services.cluster.own_record().expect("its record");
     assert_eq!(nodes[1].services.sync.hear(nodes[1].id(), News::Member(record)).await, Ok(false));
     let taken = nodes[1].services.names.change_ref(set("theirs", 2, Some(1))).await.expect("taken over");
@@ -281,7 +282,7 @@ async fn who_missed_a_revocation_hears_of_it_later() {
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert!(nodes[1].services.cluster.revoked(&nodes[2].id()));
     assert_eq!(epoch(&nodes[1]), epoch(&nodes[0]));
-    // A list and a key that the authority has not signed are not believed.
+    // A list or key without the authority's signature is rejected.
     let forged =
         nodes[1].services.cluster.identity.load().signer.sign(&crate::cluster::authority::RevocationList {
             cluster: nodes[0].services.cluster.id,
@@ -297,7 +298,7 @@ async fn revocations_at_once_follow_each_other_and_all_hold() {
     let (nodes, _net) = cluster(5, None).await;
     let authority_node = &nodes[0];
     let authority = &authority_node.services;
-    // The second and the third wait for the first: both would see its list, and number theirs alike.
+    // Concurrent revocations must be serialised, or their lists would get the same serial.
     let (a, b, c) = tokio::join!(
         authority.admission.revoke(nodes[1].id()),
         authority.admission.revoke(nodes[2].id()),
@@ -363,7 +364,8 @@ async fn certificates_renew_themselves() {
     let life = identity.expires_ms - identity.begins_ms;
     assert!(identity.renew_at_ms().abs_diff(identity.begins_ms + life * 2 / 3) < 3);
 
-    // A running node does so by itself, once two thirds are over: of ten minutes of skew and four of life, more are.
+    // With ten minutes of backdating and four of validity, two thirds of the lifetime are over, so the loop
+    // renews at once.
     let before = Identity::load(nodes[1].dir.path()).expect("good");
     let key = authority::read(&Paths::new(nodes[1].dir.path().to_owned()).node_key()).expect("a key");
     let request = authority::request(&String::from_utf8(key).expect("PEM")).expect("a request");

@@ -50,7 +50,7 @@ async fn holders_and_other_pullers_become_sources() {
 #[tokio::test]
 async fn index_holders_name_who_holds_it_and_a_liar_only_until_somebody_asks_it() {
     let (nodes, _net) = cluster(6, None).await;
-    // All know all, so that all name the same index holders.
+    // Synchronise all pairs, so that all nodes agree on the index holders.
     for (one, other) in (0..6).flat_map(|one| (0..6).map(move |other| (one, other))).filter(|(a, b)| a != b) {
         nodes[one].services.sync.sync_with(nodes[other].id()).await.expect("synced");
     }
@@ -89,7 +89,7 @@ async fn index_holders_name_who_holds_it_and_a_liar_only_until_somebody_asks_it(
     let others = || indexing().filter(|node| node.id() != liar.node);
     until("the liar is struck off", || others().all(|node| !named(node, key).contains(&liar.node))).await;
 
-    // One that says the same of itself when it is asked is found out by a read.
+    // A failed read exposes a member that also claims the content in its responses.
     lock(&nodes[0].velod.state).jobs.clear();
     let job = nodes[5]
         .services
@@ -117,7 +117,7 @@ async fn a_holder_that_comes_later_is_found_and_silent_members_do_not_delay() {
     assert!(sources(&nodes[1], job).is_empty());
     lock(&nodes[0].velod.state).store(b"late");
     until("it is found", || sources(&nodes[1], job) == [nodes[0].id()]).await;
-    // A job that somebody else began on velod is fed as well.
+    // A job that was started directly on velod gets sources too.
     let direct = nodes[1]
         .services
         .velod
@@ -146,7 +146,7 @@ async fn prefixes_are_resolved_over_all_members() {
     assert!(resolve("0123456789").await.is_err());
     let whole = BlobId::of(b"nowhere").to_hex();
     assert_eq!(resolve(&whole).await, Ok(blob(b"nowhere")), "a whole id is an id");
-    // Two that begin alike.
+    // Two ids with the same prefix.
     let mut twin = *tree.blob.as_bytes();
     twin[31] ^= 1;
     lock(&nodes[1].velod.state).blobs.insert(BlobId::from_bytes(twin), vec![]);
@@ -206,14 +206,14 @@ async fn what_no_member_has_comes_from_the_origin_whole() {
         matches!(mismatch, OriginError::Velod(VelodError::Refused(error)) if error.code == ErrorCode::Mismatch)
     );
     assert_eq!((*damaged, *named), (file, absent));
-    // What it did not give is not asked for again soon, and nobody relies on this node for it.
+    // Failed blobs are not retried at once, and not offered to peers.
     assert!(origin.offers(&file).is_none() && origin.offers(&absent).is_none());
     assert_eq!(origin.offers(&root.blob), Some(0));
     assert!(origin.fetch(velod, &[file, absent]).await.failed.is_empty());
     assert!(!origin.is_reading());
 }
 
-/// Puts a tree into the origin and takes it from the node that put it.
+/// Uploads a tree to the origin, and removes it from the node.
 async fn only_in_the_origin(node: &Node) -> (ObjectId, BlobId) {
     let (root, file) = tree(node);
     let origin = node.services.transfers.origin.as_ref().expect("an origin");
@@ -233,7 +233,7 @@ async fn the_origin_gives_what_is_missing_whoever_has_the_table() {
     let (root, file) = tree(&nodes[0]);
     let origin = nodes[0].services.transfers.origin.as_ref().expect("an origin");
     origin.put(&nodes[0].services.velod, root).await.expect("stored");
-    // All but the table was evicted; and the table does not come from there either.
+    // Only the table is left, and the fake velod does not transfer it either.
     lock(&nodes[0].velod.state).blobs.remove(&file);
     let job = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("the job is done", || complete(&nodes[1], job)).await;

@@ -8,7 +8,7 @@ use velo_proto::membership::GossipKey;
 use super::{Node, cluster, join};
 use crate::lock;
 
-/// Lets everybody compare with everybody.
+/// Synchronises all pairs of nodes.
 async fn compare(nodes: &[Node]) {
     for one in nodes {
         for other in nodes.iter().filter(|other| other.id() != one.id()) {
@@ -38,7 +38,7 @@ async fn a_second_holder_does_all_that_the_first_can() {
         assert_eq!(holders, ["n0", "n1"]);
     }
 
-    // The first is gone for good, and the second begins anew.
+    // The first holder fails, and the second restarts.
     net.cut(nodes[0].id(), true);
     nodes[1].restart().await;
     let second = &nodes[1].services;
@@ -48,7 +48,7 @@ async fn a_second_holder_does_all_that_the_first_can() {
     second.admission.revoke(nodes[2].id()).await.expect("revoked");
     assert!(nodes[3].services.cluster.revoked(&nodes[2].id()));
 
-    // It is back, and the second no longer holds the authority.
+    // The first holder returns, and the second releases the authority.
     net.cut(nodes[0].id(), false);
     compare(&nodes).await;
     let alive = velo_proto::membership::Liveness::Alive;
@@ -77,7 +77,7 @@ async fn revocations_on_both_sides_of_a_cut_all_hold() {
     first.services.admission.revoke(out[1]).await.expect("revoked");
     assert!(!first.services.cluster.revoked(&out[0]) && !second.services.cluster.revoked(&out[1]));
 
-    // Two members without the authority meet first. Both nodes are out for them at once, and a holder makes one list.
+    // Two ordinary members synchronise first and detect the divergence. A holder then merges the lists.
     let (one, other) = (&nodes[4], &nodes[5]);
     net.cut(other.id(), false);
     compare(&nodes[4..]).await;

@@ -1,4 +1,4 @@
-//! Control planes that meet over a network in memory: what one node alone cannot show.
+//! Tests of several control services on an in-memory network.
 
 mod alone;
 mod away;
@@ -49,17 +49,17 @@ impl Node {
         self.velod.node
     }
 
-    /// Its control plane begins anew, with the same disk and velod.
+    /// Restarts the control service with the same disk and velod.
     pub(crate) async fn restart(&mut self) {
         self.setup.profile.seeds.clear();
-        // It would take the calls back from the new one.
+        // The old task would compete with the new one for calls.
         self.serving.abort();
         (self.services, self.serving) = begin(self.setup.clone(), &self.velod, None).await;
     }
 }
 
 impl AntiEntropy {
-    /// One piece of news.
+    /// Merges one record.
     pub(crate) async fn hear(&self, from: NodeId, news: News) -> Result<bool, String> {
         self.apply_news(from, vec![news]).await.pop().expect("one answer")
     }
@@ -99,7 +99,7 @@ async fn begin(setup: Setup, velod: &Fake, origin: Option<Origin>) -> (Arc<Servi
     (services, serving)
 }
 
-/// Asks the first node to let this directory in, as a newcomer does.
+/// Joins a new data directory through the first node.
 pub(crate) async fn join(first: &Arc<Services>, dir: &TempDir, secret: [u8; 16]) -> Result<Joined, String> {
     let files = Paths::new(dir.path().to_owned());
     std::fs::create_dir_all(files.identity_dir()).expect("a folder");
@@ -115,12 +115,12 @@ pub(crate) async fn join(first: &Arc<Services>, dir: &TempDir, secret: [u8; 16])
     Ok(joined)
 }
 
-/// A cluster of `count` nodes that have met.
+/// Starts `count` synchronised nodes.
 pub(crate) async fn cluster(count: u16, origin: Option<&Path>) -> (Vec<Node>, Arc<Net>) {
     cluster_where(count, |_| origin).await
 }
 
-/// The same, where not every node knows the origin.
+/// Like [`cluster`], with a separate origin for each node.
 pub(crate) async fn cluster_where<'a>(
     count: u16,
     origin: impl Fn(u16) -> Option<&'a Path>,
@@ -128,7 +128,7 @@ pub(crate) async fn cluster_where<'a>(
     cluster_of(count, origin, |_| ()).await
 }
 
-/// The same, each with something else in its configuration.
+/// Like [`cluster_where`], with a modified configuration.
 pub(crate) async fn cluster_of<'a>(
     count: u16,
     origin: impl Fn(u16) -> Option<&'a Path>,
@@ -170,7 +170,7 @@ pub(crate) async fn cluster_of<'a>(
     (nodes, net)
 }
 
-/// Waits until something holds, for a minute at most.
+/// Waits for a condition, for at most a minute.
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     for _ in 0..6000 {
         if holds() {

@@ -1,4 +1,4 @@
-//! Any bytes: what is read as an update or a snapshot holds together, is written with the same bytes again, and can be taken back.
+//! Decodes arbitrary bytes. An accepted update or snapshot must round-trip, and an update must be reversible.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

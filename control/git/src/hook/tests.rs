@@ -1,4 +1,5 @@
-//! Real pushes to repositories with hooks. In place of `velo` there is a script that refuses everything and notes what it was asked.
+//! Tests of real pushes to repositories with hooks. A script in place of `velo` records its arguments and
+//! fails.
 
 use std::process::{Command, Output};
 
@@ -11,7 +12,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// The repository `origin.git` with a branch, one more commit beside it to push, and a node whose program refuses everything.
+    /// Creates `origin.git`, a working copy with one unpushed commit, and the failing script.
     fn new() -> Self {
         let fixture = Self { dir: tempfile::tempdir().expect("a folder") };
         fixture.program("velo", &format!("echo \"$*\" >>'{}'; exit 1", fixture.at("asked").display()));
@@ -54,7 +55,7 @@ impl Fixture {
         HookNode { program: self.at("velo"), data_dir: self.at("data") }
     }
 
-    /// As `velo repo add` does: the node has a link to the repository.
+    /// Links the repository into the data directory and installs the hooks, like `velo repo add`.
     fn install(&self, name: &str) -> bool {
         let link = self.at(&format!("data/repositories/{name}.git"));
         fs::create_dir_all(link.parent().expect("a folder")).expect("made");
@@ -71,7 +72,7 @@ impl Fixture {
         self.git(&["-C", "work", "push", "--quiet", "../origin.git", "main"]).status.success()
     }
 
-    /// What the program was asked since the last time.
+    /// Returns and clears the recorded calls.
     fn asked(&self) -> String {
         let asked = fs::read_to_string(self.at("asked")).unwrap_or_default();
         let _ = fs::remove_file(self.at("asked"));
@@ -97,13 +98,13 @@ fn no_setting_of_git_lets_a_push_pass_by() {
         fixture.asked()
     };
     assert!(refused().contains("repo receive"));
-    // Whoever pushes has a folder of hooks: those run, and Velo's as well.
+    // The user's global hooks run in addition to Velo's.
     fixture.program("global/pre-receive", &format!("cat >'{}'", fixture.at("seen").display()));
     let global = format!("[core]\n\thooksPath = {}\n", fixture.at("global").display());
     fs::write(fixture.at("gitconfig"), global).expect("written");
     assert!(refused().contains("repo receive"));
     assert!(fs::read_to_string(fixture.at("seen")).expect("it ran").contains("refs/heads/main"));
-    // The repository gets one: the same.
+    // So do the hooks in the repository's `core.hooksPath`.
     fixture.program("shared/pre-receive", "exit 1");
     let shared = fixture.at("shared");
     fixture.ok(&["-C", "origin.git", "config", "core.hooksPath", shared.to_str().expect("UTF-8")]);

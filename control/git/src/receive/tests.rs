@@ -1,4 +1,4 @@
-//! Pushes as receive-pack hands them to the hook, against real repositories.
+//! Tests of the hook `proc-receive` against real repositories.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use super::*;
 
 const NONE: &str = "0000000000000000000000000000000000000000";
 
-/// Remembers what it was told, and refuses changes of some ref.
+/// Records all calls, and refuses changes of one ref.
 #[derive(Default)]
 struct Heard {
     told: Vec<(&'static str, String)>,
@@ -76,7 +76,7 @@ impl Repository {
         path
     }
 
-    /// Pushes; what the hook reports.
+    /// Simulates a push, and returns the hook's report.
     fn push(&self, witness: &mut Heard, greeting: &str, lines: &[String]) -> Vec<String> {
         let mut input = Vec::new();
         packet::write_list(&mut input, [greeting.as_bytes()]).expect("memory");
@@ -196,7 +196,7 @@ fn the_owners_hook_gets_the_refs_that_it_is_for() {
     let repository = Repository::new();
     repository.git(&["config", "receive.procReceiveRefs", "refs/for"]);
     repository.git(&["config", "--add", "receive.procReceiveRefs", "refs"]);
-    // It reads what it is given, and says that it has made the change.
+    // The hook records its input and reports success.
     let script = r#"printf '000eversion=1\n0000'; cat >"$0.log"; printf '0015ok refs/for/main\n0000'"#;
     let log = repository.hook("proc-receive", script).with_extension("log");
     let first = &repository.commits[0];

@@ -1,4 +1,4 @@
-//! A log that somebody gets to know from its end: what joins, what has parted, and who is refused.
+//! Tests of walking a log backwards: common history, divergence and invalid signers.
 
 use velo_git::{Chain, ChainError, Link, Meeting, Position, Update};
 use velo_object::{BlobId, NodeId};
@@ -8,7 +8,7 @@ use crate::sample;
 const ONE: NodeId = NodeId::from_bytes([1; 32]);
 const TWO: NodeId = NodeId::from_bytes([2; 32]);
 
-/// A log of `count` updates that goes on after `base`; the id of each is the hash of its bytes.
+/// Appends `count` updates to `base`. The id of each is the hash of its bytes.
 fn log(base: &[Link], count: u64, epoch: u64, signer: NodeId) -> Vec<Link> {
     let mut links = base.to_vec();
     for _ in 0..count {
@@ -25,7 +25,7 @@ fn begin(head: &Link, writer: NodeId, epoch: u64, seen: Option<u64>) -> Result<C
     Chain::begin(&update.cluster, &update.repository, (writer, epoch), seen, head.clone())
 }
 
-/// Follows a log back until it is clear how it stands to `known`.
+/// Walks a log backwards until its relation to `known` is decided.
 fn follow(links: &[Link], known: Option<Position>) -> (Chain, Meeting) {
     let head = links.last().expect("not empty");
     let mut chain = begin(head, head.signer, head.update.epoch, None).expect("a good head");

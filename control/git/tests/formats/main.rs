@@ -1,4 +1,4 @@
-//! The formats of the log: version 2 byte by byte, round trips of anything, and what is refused.
+//! Tests of the log's formats: golden files, round trips and invalid input.
 
 mod chain;
 mod sample;
@@ -8,7 +8,8 @@ use std::path::Path;
 use proptest::prelude::*;
 use velo_git::{Oid, RefChange, Refs, Snapshot, Update, UpdateError};
 
-/// These files never change. `VELO_GOLDEN=write cargo test -p velo-repository golden` writes those that are missing.
+/// These files never change. `VELO_GOLDEN=write cargo test -p velo-proto golden` writes those that are
+/// missing.
 fn check_golden(name: &str, made: &[u8]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("VELO_GOLDEN").is_some_and(|what| what == "write") && !path.exists() {

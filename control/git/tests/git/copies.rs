@@ -13,7 +13,7 @@ use velo_git::{Git, ObjectFormat, Oid, RefChange, Refs, Wanted};
 
 use crate::{Scratch, assert_same, git};
 
-/// Brings a replica from where it is to what its origin has, as a log would.
+/// Updates the refs of a replica to those of its origin, as following a log would.
 fn follow(origin: &Git, replica: &Git, known: &Refs) -> Refs {
     let target = origin.refs(None).expect("refs");
     let here = replica.refs(None).expect("refs");
@@ -29,7 +29,7 @@ fn follow(origin: &Git, replica: &Git, known: &Refs) -> Refs {
     target
 }
 
-/// What `git for-each-ref` prints, byte by byte.
+/// Returns the raw output of `git for-each-ref`.
 fn listed(git: &Git) -> Vec<u8> {
     let command = ["for-each-ref", "--format=%(objectname) %(refname) %(symref)"];
     Command::new("git").arg("-C").arg(git.dir()).args(command).output().expect("git is installed").stdout
@@ -68,7 +68,7 @@ fn every_pack_that_git_reads_is_copied() {
         let of_maintenance = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("loose-");
         let found = fs::read_dir(&packs).expect("a folder").flatten().filter(of_maintenance);
         assert!(found.count() > 0, "`git maintenance` calls its packs so");
-        // Somebody has put a pack there under a name of his own.
+        // A pack with an arbitrary name.
         scratch.commit("other", 10);
         git(origin.dir(), &["repack", "-q", "-d"]);
         let entries: Vec<_> = fs::read_dir(&packs).expect("a folder").flatten().collect();
@@ -76,9 +76,9 @@ fn every_pack_that_git_reads_is_copied() {
             let kind = entry.path().extension().expect("a kind").to_string_lossy().into_owned();
             fs::rename(entry.path(), packs.join(format!("from-backup.{kind}"))).expect("renamed");
         }
-        // An index without its pack is nothing to Git.
+        // Git ignores an index without its pack.
         fs::copy(packs.join("from-backup.idx"), packs.join("pack-gone.idx")).expect("copied");
-        // A commit that is packed, and a tree and a file that are not: `git maintenance` packs so many at once, and no more.
+        // A packed commit with a loose tree and blob. The batch limit of `git maintenance` can cause this.
         let last = scratch.commit("loose", 11);
         let mut pack = Command::new("git")
             .arg("-C")
@@ -110,7 +110,7 @@ fn symbolic_refs_are_symbolic_in_copies_and_follow_their_target() {
     assert_eq!(git(replica.dir(), &["symbolic-ref", "refs/heads/master"]), "refs/heads/main");
     assert_eq!(listed(&origin), listed(&replica));
 
-    // The next update has both, and the symbolic one stays what it is.
+    // The next update changes both refs, and the symbolic one stays symbolic.
     let old = known["refs/heads/main"];
     let new = scratch.commit("main", 5);
     let moved = vec![RefChange { name: "refs/heads/main".to_owned(), old: Some(old), new: Some(new) }];
@@ -161,7 +161,7 @@ fn names_that_are_not_utf8_are_the_same_in_copies() {
 
     branch(b"caf\xe9", "main~2");
     git(origin.dir(), &["update-ref", "-d", "refs/heads/café"]);
-    // A branch gives way to one below its name, whatever bytes that has.
+    // A branch is replaced by one below it whose name is not UTF-8.
     let known = follow(&origin, &replica, &known);
     branch(b"top", "main");
     let known = follow(&origin, &replica, &known);

@@ -1,4 +1,4 @@
-//! With the real git: what leaves one repository arrives in another, and what is damaged, incomplete or contradictory changes nothing.
+//! Tests with the real Git: copies match their origin, and damaged or incomplete input changes nothing.
 
 mod copies;
 
@@ -15,7 +15,7 @@ use velo_git::{
 };
 use velo_object::{BlobId, Named};
 
-/// Runs git as a user does; what it printed.
+/// Runs Git as a user would, and returns its stdout.
 fn git(dir: &Path, arguments: &[&str]) -> String {
     let mut command = Command::new("git");
     for (name, value) in [("NAME", "A"), ("EMAIL", "a@b"), ("DATE", "1700000000 +0000")] {
@@ -108,7 +108,7 @@ impl Scratch {
         Git::new(self.path(name))
     }
 
-    /// What the replica lacks.
+    /// Packs the objects that the replica lacks.
     fn pack(&self, replica: &Git) -> (File, u64) {
         let origin = Git::new(self.path("origin.git"));
         let tips = |git: &Git| git.refs(None).expect("refs").into_values().collect::<Vec<_>>();
@@ -170,7 +170,7 @@ fn a_copy_and_then_what_changed() {
         assert_same(&origin, &replica);
         replica.check().expect("whole");
 
-        // A branch gives way to others below its name.
+        // A branch is replaced by one that is named like its directory.
         let known = target;
         git(origin.dir(), &["branch", "-q", "-m", "topic/one", "spare"]);
         git(origin.dir(), &["branch", "topic", "spare"]);
@@ -216,7 +216,7 @@ fn every_object_has_its_place_in_the_index() {
                 let Ok(Some(ObjectLocation::Packed { pack, offset_bytes })) = origin.locate(&oid) else {
                     panic!("{oid} is not packed")
                 };
-                // Git's own tool says the same.
+                // Compare with `git show-index`.
                 let index = File::open(origin.dir().join("objects/pack").join(pack.replace(".pack", ".idx")));
                 let format = format!("--object-format={}", format.name());
                 let listed = Command::new("git")
@@ -231,7 +231,7 @@ fn every_object_has_its_place_in_the_index() {
             }
         };
         check();
-        // Lost, it is made from the packs again.
+        // A deleted index is rebuilt.
         fs::remove_file(origin.dir().join("objects/pack/multi-pack-index")).expect("it was there");
         assert!(origin.renew_index().expect("renewed"));
         check();
@@ -290,7 +290,7 @@ fn damaged_and_incomplete_packs_change_nothing() {
         "{error}"
     );
 
-    // What its deltas build on is not there.
+    // The delta bases are missing.
     git(scratch.dir.path(), &["init", "-q", "--bare", "other.git"]);
     let other = Git::new(scratch.path("other.git"));
     let quarantine = Quarantine::new(&other).expect("a quarantine");
@@ -315,7 +315,7 @@ fn what_was_written_past_the_log_is_kept_under_another_name() {
     let origin = Git::new(scratch.path("origin.git"));
     let known = origin.refs(None).expect("refs");
     let main = "refs/heads/main".to_owned();
-    // Somebody wrote here, and the log says something else.
+    // A local change diverges from the log.
     let here = scratch.commit("main", 30);
     let there = known[&main];
     git(origin.dir(), &["branch", "-q", "side", &there.to_string()]);
@@ -323,7 +323,7 @@ fn what_was_written_past_the_log_is_kept_under_another_name() {
     let refs = BTreeMap::from([(main.clone(), Some(elsewhere))]);
     let wanted = Wanted { known: &known, refs, head: "refs/heads/side", node: "n2", stale: Duration::ZERO };
 
-    // A lock that nobody holds any more does not stop it.
+    // A stale lock is removed.
     fs::write(origin.dir().join("refs/heads/main.lock"), "").expect("written");
     let applied = origin.apply(&wanted).expect("applied");
     let kept = format!("{CONFLICTS}n2/heads/main-{here}");

@@ -1,17 +1,18 @@
 //! A member's signed list of the content that it holds.
 //!
-//! An entry is the first 48 bits of an id. Two of a million ids share them with a probability of 1 in 280 million, which costs one useless
-//! question. Together with the 16-bit position of a member in a [`Table`](super::Table) an entry fits into one word.
+//! An entry is the first 48 bits of an id. An id shares them with one of a million others with a probability
+//! of 1 in 280 million, which costs one useless request. Together with a member's 16-bit slot in the index,
+//! an entry fits into one word.
 
 use serde::{Deserialize, Serialize};
 use velo_object::BlobId;
 
 use crate::signed::Statement;
 
-/// The most ids in one announcement.
+/// Maximum number of ids in one announcement.
 pub const MAX_KEYS: usize = 8192;
 
-/// The most ids in an announcement that gossip spreads: a datagram has room for more than that.
+/// Maximum number of ids in a gossiped announcement, which must fit into a datagram.
 pub const MAX_HOT: usize = 16;
 
 /// The first 48 bits of an id.
@@ -19,25 +20,25 @@ pub const MAX_HOT: usize = 16;
 pub struct Key([u8; 6]);
 
 impl Key {
-    /// Of this id.
+    /// Returns the key of an id.
     pub fn of(id: &BlobId) -> Self {
         let [a, b, c, d, e, f, ..] = *id.as_bytes();
         Self([a, b, c, d, e, f])
     }
 
-    /// As a number of 48 bits, in the order of ids.
+    /// Returns the key as a 48-bit number, which sorts like the id.
     pub fn number(self) -> u64 {
         let [a, b, c, d, e, f] = self.0;
-        // As `velo_object::rendezvous::blob_number` gives it.
+        // Matches `velo_object::rendezvous::blob_number`.
         u64::from_be_bytes([0, 0, a, b, c, d, e, f])
     }
 
-    /// The first 32 bits: those that the shortest prefix has which a person may give.
+    /// Returns the first 32 bits, the shortest id prefix that users may give.
     pub fn first(self) -> u32 {
         (self.number() >> 16) as u32
     }
 
-    /// The ids that are indexed together: those with the same first 16 bits.
+    /// Returns the first 16 bits. Ids in the same range have the same index holders.
     pub fn range(self) -> u16 {
         u16::from_be_bytes([self.0[0], self.0[1]])
     }
@@ -48,11 +49,11 @@ impl Key {
 pub struct Announcement {
     /// The first bytes of the cluster's id.
     pub cluster: [u8; 8],
-    /// When it was made, in ms since the Unix epoch. Rises: what is not newer than the last is a replay.
+    /// Creation time in ms since the Unix epoch. It must increase, or the announcement counts as a replay.
     pub sent_ms: u64,
-    /// What the member holds, all or part of each.
+    /// The ids that the member holds, completely or in part.
     pub holds: Vec<Key>,
-    /// What it holds no more.
+    /// The ids that it no longer holds.
     pub dropped: Vec<Key>,
 }
 

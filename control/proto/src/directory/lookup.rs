@@ -1,4 +1,4 @@
-//! Which index holders to ask about some ids: one after the other, or all at once.
+//! Chooses the index holders to query for some ids: one after the other, or all at once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,19 +6,20 @@ use velo_object::NodeId;
 
 use crate::directory::Key;
 
-/// A search that goes on.
+/// The index holders that a search has not queried yet.
 #[derive(Debug, Default)]
 pub struct Lookup {
     unasked: BTreeMap<Key, VecDeque<NodeId>>,
 }
 
 impl Lookup {
-    /// For these ids, each with its index holders, the nearest first.
+    /// Creates a lookup from ids and their index holders, nearest first.
     pub fn new(ids: impl IntoIterator<Item = (Key, Vec<NodeId>)>) -> Self {
         Self { unasked: ids.into_iter().map(|(key, holders)| (key, holders.into())).collect() }
     }
 
-    /// The next index holder of each id that is still wanted (`all` of them), and what to ask it about. Nobody is left where this is empty.
+    /// Returns the next index holder of each `wanted` id, or `all` remaining ones, with the keys to query.
+    /// Empty if none is left.
     pub fn next(&mut self, wanted: impl Fn(Key) -> bool, all: bool) -> BTreeMap<NodeId, Vec<Key>> {
         let mut questions: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
         for (key, unasked) in &mut self.unasked {

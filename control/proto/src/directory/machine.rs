@@ -1,8 +1,8 @@
 //! One node's part in the directory, without I/O or clock. It announces what the node holds to the index holders, and indexes what others
 //! announce.
 //!
-//! The living members determine who indexes an id ([`Placement`]). When they change, the holders announce their content to the new index holders.
-//! So the index survives the loss of an index holder, and content without living holders is forgotten. All content is announced again every
+//! The live members determine who indexes an id ([`Placement`]). When they change, the holders announce their content to the new index holders.
+//! So the index survives the loss of an index holder, and content without live holders is forgotten. All content is announced again every
 //! [`RENEW`], and entries expire after [`LEASE`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -18,62 +18,64 @@ use crate::directory::{Announcement, Indexer, Key, MAX_HOT, MAX_KEYS, Placement,
 use crate::refs::CLOCK_SKEW_MS;
 use crate::signed::{self, Signed};
 
-/// How often everything is announced again.
+/// Interval at which all content is announced again.
 pub const RENEW: Duration = Duration::from_secs(30 * 60);
-/// How long an announcement is believed.
+/// Lifetime of an index entry.
 pub const LEASE: Duration = Duration::from_secs(95 * 60);
-/// How long a node is believed to get what it asked for.
+/// Time for which a requester counts as fetching an id.
 const PULL_LEASE: Duration = Duration::from_secs(30);
-/// How long changes of the members are gathered.
+/// Time for which membership changes are batched.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Signatures that are checked together.
+/// Number of signatures that are verified together.
 const BATCH: usize = 64;
-/// How long the first of them waits for the others.
+/// Maximum wait for a batch to fill.
 const BATCH_WAITS: Duration = Duration::from_millis(20);
-/// Announcements of one node that wait for an answer at once.
+/// Maximum number of announcements that await a response.
 const IN_FLIGHT: usize = 16;
-/// The first and the longest pause after an announcement that was not taken.
+/// Initial and maximum delay after a refused announcement.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// How often the table is looked through.
+/// Interval at which expired entries are removed.
 const PURGE: Duration = Duration::from_secs(60);
-/// How many members must have asked for something lately for its holders to spread that by gossip.
+/// Number of recent requesters that makes content hot. Holders announce hot content by gossip.
 const HOT: usize = 8;
-/// How long they count, and the least time between two such announcements of a node.
+/// Window in which requesters are counted, and minimum interval between two gossiped announcements.
 const HOT_FOR: Duration = Duration::from_secs(30);
-/// How long they are believed.
+/// Lifetime of a gossiped entry.
 const HOT_LEASE: Duration = Duration::from_secs(120);
-/// Ids of which it is counted who asks.
+/// Maximum number of ids whose requesters are counted.
 const MAX_COUNTED: usize = 1024;
-/// How many entries a member may strike off between two looks through the table.
+/// Maximum number of entries that one member may invalidate between two purges.
 const MAX_DISPROVED: usize = 256;
-/// How long it takes for each member until everybody may be asked about the same again.
+/// Minimum interval between two broadcast queries for an id, per member of the cluster.
 const EACH_ASKED: Duration = Duration::from_millis(20);
-/// Of those who get an id, how many are named to all who ask, so that they agree on who reads it from the origin.
+/// Number of fetching nodes that every response includes, so that all agree on which node reads the origin.
 const READERS: usize = 4;
-/// Of those of the asker's zone who get it, how many are named to all there: its front (`velo_swarm::neighbours`), which reads it for the others.
+/// Number of fetching nodes of the requester's zone that every response includes. They are the zone gateways,
+/// which fetch for the others.
 const FRONT: usize = 16;
-/// Of those who hold it, how many are named however many get it.
+/// Number of holders that a response includes, however many nodes are fetching.
 const HOLDERS: usize = 8;
-/// What an index holder may name beyond what was asked for.
+/// Maximum number of nodes in a response beyond the requested limit.
 pub const MORE: usize = READERS + FRONT + HOLDERS;
 
-/// What became of an announcement.
+/// The outcome of sending an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     /// It is in the index.
     Taken,
-    /// It is to come again, after this time at least.
+    /// It must be sent again after at least this delay.
     Later(Duration),
 }
 
-/// What is to be told to one index holder.
+/// The unacknowledged changes for one index holder.
 #[derive(Debug)]
 struct Pending {
     news: BTreeMap<Key, bool>,
     /// Sent and not answered.
     sent: Vec<(Key, bool)>,
-    /// The last key that was sent: the next announcement goes on behind it, so that what is refused again and again leaves the others their turn.
+    /// The last key sent. The next announcement continues after it, so that repeatedly refused keys do not
+    /// starve the others.
     last: Option<Key>,
     not_before: Instant,
     pauses: Backoff,
@@ -92,9 +94,9 @@ pub struct Directory {
     node: NodeId,
     zone: String,
     cluster: [u8; 8],
-    /// By the members that live now.
+    /// Based on the current live members.
     placement: Placement,
-    /// By which everything was announced.
+    /// The placement for which the content has been announced.
     told: Placement,
     settle_at: Option<Instant>,
     own: Vec<Key>,
@@ -107,17 +109,18 @@ pub struct Directory {
     received: Vec<Received>,
     check_at: Option<Instant>,
     verdicts: VecDeque<(u64, Result<(), Refusal>)>,
-    /// When everybody was last asked about what no index holder knew.
+    /// Time of the last broadcast query for each key.
     asked_all: HashMap<Key, Instant>,
-    /// How many entries each member has struck off since the table was last looked through.
+    /// Number of entries that each member has invalidated since the last purge.
     disproved: HashMap<NodeId, usize>,
-    /// Who has lately asked this node for what it holds, to get it.
+    /// The recent requesters of local content.
     askers: BTreeMap<Key, BTreeSet<NodeId>>,
     spread_at: Instant,
 }
 
 impl Directory {
-    /// That of a node which holds nothing yet and knows nobody. `spread`, below 1, is drawn: nodes that start together do not renew together.
+    /// Creates an empty directory. `spread` is a random number in `0..1`, so that nodes that start together
+    /// do not renew together.
     pub fn new(now: Instant, node: NodeId, zone: &str, cluster: &[u8; 32], spread: f64) -> Self {
         Self {
             node,
@@ -156,7 +159,7 @@ impl Directory {
         self.last_ms
     }
 
-    /// The members that live now, this one among them.
+    /// Sets the live members, including this node.
     pub fn handle_members(&mut self, now: Instant, members: impl IntoIterator<Item = Indexer>) {
         let placement = Placement::new(members);
         if placement != self.placement {
@@ -165,7 +168,7 @@ impl Directory {
         }
     }
 
-    /// All that this node holds now.
+    /// Sets the complete list of local content.
     pub fn handle_holdings(&mut self, now: Instant, mut keys: Vec<Key>) {
         keys.sort_unstable();
         keys.dedup();
@@ -179,7 +182,7 @@ impl Directory {
         }
     }
 
-    /// Notes news for those who are to hear it.
+    /// Queues changes for the index holders that `whom` selects.
     fn tell(
         &mut self,
         now: Instant,
@@ -204,7 +207,8 @@ impl Directory {
         }
     }
 
-    /// The next announcement, to be signed, and whom it is for. [`Directory::handle_delivery`] is to follow.
+    /// Returns the next announcement to sign and send, with its recipient. Report the outcome to
+    /// [`Directory::handle_delivery`].
     pub fn poll_transmit(&mut self, now: Instant, wall_ms: u64) -> Option<(NodeId, Announcement)> {
         if self.in_flight >= IN_FLIGHT {
             return None;
@@ -234,7 +238,7 @@ impl Directory {
         Some((*node, announcement))
     }
 
-    /// What became of the announcement to this node.
+    /// Handles the outcome of the announcement to `node`.
     pub fn handle_delivery(&mut self, now: Instant, node: NodeId, delivery: Delivery) {
         let Some(pending) = self.pending.get_mut(&node).filter(|pending| !pending.sent.is_empty()) else {
             return;
@@ -255,7 +259,7 @@ impl Directory {
         }
     }
 
-    /// An announcement has come from a member. Its verdict bears the ticket.
+    /// Queues a received announcement. [`Directory::poll_verdict`] returns the result under `ticket`.
     pub fn receive(&mut self, now: Instant, ticket: u64, from: NodeId, signed: Signed) {
         self.received.push(Received { ticket, from, signed });
         if self.received.len() >= BATCH {
@@ -265,12 +269,12 @@ impl Directory {
         }
     }
 
-    /// What became of an announcement that was received.
+    /// Returns the ticket and result of the next processed announcement.
     pub fn poll_verdict(&mut self) -> Option<(u64, Result<(), Refusal>)> {
         self.verdicts.pop_front()
     }
 
-    /// When [`Directory::handle_timeout`] is to be called.
+    /// Returns when to call [`Directory::handle_timeout`].
     pub fn poll_timeout(&self) -> Instant {
         let waiting = self.pending.values().filter(|pending| pending.sent.is_empty());
         let again =
@@ -279,7 +283,7 @@ impl Directory {
         due.fold(self.renew_at.min(self.purge_at), Instant::min)
     }
 
-    /// Does what is due.
+    /// Runs the expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.check_at.is_some_and(|at| at <= now) {
             self.check(now);
@@ -325,7 +329,7 @@ impl Directory {
         }
     }
 
-    /// Announces what this node holds to those who index it only since the members changed.
+    /// Announces the local content to its new index holders after a membership change.
     fn hand_over(&mut self, now: Instant) {
         let before = std::mem::replace(&mut self.told, self.placement.clone());
         let own = std::mem::take(&mut self.own);
@@ -340,7 +344,7 @@ impl Directory {
         self.pending.retain(|node, pending| !pending.sent.is_empty() || told.is_member(node));
     }
 
-    /// A member gets this and has asked this node for it.
+    /// Records that a member wants to fetch this content from this node.
     pub fn note_asker(&mut self, key: Key, asker: NodeId) {
         let room = self.askers.len() < MAX_COUNTED || self.askers.contains_key(&key);
         if room && self.own.binary_search(&key).is_ok() {
@@ -351,7 +355,7 @@ impl Directory {
         }
     }
 
-    /// What is to be signed and spread by gossip: what this node holds and many have asked for. To be called now and then.
+    /// Returns an announcement of hot local content to sign and gossip, if one is due. Call it periodically.
     pub fn poll_hot(&mut self, now: Instant, wall_ms: u64) -> Option<Announcement> {
         let hot: Vec<Key> = self
             .askers
@@ -372,19 +376,20 @@ impl Directory {
         Some(Announcement { cluster: self.cluster, sent_ms: self.last_ms, holds: hot, dropped: Vec::new() })
     }
 
-    /// What gossip has brought, whose signature is checked.
+    /// Indexes a gossiped announcement whose signature has been verified.
     pub fn note_hot_holdings(&mut self, now: Instant, node: NodeId, said: &Announcement) {
         if said.cluster == self.cluster && said.holds.len() <= MAX_HOT && node != self.node {
             let _ = self.table.take(now, node, said, HOT_LEASE, self.placement.members());
         }
     }
 
-    /// Who indexes this id, the nearest first. This node may be among them.
+    /// Returns the index holders of a key, nearest first. This node may be among them.
     pub fn indexers(&self, key: Key) -> Vec<NodeId> {
         self.placement.of(key, &self.zone)
     }
 
-    /// Who of the living has this or gets it, `most` at most: chosen for `asker`, who gets it too if `pulling`.
+    /// Returns live members that hold or fetch this id: at most `most` plus [`MORE`]. If `pulling`, records
+    /// `asker` as fetching it.
     pub fn find(&mut self, now: Instant, key: Key, asker: NodeId, pulling: bool, most: usize) -> Vec<NodeId> {
         let (mut found, mut pullers) = self.table.find(now, key);
         if pulling {
@@ -396,7 +401,7 @@ impl Directory {
         let may = |node: &NodeId| *node != asker && self.placement.is_member(node);
         found.retain(may);
         pullers.retain(may);
-        // Which ones are named differs from asker to asker, but for those that all are to know.
+        // The selection varies by requester, except for the nodes that all must know.
         let (zone, asked_by) = (self.placement.zone(&asker), node_key(&asker));
         let is_near = |node: &NodeId| self.placement.zone(node) == zone;
         let order = |node: &NodeId| (!is_near(node), weight(asked_by, node_key(node)));
@@ -411,7 +416,7 @@ impl Directory {
         if found.len() <= most {
             return found;
         }
-        // The near ones, but a quarter from elsewhere.
+        // Prefer the requester's zone, but take a quarter from other zones.
         found.sort_by_cached_key(order);
         let near = found.partition_point(is_near);
         let from_near = near.min((most * 3 / 4).max(most.saturating_sub(found.len() - near)));
@@ -424,17 +429,18 @@ impl Directory {
         found
     }
 
-    /// Who of the living holds something whose id begins with these 32 bits.
+    /// Returns the live holders of ids with this 32-bit prefix.
     pub fn begin_with(&self, now: Instant, first: u32) -> Vec<NodeId> {
         let mut nodes = self.table.begin_with(now, first);
         nodes.retain(|node| self.placement.is_member(node));
         nodes
     }
 
-    /// `reporter` has read from a member that has not what it says. Whether it was listed: it is no more, until it announces that again.
+    /// Removes the entry of a holder that, according to `reporter`, lacks the content. Returns whether it was
+    /// removed.
     pub fn disprove(&mut self, reporter: NodeId, node: NodeId, key: Key) -> bool {
         let disproved = self.disproved.entry(reporter).or_default();
-        // Nobody can empty the index of others.
+        // The limit keeps a member from emptying the index.
         if *disproved >= MAX_DISPROVED && reporter != self.node {
             return false;
         }
@@ -443,7 +449,7 @@ impl Directory {
         listed
     }
 
-    /// Whether everybody may be asked about these now, of whom no index holder knows anything: the more members there are, the less often.
+    /// Rate-limits broadcast queries for keys without a known holder. The interval grows with the cluster.
     pub fn may_ask_all(&mut self, now: Instant, keys: &[Key]) -> bool {
         let pause = (EACH_ASKED * self.placement.members() as u32).min(PURGE);
         let fresh = |at: &Instant| now.saturating_duration_since(*at) < pause;
@@ -454,18 +460,18 @@ impl Directory {
         true
     }
 
-    /// How much is indexed here.
+    /// Returns the size of the local index.
     pub fn counts(&self) -> TableCounts {
         self.table.counts()
     }
 
-    /// How many announcements are still to be made or answered.
+    /// Returns the number of index holders with unacknowledged changes.
     pub fn unsaid(&self) -> usize {
         self.pending.len()
     }
 }
 
-/// What stands in announcements for the cluster.
+/// Returns the prefix of the cluster id that announcements contain.
 fn cluster_bytes(cluster: &[u8; 32]) -> [u8; 8] {
     let [a, b, c, d, e, f, g, h, ..] = *cluster;
     [a, b, c, d, e, f, g, h]

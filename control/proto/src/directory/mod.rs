@@ -1,10 +1,13 @@
 //! The directory: which members hold what.
 //!
-//! - A few members in each zone index an id ([`Placement`]). Holders announce their content to them ([`Directory`]), signed.
-//! - A search asks the index holders, the nearest first ([`Lookup`]), and then the members that they name.
-//! - If the index names no holder, all members are asked, less often in larger clusters.
-//! - An index entry is only a hint. The named members say themselves what they have, and wrong entries are removed.
-//! - Holders of content that many ask for at once also announce it by gossip.
+//! - Ids are divided into 65,536 ranges, each with two index holders in every zone ([`Placement`]). Holders
+//!   send them signed announcements ([`Directory`]).
+//! - A search queries the index holders, nearest first ([`Lookup`]), and then the members that they list. A
+//!   node that fetches an id notifies all its index holders, and is listed from then on.
+//! - If the index lists no holder, all members are queried, less often in larger clusters.
+//! - An index entry is only a hint. It is removed if a response or a failed read shows that the member lacks
+//!   the content.
+//! - Holders also announce frequently requested content by gossip.
 //!
 //! This module decides; `velo-control` carries it out.
 //!

@@ -1,4 +1,4 @@
-//! Which members index which ids: two in each zone, chosen by rendezvous hashing over the living members.
+//! Assigns ids to index holders: two in each zone, chosen by rendezvous hashing over the live members.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,17 @@ use crate::directory::Key;
 
 /// Index holders of an id in each zone.
 pub const PER_ZONE: usize = 2;
-/// The most zones that index an id; where there are more, hashing chooses.
+/// Maximum number of zones that index an id. Hashing chooses among more.
 const MAX_ZONES: usize = 8;
 
-/// A member that lives, and since when: one that began anew has an empty index.
+/// A live member. The start time is part of its identity, because a restart empties its index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Indexer {
     /// The member.
     pub node: NodeId,
     /// Its zone.
     pub zone: String,
-    /// When its control plane began, in ms since the Unix epoch.
+    /// Start time of its control service, in ms since the Unix epoch.
     pub started_ms: u64,
 }
 
@@ -30,14 +30,14 @@ struct Holder {
     key: u64,
 }
 
-/// Who indexes what.
+/// The assignment of id ranges to index holders.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placement {
     zones: BTreeMap<String, Vec<Holder>>,
 }
 
 impl Placement {
-    /// Among these.
+    /// Creates the placement for these members.
     pub fn new(members: impl IntoIterator<Item = Indexer>) -> Self {
         let mut zones: BTreeMap<String, Vec<Holder>> = BTreeMap::new();
         for Indexer { node, zone, started_ms } in members {
@@ -47,23 +47,23 @@ impl Placement {
         Self { zones }
     }
 
-    /// How many there are.
+    /// Returns the number of members.
     pub fn members(&self) -> usize {
         self.zones.values().map(Vec::len).sum()
     }
 
-    /// The zone of one of them.
+    /// Returns the zone of a member.
     pub fn zone(&self, node: &NodeId) -> Option<&str> {
         let holds = |places: &[Holder]| places.binary_search_by_key(node, |place| place.node).is_ok();
         self.zones.iter().find(|(_, places)| holds(places)).map(|(zone, _)| zone.as_str())
     }
 
-    /// Whether it is one of them.
+    /// Returns whether a node is in this placement.
     pub fn is_member(&self, node: &NodeId) -> bool {
         self.zone(node).is_some()
     }
 
-    /// The index holders of a range of ids, with the time at which each began; those in the zone `near` come first.
+    /// Returns the index holders of a range with their start times, those of the zone `near` first.
     pub fn holders(&self, range: u16, near: &str) -> Vec<(NodeId, u64)> {
         let heaviest = |places: &[Holder]| {
             let mut best = [(0, None); PER_ZONE];
@@ -85,7 +85,7 @@ impl Placement {
         zones.into_iter().flat_map(|(_, best)| best).filter_map(|(_, holder)| holder).collect()
     }
 
-    /// Those of one id, without their times.
+    /// Returns the index holders of a key, those of the zone `near` first.
     pub fn of(&self, key: Key, near: &str) -> Vec<NodeId> {
         self.holders(key.range(), near).into_iter().map(|(node, _)| node).collect()
     }

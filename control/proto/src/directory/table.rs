@@ -1,4 +1,4 @@
-//! What an index holder stores: which members hold an id, and which are getting it. The table has a size limit, and its entries expire.
+//! The index: the members that hold or fetch each id. Its size is limited, and its entries expire.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -8,32 +8,32 @@ use velo_object::NodeId;
 use crate::directory::{Announcement, Key};
 use crate::membership::MAX_MEMBERS;
 
-/// The most entries of a table, in all. A member's share is this by the number of members, and a member needs less the more there are.
+/// Maximum number of entries. Members have equal shares; in a larger cluster each needs less here.
 pub const MAX_ENTRIES: usize = 4 << 20;
-/// The most pulls that are remembered of one member.
+/// Maximum number of recorded fetches of one member.
 const MAX_PULLS: u32 = 4096;
-/// The most pulls in all.
+/// Maximum number of recorded fetches in total.
 const MAX_ALL_PULLS: usize = 256 << 10;
-/// What checking an announcement costs, in ids.
+/// Cost of verifying an announcement, in ids of the rate limit.
 const ANNOUNCEMENT_COSTS: u64 = 32;
-/// How often a member may announce all that it may have here.
+/// Time in which a member's token bucket refills completely.
 const ALL_AGAIN: Duration = Duration::from_secs(600);
 /// The longest time that an announcement in a session can be delayed. Its call has ended by then.
 const DELAYED_AT_MOST: Duration = Duration::from_secs(30);
 
-/// Why an announcement is not taken.
+/// The reason for refusing an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Its signature is not that of its sender, or it is none.
+    /// It is malformed or not signed by its sender.
     #[error("the announcement is malformed or not signed by its sender")]
     Signature,
     /// It is not newer than the last.
     #[error("the announcement is older than the previous one")]
     Replay,
-    /// The sender announces too much in too little time.
+    /// The sender exceeds its rate limit.
     #[error("too many announcements: retry in {0:?}")]
     TooFast(Duration),
-    /// The sender holds more than there is room for.
+    /// The sender exceeds its share of the table.
     #[error("there is no room here for more ids of this member")]
     Full,
 }
@@ -44,34 +44,34 @@ struct Sender {
     entries: u32,
     pulls: u32,
     last_ms: u64,
-    /// When its last announcement was taken.
+    /// Time of its last accepted announcement.
     taken: Instant,
-    /// Ids that it may still announce now.
+    /// Token bucket, in ids.
     allowance: u64,
     refilled: Instant,
 }
 
-/// How much a table holds.
+/// The size of an index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TableCounts {
     /// Members that have announced something.
     pub senders: usize,
-    /// Ids times their holders.
+    /// Pairs of id and holder.
     pub entries: usize,
-    /// Pulls.
+    /// Pairs of id and fetching member.
     pub pulls: usize,
 }
 
-/// Who holds what.
+/// The index of one node.
 #[derive(Debug)]
 pub struct Table {
     base: Instant,
     places: HashMap<NodeId, u16>,
     senders: Vec<Sender>,
     free: Vec<u16>,
-    /// An id's 48 bits and its holder's place → when that expires, in seconds after `base`.
+    /// Key (48 bits) and holder's slot (16 bits) → expiry in seconds after `base`.
     held: BTreeMap<u64, u32>,
-    /// Likewise for those who get it.
+    /// The same for members that are fetching.
     pulled: BTreeMap<u64, u32>,
 }
 
@@ -80,7 +80,6 @@ fn word(key: Key, place: u16) -> u64 {
 }
 
 impl Table {
-    /// An empty one.
     pub fn new(now: Instant) -> Self {
         Self {
             base: now,
@@ -92,7 +91,6 @@ impl Table {
         }
     }
 
-    /// How much it holds.
     pub fn counts(&self) -> TableCounts {
         TableCounts { senders: self.places.len(), entries: self.held.len(), pulls: self.pulled.len() }
     }
@@ -132,10 +130,10 @@ impl Table {
         }
     }
 
-    /// Takes over what a member has signed. Of `members`, each has an equal share of the table.
+    /// Applies a verified announcement. Each of the `members` has an equal share of the table.
     ///
     /// # Errors
-    /// [`Refusal`]. Of one that is [`Refusal::Full`], what there was room for has been taken.
+    /// [`Refusal`]. After [`Refusal::Full`], the entries that fit have been added.
     pub fn take(
         &mut self,
         now: Instant,
@@ -151,7 +149,7 @@ impl Table {
         if announcement.sent_ms <= sender.last_ms {
             return Err(Refusal::Replay);
         }
-        // Twice its share at once, so that what has moved can follow what was renewed.
+        // The burst is twice the share, so that a change of placement can directly follow a renewal.
         let most = 2 * share + 64 * ANNOUNCEMENT_COSTS;
         let passed = now.saturating_duration_since(sender.refilled).as_millis() as u64;
         let refill = most.saturating_mul(passed) / ALL_AGAIN.as_millis() as u64;
@@ -183,7 +181,7 @@ impl Table {
         if refused { Err(Refusal::Full) } else { Ok(()) }
     }
 
-    /// A member gets this now.
+    /// Records that a member is fetching an id.
     pub fn pulls(&mut self, now: Instant, node: NodeId, key: Key, lease: Duration) {
         let until = self.seconds(now + lease);
         let Some(place) = self.place(now, node) else { return };
@@ -196,7 +194,7 @@ impl Table {
         }
     }
 
-    /// Who has said to hold this, and who gets it.
+    /// Returns the holders of an id, and the members that fetch it.
     pub fn find(&self, now: Instant, key: Key) -> (Vec<NodeId>, Vec<NodeId>) {
         let now = self.seconds(now);
         let of = |entries: &BTreeMap<u64, u32>| {
@@ -206,7 +204,7 @@ impl Table {
         (of(&self.held), of(&self.pulled))
     }
 
-    /// Who has said to hold something whose id begins with these 32 bits.
+    /// Returns the holders of ids with this 32-bit prefix.
     pub fn begin_with(&self, now: Instant, first: u32) -> Vec<NodeId> {
         let now = self.seconds(now);
         let from = u64::from(first) << 32;
@@ -218,7 +216,8 @@ impl Table {
         nodes
     }
 
-    /// A member has not what it says. Whether that was in the table. Who gets something may well have nothing of it yet.
+    /// Removes a holder's entry, and returns whether it existed. Fetch entries stay, because a fetching
+    /// member may have no piece yet.
     pub fn disprove(&mut self, node: NodeId, key: Key) -> bool {
         let Some(&place) = self.places.get(&node) else { return false };
         let sender = &mut self.senders[usize::from(place)];
@@ -227,7 +226,7 @@ impl Table {
         held
     }
 
-    /// Forgets what has expired, and members of whom nothing is left.
+    /// Removes expired entries, and senders without entries.
     pub fn purge(&mut self, now: Instant) {
         let seconds = self.seconds(now);
         let senders = &mut self.senders;
@@ -244,7 +243,8 @@ impl Table {
         let free = &mut self.free;
         self.places.retain(|_, place| {
             let sender = &senders[usize::from(*place)];
-            // Whoever is remembered for long enough cannot come back with old announcements, nor with a new allowance.
+            // Keep a sender for a while, so that it can neither replay announcements nor reset its rate
+            // limit.
             let stays = sender.entries > 0
                 || sender.pulls > 0
                 || now.saturating_duration_since(sender.refilled) < 2 * ALL_AGAIN;

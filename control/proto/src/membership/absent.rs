@@ -1,13 +1,15 @@
-//! Decides which records of absent members a node forgets. Autoscaling replaces all members of a cluster many times a year.
+//! Expires the records of absent members. Autoscaling replaces all members of a cluster many times a year.
 //!
-//! A member is *long absent* if it does not take part and its record is older than [`RECORD_LIFETIME`]. Running members sign their records again
-//! every week. A node keeps the newest [`KEPT_ABSENT`] records of long absent members, so a cluster with few changes forgets nobody. It also keeps
-//! the holders of the authority, and the signers of what it stores: newcomers accept only what a known member has signed.
+//! A member is *long absent* if it is inactive and its record is older than [`RECORD_LIFETIME`]. Running
+//! members sign their records again every week. A node keeps the newest [`KEPT_ABSENT`] records of long
+//! absent members, so nothing expires in a stable cluster. It also keeps the holders of the authority, and
+//! the signers of stored records, because new nodes accept only signatures of known members.
 //!
-//! A forgotten member can return. It renews its certificate at a holder of the authority and publishes a new record.
+//! An expired member can return. It renews its certificate at a holder of the authority and publishes a new
+//! record.
 //!
-//! Nodes forget at different times, and older releases forget only when their table is full. So a node accepts every record, but it does not pass on
-//! or ask for a record that it would forget.
+//! Nodes expire records at different times, and older releases only when their table is full. So a node
+//! accepts every record, but neither forwards nor requests one that it would expire.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -16,22 +18,22 @@ use velo_object::NodeId;
 
 use super::RosterEntry;
 
-/// How long the record of an absent member is kept at least, unless the table is full.
+/// Minimum retention of an absent member's record, unless the table is full.
 pub const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
-/// How many records of long absent members are kept without another reason.
+/// Number of records of long absent members that are kept unconditionally.
 pub const KEPT_ABSENT: usize = 500;
 
-/// The result of the last search for records to forget.
+/// The cutoff of the last expiry pass.
 #[derive(Debug, Default)]
 pub(super) struct Horizon {
-    /// Records with a lower version are forgotten.
+    /// Records with a lower version expire.
     version: u64,
     /// Members whose records stay although they are older.
     needed: BTreeSet<NodeId>,
 }
 
 impl Horizon {
-    /// The horizon of a table.
+    /// Computes the cutoff for these entries.
     pub fn new<'a>(
         entries: impl Iterator<Item = &'a RosterEntry>,
         now_ms: u64,

@@ -1,8 +1,9 @@
-//! Which members a node accepts from gossip. By itself, foca would remember every name that anybody sends.
+//! Limits the members that a node accepts from gossip. By itself, foca would store every identity that it
+//! receives.
 //!
-//! Whoever has the gossip key can send names of members that do not exist. Therefore names without a signed record share a small number of places,
-//! and nodes that have spoken themselves have places of their own. Invented names cannot displace real members, and the memory for both is
-//! limited.
+//! Anyone with the gossip key can invent members. So identities without a signed record share a small quota,
+//! and nodes that have sent a datagram themselves have a separate one. Invented identities cannot displace
+//! real members, and memory stays bounded.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,20 +15,20 @@ use velo_object::NodeId;
 use super::MAX_MEMBERS;
 use super::machine::Peer;
 
-/// The most members whose record has not come yet: of those that were only heard of, and of those that have spoken themselves.
+/// Maximum number of members without a record. It applies separately to direct senders and to all others.
 pub(super) const MAX_UNPROVEN: usize = 1024;
 
-/// Who is known, and whose record is.
+/// The members that foca may store.
 pub(super) struct Admission {
     me: Peer,
-    /// Who sealed the datagram that is being read.
+    /// The authenticated sender of the current datagram.
     sender: NodeId,
     known: HashSet<NodeId>,
-    /// Of all nodes, known or not, those whose record has come.
+    /// The nodes with a signed record, whether or not foca knows them.
     proven: HashSet<NodeId>,
-    /// Of those without a record, who has spoken itself.
+    /// The nodes without a record that have sent a datagram themselves.
     spoken: HashSet<NodeId>,
-    /// How many of the others there are.
+    /// Number of other known nodes without a record.
     hearsay: usize,
     refused: u64,
 }
@@ -51,12 +52,12 @@ impl Admission {
         self.sender = sender;
     }
 
-    /// This node has a new name.
+    /// Updates this node's gossip identity.
     pub fn renamed(&mut self, me: Peer) {
         self.me = me;
     }
 
-    /// The record of `node` has come.
+    /// Notes that the record of `node` has arrived.
     pub fn prove(&mut self, node: NodeId) {
         if self.proven.len() >= MAX_MEMBERS || !self.proven.insert(node) {
             return;
@@ -66,14 +67,14 @@ impl Admission {
         }
     }
 
-    /// A node is no member any more.
+    /// Removes the record of a former member.
     pub fn forget(&mut self, node: &NodeId) {
         if self.proven.remove(node) && self.known.contains(node) {
             self.hearsay += 1;
         }
     }
 
-    /// Those that foca still knows.
+    /// Resets the known members to those that foca still stores.
     pub fn recount(&mut self, members: impl Iterator<Item = NodeId>) {
         self.known = members.collect();
         self.spoken.retain(|node| self.known.contains(node));
@@ -90,7 +91,7 @@ impl Admission {
         self.refused
     }
 
-    /// Whether a member may be remembered of which somebody speaks.
+    /// Admits a member that a datagram mentions, if its quota allows.
     fn admit(&mut self, node: NodeId) -> bool {
         if node == self.me.node || self.known.contains(&node) {
             return true;
@@ -105,7 +106,7 @@ impl Admission {
         true
     }
 
-    /// Whether a member may be remembered that speaks itself.
+    /// Admits the sender of a datagram, if a quota allows.
     fn admit_sender(&mut self, node: NodeId) -> bool {
         let proven = self.proven.contains(&node);
         if proven || self.spoken.contains(&node) {
@@ -122,7 +123,7 @@ impl Admission {
     }
 }
 
-/// Why a datagram is not read.
+/// The reason for dropping a datagram.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unread {
     #[error(transparent)]
@@ -133,7 +134,7 @@ pub(super) enum Unread {
     Full(NodeId),
 }
 
-/// foca's format, which only lets admitted members through.
+/// foca's codec, restricted to admitted members.
 pub(super) struct Admitting {
     codec: PostcardCodec,
     admission: Arc<Mutex<Admission>>,
@@ -172,7 +173,7 @@ impl Codec<Peer> for Admitting {
         if admission.admit(member.id().node) {
             return Ok(member);
         }
-        // In its place, what changes nothing: that this node is alive.
+        // Substitute an update without effect: that this node is alive.
         Ok(Member::new(admission.me.clone(), Incarnation::default(), State::Alive))
     }
 }

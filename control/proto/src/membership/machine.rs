@@ -1,6 +1,6 @@
 //! The gossip protocol without I/O or clock: foca (SWIM) over sealed datagrams, its timers, and the members' records.
 //!
-//! The caller passes in the time. After each call it fetches what is to be sent and what has happened.
+//! The caller passes in the time, and polls for datagrams and events after each call.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -23,14 +23,14 @@ use crate::signed::Signed;
 
 /// The largest datagram before it is sealed.
 pub const MAX_PACKET_BYTES: usize = 1300;
-/// Records and serials that may wait to be taken; what comes then is dropped, and anti-entropy brings it again.
+/// Maximum number of queued events. Further ones are dropped; anti-entropy recovers lost records.
 const MAX_WAITING: usize = 1024;
-/// How often it is looked which members foca has forgotten.
+/// Interval at which the admitted members are reconciled with foca's.
 const RECOUNT: Duration = Duration::from_secs(60);
-/// How often it is said that a key is not known.
+/// Minimum interval between two reports of an unknown key.
 const WARN_AGAIN: Duration = Duration::from_secs(2);
 
-/// What gossip needs to know.
+/// The configuration of gossip.
 #[derive(Debug)]
 pub struct GossipOptions {
     /// This node.
@@ -39,33 +39,33 @@ pub struct GossipOptions {
     pub cluster: [u8; 32],
     /// Higher at every start: milliseconds since the epoch.
     pub generation: u64,
-    /// Where others reach it.
+    /// Its advertised gossip address.
     pub advertised: SocketAddr,
-    /// The keys, shared with who hands them out.
+    /// The keys, shared with the service that updates them.
     pub keyring: Arc<Mutex<Keyring>>,
 }
 
-/// What gossip hears.
+/// An event from gossip.
 #[derive(Debug)]
 pub enum GossipEvent {
     /// A member's record that was not known.
     Record(Box<CheckedMember>),
-    /// A member answers, or does not any more.
+    /// A member's liveness has changed.
     Liveness(NodeId, Liveness),
-    /// The authority has signed a list of revocations with this number.
+    /// The authority has signed a revocation list with this number.
     RevokedSerial(u64),
-    /// Somebody uses a key that this node has not got.
+    /// A datagram uses an unknown key.
     UnknownEpoch,
-    /// What a member holds that many ask for.
+    /// A member announces hot content.
     Holds(NodeId, Box<Announcement>),
     /// Another process runs with this node's identity.
     Duplicate(Duplicate),
 }
 
-/// How much a [`Machine`] remembers: all of it is bounded, whatever others send.
+/// The size of a [`Machine`]'s state, which is bounded whatever peers send.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GossipCounts {
-    /// Members, those that are down among them.
+    /// Members, including those that are down.
     pub members: usize,
     /// Of these, members whose record has not come yet.
     pub unproven: usize,
@@ -75,11 +75,11 @@ pub struct GossipCounts {
     pub records: usize,
     /// Timers.
     pub timers: usize,
-    /// Names of members that were not taken in since the start, for want of room.
+    /// Identities refused since the start because a quota was full.
     pub refused: u64,
 }
 
-/// What is spread beside foca's own updates.
+/// A broadcast in addition to foca's own updates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Item {
     Record(Signed),
@@ -87,7 +87,7 @@ enum Item {
     Holds(Signed),
 }
 
-/// How foca names a member: by its node; the rest is where and since when.
+/// A member's identity in foca. The node id is the key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Peer {
     pub node: NodeId,
@@ -129,20 +129,20 @@ impl Invalidates for Key {
     }
 }
 
-/// An item that is not handed on.
+/// An invalid broadcast, which is not forwarded.
 #[derive(Debug, thiserror::Error)]
 #[error("a gossip item was rejected: {0}")]
 struct Refused(String);
 
-/// Records and serials that were heard and nobody has taken yet.
+/// Events from broadcasts that have not been polled yet.
 type Heard = Arc<Mutex<VecDeque<GossipEvent>>>;
 
-/// The newest of what each member has spread.
+/// The newest broadcasts of each member.
 #[derive(Default)]
 struct Newest {
     /// Versions of records.
     versions: HashMap<NodeId, u64>,
-    /// When it last spread what it holds.
+    /// Timestamps of announcements.
     holds: HashMap<NodeId, u64>,
 }
 
@@ -171,7 +171,7 @@ impl BroadcastHandler<Peer> for Items {
                 let node = signed.signer;
                 let said: Announcement = signed.open().map_err(|error| Refused(error.to_string()))?;
                 let old = newest.holds.get(&node).is_some_and(|&last| last >= said.sent_ms);
-                // Only of members whose record is known: so there are no more than those.
+                // Requiring a known record bounds the size of this map.
                 if old || said.holds.len() > MAX_HOT || !newest.versions.contains_key(&node) {
                     return Ok(None);
                 }
@@ -192,7 +192,7 @@ impl BroadcastHandler<Peer> for Items {
                 (Key::Record(node, version), GossipEvent::Record(Box::new(member)))
             }
         };
-        // What this node spreads itself is no news to it.
+        // This node's own broadcasts cause no event.
         if sender.is_some() {
             let mut heard = lock(&self.heard);
             if heard.len() < MAX_WAITING {
@@ -251,7 +251,7 @@ impl std::fmt::Debug for Machine {
 }
 
 impl Machine {
-    /// A node that knows nobody yet. `seed` decides whom it asks first.
+    /// Creates a machine without members. `seed` determines the order of probes.
     pub fn new(options: GossipOptions, seed: [u8; 32]) -> Self {
         let me = Peer { node: options.node, generation: options.generation, address: options.advertised };
         let admission = Arc::new(Mutex::new(Admission::new(me.clone())));
@@ -281,7 +281,7 @@ impl Machine {
         }
     }
 
-    /// A datagram has come. `wall_ms` says for how long the key before the current one is believed: milliseconds since the Unix epoch.
+    /// Handles a received datagram. `wall_ms` is the Unix time, for the grace period of the previous key.
     pub fn handle_datagram(&mut self, now: Instant, wall_ms: u64, datagram: &[u8]) {
         let opened = self.sealer.open(&lock(&self.keyring), datagram, wall_ms);
         match opened {
@@ -301,7 +301,7 @@ impl Machine {
         }
     }
 
-    /// Does what is due.
+    /// Runs the expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         while let Some(entry) = self.timers.first_entry() {
             if entry.key().0 > now {
@@ -316,15 +316,15 @@ impl Machine {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is to be called; `None` where nothing is due.
+    /// Returns when to call [`handle_timeout`](Self::handle_timeout), or `None` if nothing is due.
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.timers.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// The next datagram to be sent, and where to.
+    /// Returns the next datagram to send, with its destination.
     pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         while let Some((to, data)) = self.runtime.to_send() {
-            // Without a key yet there is nothing to say.
+            // Datagrams are dropped until there is a key.
             if let Some(sealed) = self.sealer.seal(&lock(&self.keyring), &data) {
                 return Some((to.address, sealed));
             }
@@ -332,12 +332,12 @@ impl Machine {
         None
     }
 
-    /// The next thing that was heard.
+    /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<GossipEvent> {
         self.events.pop_front().or_else(|| lock(&self.heard).pop_front())
     }
 
-    /// Says hello to members whose gossip is (or was) there.
+    /// Announces this node to members at their last known addresses.
     pub fn announce(&mut self, now: Instant, members: Vec<(NodeId, SocketAddr)>) {
         for (node, address) in members {
             let peer = Peer { node, generation: 0, address };
@@ -345,17 +345,17 @@ impl Machine {
         }
     }
 
-    /// Spreads a record.
+    /// Broadcasts a record.
     pub fn spread(&mut self, now: Instant, record: &Signed) {
         self.broadcast(now, &Item::Record(record.clone()));
     }
 
-    /// Spreads what this node holds and many ask for: an [`Announcement`] of [`MAX_HOT`] ids at most.
+    /// Broadcasts an [`Announcement`] of at most [`MAX_HOT`] hot ids.
     pub fn spread_holds(&mut self, now: Instant, announcement: &Signed) {
         self.broadcast(now, &Item::Holds(announcement.clone()));
     }
 
-    /// Spreads that there is a list of revocations with this number.
+    /// Broadcasts the serial number of a revocation list.
     pub fn spread_revoked(&mut self, now: Instant, serial: u64) {
         self.broadcast(now, &Item::RevokedSerial(serial));
     }
@@ -365,18 +365,18 @@ impl Machine {
         self.act(now, "spreading", |foca, _| foca.add_broadcast(&data).map(drop));
     }
 
-    /// The record of this node has come by another way than gossip.
+    /// Notes that the record of `node` has arrived outside of gossip.
     pub fn prove(&mut self, node: NodeId) {
         lock(&self.admission).prove(node);
     }
 
-    /// Hears these nodes no more, and forgets what else it remembers of them.
+    /// Ignores these nodes from now on, and removes their state.
     pub fn block(&mut self, nodes: Vec<NodeId>) {
         self.forget(&nodes);
         self.blocked.extend(nodes);
     }
 
-    /// Forgets what it remembers of nodes that are no members any more, so that others have room.
+    /// Removes the state of former members.
     pub fn forget(&mut self, nodes: &[NodeId]) {
         let mut newest = lock(&self.newest);
         for node in nodes {
@@ -387,7 +387,8 @@ impl Machine {
         }
     }
 
-    /// Goes on with a higher generation, so that the others hear this node again after they have heard another process with its identity.
+    /// Raises the generation, so that peers accept this node again after another process has used its
+    /// identity.
     pub fn renew(&mut self, now: Instant, generation: u64) {
         let me = self.foca.identity();
         if generation <= me.generation {
@@ -399,12 +400,12 @@ impl Machine {
         self.act(now, "a new generation", |foca, runtime| foca.change_identity(me, runtime));
     }
 
-    /// Tells the others that this node goes.
+    /// Announces that this node leaves.
     pub fn leave(&mut self, now: Instant) {
         self.act(now, "leaving", |foca, runtime| foca.leave_cluster(runtime));
     }
 
-    /// How much it remembers.
+    /// Returns the size of the state.
     pub fn counts(&self) -> GossipCounts {
         let admission = lock(&self.admission);
         GossipCounts {

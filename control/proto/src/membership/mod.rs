@@ -16,13 +16,13 @@ pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_LOOK};
 pub use roster::{Liveness, MAX_MEMBERS, Roster, RosterEntry, Seeker};
 pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer};
 
-/// How long a member's certificate is good.
+/// Validity period of a member's certificate.
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Another process with this node's identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Duplicate {
-    /// Where its gossip is reached.
+    /// Its gossip address.
     pub gossip: SocketAddr,
     /// Whether it has run for longer than this one.
     pub older: bool,

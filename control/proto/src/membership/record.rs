@@ -1,4 +1,4 @@
-//! A member's record: what it says about itself, signed with its own key.
+//! The record in which a member describes itself, signed with its own key.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use velo_object::rendezvous::node_key;
 use super::CERTIFICATE_LIFETIME;
 use crate::signed::{Signed, Statement};
 
-/// The most addresses that a member advertises.
+/// Maximum number of addresses that a member advertises.
 pub const MAX_ADDRESSES: usize = 8;
 /// The longest name of a node, a zone, a fabric or a version, in bytes.
 const MAX_TEXT_BYTES: usize = 64;
 const MAX_FABRICS: usize = 8;
-/// The largest record that a datagram of gossip has room for, in bytes.
+/// Maximum size of a record, which must fit into a gossip datagram.
 const MAX_RECORD_BYTES: usize = 900;
-/// How often a running member signs its record again: a week.
+/// Interval at which a running member signs its record again: a week.
 const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
-/// How often a member checks whether its record is still true.
+/// Interval at which a member checks whether its record is up to date.
 pub const RECORD_LOOK: Duration = Duration::from_secs(15);
 
 /// A member. The signer of the statement is the node.
@@ -27,42 +27,44 @@ pub const RECORD_LOOK: Duration = Duration::from_secs(15);
 pub struct MemberRecord {
     /// The cluster.
     pub cluster: [u8; 32],
-    /// Rises with every change; milliseconds since the epoch, but never less than one more than before.
+    /// Increases with every change; milliseconds since the epoch, but never less than one more than before.
     pub version: u64,
-    /// Its name, for people.
+    /// Its display name.
     pub name: String,
-    /// Where its velod is reached, best first.
+    /// The addresses of its velod, best first.
     pub addresses: Vec<SocketAddr>,
-    /// Where its gossip is reached.
+    /// Its gossip address.
     pub gossip: SocketAddr,
     /// Its zone.
     pub zone: String,
-    /// What its store can still take.
+    /// Free space in its store.
     pub free_bytes: u64,
-    /// Fabrics that it speaks.
+    /// The fabrics that it supports.
     pub fabrics: Vec<String>,
     /// Its version of Velo.
     pub software: String,
-    /// Whether the cluster's authority is there.
+    /// Whether it holds the cluster's authority.
     pub authority: bool,
-    /// When its control plane began, in ms since the Unix epoch: what it indexed before that is gone.
+    /// Start time of its control service, in ms since the Unix epoch. Its index has nothing older.
     pub started_ms: u64,
-    /// What its store could take for others: what is free and what may be evicted. 0 while it is drained.
+    /// Free plus evictable space in its store, or 0 while it is drained.
     pub room_bytes: u64,
     /// Whether it has left.
     pub left: bool,
 }
 
 impl MemberRecord {
-    /// Whether the member is to sign it again although nothing has changed. The age of a record tells others how long its member has been absent.
+    /// Returns whether the record must be signed again although nothing has changed. Its age shows how long a
+    /// member has been absent.
     pub fn needs_refresh(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.version) >= REFRESH_MS
     }
 
     /// Whether the space in the `newer` record of `node` is worth a message to all `members`. A change of more than a sixteenth is.
     ///
-    /// A gain of room from 1/1024 on is announced too, because a copy may be waiting for it. The members take turns for that, so that a cluster
-    /// announces about one such gain each second at most, and each member one each minute.
+    /// A gain of more than 1/1024 is announced too, because a copy may be waiting for space. Members use time
+    /// slots for that, so that a cluster announces at most about one such gain each second, and each member
+    /// one each minute.
     pub fn space_differs(&self, newer: &Self, node: &NodeId, members: usize) -> bool {
         let moved = |before: u64, now: u64| before.abs_diff(now) > before / 16;
         let gained = newer.room_bytes.saturating_sub(self.room_bytes) > self.room_bytes / 1024;
@@ -81,23 +83,23 @@ impl Statement for MemberRecord {
 /// A record whose signature and limits have been checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedMember {
-    /// What it says.
+    /// The decoded record.
     pub record: MemberRecord,
-    /// As it was signed.
+    /// The signed encoding.
     pub signed: Signed,
 }
 
 impl CheckedMember {
-    /// Checks a record that came from somewhere.
+    /// Verifies and validates a received record.
     ///
     /// # Errors
-    /// Why it is not believed.
+    /// The reason for rejecting it.
     pub fn check(signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let record = signed.open().map_err(|error| error.to_string())?;
         Self::of(record, signed, cluster)
     }
 
-    /// What is believed of a record whose signature was checked.
+    /// Validates a record whose signature has been verified.
     pub fn of(record: MemberRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let node = signed.signer;
         let refused = |reason: &str| Err(format!("the record of node {}: {reason}", node.short()));
@@ -118,12 +120,12 @@ impl CheckedMember {
         Ok(Self { record, signed })
     }
 
-    /// Whether the node has left, and so long ago that its certificate has ended, too.
+    /// Returns whether the node has left and its certificate has expired since.
     pub fn has_ended(&self, now_ms: u64) -> bool {
         self.record.left && self.outlived_by_ms() < now_ms
     }
 
-    /// When the certificate has ended that the node had when it signed this.
+    /// Returns the latest expiry time of the certificate that the node had when it signed this record.
     pub fn outlived_by_ms(&self) -> u64 {
         self.record.version.saturating_add(CERTIFICATE_LIFETIME.as_millis() as u64)
     }

@@ -11,13 +11,13 @@ use super::CheckedMember;
 use super::absent::Horizon;
 use crate::signed::Signed;
 
-/// The most members.
+/// Maximum number of members.
 pub const MAX_MEMBERS: usize = 10_000;
 
 /// Whether a member answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Liveness {
-    /// Gossip has not heard of it since this node began.
+    /// Gossip has not reported on it since this node started.
     Unknown,
     /// It answers.
     Alive,
@@ -50,19 +50,19 @@ impl RosterEntry {
 #[derive(Debug, Default)]
 pub struct Roster {
     entries: BTreeMap<NodeId, RosterEntry>,
-    /// Heard before the record came.
+    /// Liveness of nodes whose record has not arrived yet.
     early: HashMap<NodeId, Liveness>,
     horizon: Horizon,
     changes: u64,
 }
 
 impl Roster {
-    /// Rises whenever a member comes, goes, or says something new of itself.
+    /// Returns a counter that increases with every change.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Takes a record over if it is newer than what is known. Whether it was.
+    /// Stores a record if it is newer than the known one. Returns whether it was stored.
     pub fn merge(&mut self, member: &CheckedMember) -> bool {
         let node = member.node();
         let full = self.entries.len() >= MAX_MEMBERS;
@@ -83,13 +83,13 @@ impl Roster {
         }
     }
 
-    /// Whether a record of this node would be taken in.
+    /// Returns whether the roster can store a record of this node.
     pub fn has_room_for(&self, node: &NodeId) -> bool {
         self.entries.len() < MAX_MEMBERS || self.entries.contains_key(node)
     }
 
-    /// Members that neither take part nor have a certificate any more, as far as can be told from here: those that have left first, the longest gone
-    /// before the others. The authority's node stays: whoever comes back must find it.
+    /// Returns the inactive members whose certificates must have expired: first those that have left, oldest
+    /// first. Excludes holders of the authority, which returning nodes need.
     pub fn forgettable(&self, now_ms: u64, takes_part: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
         let gone = |entry: &&RosterEntry| {
             entry.member.outlived_by_ms() < now_ms && !entry.member.record.authority && !takes_part(entry)
@@ -99,7 +99,7 @@ impl Roster {
         gone.into_iter().map(|entry| entry.member.node()).collect()
     }
 
-    /// Forgets long absent members (`absent.rs` has the rule), and returns them. `signers` have signed something that this node stores.
+    /// Removes and returns long absent members (see `absent.rs`). The `signers` of stored records stay.
     pub fn forget_absent(
         &mut self,
         now_ms: u64,
@@ -119,12 +119,12 @@ impl Roster {
         self.horizon.keeps(&entry.member.node(), entry.member.record.version)
     }
 
-    /// The members whose records are passed on to others: all but those that this node will forget again.
+    /// Returns the members whose records are forwarded: all except those that will expire again.
     pub fn passed_on(&self) -> impl Iterator<Item = &RosterEntry> {
         self.iter().filter(|entry| self.keeps(entry))
     }
 
-    /// What failure detection says. Whether it is news.
+    /// Records a result of failure detection. Returns whether the state of a known member changed.
     pub fn set_liveness(&mut self, node: NodeId, liveness: Liveness) -> bool {
         match self.entries.get_mut(&node) {
             Some(entry) => {
@@ -134,7 +134,7 @@ impl Roster {
             }
             None => {
                 if self.early.len() >= MAX_MEMBERS {
-                    // Those that are gone, and whose records never came or were forgotten.
+                    // Drop dead nodes, whose records never arrived or have expired.
                     self.early.retain(|_, liveness| *liveness == Liveness::Alive);
                 }
                 if self.early.len() < MAX_MEMBERS {
@@ -145,19 +145,19 @@ impl Roster {
         }
     }
 
-    /// Forgets a member.
+    /// Removes a member. Returns whether it was known.
     pub fn remove(&mut self, node: &NodeId) -> bool {
         self.early.remove(node);
         self.changes += 1;
         self.entries.remove(node).is_some()
     }
 
-    /// One member.
+    /// Returns the entry of a member.
     pub fn get(&self, node: &NodeId) -> Option<&RosterEntry> {
         self.entries.get(node)
     }
 
-    /// All of them, in order.
+    /// Returns all entries, ordered by node id.
     pub fn iter(&self) -> impl Iterator<Item = &RosterEntry> {
         self.entries.values()
     }
@@ -167,17 +167,17 @@ impl Roster {
         self.iter().filter(|entry| entry.member.record.authority)
     }
 
-    /// How many there are.
+    /// Returns the number of members.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the roster is empty.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Those who may answer a call: neither down nor gone, and not `except`.
+    /// Returns the members that are not down and have not left, without `except`.
     pub fn reachable(&self, except: NodeId) -> Vec<NodeId> {
         self.iter()
             .filter(|entry| entry.liveness != Liveness::Down && !entry.member.record.left)
@@ -186,7 +186,7 @@ impl Roster {
             .collect()
     }
 
-    /// The members other than `me` that gossip does not hear, and where it is (or was) reached; and whether it hears nobody at all.
+    /// Returns the gossip addresses of the other members that are not alive, and whether none is alive.
     fn unheard(&self, me: NodeId) -> (Vec<(NodeId, SocketAddr)>, bool) {
         let others = || self.iter().filter(|entry| entry.member.node() != me);
         let alone = !others().any(|entry| entry.liveness == Liveness::Alive);
@@ -212,12 +212,12 @@ impl Roster {
             .collect()
     }
 
-    /// Who is known in which version, for anti-entropy.
+    /// Returns the version of each record, for anti-entropy.
     pub fn versions(&self) -> Vec<(NodeId, u64)> {
         self.iter().map(|entry| (entry.member.node(), entry.member.record.version)).collect()
     }
 
-    /// The records that somebody who knows `theirs` lacks, and whether he knows newer ones.
+    /// Returns the records that a peer with the versions `theirs` lacks, and whether it has newer ones.
     pub fn compare(&self, theirs: &[(NodeId, u64)]) -> (Vec<Signed>, bool) {
         let known: HashMap<&NodeId, u64> = theirs.iter().map(|(node, version)| (node, *version)).collect();
         let lacks = |entry: &&RosterEntry| {
@@ -231,7 +231,7 @@ impl Roster {
         (give, newer)
     }
 
-    /// The member that a person means: a whole id, a prefix of 8 digits or more, or a name that only one has.
+    /// Returns the members that match a name, or an id prefix of at least 8 digits.
     pub fn find(&self, text: &str) -> Vec<NodeId> {
         let digits = text.to_ascii_lowercase();
         let prefix = digits.len() >= 8 && digits.bytes().all(|b| b.is_ascii_hexdigit());
@@ -245,14 +245,15 @@ impl Roster {
     }
 }
 
-/// Calls members that gossip has lost: every second while nobody answers, every half minute where only some do not.
+/// Schedules attempts to reconnect to lost members: every second if none is alive, otherwise every 30
+/// seconds.
 #[derive(Debug, Default)]
 pub struct Seeker {
     ticks: u32,
 }
 
 impl Seeker {
-    /// Whom to call now; to be asked once a second.
+    /// Returns the members to contact now. Call it once a second.
     pub fn tick(&mut self, roster: &Roster, me: NodeId) -> Vec<(NodeId, SocketAddr)> {
         self.ticks = self.ticks.wrapping_add(1);
         let (lost, alone) = roster.unheard(me);
@@ -287,7 +288,7 @@ mod tests {
     #[test]
     fn members_take_turns_to_announce_a_small_gain_of_room() {
         let with = |version, room_bytes| MemberRecord { room_bytes, ..record(version, false) };
-        // In how many of 40 looks a member announces the change.
+        // Counts the checks, out of 40, in which a member announces the change.
         let looks = |room_bytes, members| {
             let node = NodeId::from_bytes([1; 32]);
             let differs =

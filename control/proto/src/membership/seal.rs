@@ -1,8 +1,9 @@
-//! The keys of gossip, and how a datagram is sealed with them.
+//! The gossip keys, and the authenticated encryption of datagrams.
 //!
-//! A datagram, version 1: `b"VG"`, 1, 0, epoch u32, sender 32 bytes, generation u64, counter u64 (little-endian: 56 bytes, all of it associated data),
-//! then the sealed bytes and a tag of 16. Each sender seals with a key of its own, derived from the epoch's key, its id and its generation, so that
-//! the counter alone makes a nonce. What does not open is dropped without an answer; what was opened once does not open again.
+//! A datagram of version 1 has a 56-byte header, which is the associated data: `b"VG"`, 1, 0, epoch u32,
+//! sender (32 bytes), generation u64, counter u64, all little-endian. The ciphertext and a 16-byte tag
+//! follow. Each sender derives its own key from the epoch's key, its id and its generation, so the counter
+//! alone is the nonce. Invalid and replayed datagrams are dropped silently.
 
 use std::collections::HashMap;
 
@@ -13,13 +14,13 @@ use velo_object::NodeId;
 use crate::signed::{Signed, Statement};
 
 const HEADER_BYTES: usize = 56;
-/// What sealing adds to a datagram, in bytes.
+/// Size of the header and the tag.
 pub const MAX_SEALED_OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
-/// How long the key before the current one is still believed.
+/// Time for which the previous key is still accepted.
 const GRACE_MS: u64 = 10_000;
-/// Senders whose counters are remembered.
+/// Maximum number of replay windows.
 const MAX_SENDERS: usize = 16_384;
-/// Datagrams of one sender may overtake each other by this many.
+/// Size of the replay window, in datagrams.
 const WINDOW: u64 = 128;
 
 /// The key of one epoch, signed by the authority.
@@ -27,9 +28,10 @@ const WINDOW: u64 = 128;
 pub struct GossipKey {
     /// The cluster.
     pub cluster: [u8; 32],
-    /// Rises at every revocation.
+    /// Increases at every revocation.
     pub epoch: u32,
-    /// The list of revocations that whoever has this key must have: so nobody hands it to a node without knowing that it is out.
+    /// The revocation list that a node must have before it accepts this key, so that it never passes the key
+    /// to a revoked node.
     pub revoked_serial: u64,
     /// The key.
     pub key: [u8; 32],
@@ -49,7 +51,7 @@ impl GossipKey {
     /// A new key for an epoch.
     ///
     /// # Errors
-    /// Where the system has no randomness.
+    /// Fails if the system has no randomness.
     pub fn generate(cluster: [u8; 32], epoch: u32, revoked_serial: u64) -> Result<Self, getrandom::Error> {
         let mut key = [0; 32];
         getrandom::fill(&mut key)?;
@@ -65,8 +67,7 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Takes over a key of a later epoch, if the authority signed it and the list of revocations that it asks for is known (`heard`). Whether
-    /// it was one.
+    /// Adopts a key of a later epoch if it passes [`Keyring::check`]. Returns whether it did.
     pub fn merge(
         &mut self,
         signed: &Signed,
@@ -84,10 +85,11 @@ impl Keyring {
         true
     }
 
-    /// A key of whatever epoch, if the authority signed it and the list of revocations that it asks for is known (`heard`).
+    /// Verifies that the authority has signed a key, and that the local revocation list (serial `heard`) is
+    /// recent enough for it.
     ///
     /// # Errors
-    /// Why it is not believed.
+    /// The reason for rejecting it.
     pub fn check(
         signed: &Signed,
         cluster: &[u8; 32],
@@ -127,16 +129,16 @@ impl Keyring {
     }
 }
 
-/// Why a datagram is dropped.
+/// The reason for dropping a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenError {
-    /// It is no datagram of this version.
+    /// It is malformed or has another version.
     Format,
-    /// Its epoch's key is not known, or not believed any more.
+    /// The key of its epoch is unknown or has expired.
     Epoch(u32),
-    /// It does not open.
+    /// Authentication failed.
     Seal,
-    /// It was opened before, or is too old to know.
+    /// It was replayed, or is older than the replay window.
     Replay,
     /// It comes from this node.
     Own,
@@ -150,7 +152,7 @@ struct Window {
 }
 
 impl Window {
-    /// Whether this counter is new; remembers it.
+    /// Records a counter, and returns whether it is new.
     fn admit(&mut self, generation: u64, counter: u64) -> bool {
         if generation < self.generation {
             return false;
@@ -175,7 +177,7 @@ impl Window {
     }
 }
 
-/// Seals what this node sends and opens what it receives.
+/// Encrypts and decrypts the datagrams of one node.
 pub struct Sealer {
     node: NodeId,
     generation: u64,
@@ -198,23 +200,23 @@ fn nonce(counter: u64) -> Nonce {
 }
 
 impl Sealer {
-    /// For a node; `generation` must be higher than at any earlier start.
+    /// Creates a sealer. `generation` must be higher than at any earlier start.
     pub fn new(node: NodeId, generation: u64) -> Self {
         Self { node, generation, counter: 0, windows: HashMap::new(), keys: HashMap::new() }
     }
 
-    /// Goes on with a higher generation.
+    /// Switches to a higher generation.
     pub fn renew(&mut self, generation: u64) {
         (self.generation, self.counter) = (generation, 0);
     }
 
-    /// Forgets the key of a node, and which of its datagrams were opened.
+    /// Removes the key and replay window of a node.
     pub fn forget(&mut self, sender: &NodeId) {
         self.windows.remove(sender);
         self.keys.remove(sender);
     }
 
-    /// Seals a datagram with the current key; none where there is no key yet.
+    /// Encrypts a datagram with the current key, if there is one.
     pub fn seal(&mut self, keyring: &Keyring, plain: &[u8]) -> Option<Vec<u8>> {
         let key = keyring.current()?;
         self.counter += 1;
@@ -233,7 +235,7 @@ impl Sealer {
         Some(datagram)
     }
 
-    /// Opens a datagram: gives its sender and what it says.
+    /// Decrypts a datagram. Returns its sender and plaintext.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -255,7 +257,7 @@ impl Sealer {
             return Err(OpenError::Own);
         }
         let key = keyring.by_epoch(epoch, now_ms).ok_or(OpenError::Epoch(epoch))?;
-        // Keys are only kept for senders whose datagrams have opened.
+        // A derived key is cached only after successful authentication.
         let known = self.keys.get(&sender).is_some_and(|(of, _)| *of == (epoch, generation));
         let fresh = (!known).then(|| sender_key(key, &sender, generation));
         let opener = fresh.as_ref().unwrap_or_else(|| &self.keys[&sender].1);

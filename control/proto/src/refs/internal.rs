@@ -1,15 +1,15 @@
-//! The names that Velo makes for itself. People see them only when they ask for them by their beginning.
+//! The names that Velo creates for itself. Listings show them only if their prefix is requested.
 
 use velo_object::BlobId;
 
-/// What the names of deltas between versions of images begin with.
+/// Prefix of the names of deltas.
 pub const DELTAS: &str = "deltas/";
-/// What the names of the logs of repositories begin with.
+/// Prefix of the names of repository logs.
 pub const REPOSITORIES: &str = "repositories/";
-/// What the names of the profiles of mounted trees begin with. The id of the tree follows, in hexadecimal digits.
+/// Prefix of the names of mount profiles. The tree's id follows in hexadecimal.
 pub const PROFILES: &str = "profiles/";
 
-/// Whether a name is for programs.
+/// Returns whether Velo manages this name.
 pub fn is_internal(name: &str) -> bool {
     let is_profile = |rest: &str| BlobId::from_hex(rest).is_ok();
     [DELTAS, REPOSITORIES].iter().any(|begins| name.starts_with(begins))

@@ -3,18 +3,20 @@
 //! The node that creates a name writes it. Other nodes forward changes to it ([`Step::Forward`]) and answer reads themselves. Records are merged
 //! by a total order (see `record.rs`), so all members reach the same state, in whatever order and however often records arrive.
 //!
-//! **Numbers.** A life, a version and a time must not exceed [`highest_number`], which rises every ms. So no record can be so high that nothing
-//! wins against it. The limit is above all clocks, because a record keeps the times of its writer after a wrong clock is corrected.
+//! **Numbers.** Epochs, versions and times must not exceed [`highest_number`], which increases every
+//! millisecond. So every record can be superseded. The limit is above all clocks, because a record keeps its
+//! writer's times after a wrong clock is corrected.
 //!
 //! **Ownership.** Only records of members are accepted, but the order ignores who held a name before. Otherwise a member that missed a deletion or
 //! a revocation would reject what all others hold, and they would differ for ever. So a member can make itself the writer of a name. This is
 //! visible (the previous writer logs and counts it), has no advantage over asking the writer, and ends with its revocation, after which any member
 //! can take the name over.
 //!
-//! **Deleted names.** A deletion is a record too (a tombstone), which wins against what it deleted. Tombstones do not count towards [`MAX_REFS`].
-//! After [`TOMBSTONE_LIFE_MS`] all nodes but the writer's forget them ([`Refs::forgettable`]), and they are left out when nodes compare names. If
-//! a member that was away for longer brings the name back, the writer's tombstone wins at their next exchange. A name that is created again starts
-//! at a life that no older tombstone has (`first_life`), so no tombstone deletes what was created after it was forgotten.
+//! **Deleted names.** A deletion is a record too, a tombstone, which does not count towards [`MAX_REFS`].
+//! After [`TOMBSTONE_LIFE_MS`] it expires on all nodes except its writer ([`Refs::forgettable`]), and
+//! anti-entropy ignores it. If a member that was absent for longer reintroduces the name, the writer's
+//! tombstone wins at their next exchange. A recreated name starts in a higher epoch than any expired
+//! tombstone, so such a tombstone cannot delete it.
 
 mod internal;
 mod name;
@@ -32,13 +34,13 @@ pub use record::{CheckedRef, HISTORY, RefRecord, Value};
 
 use crate::signed::{self, Signed, Signer};
 
-/// The most names in a cluster that mean something.
+/// Maximum number of live names in a cluster.
 pub const MAX_REFS: usize = 100_000;
-/// The most deleted names that a node remembers; beyond that the oldest are forgotten.
+/// Maximum number of tombstones. Beyond it, the oldest expire.
 const MAX_TOMBSTONES: usize = 100_000;
-/// How long all members remember that a name was deleted: 90 days.
+/// Time for which all members keep a tombstone: 90 days.
 pub const TOMBSTONE_LIFE_MS: u64 = 90 * 24 * 3600 * 1000;
-/// How far the clocks of two members may differ: a day.
+/// Maximum clock difference between two members: a day.
 pub const CLOCK_SKEW_MS: u64 = 24 * 3600 * 1000;
 
 /// The highest number that a record of another node may contain: the time in 1,000 years. The clock of Linux ends in the year 2262.
@@ -46,77 +48,78 @@ pub fn highest_number(now_ms: u64) -> u64 {
     now_ms.saturating_add(1000 * 365 * 24 * 3600 * 1000)
 }
 
-/// The life of a name that nobody knows: the same for all who create it in one span of [`TOMBSTONE_LIFE_MS`], more than in any span before.
+/// Returns the epoch of a new name. It is constant within each period of [`TOMBSTONE_LIFE_MS`], and increases
+/// between them.
 fn first_life(now_ms: u64) -> u64 {
     (now_ms - now_ms % TOMBSTONE_LIFE_MS).max(1)
 }
 
-/// A change that somebody asks for.
+/// A requested change of a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// Which name.
+    /// The name.
     pub name: RefName,
-    /// What it is to mean; none: it is to be deleted.
+    /// The new value, or `None` to delete the name.
     pub id: Option<ObjectId>,
-    /// The version that must stand there, 0 for none; none: any.
+    /// The required current version, with 0 for an absent name. `None` accepts any.
     pub expect: Option<u64>,
 }
 
-/// Why a change is not made.
+/// The reason for refusing a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RefError {
-    /// Another version stands there.
+    /// The name has another version than expected.
     #[error("`{name}` is at version {found}, not {expected}: check the current version and try again")]
     Conflict {
         /// The name.
         name: String,
-        /// What stands there; 0 for none.
+        /// The current version, or 0 if the name is absent.
         found: u64,
-        /// What the caller expected.
+        /// The expected version.
         expected: u64,
     },
     /// There is no such name.
     #[error("there is no name `{0}`: `velo ref ls` lists them")]
     Absent(String),
-    /// There are too many.
+    /// The cluster has too many names.
     #[error("the cluster has reached the limit of {MAX_REFS} names: delete some")]
     Full,
-    /// The writer said no, or could not be reached.
+    /// The writer refused the change or was unreachable.
     #[error("`{name}` is written by node {writer}, which did not answer: {why}")]
     Writer {
         /// The name.
         name: String,
         /// Its writer.
         writer: String,
-        /// What happened.
+        /// The cause.
         why: String,
     },
-    /// Its numbers are used up.
+    /// The version or epoch would overflow.
     #[error("`{0}` has no versions left: use another name")]
     OutOfVersions(String),
 }
 
-/// What follows from a change.
+/// The action that a change requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// The new record: store it, then [`Refs::merge`] it and send it to all.
     Write(Box<CheckedRef>),
-    /// Another node writes this name: ask it.
+    /// Forward the change to this node, which writes the name.
     Forward(NodeId),
 }
 
 /// A creation that lost against another of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {
-    /// What it meant.
+    /// Its value.
     pub id: Option<ObjectId>,
-    /// Who wrote it.
+    /// Its writer.
     pub writer: NodeId,
     /// When it was created.
     pub created_ms: u64,
 }
 
-/// What a node holds of one name, and keeps in the book.
+/// A node's stored state of one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
     /// The record that won.
@@ -125,7 +128,7 @@ pub struct Held {
     pub lost: Option<Lost>,
 }
 
-/// [`Held`] as it stands in the book.
+/// The encoding of [`Held`] in the metadata database.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     signed: Signed,
@@ -133,37 +136,38 @@ struct Stored {
 }
 
 impl Held {
-    /// Whether the name means something.
+    /// Returns whether the name is not deleted.
     fn is_live(&self) -> bool {
         self.current.id().is_some()
     }
 
-    /// Whether it was deleted so long ago that members need not remember it.
+    /// Returns whether this is an expired tombstone.
     fn is_forgotten(&self, now_ms: u64) -> bool {
         self.forgotten_at_ms().is_some_and(|at| at <= now_ms)
     }
 
-    /// From when on members need not remember that it was deleted; none for a name that means something.
+    /// Returns the expiry time if this is a tombstone.
     fn forgotten_at_ms(&self) -> Option<u64> {
         (!self.is_live()).then(|| self.latest_ms().saturating_add(TOMBSTONE_LIFE_MS + 1))
     }
 
-    /// The time of the last change, or the life if a clock that was ahead has made it later. A tombstone must last until new names have a
-    /// higher life.
+    /// Returns the time of the last change, or the epoch if a fast clock has made that higher. A tombstone
+    /// must last until new names get a higher epoch.
     fn latest_ms(&self) -> u64 {
         self.current.value().written_ms.max(self.current.record.life)
     }
 
-    /// For the book.
+    /// Encodes the state for the metadata database.
     pub fn encode(&self) -> Vec<u8> {
         let stored = Stored { signed: self.current.signed.clone(), lost: self.lost.clone() };
         postcard::to_stdvec(&stored).expect("plain data")
     }
 
-    /// From the book, each with whether this node has checked its signature before. The others are checked together.
+    /// Decodes stored values. Each comes with whether its signature was verified before; the others are
+    /// verified in batches.
     ///
     /// # Errors
-    /// Why one cannot be used.
+    /// The reason for each invalid value.
     pub fn decode_all(values: &[(&[u8], bool)], cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
         let (mut signed, mut losts) = (Vec::with_capacity(values.len()), Vec::with_capacity(values.len()));
         for (bytes, checked) in values {
@@ -185,16 +189,16 @@ impl Held {
     }
 }
 
-/// What a merge did.
+/// The result of a merge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Merged {
-    /// Nothing: it was known, or what is known wins.
+    /// No change: the record is known or superseded.
     Known,
-    /// It stands now.
+    /// The record is now current.
     New,
-    /// Two creations met; the older one stands, this one lost.
+    /// Two creations conflict. The older one wins, and this one has lost.
     Lost(Lost),
-    /// Nothing: there is no room for another name.
+    /// No change: the table is full.
     Full,
 }
 
@@ -203,12 +207,12 @@ pub enum Merged {
 pub struct Refs {
     cluster: [u8; 32],
     held: BTreeMap<RefName, Entry>,
-    /// How many of them mean something.
+    /// Number of names that are not deleted.
     live: usize,
     whole: Cell<Option<Whole>>,
 }
 
-/// What is known of a name, with the hash of its record: members compare these hashes every few seconds.
+/// The state of a name with its cached hash, which members compare every few seconds.
 #[derive(Debug)]
 struct Entry {
     held: Held,
@@ -222,7 +226,7 @@ impl Entry {
     }
 }
 
-/// The hash over all records, and from when until when it holds if no name changes: deletions leave it when they are old.
+/// The cached hash of all records. It is valid only for a period, because tombstones expire.
 #[derive(Debug, Clone, Copy)]
 struct Whole {
     digest: [u8; 32],
@@ -230,7 +234,7 @@ struct Whole {
     until_ms: u64,
 }
 
-/// A name's record in few bytes, to compare what two nodes know.
+/// The digest of one name, for anti-entropy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefDigest {
     /// The name.
@@ -240,12 +244,12 @@ pub struct RefDigest {
 }
 
 impl Refs {
-    /// None yet.
+    /// Creates an empty table.
     pub fn new(cluster: [u8; 32]) -> Self {
         Self { cluster, held: BTreeMap::new(), live: 0, whole: Cell::new(None) }
     }
 
-    /// Puts back what the book kept.
+    /// Inserts a stored state without merging.
     pub fn restore(&mut self, held: Held) {
         self.live += usize::from(held.is_live());
         let entry = Entry { digest: held.current.signed.digest(), held };
@@ -254,7 +258,8 @@ impl Refs {
         self.whole.set(None);
     }
 
-    /// Deleted names that this node need not remember any more: `own` is the writer of those that it does.
+    /// Returns the tombstones that this node may remove. Those written by `own` stay, unless there are too
+    /// many.
     pub fn forgettable(&self, own: NodeId, now_ms: u64) -> Vec<RefName> {
         let mut dead: Vec<&Held> = self.all().filter(|held| !held.is_live()).collect();
         // Tombstones from the future go first. Otherwise they would displace all others for ever.
@@ -268,7 +273,7 @@ impl Refs {
         forgettable.map(|(_, held)| held.current.record.name.clone()).collect()
     }
 
-    /// Forgets a deleted name.
+    /// Removes a tombstone.
     pub fn forget(&mut self, name: &RefName) {
         if self.get(name).is_some_and(|held| !held.is_live()) {
             self.held.remove(name);
@@ -276,12 +281,12 @@ impl Refs {
         }
     }
 
-    /// How many more names there may be.
+    /// Returns the number of names that can still be created.
     pub fn room(&self) -> usize {
         MAX_REFS.saturating_sub(self.live)
     }
 
-    /// Who has signed one of them, deleted or not.
+    /// Returns the signers of all records, including tombstones.
     pub fn writers(&self) -> impl Iterator<Item = NodeId> {
         self.all().map(|held| held.current.writer())
     }
@@ -290,27 +295,27 @@ impl Refs {
         self.held.values().map(|entry| &entry.held)
     }
 
-    /// Whether more deletions are remembered than there is room for.
+    /// Returns whether there are too many tombstones.
     pub fn is_crowded(&self) -> bool {
         self.held.len() - self.live > MAX_TOMBSTONES
     }
 
-    /// What is known of a name, deleted or not.
+    /// Returns the state of a name, even if it is deleted.
     pub fn get(&self, name: &RefName) -> Option<&Held> {
         self.held.get(name).map(|entry| &entry.held)
     }
 
-    /// A name that means something.
+    /// Returns the state of a name, unless it is deleted.
     pub fn live(&self, name: &RefName) -> Option<&Held> {
         self.get(name).filter(|held| held.is_live())
     }
 
-    /// All names that mean something, in order.
+    /// Returns all live names, in order.
     pub fn iter_live(&self) -> impl Iterator<Item = &Held> {
         self.all().filter(|held| held.is_live())
     }
 
-    /// The names that mean something and begin so, in order.
+    /// Returns the live names with this prefix, in order.
     pub fn beginning_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Held> {
         // `0` is the first character that a part of a name may begin with.
         let first = format!("{prefix}0").parse::<RefName>().ok();
@@ -320,7 +325,7 @@ impl Refs {
             .filter(|held| held.is_live())
     }
 
-    /// What a change asks for. `writer_revoked` says whether a node may write no more; its names may then be taken over.
+    /// Prepares a change. A name can be taken over if `writer_revoked` returns true for its writer.
     ///
     /// # Errors
     /// [`RefError`].
@@ -354,7 +359,7 @@ impl Refs {
         }
         let mut values = known.map(|held| held.current.record.values.clone()).unwrap_or_default();
         let spent = || RefError::OutOfVersions(name.to_string());
-        // Who takes a name over from itself had lost it, and has not heard.
+        // A takeover from itself also starts a new epoch: this node has lost the name without noticing.
         let goes_on =
             |current: &CheckedRef| current.writer() == signer.public() && !writer_revoked(&current.writer());
         let version = values.first().map_or(0, |value| value.version).checked_add(1).ok_or_else(spent)?;
@@ -375,7 +380,7 @@ impl Refs {
         Ok(Step::Write(Box::new(CheckedRef { record, signed })))
     }
 
-    /// What would stand if this record were merged: the entry for the book, where it would be another than now.
+    /// Returns the result of merging a record, and the new state if it differs, without changing the table.
     pub fn preview(&self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<Held>) {
         let lost_of = |lost: &CheckedRef| Lost {
             id: lost.id(),
@@ -413,7 +418,7 @@ impl Refs {
         (Merged::Known, None)
     }
 
-    /// Merges a record; what stands now, where that changed.
+    /// Merges a record. Also returns the new state if it differs.
     pub fn merge(&mut self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<Held>) {
         let (merged, held) = self.preview(new, now_ms);
         if let Some(held) = &held {
@@ -422,7 +427,7 @@ impl Refs {
         (merged, held)
     }
 
-    /// One hash over all records but long deleted ones: equal where two nodes know the same.
+    /// Returns a hash of all records except expired tombstones.
     pub fn digest(&self, now_ms: u64) -> [u8; 32] {
         if let Some(whole) = self.whole.get()
             && (whole.from_ms..whole.until_ms).contains(&now_ms)
@@ -451,8 +456,9 @@ impl Refs {
         known.take(limit).map(Entry::summary).collect()
     }
 
-    /// Compares a page of another node with what is known here. The page covers all names after `after` up to its last one, or up to the end
-    /// where `last` says so. Gives the first `most` records that the other should have, and the names that it should send.
+    /// Compares a peer's page of digests with the local names. The page covers the names after `after` up to
+    /// its last entry, or to the end if `last`. Returns at most `most` records to send, and the names to
+    /// request.
     pub fn compare(
         &self,
         after: Option<&RefName>,

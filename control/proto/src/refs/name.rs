@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The longest name, in bytes.
 pub const MAX_NAME_BYTES: usize = 200;
 
-/// Why a text is no name.
+/// An invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{name}` is not a name: {why}")]
 pub struct NameError {
@@ -75,7 +75,7 @@ fn fault(name: &str) -> Option<&'static str> {
             "use letters, digits, `.`, `_` and `-`, with `/` between parts and at most one `:tag` at the end",
         );
     }
-    // Whatever reads as an id, or as the beginning of one, must mean that id.
+    // A name must not be mistaken for an id or an id prefix.
     if matches!(path, "blob" | "tree") && tag.is_some() {
         return Some("`blob:` and `tree:` begin ids");
     }

@@ -8,18 +8,18 @@ use velo_object::{NodeId, ObjectId};
 use super::RefName;
 use crate::signed::{self, Signed, Statement};
 
-/// How many values a name remembers, the present one among them.
+/// Number of values in a name's history, including the current one.
 pub const HISTORY: usize = 10;
 
-/// The largest record, in bytes: a name of 200 and 10 values are less, and a thousand of them fit into one message.
+/// Maximum size of a record. The longest name with a full history fits, and 1,000 records fit into a message.
 const MAX_RECORD_BYTES: usize = 1500;
 
 /// A value that a name has or had.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Value {
-    /// What it meant; none: deleted.
+    /// The content, or `None` for a deletion.
     pub id: Option<ObjectId>,
-    /// In which version.
+    /// The version that set it.
     pub version: u64,
     /// When it was written.
     pub written_ms: u64,
@@ -28,13 +28,13 @@ pub struct Value {
 /// The state of a name. Its signer is its writer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefRecord {
-    /// The cluster, so that a record never passes in another.
+    /// The cluster id, which prevents replay in another cluster.
     pub cluster: [u8; 32],
     /// The name.
     pub name: RefName,
-    /// Rises when a name is created anew: after it was deleted, or after its writer was revoked. At most the time in ms.
+    /// The epoch. It increases when the name is recreated or taken over.
     pub life: u64,
-    /// When this life began. Of two lives with one number the older wins.
+    /// Start time of this epoch. Of two creations in the same epoch, the older wins.
     pub created_ms: u64,
     /// Newest first; never empty, at most [`HISTORY`].
     pub values: Vec<Value>,
@@ -47,23 +47,23 @@ impl Statement for RefRecord {
 /// A record whose signature and shape have been checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedRef {
-    /// What it says.
+    /// The decoded record.
     pub record: RefRecord,
-    /// As it was signed.
+    /// The signed encoding.
     pub signed: Signed,
 }
 
 impl CheckedRef {
-    /// Checks a record that came from somewhere.
+    /// Verifies and validates a received record.
     ///
     /// # Errors
-    /// Why it is not believed.
+    /// The reason for rejecting it.
     pub fn check(signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let record = signed.open().map_err(|error| error.to_string())?;
         Self::of(record, signed, cluster)
     }
 
-    /// Checks many, their signatures together.
+    /// Checks several records, with batch verification of their signatures.
     pub fn check_all(signed: Vec<Signed>, cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
         let opened = signed::recall(signed.into_iter().map(|signed| (signed, false)).collect());
         let check = |opened: Result<_, signed::SignatureError>| {
@@ -73,7 +73,7 @@ impl CheckedRef {
         opened.into_iter().map(check).collect()
     }
 
-    /// What is believed of a record whose signature was checked.
+    /// Validates a record whose signature has been verified.
     pub(super) fn of(record: RefRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         if signed.body_bytes() > MAX_RECORD_BYTES {
             return Err("the name record is too long".to_owned());
@@ -88,10 +88,10 @@ impl CheckedRef {
         Ok(Self { record, signed })
     }
 
-    /// Whether its numbers and times can be those of an honest writer; a record of another node must pass before it is merged.
+    /// Checks that all numbers and times are plausible. A received record must pass before it is merged.
     ///
     /// # Errors
-    /// Why it is not believed.
+    /// The reason for rejecting it.
     pub fn check_numbers(&self, now_ms: u64) -> Result<(), String> {
         let most = super::highest_number(now_ms);
         let (record, value) = (&self.record, self.value());
@@ -112,7 +112,7 @@ impl CheckedRef {
         &self.record.values[0]
     }
 
-    /// What the name means; none where it was deleted.
+    /// Returns the current content, or `None` if the name is deleted.
     pub fn id(&self) -> Option<ObjectId> {
         self.value().id
     }

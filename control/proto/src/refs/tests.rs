@@ -138,7 +138,7 @@ fn numbers_that_leave_no_room_above_them_are_refused() {
     ] {
         assert!(check(&bad).is_err(), "{bad:?}");
     }
-    // What a book might still hold from before must not end the process.
+    // Extreme numbers in previously stored records must not cause a panic.
     let mut refs = Refs::new([0; 32]);
     let last = RefRecord { values: value(u64::MAX, now), ..good.clone() };
     refs.restore(Held { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
@@ -153,7 +153,7 @@ fn numbers_that_leave_no_room_above_them_are_refused() {
     assert_eq!(anew, Err(RefError::OutOfVersions("x".to_owned())));
 }
 
-/// As many names as there may be, of one kind.
+/// Returns a full table of live names or of tombstones.
 fn crowd(id: Option<ObjectId>, written_ms: u64) -> Refs {
     let mut refs = Refs::new([0; 32]);
     let mut record = RefRecord {
@@ -216,7 +216,7 @@ fn a_deletion_that_was_forgotten_brings_nothing_back_and_deletes_nothing_new() {
     assert_eq!(other.digest(now), writer.digest(now));
     assert_eq!(other.merge(&dead, now), (Merged::Known, None), "and do not learn it again");
 
-    // Who was away brings the name back, until the writer hears of it: what it gives for a page with the name is its deletion.
+    // An absent member reintroduces the name, until the writer responds with its tombstone.
     assert_eq!(other.merge(&live, now).0, Merged::New);
     let (give, _) = writer.compare(None, &other.page(None, 10, now), true, 10, now);
     assert_eq!(give, std::slice::from_ref(&dead.signed));
@@ -224,7 +224,7 @@ fn a_deletion_that_was_forgotten_brings_nothing_back_and_deletes_nothing_new() {
     assert!(other.live(&name).is_none());
     assert_eq!(writer.compare(None, &other.page(None, 10, now), true, 10, now), (vec![], vec![]));
 
-    // A name that is created anew by somebody who does not know that there was one stands against both.
+    // A name recreated without knowledge of the old one wins against both old records.
     other.forget(&name);
     let anew = write(&mut other, &change("x", Some(id(2)), Some(0)), b, now);
     for refs in [&mut writer, &mut away] {
@@ -311,7 +311,7 @@ fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
         pass_on((&mut writer, &mut reader), Some(id(2)), (now, now));
         pass_on((&mut writer, &mut reader), Some(id(3)), (now, wrong_ms));
         pass_on((&mut writer, &mut reader), None, (now, now));
-        // The reader may forget the deletion only when a new name of its own would win against it.
+        // The tombstone may expire only when a new name would win against it.
         let life = reader.all().next().expect("the tombstone").current.record.life;
         let days = (0..).map(|days| now + days * day);
         let mut forgotten = days.filter(|at| !reader.forgettable(SIGNERS[1].public(), *at).is_empty());

@@ -1,28 +1,30 @@
-//! Decides how long missing copies are not replaced, because members that are starting or restarting may have them. No I/O and no clock.
+//! The grace period in which missing copies are not replaced, because starting or restarting members may have
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
 
-/// The wait after the start of this node if no member is known to be absent. By then each member must have been heard of, or count as absent.
+/// The grace period after this node's start if no member is known to be absent. By then, each member's
+/// liveness must be known.
 pub const STARTING: Duration = Duration::from_secs(90);
-/// How long it takes until what a new member has is known everywhere.
+/// Time until the content of a new member is known everywhere.
 const ARRIVING: Duration = Duration::from_secs(30);
 
-/// The members that came and went lately.
+/// The deadlines that follow from recent membership changes.
 #[derive(Debug)]
 pub(super) struct Calm {
-    /// How long a dead member is waited for. No other wait is longer.
+    /// The grace period for a dead member. No other one is longer.
     patience: Duration,
-    /// Until then, members that have come may have copies that nobody knows of.
+    /// Deadline for new members to announce their copies.
     arrived_at: Instant,
-    /// Members that have gone, and until when each is waited for.
+    /// The deadline of each departed member.
     away: BTreeMap<NodeId, Instant>,
     /// The latest of these times.
     at: Instant,
     started: Instant,
-    /// Until then, members are waited for that may have gone before this node started.
+    /// Deadline for members that may have departed before this node started.
     absent_at: Instant,
 }
 
@@ -32,7 +34,7 @@ impl Calm {
         Self { patience: timeout, arrived_at: at, away: BTreeMap::new(), at, started: now, absent_at: now }
     }
 
-    /// The living members have changed.
+    /// Handles a change of the live members.
     pub(super) fn handle_change(
         &mut self,
         now: Instant,
@@ -50,11 +52,11 @@ impl Calm {
     /// The shortest time for which one of the absent members may have been gone. None: no member is absent.
     pub(super) fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
         let left = gone_for.map_or(Duration::ZERO, |gone_for| self.patience.saturating_sub(gone_for));
-        // This node has seen those go that went after its start.
+        // Departures after this node's start are handled by `handle_change`.
         self.absent_at = (now + left).min(self.started + self.patience);
     }
 
-    /// Whether no member is waited for.
+    /// Returns whether all deadlines have passed.
     pub(super) fn has_come(&self, now: Instant) -> bool {
         now >= self.at.max(self.absent_at)
     }
@@ -77,7 +79,7 @@ mod tests {
             (110, &[1], 410),
             (120, &[1, 2], 400),
             (130, &[1, 2, 3], 160),
-            // One goes while another one comes.
+            // One member leaves while another joins.
             (200, &[1, 2, 4], 500),
         ] {
             let lives = members(lives);

@@ -7,18 +7,18 @@ use velo_object::ObjectId;
 
 use super::Policies;
 
-/// Contents that are fetched for policies at once.
+/// Maximum number of concurrent fetches for policies.
 pub const AT_ONCE: usize = 2;
-/// The most contents that a member keeps for policies.
+/// Maximum number of copies that a member keeps for policies.
 const MAX_KEPT: usize = 100_000;
-/// How long a fetch that failed rests.
+/// Delay after a failed fetch.
 const AGAIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Waiting(Instant),
     Fetching,
-    /// It did not come, and is tried again then.
+    /// The fetch failed, and is retried at this time.
     Failed(Instant),
     Kept,
 }
@@ -26,13 +26,13 @@ enum Stage {
 /// A copy that was found to be complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Whole {
-    /// How many blobs the store had found damaged, or had lost with a disk, by then.
+    /// The store's count of damaged or lost blobs at the time of the check.
     pub losses: u64,
     /// Its size.
     pub bytes: u64,
 }
 
-/// What one member keeps for policies.
+/// The copies that one member keeps for policies.
 #[derive(Debug, Default)]
 pub struct Keeper {
     held: BTreeMap<ObjectId, Stage>,
@@ -41,12 +41,12 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Puts back what the book says.
+    /// Restores a copy that was pinned before the start.
     pub fn restore(&mut self, id: ObjectId) {
         self.held.insert(id, Stage::Kept);
     }
 
-    /// Something is to be kept. Whether that is news and there is room for it.
+    /// Schedules a copy. Returns false if it is known already or the limit is reached.
     pub fn keep(&mut self, now: Instant, id: ObjectId) -> bool {
         let new = !self.held.contains_key(&id) && self.held.len() < MAX_KEPT;
         if new {
@@ -55,7 +55,7 @@ impl Keeper {
         new
     }
 
-    /// Something is to be kept no longer. Whether it was.
+    /// Releases a copy. Returns whether it was known.
     pub fn release(&mut self, id: &ObjectId) -> bool {
         self.whole.remove(id);
         self.held.remove(id).is_some()
@@ -81,7 +81,7 @@ impl Keeper {
         self.whole.get(id).copied()
     }
 
-    /// The next content to be fetched and pinned; [`Keeper::handle_done`] is to follow.
+    /// Returns the next content to fetch and pin. Report the outcome to [`Keeper::handle_done`].
     pub fn poll_fetch(&mut self, now: Instant) -> Option<ObjectId> {
         if self.held.values().filter(|stage| **stage == Stage::Fetching).count() >= AT_ONCE {
             return None;
@@ -92,31 +92,31 @@ impl Keeper {
         Some(*id)
     }
 
-    /// It is all here and pinned, or that failed. Whether it is still to be kept.
+    /// Handles the outcome of a fetch. Returns whether the copy is still required.
     pub fn handle_done(&mut self, now: Instant, id: &ObjectId, done: bool) -> bool {
         let Some(stage) = self.held.get_mut(id) else { return false };
         *stage = if done { Stage::Kept } else { Stage::Failed(now + AGAIN) };
         true
     }
 
-    /// What was kept is not all here any more, or not pinned: it is fetched again.
+    /// Schedules another fetch of a copy that is no longer complete or pinned.
     pub fn lost(&mut self, now: Instant, id: &ObjectId) {
         if let Some(stage) = self.held.get_mut(id).filter(|stage| **stage == Stage::Kept) {
             *stage = Stage::Waiting(now);
         }
     }
 
-    /// Whether it is here and pinned; none: it is not to be kept.
+    /// Returns whether a copy is complete and pinned, or `None` if it is not required.
     pub fn is_kept(&self, id: &ObjectId) -> Option<bool> {
         self.held.get(id).map(|stage| *stage == Stage::Kept)
     }
 
-    /// Whether it did not come when it was last fetched.
+    /// Returns whether the last fetch of a copy failed.
     pub fn is_failing(&self, id: &ObjectId) -> bool {
         matches!(self.held.get(id), Some(Stage::Failed(_)))
     }
 
-    /// All that is to be kept.
+    /// Returns all required copies.
     pub fn ids(&self) -> impl Iterator<Item = &ObjectId> {
         self.held.keys()
     }

@@ -1,4 +1,4 @@
-//! Chooses the members that keep a copy, from the policy, the living members and the existing copies. Existing copies stay where they are if
+//! Chooses the members that keep a copy, from the policy, the live members and the existing copies. Existing copies stay where they are if
 //! possible.
 
 use std::collections::{BTreeMap, HashMap};
@@ -8,38 +8,38 @@ use velo_object::{BlobId, NodeId};
 
 use crate::replication::Wanted;
 
-/// A member that lives.
+/// A live member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The member.
     pub node: NodeId,
     /// Its zone.
     pub zone: String,
-    /// What its store can still take.
+    /// Space available in its store.
     pub free_bytes: u64,
 }
 
-/// How far a copy is, the better the greater.
+/// The state of a copy. Greater is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Copy {
-    /// On its way there.
+    /// Being fetched.
     Moving,
-    /// All there, and may be evicted.
+    /// Complete, but evictable.
     Complete,
-    /// All there, and pinned for its policy.
+    /// Complete, and pinned for its policy.
     Kept,
 }
 
-/// What is to be.
+/// The desired placement of one policy's copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placing {
-    /// Members that are to keep a copy.
+    /// Members that must keep a copy.
     pub chosen: Vec<NodeId>,
-    /// Copies for which there is no place, by the zone that they are asked for in; none: in any.
+    /// Number of copies that cannot be placed, by required zone. `None` stands for any zone.
     pub lacking: BTreeMap<Option<String>, u16>,
 }
 
-/// Chooses. `copies` are those of living members; `size_bytes` of another one must be free where a new one is put.
+/// Chooses the holders. `copies` are those of live members. A new holder needs `size_bytes` of space.
 pub fn place(
     id: &BlobId,
     wanted: &Wanted,
@@ -53,7 +53,8 @@ pub fn place(
     left.sort_by_cached_key(|place| std::cmp::Reverse(weight(what, node_key(&place.node))));
     let mut placing = Placing::default();
     let mut in_zone: HashMap<&str, u16> = HashMap::new();
-    // What is there first, the best first; then the zone with the fewest; then by weight, which is the order of `left`.
+    // Prefer existing and complete copies, then the zone with the fewest, then pinned copies, then rendezvous
+    // weight.
     let mut choose = |zone: Option<&str>, placing: &mut Placing| {
         let fits = |place: &Candidate| copies.contains_key(&place.node) || place.free_bytes >= size_bytes;
         let may = left
@@ -129,10 +130,10 @@ mod tests {
         let there = [(0, Copy::Kept), (1, Copy::Kept), (2, Copy::Kept)];
         let placing = of(&wanted(3, &[]), &places(), &there);
         assert_eq!(zones(&placing), [0, 0, 0], "nothing is moved for the sake of order");
-        // Of one too many, the one that shares its zone goes.
+        // The surplus copy is one that shares its zone.
         let there = [(0, Copy::Kept), (1, Copy::Kept), (3, Copy::Kept), (8, Copy::Kept)];
         assert_eq!(zones(&of(&wanted(3, &[]), &places(), &there)), [0, 1, 2]);
-        // One that is all there goes before one on its way.
+        // A complete copy is preferred to one that is being fetched.
         let there = [(0, Copy::Moving), (1, Copy::Complete)];
         assert_eq!(of(&wanted(1, &[]), &places(), &there).chosen, [node(1)]);
     }

@@ -13,33 +13,33 @@ use velo_object::{NodeId, ObjectId};
 use crate::refs::{CLOCK_SKEW_MS, TOMBSTONE_LIFE_MS, highest_number};
 use crate::signed::{self, Signed, Signer, Statement};
 
-/// The most policies in a cluster.
+/// Maximum number of policies in a cluster.
 pub const MAX_POLICIES: usize = 100_000;
-/// The most copies that a policy may ask for.
+/// Maximum number of copies that a policy may ask for.
 pub const MAX_COPIES: u16 = 64;
-/// The most zones that a policy may name.
+/// Maximum number of zones that a policy may name.
 pub const MAX_POLICY_ZONES: usize = 16;
-/// Parts of all policies that two members compare by one hash each.
+/// Number of partitions. Anti-entropy compares one hash for each.
 pub const PARTS: usize = 256;
 /// The longest name of a zone, in bytes.
 const MAX_ZONE_BYTES: usize = 64;
 
-/// What is asked for.
+/// The copies that a policy requires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
-    /// Copies in all; at least as many as the zones ask for together.
+    /// Total number of copies, at least the sum over `zones`.
     pub copies: u16,
-    /// Copies in these zones, at least.
+    /// Minimum number of copies in each zone.
     pub zones: BTreeMap<String, u16>,
 }
 
-/// Why something cannot be asked for.
+/// An invalid requirement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WantedError {
     /// No copies, or too many.
     #[error("{0} copies: ask for 1 to {MAX_COPIES}")]
     Copies(u32),
-    /// A zone without a name, or too many zones.
+    /// An invalid zone entry, or too many zones.
     #[error(
         "name 1 to {MAX_POLICY_ZONES} zones, each with 1 copy or more, of at most {MAX_ZONE_BYTES} bytes"
     )]
@@ -47,7 +47,7 @@ pub enum WantedError {
 }
 
 impl Wanted {
-    /// `copies` in all, or as many as the zones ask for where that is more.
+    /// Requires `copies` in total, or the sum over `zones` if that is more.
     ///
     /// # Errors
     /// [`WantedError`].
@@ -73,11 +73,11 @@ impl Wanted {
 pub struct PolicyRecord {
     /// The cluster.
     pub cluster: [u8; 32],
-    /// What is to be kept.
+    /// The content to keep.
     pub id: ObjectId,
-    /// Rises with every change: milliseconds since the Unix epoch, but never less than one more than before.
+    /// Increases with every change: milliseconds since the Unix epoch, but never less than one more than before.
     pub version: u64,
-    /// How; none: no more.
+    /// The requirement, or `None` if the policy is removed.
     pub wanted: Option<Wanted>,
 }
 
@@ -88,23 +88,23 @@ impl Statement for PolicyRecord {
 /// A policy whose signature and limits have been checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// What it says.
+    /// The decoded record.
     pub record: PolicyRecord,
-    /// As it was signed.
+    /// The signed encoding.
     pub signed: Signed,
 }
 
 impl Policy {
-    /// Checks a policy that came from somewhere.
+    /// Verifies and validates a received policy.
     ///
     /// # Errors
-    /// Why it is not believed.
+    /// The reason for rejecting it.
     pub fn check(signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let record = signed.open().map_err(|error| error.to_string())?;
         Self::of(record, signed, cluster)
     }
 
-    /// Checks many, their signatures together.
+    /// Checks several policies, with batch verification of their signatures.
     pub fn check_all(signed: Vec<Signed>, cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
         let opened = signed::recall(signed.into_iter().map(|signed| (signed, false)).collect());
         let check = |opened: Result<_, signed::SignatureError>| {
@@ -114,7 +114,7 @@ impl Policy {
         opened.into_iter().map(check).collect()
     }
 
-    /// What is believed of a policy whose signature was checked.
+    /// Validates a policy whose signature has been verified.
     pub fn of(record: PolicyRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         if record.cluster != *cluster {
             return Err(format!("the policy for {} belongs to another cluster", record.id));
@@ -129,7 +129,7 @@ impl Policy {
         Ok(Self { record, signed })
     }
 
-    /// Who set it.
+    /// Returns the member that set the policy.
     pub fn writer(&self) -> NodeId {
         self.signed.signer
     }
@@ -142,14 +142,14 @@ impl Policy {
         self.forgotten_at_ms().is_some_and(|at| at <= now_ms)
     }
 
-    /// From when on members need not remember that it was removed; none for one that asks for something.
+    /// Returns the expiry time if this is a tombstone.
     fn forgotten_at_ms(&self) -> Option<u64> {
         let version = self.record.version;
         self.record.wanted.is_none().then(|| version.saturating_add(TOMBSTONE_LIFE_MS + 1))
     }
 }
 
-/// All policies, as this node knows them, by the parts that members compare.
+/// All policies that this node knows, partitioned for anti-entropy.
 #[derive(Debug)]
 pub struct Policies {
     parts: Vec<Part>,
@@ -157,14 +157,14 @@ pub struct Policies {
     changes: u64,
 }
 
-/// Those whose blob begins with one byte.
+/// The policies whose ids have the same first byte.
 #[derive(Debug, Default)]
 struct Part {
     all: BTreeMap<ObjectId, Policy>,
     known: Cell<Option<Digest>>,
 }
 
-/// The hash of a part, and from when until when it holds if no policy changes: removals leave it when they are old.
+/// The cached hash of a partition. It is valid only for a period, because tombstones expire.
 #[derive(Debug, Clone, Copy)]
 struct Digest {
     digest: [u8; 8],
@@ -206,15 +206,15 @@ impl Default for Policies {
 }
 
 impl Policies {
-    /// Rises with every change.
+    /// Returns a counter that increases with every merge.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// A new policy, signed; to be kept, merged and sent to all.
+    /// Signs a new policy. The caller stores, merges and broadcasts it.
     ///
     /// # Errors
-    /// Where there are too many.
+    /// Fails if the table is full.
     pub fn set(
         &self,
         cluster: [u8; 32],
@@ -233,12 +233,12 @@ impl Policies {
         Ok(Policy { record, signed })
     }
 
-    /// How many more there may be.
+    /// Returns the number of policies that can still be added.
     pub fn room(&self) -> usize {
         MAX_POLICIES.saturating_sub(self.count)
     }
 
-    /// Whether a policy would be news.
+    /// Returns whether a policy should be merged.
     pub fn is_news(&self, policy: &Policy, now_ms: u64) -> bool {
         let known = self.known(&policy.record.id);
         // A removal may look old because the clock of its writer is behind.
@@ -257,7 +257,7 @@ impl Policies {
             || policy.record.wanted.is_none() && is_ahead && self.room() < MAX_POLICIES / 2
     }
 
-    /// Takes a policy over that is news.
+    /// Inserts a policy that has passed [`Policies::is_news`].
     pub fn merge(&mut self, policy: Policy) {
         self.changes += 1;
         let part = &mut self.parts[part_of(&policy.record.id)];
@@ -271,33 +271,33 @@ impl Policies {
         id.is_ok_and(|id| self.known(&id).is_some_and(|known| known.signed == *signed))
     }
 
-    /// That of one id, also where it was removed.
+    /// Returns the policy or tombstone of an id.
     fn known(&self, id: &ObjectId) -> Option<&Policy> {
         self.parts[part_of(id)].all.get(id)
     }
 
-    /// That of one id; none where it was removed.
+    /// Returns the policy of an id, unless it is removed.
     pub fn get(&self, id: &ObjectId) -> Option<&Policy> {
         self.known(id).filter(|policy| policy.record.wanted.is_some())
     }
 
-    /// Removed or not.
+    /// Returns all policies and tombstones.
     fn all(&self) -> impl Iterator<Item = &Policy> {
         self.parts.iter().flat_map(|part| part.all.values())
     }
 
-    /// All that ask for something, each with its version: when it was set, in ms.
+    /// Returns all active policies, each with its version, which is a time in ms.
     pub fn iter(&self) -> impl Iterator<Item = (ObjectId, &Wanted, u64)> {
         self.all()
             .filter_map(|Policy { record, .. }| Some((record.id, record.wanted.as_ref()?, record.version)))
     }
 
-    /// Who has signed one of them.
+    /// Returns the signers of all records.
     pub fn writers(&self) -> impl Iterator<Item = NodeId> {
         self.all().map(Policy::writer)
     }
 
-    /// Removed ones that need not be remembered any more.
+    /// Removes expired tombstones, and returns their ids.
     pub fn forget(&mut self, now_ms: u64) -> Vec<ObjectId> {
         let old: Vec<ObjectId> = self
             .all()
@@ -312,18 +312,18 @@ impl Policies {
         old
     }
 
-    /// One hash for each part: equal where two nodes know the same.
+    /// Returns the hash of each partition.
     pub fn digests(&self, now_ms: u64) -> Vec<[u8; 8]> {
         self.parts.iter().map(|part| part.digest(now_ms)).collect()
     }
 
-    /// One hash over all.
+    /// Returns a hash of all partitions.
     pub fn digest(&self, now_ms: u64) -> [u8; 32] {
         *blake3::hash(self.digests(now_ms).as_flattened()).as_bytes()
     }
 
-    /// `most` policies of the parts in which somebody with these hashes differs: one part after the other, the newest of each first. So a part of which all
-    /// were taken is the same at both, and others have their turn.
+    /// Returns at most `most` policies of the partitions whose hashes differ from `theirs`. They are ordered
+    /// by partition, newest first, so that partitions converge one after the other.
     pub fn differing(&self, theirs: &[[u8; 8]], most: usize, now_ms: u64) -> Vec<Signed> {
         let mut found: Vec<Signed> = Vec::new();
         for (number, part) in self.parts.iter().enumerate() {
@@ -342,7 +342,7 @@ impl Policies {
     }
 }
 
-/// Which part the policy of an id belongs to.
+/// Returns the partition of an id.
 fn part_of(id: &ObjectId) -> usize {
     usize::from(id.blob.as_bytes()[0])
 }

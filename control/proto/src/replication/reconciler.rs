@@ -1,4 +1,4 @@
-//! Enforces policies, without I/O or clock. For each policy, rendezvous hashing chooses one living member that does this.
+//! Enforces policies, without I/O or clock. For each policy, rendezvous hashing chooses one live member that does this.
 //!
 //! It works in rounds. In each round it finds the holders (through the directory), asks them how complete their copies are, and decides who keeps
 //! a copy. A surplus copy is released only if all remaining copies were confirmed in the same round. The copies of a member that has just failed
@@ -16,62 +16,62 @@ use super::calm::Calm;
 use super::placing::{Candidate, Copy, place};
 use crate::replication::{Policies, Wanted};
 
-/// The time between two rounds where all is as it should be.
+/// Interval between rounds if no work is pending.
 const SELDOM: Duration = Duration::from_secs(60);
-/// The time between two where something moves or is to be moved.
+/// Interval between rounds while copies are being fetched or are postponed.
 const OFTEN: Duration = Duration::from_secs(5);
-/// How long changes of members and policies are gathered.
+/// Time for which changes of members and policies are batched.
 const SETTLE: Duration = Duration::from_secs(1);
-/// How often what was postponed for members that come and go may be postponed again because others do.
+/// Maximum number of grace periods by which membership churn can postpone a repair.
 const POSTPONED: u32 = 3;
 
-/// How far a member's copy is.
+/// The state of one member's copy.
 #[derive(Debug, Clone, std::marker::Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Seen {
-    /// Whether all of it is there.
+    /// Whether the copy is complete.
     pub complete: bool,
     /// Whether it is pinned for its policy.
     pub kept: bool,
-    /// Whether it has been ordered and is still to come.
+    /// Whether it was ordered and is being fetched.
     pub moving: bool,
-    /// Whether it has been ordered and did not come: others are to make the copy.
+    /// Whether it was ordered and the fetch has failed, so that another member must make the copy.
     pub failed: bool,
-    /// Bytes that are there.
+    /// Bytes stored.
     pub done_bytes: u64,
-    /// All its bytes, as far as is known.
+    /// Total size, as far as it is known.
     pub total_bytes: u64,
 }
 
-/// What is to be done.
+/// An action for the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Find out who may have these: [`Reconciler::handle_found`].
+    /// Find possible holders, then call [`Reconciler::handle_found`].
     Find(Vec<ObjectId>),
-    /// Ask a member how far these are: [`Reconciler::handle_seen`].
+    /// Query a member's copies, then call [`Reconciler::handle_seen`].
     Look(NodeId, Vec<ObjectId>),
-    /// Tell a member what to keep and what not any more.
+    /// Order a member to keep or release copies.
     Order {
-        /// Whom.
+        /// The member.
         node: NodeId,
-        /// To be fetched, if need be, and pinned.
+        /// The copies to fetch and pin.
         keep: Vec<ObjectId>,
-        /// To be kept no longer.
+        /// The copies to release.
         release: Vec<ObjectId>,
     },
 }
 
-/// How a policy stands, as its reconciler saw it last.
+/// The status of a policy in its last round.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Report {
-    /// Copies that are complete, where they are to stay.
+    /// Number of complete copies on chosen members.
     pub present: u16,
-    /// Copies on their way.
+    /// Number of copies being fetched.
     pub moving: u16,
-    /// What is missing and why, in words; empty where nothing is.
+    /// Explanations of missing copies.
     pub deficit: Vec<String>,
     /// Bytes still to be moved.
     pub left_bytes: u64,
-    /// How long that will take at the present rate, if something moves.
+    /// Estimated remaining time, if there is progress.
     pub left_ms: Option<u64>,
 }
 
@@ -79,11 +79,11 @@ pub struct Report {
 struct Task {
     wanted: Wanted,
     set_ms: u64,
-    /// Since when copies are missing that only a dead member can bring back.
+    /// The time since which new copies have been needed.
     postponed: Option<Instant>,
     report: Option<Report>,
     moved: Option<(Instant, u64)>,
-    /// Members that were told to make a copy in the last round: nobody may know of it yet.
+    /// Members ordered to make a copy in the last round. The directory may not list them yet.
     ordered: Vec<NodeId>,
 }
 
@@ -93,34 +93,34 @@ struct Round {
     /// Members that have not answered yet.
     asked: BTreeMap<NodeId, Vec<ObjectId>>,
     seen: HashMap<ObjectId, BTreeMap<NodeId, Seen>>,
-    /// Ids of which somebody who is said to have them did not answer.
+    /// Ids with a listed holder that did not respond.
     unsure: HashSet<ObjectId>,
-    /// Members that did not answer: nothing new is put there.
+    /// Members that did not respond. They get no new copies.
     silent: BTreeSet<NodeId>,
-    /// Who is said to have what.
+    /// The holders that the directory lists.
     found: BTreeMap<ObjectId, Vec<NodeId>>,
 }
 
-/// The part that one node has in meeting policies.
+/// Enforces the policies for which this node is responsible.
 #[derive(Debug)]
 pub struct Reconciler {
     node: NodeId,
-    /// How long a dead member is waited for.
+    /// The grace period for a dead member.
     patience: Duration,
     places: Vec<Candidate>,
-    /// The change of the policies by which `tasks` is.
+    /// The value of [`Policies::changes`] from which `tasks` was computed.
     policies_seen: Option<u64>,
     calm: Calm,
     last_change_ms: u64,
     tasks: BTreeMap<ObjectId, Task>,
-    /// The sizes of the copies for which the last round found no place.
+    /// The sizes of the copies that the last round could not place.
     unplaced_bytes: BTreeSet<u64>,
     next_round: Instant,
     round: Option<Round>,
     steps: VecDeque<Step>,
 }
 
-/// The living members, ready to be weighed.
+/// The live members with their rendezvous keys.
 #[derive(Debug, Clone)]
 pub struct Members(Vec<(NodeId, u64)>);
 
@@ -130,16 +130,16 @@ impl FromIterator<NodeId> for Members {
     }
 }
 
-/// Who reconciles the policy of this id.
+/// Returns the member that reconciles the policy of an id.
 pub fn named(id: &ObjectId, members: &Members) -> Option<NodeId> {
     let [a, b, c, d, e, f, g, h, ..] = *id.blob.as_bytes();
-    // Not the order in which copies are placed.
+    // Inverted, so that the ranking differs from the one for placing copies.
     let what = !u64::from_le_bytes([a, b, c, d, e, f, g, h]);
     members.0.iter().max_by_key(|(_, key)| weight(what, *key)).map(|(node, _)| *node)
 }
 
 impl Reconciler {
-    /// One that knows nothing yet. A member that dies is waited for as long as `timeout` says before its copies are made elsewhere.
+    /// Creates a reconciler that replaces the copies of a dead member after `timeout`.
     pub fn new(now: Instant, wall_ms: u64, node: NodeId, timeout: Duration) -> Self {
         Self {
             node,
@@ -156,7 +156,7 @@ impl Reconciler {
         }
     }
 
-    /// The members that live, this one among them, and all policies. To be called whenever one of them changes.
+    /// Sets the live members, including this node, and the policies. Call it whenever either changes.
     pub fn handle_members(
         &mut self,
         now: Instant,
@@ -173,7 +173,8 @@ impl Reconciler {
         let changed = self.places.len() != places.len()
             || self.places.iter().zip(&places).any(|(a, b)| a.node != b.node || a.zone != b.zone);
         if !changed && self.places.iter().zip(&places).any(|(old, new)| self.gained_room(old, new)) {
-            // Not sooner: the end of the deductions that a round makes for its orders looks like new room too.
+            // Not sooner: resetting the space that a round has reserved for its orders also looks like a
+            // gain.
             self.next_round = self.next_round.min(now + OFTEN);
         }
         self.places = places;
@@ -205,19 +206,19 @@ impl Reconciler {
         }
     }
 
-    /// The shortest time for which one of the known members that do not live may have been gone; none: all live. To be called with
-    /// [`Reconciler::handle_members`], which cannot tell of members that went before this node started.
+    /// Sets the shortest time for which an absent member may have been gone, or `None` if all are live. Call
+    /// it with [`Reconciler::handle_members`], which misses departures before this node's start.
     pub fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
         self.calm.handle_absent(now, gone_for);
     }
 
-    /// Whether a member now has room for a copy that found no place.
+    /// Returns whether a member has gained enough space for an unplaced copy.
     fn gained_room(&self, old: &Candidate, new: &Candidate) -> bool {
         let smallest = self.unplaced_bytes.range((Excluded(old.free_bytes), Unbounded)).next();
         smallest.is_some_and(|bytes| *bytes <= new.free_bytes)
     }
 
-    /// When [`Reconciler::handle_timeout`] is to be called; none while a round goes on.
+    /// Returns when to call [`Reconciler::handle_timeout`], or `None` during a round.
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.round.is_none().then_some(self.next_round)
     }
@@ -235,12 +236,12 @@ impl Reconciler {
         }
     }
 
-    /// The next thing to be done.
+    /// Returns the next action.
     pub fn poll_step(&mut self) -> Option<Step> {
         self.steps.pop_front()
     }
 
-    /// Who may have each of the ids that were to be found.
+    /// Handles the result of [`Step::Find`].
     pub fn handle_found(&mut self, now: Instant, found: &BTreeMap<ObjectId, Vec<NodeId>>) {
         let Some(round) = &mut self.round else { return };
         let lives: BTreeSet<NodeId> = self.places.iter().map(|place| place.node).collect();
@@ -257,7 +258,7 @@ impl Reconciler {
         self.decide_if_all_answered(now);
     }
 
-    /// How far a member's copies are, in the order asked; none: it did not answer.
+    /// Handles the result of [`Step::Look`], in request order. `None` means no response.
     pub fn handle_seen(&mut self, now: Instant, node: NodeId, seen: Option<&[Option<Seen>]>) {
         let Some(round) = &mut self.round else { return };
         let Some(ids) = round.asked.remove(&node) else { return };
@@ -292,7 +293,7 @@ impl Reconciler {
         self.steps.extend(orders);
     }
 
-    /// What is to become of one id. Whether it is worth looking again soon.
+    /// Decides the orders for one id. Returns whether the next round should come soon.
     fn decide(
         &mut self,
         now: Instant,
@@ -326,7 +327,7 @@ impl Reconciler {
 
         let unsure = round.unsure.contains(&id);
         let first = *task.postponed.get_or_insert(now);
-        // What was asked for only since they came or went knows who is there.
+        // A policy that was set after the last membership change needs no grace period.
         let restless = !self.calm.has_come(now) && task.set_ms <= self.last_change_ms;
         let waits = (unsure || restless) && now.saturating_duration_since(first) < self.patience * POSTPONED;
         if new.is_empty() {
@@ -341,7 +342,7 @@ impl Reconciler {
         }
         for node in new.iter().filter(|_| make) {
             orders.entry(*node).or_default().0.push(id);
-            // The next one finds less room there.
+            // Reserve the space, so that later policies in this round do not count on it.
             if let Some(place) = self.places.iter_mut().find(|place| place.node == *node) {
                 place.free_bytes = place.free_bytes.saturating_sub(size_bytes);
             }
@@ -412,7 +413,7 @@ impl Reconciler {
             return kept < placing.chosen.len();
         }
         self.unplaced_bytes.insert(size_bytes);
-        // No event tells when a silent member answers again.
+        // No event signals that an unresponsive member has recovered, so keep polling.
         let would_do = |place: &Candidate| {
             round.silent.contains(&place.node)
                 && place.free_bytes >= size_bytes
@@ -421,18 +422,18 @@ impl Reconciler {
         kept < placing.chosen.len() || self.places.iter().any(would_do)
     }
 
-    /// How the policy of an id stood in the last round; none: this node does not reconcile it, or has not come to it yet.
+    /// Returns the status of a policy, if this node has reconciled it.
     pub fn report(&self, id: &ObjectId) -> Option<&Report> {
         self.tasks.get(id)?.report.as_ref()
     }
 
-    /// How many of the policies that this node reconciles lacked copies in their last round.
+    /// Returns the number of this node's policies that lacked copies in their last round.
     pub fn lacking(&self) -> usize {
         let reports = self.tasks.values().filter_map(|task| task.report.as_ref());
         reports.filter(|report| !report.deficit.is_empty()).count()
     }
 
-    /// How many policies this node reconciles.
+    /// Returns the number of policies that this node reconciles.
     pub fn tasks(&self) -> usize {
         self.tasks.len()
     }

@@ -1,8 +1,8 @@
 //! The encrypted backup of an authority.
 //!
-//! Format, version 1: `VELOBAK1`, then little-endian u32 each memory (KiB), passes and lanes of Argon2id, 16 bytes of salt, 12 bytes of nonce,
-//! then ChaCha20-Poly1305 of the contents (postcard) with all that stands before as associated data.
-//! Source: RFC 9106 (Argon2), second recommended setting: 64 MiB, 3 passes.
+//! Format, version 1: `VELOBAK1`; Argon2id's memory (KiB), passes and lanes as little-endian u32; a 16-byte
+//! salt; a 12-byte nonce; then the contents (postcard), encrypted by ChaCha20-Poly1305 with the header as
+//! associated data. The 64 MiB and 3 passes follow the second recommendation of RFC 9106.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -16,18 +16,18 @@ const MEMORY_KIB: u32 = 64 << 10;
 const PASSES: u32 = 3;
 const LANES: u32 = 1;
 const HEADER_BYTES: usize = 8 + 12 + 16 + 12;
-/// What a backup may ask of the machine that reads it.
+/// Maximum Argon2 memory that a backup may demand.
 const MOST_MEMORY_KIB: u32 = 1 << 20;
 
-/// What is kept.
+/// The plaintext of a backup.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Contents {
     pub(super) key: String,
     pub(super) certificate: String,
-    /// Written by earlier releases, and not brought back.
+    /// Written by earlier releases, and not restored.
     pub(super) tokens: Option<Vec<u8>>,
     pub(super) revoked: Option<Vec<u8>>,
-    /// Whom a machine that is new to the cluster can ask.
+    /// Seeds for a machine that is new to the cluster.
     pub(super) members: Vec<Member>,
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, AuthorityError> {
     fs::read(path).map_err(error)
 }
 
-/// Replaces a file: written beside it, synced, renamed, and the rename synced.
+/// Replaces a file atomically and durably.
 pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), AuthorityError> {
     let error = |source| AuthorityError::Io { path: path.to_owned(), source };
     let folder = path.parent().unwrap_or(Path::new("."));
@@ -44,8 +44,8 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Author
     })
 }
 
-/// Makes a folder that only its owner may enter, if it is not there. Others may pass through the one above it: the socket for
-/// those who may use this node is beside it.
+/// Creates a directory that only its owner may enter. The parent stays traversable, because the node's socket
+/// is below it.
 pub(crate) fn private_folder(path: &Path) -> Result<(), AuthorityError> {
     use std::os::unix::fs::DirBuilderExt;
     let make = |path: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(path);

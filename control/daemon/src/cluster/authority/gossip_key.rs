@@ -1,7 +1,7 @@
 //! The gossip keys that the authority makes: at its start, at each revocation, and once a month.
 //!
-//! Their numbers follow from the time, and the keys from the number, the revoked nodes and the authority's own key. So two holders of the authority make the
-//! same key, or one of them a later one.
+//! The epoch is derived from the time. The key is derived from the epoch, the revoked nodes and the
+//! authority's key. So two holders of the authority create either the same key or keys of different epochs.
 
 use std::time::Duration;
 
@@ -12,25 +12,26 @@ use super::Authority;
 
 /// From 1970 to the beginning of 2026.
 const SECONDS_TO_2026: u64 = 1_767_225_600;
-/// For how long one key seals gossip.
+/// Rotation interval of the key.
 const LIFETIME_S: u32 = 30 * 24 * 3600;
-/// The highest number that follows from the time. A clock in the far future must leave numbers for later revocations.
+/// The highest epoch derived from the time. A clock in the far future must leave epochs for later
+/// revocations.
 const LATEST_S: u32 = u32::MAX - (1 << 24);
 
-/// The number of a key that is made now: seconds since 2026, and more than that of the last one.
+/// Returns the epoch for a new key: seconds since 2026, but higher than `last`.
 pub(crate) fn next_epoch(last: Option<u32>, now_ms: u64) -> u32 {
     let now = u32::try_from((now_ms / 1000).saturating_sub(SECONDS_TO_2026)).unwrap_or(u32::MAX);
     now.min(LATEST_S).max(last.unwrap_or(0).saturating_add(1))
 }
 
-/// Whether the key with this number has sealed gossip for long enough. `used` is how long this process has known it, because the number of a key
-/// that was made by a clock in the future says nothing about its age.
+/// Returns whether a key is due for rotation. `used` is how long this process has known it, because an epoch
+/// from a fast clock hides the age.
 pub(crate) fn is_old(epoch: u32, used: Duration, now_ms: u64) -> bool {
     used.as_secs() > u64::from(LIFETIME_S) || next_epoch(None, now_ms) > epoch.saturating_add(LIFETIME_S)
 }
 
 impl Authority {
-    /// The key with this number, for those who know that these nodes are revoked by a list with this serial.
+    /// Derives the key for an epoch and a revocation list.
     pub(crate) fn gossip_key(&self, epoch: u32, revoked: &[NodeId], revoked_serial: u64) -> GossipKey {
         let mut out = blake3::Hasher::new();
         revoked.iter().for_each(|node| _ = out.update(node.as_bytes()));

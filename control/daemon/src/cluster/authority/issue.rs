@@ -16,9 +16,9 @@ use velo_proto::signed::Signer;
 
 use super::{AuthorityError, files};
 
-/// How long the authority's own certificate is good.
+/// Validity period of the authority's own certificate.
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-/// Certificates begin this much before they are issued: clocks differ.
+/// Certificates are backdated by this much, because clocks differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(600);
 
 /// The authority of a cluster, on the node that has its key.
@@ -42,7 +42,7 @@ pub fn certificate_name(node: &NodeId) -> String {
     format!("{}.{}.velo", &digits[..32], &digits[32..])
 }
 
-/// The cluster that a certificate of an authority stands for: the BLAKE3 hash of its SubjectPublicKeyInfo, in DER.
+/// Returns the cluster id: the BLAKE3 hash of the authority's SubjectPublicKeyInfo in DER.
 ///
 /// # Errors
 /// [`AuthorityError::Malformed`].
@@ -73,7 +73,7 @@ fn node_of(key: &impl PublicKeyData) -> Result<NodeId, AuthorityError> {
 }
 
 impl Authority {
-    /// Makes a new authority: gives its key (PEM) and certificate (PEM).
+    /// Generates the key and certificate of a new authority, in PEM.
     pub(crate) fn generate(name: &str) -> Result<(String, String), AuthorityError> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(|e| malformed("a new key", e))?;
         let mut params = CertificateParams::default();
@@ -93,7 +93,7 @@ impl Authority {
     /// The authority in a data directory.
     ///
     /// # Errors
-    /// [`AuthorityError::Absent`] where there is none, [`AuthorityError::Io`], [`AuthorityError::Malformed`].
+    /// [`AuthorityError::Absent`] if there is none, [`AuthorityError::Io`], [`AuthorityError::Malformed`].
     pub fn open(data_dir: &Path) -> Result<Self, AuthorityError> {
         let files = Paths::new(data_dir.to_owned());
         if !files.authority_key().exists() {
@@ -125,7 +125,7 @@ impl Authority {
         self.cluster
     }
 
-    /// Signs statements that all members believe (revocations, gossip keys).
+    /// Returns the signer for revocation lists and gossip keys.
     pub fn signer(&self) -> &Signer {
         &self.signer
     }
@@ -145,8 +145,8 @@ impl Authority {
         Ok(self.sign(key, lifetime)?.1.pem())
     }
 
-    /// Certifies the key of a signing request, of which nothing but the key is used; the request proves that its sender has the
-    /// secret key. Gives the node and its certificate in DER.
+    /// Issues a certificate, and returns it in DER with the node id. Only the key of the signing request is
+    /// used; its signature proves possession.
     ///
     /// # Errors
     /// [`AuthorityError::Malformed`].
@@ -184,7 +184,7 @@ impl Authority {
     }
 }
 
-/// The ed25519 key that a certificate speaks of.
+/// Returns the ed25519 public key of a certificate.
 pub(crate) fn public_key(certificate: &[u8]) -> Result<NodeId, AuthorityError> {
     let (_, certificate) =
         x509_parser::parse_x509_certificate(certificate).map_err(|e| malformed("a certificate", e))?;
@@ -205,7 +205,7 @@ pub(crate) fn request(key_pem: &str) -> Result<Vec<u8>, AuthorityError> {
     Ok(request.der().to_vec())
 }
 
-/// Whether a certificate bears the signature of an authority's certificate (both in DER).
+/// Returns whether `authority` has signed `certificate`. Both are in DER.
 pub(crate) fn signed_by(certificate: &[u8], authority: &[u8]) -> bool {
     use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
     let Ok((_, authority)) = x509_parser::parse_x509_certificate(authority) else { return false };

@@ -27,7 +27,7 @@ pub use revocation::{Heard, RevocationList, Revocations, Revoked};
 pub use tokens::Tokens;
 pub use velo_proto::membership::CERTIFICATE_LIFETIME;
 
-/// Why the authority could not do something.
+/// A failed operation on the authority or an identity.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AuthorityError {
@@ -42,17 +42,17 @@ pub enum AuthorityError {
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// A file or a message is not what it should be.
+    /// A file or message is invalid.
     #[error("{what} cannot be used: {why}")]
     Malformed {
-        /// What.
+        /// A description of the input.
         what: String,
-        /// Why not.
+        /// The reason.
         why: String,
     },
     /// The passphrase is wrong, or the backup was changed.
@@ -63,7 +63,7 @@ pub enum AuthorityError {
     Refused(String),
 }
 
-/// A cluster that begins here, or an authority that came back.
+/// The result of creating a cluster or restoring its authority.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialised {
     /// The cluster's id: 64 hexadecimal digits, the BLAKE3 hash of the authority's public key.
@@ -72,11 +72,11 @@ pub struct Initialised {
     pub node: NodeId,
 }
 
-/// Makes a cluster: its authority's key and certificate (which bears `name`), and this node's key and certificate. Overwrites nothing;
-/// an `init` that was interrupted is finished by the next one.
+/// Creates a cluster: the key and certificate of an authority called `name`, and those of this node.
+/// Overwrites nothing, and resumes an interrupted call.
 ///
 /// # Errors
-/// [`AuthorityError::Exists`] where the data directory belongs to a cluster already; [`AuthorityError::Io`].
+/// [`AuthorityError::Exists`] if the data directory belongs to a cluster already; [`AuthorityError::Io`].
 pub fn init(data_dir: &Path, name: &str) -> Result<Initialised, AuthorityError> {
     let files = Paths::new(data_dir.to_owned());
     if files.node_certificate().exists() {
@@ -90,14 +90,14 @@ pub fn init(data_dir: &Path, name: &str) -> Result<Initialised, AuthorityError> 
     Ok(Initialised { cluster: hex::encode(authority.cluster()), node: own_identity(&files, &authority)? })
 }
 
-/// Writes `authority/`; its key comes last, since it says that the rest is there.
+/// Writes `authority/`. The key comes last, because it marks the directory as complete.
 fn write_authority(files: &Paths, key: &str, certificate: &str) -> Result<(), AuthorityError> {
     files::private_folder(&files.authority_dir())?;
     files::replace(&files.authority_certificate(), certificate.as_bytes(), 0o644)?;
     files::replace(&files.authority_key(), key.as_bytes(), 0o600)
 }
 
-/// What another member needs to hold the authority, too.
+/// Reads the authority for transfer to another member.
 pub(crate) fn copy(files: &Paths) -> Result<AuthorityCopy, AuthorityError> {
     let text = |path: PathBuf| Ok::<_, AuthorityError>(String::from_utf8_lossy(&read(&path)?).into_owned());
     Ok(AuthorityCopy { key: text(files.authority_key())?, certificate: text(files.authority_certificate())? })
@@ -117,7 +117,7 @@ pub(crate) fn hold(
     Ok(authority)
 }
 
-/// Removes the authority from this node. The key goes first: it says that the rest is there.
+/// Removes the authority from this node. The key goes first, because it marks the directory as complete.
 pub(crate) fn release(files: &Paths) -> Result<(), AuthorityError> {
     for path in [files.authority_key(), files.authority_tokens(), files.authority_certificate()] {
         match fs::remove_file(&path) {
@@ -130,7 +130,7 @@ pub(crate) fn release(files: &Paths) -> Result<(), AuthorityError> {
     Ok(())
 }
 
-/// Gives this machine a key and a certificate of its own authority; the certificate comes last.
+/// Creates this node's key and certificate with the local authority. The certificate is written last.
 fn own_identity(files: &Paths, authority: &Authority) -> Result<NodeId, AuthorityError> {
     files::private_folder(&files.identity_dir())?;
     let key = if files.node_key().exists() {
@@ -154,8 +154,8 @@ fn own_identity(files: &Paths, authority: &Authority) -> Result<NodeId, Authorit
     Ok(NodeId::from_bytes(bytes))
 }
 
-/// An encrypted backup of the authority: its key, its certificate, its last list of revocations, and the members that a machine which is new to the
-/// cluster can ask. Tokens are left out: the backup would not know which were used after it.
+/// Returns an encrypted backup of the authority's key, certificate and revocation list, with `members` as
+/// seeds. Tokens are omitted, because they may be used after the backup.
 ///
 /// # Errors
 /// [`AuthorityError::Absent`], [`AuthorityError::Io`].
@@ -175,8 +175,8 @@ pub fn export(data_dir: &Path, passphrase: &str, members: Vec<Member>) -> Result
     backup::seal(&contents, passphrase)
 }
 
-/// Brings a backup back, onto a node of the same cluster (or one that is in none yet, which becomes a member). Tokens that were made before let nobody in
-/// any more: some may have been used up since.
+/// Restores a backup on a node of the same cluster, or on a new node, which becomes a member. Earlier tokens
+/// become invalid, because they may have been used since.
 ///
 /// # Errors
 /// [`AuthorityError::Passphrase`], [`AuthorityError::Exists`], [`AuthorityError::Malformed`], [`AuthorityError::Io`].
@@ -235,7 +235,7 @@ mod tests {
         assert_eq!((mode(files.node_key()), mode(files.authority_key())), (0o600, 0o600));
         assert!(matches!(init(dir.path(), "lab"), Err(AuthorityError::Exists(_))));
 
-        // Interrupted before the node had its certificate: the next one goes on with the same authority.
+        // After an interruption before the node's certificate, the next call resumes with the same authority.
         fs::remove_file(files.node_certificate()).expect("removed");
         assert_eq!(init(dir.path(), "other").expect("finished"), made);
     }

@@ -9,15 +9,15 @@ use velo_proto::signed::{Signed, Statement};
 
 use super::{AuthorityError, files};
 
-/// The most nodes in a list.
+/// Maximum number of nodes in a list.
 const MOST_REVOKED: usize = 10_000;
 
-/// A node that may not take part any more.
+/// A revoked node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revoked {
-    /// Which.
+    /// The node.
     pub node: NodeId,
-    /// Since when.
+    /// Time of the revocation, in ms since the Unix epoch.
     pub at_ms: u64,
 }
 
@@ -26,9 +26,9 @@ pub struct Revoked {
 pub struct RevocationList {
     /// The cluster.
     pub cluster: [u8; 32],
-    /// Rises with every revocation; a list with a higher number replaces one with a lower.
+    /// Increases with every revocation; a list with a higher number replaces one with a lower.
     pub serial: u64,
-    /// In order of their ids.
+    /// The revoked nodes, sorted by id.
     pub revoked: Vec<Revoked>,
 }
 
@@ -36,23 +36,23 @@ impl Statement for RevocationList {
     const DOMAIN: &'static str = "velo/revoked/1";
 }
 
-/// What a list is, compared with those that are known here.
+/// The result of merging a revocation list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard {
     /// It replaces the current one.
     Newer,
-    /// It says nothing new.
+    /// It adds nothing.
     Known,
-    /// Neither it nor the current one has all revoked nodes: two holders of the authority have signed them without knowing of each other.
+    /// It has diverged from the current list, because two holders of the authority signed concurrently.
     Divided,
     /// It is not of this cluster's authority.
     Foreign,
 }
 
-/// What this node knows of revocations.
+/// The revocations that this node knows.
 ///
-/// A revoked node stays revoked. Where two holders of the authority have signed lists that do not follow from each other, the nodes of both count until a
-/// holder has signed a list that has them all.
+/// A revoked node stays revoked. If lists have diverged, their union applies until a holder of the authority
+/// signs a merged list.
 #[derive(Debug, Clone)]
 pub struct Revocations {
     cluster: [u8; 32],
@@ -65,13 +65,13 @@ pub struct Revocations {
 }
 
 impl Revocations {
-    /// None yet.
+    /// Creates an empty set.
     pub fn new(cluster: [u8; 32], authority: NodeId) -> Self {
         Self { cluster, authority, serial: 0, revoked: BTreeMap::new(), signed: None, others: Vec::new() }
     }
 
-    /// What `identity/revoked` says: the current list, and behind it those with further nodes. Release 0.1.0 reads the first only. A file that does not
-    /// verify is an error: going on without it would let a revoked node in.
+    /// Reads `identity/revoked`: the current list, followed by diverged ones. Release 0.1.0 reads only the
+    /// first. An invalid file is an error, because ignoring it would admit revoked nodes.
     ///
     /// # Errors
     /// [`AuthorityError::Io`], [`AuthorityError::Malformed`].
@@ -106,7 +106,7 @@ impl Revocations {
         let mut bytes = postcard::to_stdvec(signed).expect("plain data");
         for other in &self.others {
             let more = postcard::to_stdvec(other).expect("plain data");
-            // What is left out comes again with the next comparison.
+            // Anti-entropy delivers an omitted list again.
             if (bytes.len() + more.len()) as u64 <= files::MOST_BYTES {
                 bytes.extend(more);
             }
@@ -114,7 +114,7 @@ impl Revocations {
         files::replace(&files.revoked(), &bytes, 0o644)
     }
 
-    /// The number of the current list; 0 where none was ever signed.
+    /// The number of the current list; 0 if none was ever signed.
     pub fn serial(&self) -> u64 {
         self.serial
     }
@@ -134,12 +134,12 @@ impl Revocations {
         self.signed.as_ref()
     }
 
-    /// All lists, where the current one lacks nodes of others: a holder of the authority is to sign one list.
+    /// Returns all lists if they have diverged. A holder of the authority must then merge them.
     pub fn divided(&self) -> Option<Vec<Signed>> {
         (!self.others.is_empty()).then(|| self.signed.iter().chain(&self.others).cloned().collect())
     }
 
-    /// Takes over what a list says.
+    /// Verifies and merges a list.
     pub fn merge(&mut self, signed: &Signed) -> Heard {
         let Ok(list) = signed.open_by::<RevocationList>(self.authority) else { return Heard::Foreign };
         if list.cluster != self.cluster || list.serial == 0 || list.revoked.len() > MOST_REVOKED {
@@ -166,12 +166,12 @@ impl Revocations {
         Heard::Divided
     }
 
-    /// The next list, with all revoked nodes and perhaps one more; the authority signs it.
+    /// Returns the next list for the authority to sign: all revoked nodes, plus `more`.
     ///
-    /// Its number follows from the time, so that two holders of the authority do not give different lists the same number.
+    /// The serial is derived from the time, so that two holders do not use the same one for different lists.
     ///
     /// # Errors
-    /// [`AuthorityError::Refused`] where the list is full.
+    /// [`AuthorityError::Refused`] if the list is full.
     pub fn next(&self, more: Option<NodeId>, now_ms: u64) -> Result<RevocationList, AuthorityError> {
         let mut revoked = self.revoked.clone();
         if let Some(node) = more {

@@ -1,4 +1,4 @@
-//! Join tokens: what is stored, and how a use is counted.
+//! Stores join tokens and counts their uses.
 //!
 //! Only a hash of the secret is stored. The secret has at least 16 random bytes, so the hash needs no salt. A use is written to disk before the
 //! certificate is sent. If an answer was lost, the same node can ask again with the same token without a second use.
@@ -12,7 +12,7 @@ use velo_object::NodeId;
 
 use super::{AuthorityError, files};
 
-/// Tokens that are good at one time.
+/// Maximum number of valid tokens.
 const MOST_TOKENS: usize = 10_000;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ fn hash(secret: &[u8]) -> String {
 }
 
 impl Tokens {
-    /// Those of a data directory.
+    /// Loads the tokens of a data directory.
     ///
     /// # Errors
     /// [`AuthorityError::Io`], [`AuthorityError::Malformed`].
@@ -63,10 +63,11 @@ impl Tokens {
         files::replace(&self.path, &text, 0o600)
     }
 
-    /// Keeps a new token.
+    /// Stores a new token.
     ///
     /// # Errors
-    /// [`AuthorityError::Refused`] where there are too many, or the numbers make no sense; [`AuthorityError::Io`].
+    /// [`AuthorityError::Refused`] if there are too many, or the token would be unusable;
+    /// [`AuthorityError::Io`].
     pub fn add(&self, secret: &[u8], uses: u32, expires_ms: u64, now_ms: u64) -> Result<(), AuthorityError> {
         if uses == 0 || expires_ms <= now_ms {
             return Err(AuthorityError::Refused(
@@ -86,7 +87,7 @@ impl Tokens {
         Ok(())
     }
 
-    /// Takes one use for a node, durably.
+    /// Durably consumes one use for a node.
     ///
     /// # Errors
     /// [`AuthorityError::Refused`] with the reason; [`AuthorityError::Io`].
@@ -99,7 +100,7 @@ impl Tokens {
         let (hash, node) = (hash(secret), node.to_hex());
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = kept.clone();
-        // Hashes are compared, so that the time that it takes tells nothing about a secret.
+        // Comparing hashes keeps the timing from revealing a secret.
         let Some(token) = next.iter_mut().find(|token| token.hash == hash) else {
             return refused("does not belong to this cluster, or it has expired");
         };

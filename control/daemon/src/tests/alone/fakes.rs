@@ -1,4 +1,4 @@
-//! Services that answer what a test says, for the services that use them.
+//! Fakes of the traits through which services use each other.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -29,7 +29,7 @@ use crate::warming::BringUrls;
 use crate::{lock, now_ms};
 use velo_api::Severity;
 
-/// What a member says of a content that it has.
+/// The holding of a complete blob.
 pub(super) const WHOLE: Holding =
     Holding { size_bytes: Some(1), complete: true, pieces: 1, pulling: false, origin_bytes: None };
 
@@ -147,7 +147,7 @@ impl WriteNames for OwnNames {
     }
 }
 
-/// Keeps all records that it is given.
+/// Records all that it receives.
 #[derive(Clone, Default)]
 pub(super) struct Drawer(pub(super) Arc<Mutex<Vec<Signed>>>);
 
@@ -160,7 +160,7 @@ impl TakeRecords for Drawer {
     }
 }
 
-/// What all URLs name is this.
+/// Resolves every URL to this content.
 pub(super) struct OneContent(pub(super) ObjectId);
 
 impl BringUrls for OneContent {
@@ -179,7 +179,7 @@ impl BringUrls for OneContent {
     }
 }
 
-/// Members know what this node knows.
+/// Anti-entropy that does nothing.
 pub(super) struct Same;
 
 #[async_trait]

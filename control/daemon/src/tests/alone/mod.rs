@@ -1,4 +1,4 @@
-//! Each service by itself. Its velod is a map, the one other member is a script that answers what the test says, and so are the services that it uses
+//! Tests of each service in isolation, with a fake velod, one scripted peer, and fake dependencies
 //! (`fakes.rs`).
 
 mod fakes;
@@ -47,7 +47,7 @@ use crate::warming::Warming;
 use crate::{lock, now_ms};
 use velo_api::SpeedTestRequest;
 
-/// What a service stands on: a cluster of which this node knows one other member.
+/// A cluster of this node and one scripted peer.
 struct Ground {
     dir: TempDir,
     velod: Fake,
@@ -55,12 +55,12 @@ struct Ground {
     refs: Option<Refs>,
     policies: Option<Policies>,
     peer: NodeId,
-    /// What the other member was asked.
+    /// The requests that the peer has received.
     asked: Arc<Mutex<Vec<PeerRequest>>>,
 }
 
 impl Ground {
-    /// The other member answers this.
+    /// Creates a fixture whose peer responds with `answer`.
     async fn new(answer: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
         Self::with(&signer(), answer).await
     }
@@ -116,7 +116,7 @@ impl Ground {
         OneHolder(self.peer)
     }
 
-    /// Jobs that bring these.
+    /// Returns fake jobs that fetch these contents.
     fn deliveries(&self, contents: &[&'static [u8]]) -> Deliveries {
         Deliveries { velod: self.velod.clone(), contents: contents.to_vec() }
     }
@@ -200,7 +200,7 @@ async fn a_name_that_is_set_is_kept_told_and_announced_to_other_services() {
     );
     assert!(names.change_ref(change("models/a:1")).await.is_err(), "it exists now");
 
-    // A name of another member wakes whoever follows names.
+    // A name from another member wakes the subscribers.
     let theirs = Refs::new(ground.cluster.id).change(&change("models/b:1"), &peer, now_ms(), |_| false);
     let Ok(Step::Write(theirs)) = theirs else { panic!("nobody else writes it: {theirs:?}") };
     assert_eq!(names.apply_refs(ground.peer, vec![theirs.signed]).await, [Ok(true)]);
@@ -245,7 +245,7 @@ async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
 
 #[tokio::test]
 async fn an_import_brings_a_file_by_its_url() {
-    // Nobody else reads it, so that this node does.
+    // The peer declines, so this node reads the file.
     let ground = Ground::new(|_| PeerResponse::Later(0)).await;
     let url = mock::serve(|asked| mock::file(&asked, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
