@@ -1,7 +1,7 @@
 //! Requests and answers of `/v1/repositories`.
 
 use serde::{Deserialize, Serialize};
-use velo_git::Acknowledgement;
+use velo_proto::repository::Acknowledgement;
 
 /// To `PUT /v1/repositories/NAME`: the repository lies (or is linked) at `repositories/NAME.git` in the node's folder.
 #[derive(Debug, Clone, Serialize, Deserialize)]

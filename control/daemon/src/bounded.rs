@@ -7,15 +7,15 @@ use lru::LruCache;
 
 /// Holds at most `CAPACITY` entries, and allocates on demand.
 #[derive(Debug)]
-pub(crate) struct Bounded<K: Hash + Eq, V, const MOST: usize>(LruCache<K, V>);
+pub(crate) struct Bounded<K: Hash + Eq, V, const CAPACITY: usize>(LruCache<K, V>);
 
-impl<K: Hash + Eq, V, const MOST: usize> Default for Bounded<K, V, MOST> {
+impl<K: Hash + Eq, V, const CAPACITY: usize> Default for Bounded<K, V, CAPACITY> {
     fn default() -> Self {
         Self(LruCache::unbounded())
     }
 }
 
-impl<K: Hash + Eq, V, const MOST: usize> Bounded<K, V, MOST> {
+impl<K: Hash + Eq, V, const CAPACITY: usize> Bounded<K, V, CAPACITY> {
     /// Counts as a use of the entry.
     pub(crate) fn get<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<&V>
     where
@@ -26,7 +26,7 @@ impl<K: Hash + Eq, V, const MOST: usize> Bounded<K, V, MOST> {
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
         self.0.put(key, value);
-        if self.0.len() > MOST {
+        if self.0.len() > CAPACITY {
             self.0.pop_lru();
         }
     }

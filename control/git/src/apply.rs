@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::flush::flush_refs;
 use crate::git::Input;
 use crate::refs::{Found, real_name, symbolic_names};
-use crate::{Git, GitError, Oid, RefChange, Refs};
+use crate::{Git, GitError, Oid, RefChange, RefLocks, Refs};
 
 /// Prefix of the refs that preserve diverging changes: those that bypassed the log, or that a replaced
 /// primary made. The node's id follows.
@@ -192,7 +192,7 @@ impl Git {
         let commands = [b"start\n", commands, b"prepare\n", end, b"\n"].concat();
         for _ in 0..MAX_LOCKS {
             match self.run(&["update-ref", "--no-deref", "--stdin"], Input::Bytes(&commands)) {
-                Err(GitError::Refused { said, .. }) if self.unlock(&said, stale) => {}
+                Err(GitError::Refused { said, .. }) if RefLocks::new(self).unlock(&said, stale) => {}
                 Ok(_) if commit => {
                     let lines = commands.split(|byte| *byte == b'\n');
                     let names = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(1));

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use crate::GitError;
-use crate::git::io_error;
+use crate::error::io_error;
 
 /// The value of Git's setting `core.fsync`.
 pub(crate) const FSYNC: &str = "all";

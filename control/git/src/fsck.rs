@@ -2,7 +2,8 @@
 
 use std::io::{Read as _, Seek as _};
 
-use crate::git::{COMPLAINTS, Input, io_error};
+use crate::error::io_error;
+use crate::git::{COMPLAINTS, Input};
 use crate::{Git, GitError};
 
 /// Checks that are ignored. Old tools wrote such objects and Git hosts accept them; they are not damaged.

@@ -8,8 +8,9 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::ObjectFormat;
+use crate::error::io_error;
 use crate::flush::FSYNC;
+use crate::{GitError, ObjectFormat};
 
 /// Used if `PATH` is not set.
 const USUAL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
@@ -27,40 +28,6 @@ const SETTINGS: [&str; 4] =
 pub(crate) const KEEP: &[u8] = b"velo\n";
 const KEPT_FOR: Duration = Duration::from_secs(3600);
 
-/// A failed operation in a repository.
-#[derive(Debug, thiserror::Error)]
-pub enum GitError {
-    /// Git is not installed.
-    #[error("`git` is not installed: install the package `git` on this node")]
-    Missing,
-    /// A Git command failed.
-    #[error("`git {command}` in {dir} failed: {said}", dir = dir.display())]
-    Refused {
-        /// The first arguments of the command.
-        command: String,
-        /// The repository.
-        dir: PathBuf,
-        /// The tail of stderr, or the exit status.
-        said: String,
-    },
-    /// A file could not be used.
-    #[error("{path}: {source}", path = path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The repository cannot be replicated, or Git's output is unexpected.
-    #[error("{dir}: {why}", dir = dir.display())]
-    Unfit {
-        /// The repository.
-        dir: PathBuf,
-        /// The reason.
-        why: String,
-    },
-}
-
 /// Returns the path of `git`. With a full path, spawning avoids copying the page tables, which takes longer
 /// than most commands here.
 pub fn git_program() -> PathBuf {
@@ -72,11 +39,6 @@ pub fn git_program() -> PathBuf {
     let found = std::env::split_paths(&path).map(|dir| dir.join("git")).find(|git| git.is_file());
     // A failure is not cached, because Git may be installed later.
     found.map_or_else(|| "git".into(), |found| FOUND.get_or_init(|| found).clone())
-}
-
-pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> GitError {
-    let path = path.to_owned();
-    move |source| GitError::Io { path, source }
 }
 
 /// The standard input of a command.

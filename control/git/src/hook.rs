@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
+use crate::error::io_error;
 use crate::flush::FSYNC;
-use crate::git::io_error;
 use crate::{Git, GitError, RepositoryName};
 
 /// Velo's directory in a repository.

@@ -9,7 +9,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::git::{Input, io_error};
+use crate::error::io_error;
+use crate::git::Input;
 use crate::{Git, GitError, ObjectFormat, Oid};
 
 const FILE: &str = "objects/pack/multi-pack-index";
@@ -143,9 +144,21 @@ impl PackIndex {
     }
 }
 
-impl Git {
+/// Finds and reads single objects of a repository.
+#[derive(Debug)]
+pub struct ObjectIndex<'a> {
+    git: &'a Git,
+    path: PathBuf,
+}
+
+impl<'a> ObjectIndex<'a> {
+    /// Creates a handle without accessing the repository.
+    pub fn new(git: &'a Git) -> Self {
+        Self { git, path: git.dir().join(FILE) }
+    }
+
     fn pack_index(&self) -> Option<PackIndex> {
-        PackIndex::open(&self.dir.join(FILE)).ok()
+        PackIndex::open(&self.path).ok()
     }
 
     /// Enables the index and builds it. Returns the number of objects.
@@ -153,10 +166,9 @@ impl Git {
     /// # Errors
     /// [`GitError`].
     pub fn index(&self) -> Result<u64, GitError> {
-        self.run(&["config", SETTING, "true"], Input::Nothing)?;
+        self.git.run(&["config", SETTING, "true"], Input::Nothing)?;
         self.renew_index()?;
-        let path = self.dir.join(FILE);
-        self.pack_index().map_or(Ok(0), |index| index.count().map_err(io_error(&path)))
+        self.pack_index().map_or(Ok(0), |index| index.count().map_err(io_error(&self.path)))
     }
 
     /// Rebuilds the index if it is enabled, and missing or outdated. Returns whether it did.
@@ -164,10 +176,10 @@ impl Git {
     /// # Errors
     /// [`GitError`].
     pub fn renew_index(&self) -> Result<bool, GitError> {
-        if self.line(&["config", "--local", "--get", SETTING]).map_or(true, |set| set != "true") {
+        if self.git.line(&["config", "--local", "--get", SETTING]).map_or(true, |set| set != "true") {
             return Ok(false);
         }
-        let dir = self.dir.join("objects/pack");
+        let dir = self.git.dir().join("objects/pack");
         let names = fs::read_dir(&dir).map_err(io_error(&dir))?.flatten();
         let mut packs: Vec<String> = names
             .filter_map(|entry| entry.file_name().into_string().ok())
@@ -177,7 +189,7 @@ impl Git {
         if packs.is_empty() || self.pack_index().is_some_and(|index| index.packs == packs) {
             return Ok(false);
         }
-        self.run(&["multi-pack-index", "write", "--no-progress"], Input::Nothing).map(|_| true)
+        self.git.run(&["multi-pack-index", "write", "--no-progress"], Input::Nothing).map(|_| true)
     }
 
     /// Finds an object in the index, or as a loose file.
@@ -185,14 +197,13 @@ impl Git {
     /// # Errors
     /// [`GitError::Io`] if the index cannot be read.
     pub fn locate(&self, oid: &Oid) -> Result<Option<ObjectLocation>, GitError> {
-        let path = self.dir.join(FILE);
         let packed = match self.pack_index() {
-            Some(index) => index.find(oid).map_err(io_error(&path))?,
+            Some(index) => index.find(oid).map_err(io_error(&self.path))?,
             None => None,
         };
         let name = oid.to_string();
         let loose = Path::new("objects").join(&name[..2]).join(&name[2..]);
-        Ok(packed.or_else(|| self.dir.join(&loose).is_file().then_some(ObjectLocation::Loose(loose))))
+        Ok(packed.or_else(|| self.git.dir().join(&loose).is_file().then_some(ObjectLocation::Loose(loose))))
     }
 
     /// Returns the type and size of an object, if it exists.
@@ -201,7 +212,7 @@ impl Git {
     /// [`GitError`].
     pub fn object(&self, oid: &Oid) -> Result<Option<(String, u64)>, GitError> {
         let asked = format!("{oid}\n");
-        let printed = self.run(
+        let printed = self.git.run(
             &["cat-file", "--batch-check=%(objecttype) %(objectsize)"],
             Input::Bytes(asked.as_bytes()),
         )?;
@@ -215,6 +226,6 @@ impl Git {
     /// # Errors
     /// [`GitError`].
     pub fn write_object(&self, oid: &Oid, to: &File) -> Result<(), GitError> {
-        self.run_into(&["cat-file", "-p", &oid.to_string()], Input::Nothing, Some(to)).map(drop)
+        self.git.run_into(&["cat-file", "-p", &oid.to_string()], Input::Nothing, Some(to)).map(drop)
     }
 }

@@ -13,10 +13,12 @@ use tempfile::NamedTempFile;
 use velo_files::link_open_file;
 use velo_object::{BlobId, Named, OutboardBuilder, PIECE_BYTES, chaining_value};
 
-use crate::git::{copy_part, io_error};
+use crate::error::io_error;
+use crate::git::copy_part;
 use crate::hook::{INCLUDE, put_hooks};
-use crate::snapshot::PACK_FILES;
-use crate::{FileBlob, Git, GitError, HookNode, ObjectFormat, Oid, Snapshot};
+use crate::{
+    FileBlob, Git, GitError, HookNode, LfsStore, ObjectFormat, ObjectStore, Oid, PACK_FILES, Snapshot,
+};
 
 /// Maximum number of files that are written and flushed concurrently.
 const AT_ONCE: usize = 32;
@@ -90,7 +92,12 @@ pub fn install(
     let put_large = |git: &Git| {
         let mut large = large;
         large.try_for_each(|(large, source)| {
-            git.take_large_file(large.oid, &source.file, source.offset_bytes, large.content.size_bytes)
+            LfsStore::new(git).take_large_file(
+                large.oid,
+                &source.file,
+                source.offset_bytes,
+                large.content.size_bytes,
+            )
         })
     };
     if at.exists() {
@@ -236,7 +243,7 @@ fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
     let mut tips: Vec<Oid> = snapshot.refs.iter().map(|(_, oid)| *oid).collect();
     tips.sort();
     tips.dedup();
-    if !tips.is_empty() && git.existing(&tips)?.len() != tips.len() {
+    if !tips.is_empty() && ObjectStore::new(git).existing(&tips)?.len() != tips.len() {
         return Err(git.unfit("the snapshot has refs whose objects it lacks"));
     }
     Ok(())

@@ -1,18 +1,16 @@
 //! Reads and writes Git LFS files. Pointers in Git objects refer to them by SHA-256. They are stored where
 //! `git lfs` expects them in a local remote.
 
-use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use serde::{Deserialize, Serialize};
-use velo_object::Named;
 
-use crate::git::{Input, copy_part, io_error};
+use crate::error::io_error;
+use crate::git::{Input, copy_part};
 use crate::pack::lines;
-use crate::{Git, GitError, Oid};
+use crate::{Git, GitError, LargeOid, ObjectStore, Oid};
 
 /// The LFS directory, relative to the repository.
 const DIR: &str = "lfs/objects";
@@ -20,46 +18,6 @@ const DIR: &str = "lfs/objects";
 const MAX_POINTER_BYTES: usize = 1024;
 /// Number of objects for each `git cat-file` call.
 const AT_ONCE: usize = 10_000;
-
-/// The id of a Git LFS file: its SHA-256.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LargeOid(pub [u8; 32]);
-
-impl fmt::Display for LargeOid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
-    }
-}
-
-impl fmt::Debug for LargeOid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl LargeOid {
-    /// Parses 64 lowercase hexadecimal digits.
-    pub fn parse(text: &str) -> Option<Self> {
-        let mut bytes = [0; 32];
-        let lower = !text.bytes().any(|byte| byte.is_ascii_uppercase());
-        (lower && hex::decode_to_slice(text, &mut bytes).is_ok()).then_some(Self(bytes))
-    }
-
-    /// Where it lies in a repository.
-    fn path(self, repository: &Path) -> PathBuf {
-        let name = self.to_string();
-        repository.join(DIR).join(&name[..2]).join(&name[2..4]).join(name)
-    }
-}
-
-/// A Git LFS file, and the blob with its content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LargeFile {
-    /// The LFS id.
-    pub oid: LargeOid,
-    /// The blob.
-    pub content: Named,
-}
 
 /// An open Git LFS file of a repository.
 #[derive(Debug)]
@@ -100,13 +58,30 @@ fn contents(mut printed: &[u8]) -> Vec<&[u8]> {
     found
 }
 
-impl Git {
+/// The Git LFS files of a repository.
+#[derive(Debug)]
+pub struct LfsStore<'a> {
+    git: &'a Git,
+    dir: PathBuf,
+}
+
+impl<'a> LfsStore<'a> {
+    /// Creates a handle without accessing the repository.
+    pub fn new(git: &'a Git) -> Self {
+        Self { git, dir: git.dir().join(DIR) }
+    }
+
+    fn path(&self, oid: LargeOid) -> PathBuf {
+        let name = oid.to_string();
+        self.dir.join(&name[..2]).join(&name[2..4]).join(name)
+    }
+
     /// Opens a file if it exists.
     ///
     /// # Errors
     /// [`GitError::Io`].
     pub fn large_file(&self, oid: LargeOid) -> Result<Option<StoredFile>, GitError> {
-        let path = oid.path(&self.dir);
+        let path = self.path(oid);
         match File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file))) {
             Ok((size_bytes, file)) => Ok(Some(StoredFile { oid, file, size_bytes })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -119,19 +94,19 @@ impl Git {
     /// # Errors
     /// [`GitError`].
     pub fn large_files_between(&self, wanted: &[Oid], there: &[Oid]) -> Result<Vec<StoredFile>, GitError> {
-        if wanted.is_empty() || !self.dir.join(DIR).is_dir() {
+        if wanted.is_empty() || !self.dir.is_dir() {
             return Ok(Vec::new());
         }
-        let there = self.existing(there)?;
+        let there = ObjectStore::new(self.git).existing(there)?;
         let filter = format!("--filter=combine:object:type=blob+blob:limit={}", MAX_POINTER_BYTES + 1);
         let command =
             ["rev-list", "--objects", "--no-object-names", "--stdin", &filter, "--filter-provided-objects"];
-        let listed = self.run(&command, Input::Bytes(&lines(wanted, &there)))?;
+        let listed = self.git.run(&command, Input::Bytes(&lines(wanted, &there)))?;
         let listed = String::from_utf8_lossy(&listed).into_owned();
         let (mut oids, small) = (Vec::new(), listed.lines().collect::<Vec<_>>());
         for some in small.chunks(AT_ONCE) {
             let asked = some.join("\n") + "\n";
-            let printed = self.run(&["cat-file", "--batch"], Input::Bytes(asked.as_bytes()))?;
+            let printed = self.git.run(&["cat-file", "--batch"], Input::Bytes(asked.as_bytes()))?;
             oids.extend(contents(&printed).into_iter().filter_map(pointer));
         }
         oids.sort();
@@ -152,7 +127,7 @@ impl Git {
             }
             Err(error) => Err(io_error(dir)(error)),
         };
-        for one in inside(&self.dir.join(DIR))? {
+        for one in inside(&self.dir)? {
             for two in inside(&one)? {
                 let names = inside(&two)?
                     .into_iter()
@@ -176,7 +151,7 @@ impl Git {
         offset_bytes: u64,
         size_bytes: u64,
     ) -> Result<(), GitError> {
-        let path = oid.path(&self.dir);
+        let path = self.path(oid);
         if fs::metadata(&path).is_ok_and(|file| file.len() == size_bytes) {
             return Ok(());
         }
@@ -195,7 +170,7 @@ impl Git {
         match put().map_err(io_error(&path))? {
             true => Ok(()),
             false => {
-                Err(self.unfit(format!("the content of Git LFS object {oid} does not match its SHA-256")))
+                Err(self.git.unfit(format!("the content of Git LFS object {oid} does not match its SHA-256")))
             }
         }
     }

@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod apply;
-mod chain;
+mod error;
 mod flush;
 mod fsck;
 mod git;
@@ -14,34 +14,26 @@ mod index;
 mod install;
 mod lfs;
 mod lock;
-mod name;
-mod oid;
 mod pack;
-mod packet;
+mod pkt_line;
 mod quarantine;
 mod receive;
+mod ref_update;
 mod refs;
 mod relay;
-mod snapshot;
-mod update;
-mod update_ref;
+mod transaction;
 
 pub use apply::{Applied, CONFLICTS, Wanted};
-pub use chain::{Chain, ChainError, Link, Meeting, Position};
+pub use error::GitError;
 pub use flush::flush_changes;
-pub use git::{Git, GitError, git_program};
+pub use git::{Git, git_program};
 pub use hook::{HookNode, Watcher, install_hook, remove_hook, watchers};
-pub use index::ObjectLocation;
+pub use index::{ObjectIndex, ObjectLocation};
 pub use install::{Source, install, remove_unfinished};
-pub use lfs::{LargeFile, LargeOid, StoredFile};
-pub use name::{MAX_NAME_BYTES, RepositoryName, RepositoryNameError, check_ref_name};
-pub use oid::{ObjectFormat, Oid, OidError};
-pub use pack::ObjectFile;
+pub use lfs::{LfsStore, StoredFile};
+pub use lock::RefLocks;
+pub use pack::{ObjectFile, ObjectStore};
 pub use quarantine::Quarantine;
 pub use receive::{Witness, receive};
 pub use refs::{changes_in_text, is_reserved, symbolic_refs, with_symbolic};
-pub use snapshot::{FileBlob, Snapshot, VERSION as SNAPSHOT_VERSION};
-pub use update::{Acknowledgement, EARLIER, RefChange, Update, UpdateError, VERSION as UPDATE_VERSION};
-
-/// The refs of a repository: name → object id.
-pub type Refs = std::collections::BTreeMap<String, Oid>;
+pub use velo_proto::repository::*;

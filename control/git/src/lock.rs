@@ -160,10 +160,21 @@ fn free_locks(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
     }
 }
 
-impl Git {
+/// The ref lock files of a repository.
+#[derive(Debug)]
+pub struct RefLocks<'a> {
+    git: &'a Git,
+}
+
+impl<'a> RefLocks<'a> {
+    /// Creates a handle without accessing the repository.
+    pub fn new(git: &'a Git) -> Self {
+        Self { git }
+    }
+
     /// Removes old locks that no running Git process can hold. Returns their number.
     pub fn unlock_abandoned(&self) -> usize {
-        let Ok(dir) = fs::canonicalize(self.dir()) else { return 0 };
+        let Ok(dir) = fs::canonicalize(self.git.dir()) else { return 0 };
         let old = if sees_all(&dir) { OLD } else { OLD_UNSEEN };
         unlock_older(&dir, old)
     }
@@ -171,7 +182,7 @@ impl Git {
     /// Removes stale locks of refs that are about to change. If one is too recent, calls `wait` once and
     /// waits until it is old enough. A lock that may be held stays, and Git reports it.
     pub(crate) fn free(&self, refs: &BTreeSet<Vec<u8>>, wait: impl FnOnce()) {
-        let Ok(dir) = fs::canonicalize(self.dir()) else { return };
+        let Ok(dir) = fs::canonicalize(self.git.dir()) else { return };
         let locks = refs.iter().map(|name| {
             let lock = [name.as_slice(), b".lock"].concat();
             dir.join(OsString::from_vec(lock))
@@ -186,7 +197,7 @@ impl Git {
     pub fn unlock_after(&self, refs: &[&str], age_of_change: Duration) {
         let mut names: Vec<Vec<u8>> = refs.iter().map(|name| real_name(name)).collect();
         // Git locks HEAD only where it points to one of them. Otherwise that lock belongs to another process.
-        if names.contains(&self.head().into_bytes()) {
+        if names.contains(&self.git.head().into_bytes()) {
             names.push(b"HEAD".to_vec());
         }
         names.into_iter().for_each(|name| self.unlock_old(OsString::from_vec(name), age_of_change));
@@ -201,7 +212,7 @@ impl Git {
     /// Removes the lock of a file that is at least that old.
     fn unlock_old(&self, mut name: OsString, old: Duration) {
         name.push(".lock");
-        let lock = self.dir().join(name);
+        let lock = self.git.dir().join(name);
         if age(&lock).is_some_and(|age| age >= old) {
             let _ = fs::remove_file(lock);
         }
@@ -211,7 +222,7 @@ impl Git {
     pub(crate) fn unlock(&self, said: &str, stale: Duration) -> bool {
         let lock =
             said.split('\'').find(|part| part.ends_with(".lock") && part.starts_with('/')).map(Path::new);
-        let lock = lock.filter(|lock| lock.starts_with(self.dir()));
+        let lock = lock.filter(|lock| lock.starts_with(self.git.dir()));
         lock.filter(|lock| age(lock).is_some_and(|age| age >= stale))
             .is_some_and(|lock| fs::remove_file(lock).is_ok())
     }
@@ -309,11 +320,11 @@ mod tests {
                 .map(|name| dir.path().join(format!("{name}.lock")).exists())
         };
         let old = Duration::from_secs(30);
-        git.unlock_after(&["refs/heads/c"], old);
+        RefLocks::new(&git).unlock_after(&["refs/heads/c"], old);
         assert_eq!(there(), [true; 5], "HEAD points to another branch");
-        git.unlock_after(&["refs/heads/a", "refs/heads/c"], old);
+        RefLocks::new(&git).unlock_after(&["refs/heads/a", "refs/heads/c"], old);
         assert_eq!(there(), [false, true, true, false, true], "`git pack-refs` may be at work");
-        git.unlock_packed_after(old);
+        RefLocks::new(&git).unlock_packed_after(old);
         assert_eq!(there(), [false, true, true, false, false]);
     }
 }

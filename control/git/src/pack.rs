@@ -6,10 +6,10 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::git::{Input, io_error};
+use crate::error::io_error;
+use crate::git::Input;
 use crate::refs::is_empty_tree;
-use crate::snapshot::{COMMIT_GRAPH, PACK_FILES, is_object_file};
-use crate::{Git, GitError, Oid};
+use crate::{COMMIT_GRAPH, Git, GitError, Oid, PACK_FILES, is_object_file};
 
 /// Maximum number of attempts to list the packs during a concurrent repack.
 const TRIES: u32 = 5;
@@ -30,7 +30,19 @@ pub(crate) fn lines(wanted: &[Oid], there: &[Oid]) -> Vec<u8> {
     wanted.chain(there.iter().map(|oid| format!("^{oid}\n"))).collect::<String>().into_bytes()
 }
 
-impl Git {
+/// The packs and loose objects of a repository.
+#[derive(Debug)]
+pub struct ObjectStore<'a> {
+    git: &'a Git,
+    dir: PathBuf,
+}
+
+impl<'a> ObjectStore<'a> {
+    /// Creates a handle without accessing the repository.
+    pub fn new(git: &'a Git) -> Self {
+        Self { git, dir: git.dir().join("objects") }
+    }
+
     /// Writes a thin pack of the objects reachable from `wanted` but not from `there` to an empty file.
     /// Returns whether it has any objects.
     ///
@@ -39,39 +51,39 @@ impl Git {
     pub fn pack(&self, wanted: &[Oid], there: &[Oid], to: &File) -> Result<bool, GitError> {
         const COMMAND: [&str; 6] =
             ["pack-objects", "--revs", "--thin", "--stdout", "--delta-base-offset", "-q"];
-        let first = self.run_into(&COMMAND, Input::Bytes(&lines(wanted, there)), Some(to));
+        let first = self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, there)), Some(to));
         if let Err(error) = first {
             // After a forced push, an excluded object may have been pruned here.
             let there = self.existing(there)?;
-            let again = |source| GitError::Io { path: self.dir().to_owned(), source };
+            let again = |source| GitError::Io { path: self.git.dir().to_owned(), source };
             to.set_len(0).and_then(|()| std::io::Seek::rewind(&mut &*to)).map_err(again)?;
-            if self.run_into(&COMMAND, Input::Bytes(&lines(wanted, &there)), Some(to)).is_err() {
+            if self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, &there)), Some(to)).is_err() {
                 return Err(error);
             }
         }
         // The pack header ends with the number of objects.
         let mut count = [0; 4];
-        to.read_exact_at(&mut count, 8).map_err(io_error(self.dir()))?;
+        to.read_exact_at(&mut count, 8).map_err(io_error(self.git.dir()))?;
         Ok(count != [0; 4])
     }
 
     pub(crate) fn existing(&self, oids: &[Oid]) -> Result<Vec<Oid>, GitError> {
         let asked: String = oids.iter().map(|oid| format!("{oid}\n")).collect();
         let printed =
-            self.run(&["cat-file", "--batch-check=%(objectname)"], Input::Bytes(asked.as_bytes()))?;
+            self.git.run(&["cat-file", "--batch-check=%(objectname)"], Input::Bytes(asked.as_bytes()))?;
         Ok(String::from_utf8_lossy(&printed).lines().filter_map(|line| line.parse().ok()).collect())
     }
 
     /// Returns the ids of all loose objects, one on each line.
     fn loose_objects(&self) -> Result<Vec<u8>, GitError> {
-        let objects = self.dir().join("objects");
+        let objects = &self.dir;
         let names = |dir: &Path| -> Result<Vec<String>, GitError> {
             let entries = fs::read_dir(dir).map_err(io_error(dir))?.flatten();
             let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
             Ok(names.filter(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit())).collect())
         };
         let mut found = Vec::new();
-        for first in names(&objects)?.into_iter().filter(|name| name.len() == 2) {
+        for first in names(objects)?.into_iter().filter(|name| name.len() == 2) {
             let rest = match names(&objects.join(&first)) {
                 // Git removes a folder that is empty.
                 Err(GitError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -91,19 +103,20 @@ impl Git {
     pub fn object_files(&self, tips: &[Oid]) -> Result<Vec<ObjectFile>, GitError> {
         if tips.iter().any(is_empty_tree) {
             // Git knows the empty tree implicitly, but older nodes need it stored.
-            self.run(&["hash-object", "-w", "-t", "tree", "--stdin"], Input::Nothing)?;
+            self.git.run(&["hash-object", "-w", "-t", "tree", "--stdin"], Input::Nothing)?;
         }
-        let objects = self.dir().join("objects");
+        let objects = &self.dir;
         let borrows = objects.join("info/alternates").exists();
         let scratch = tempfile::tempdir().map_err(io_error(&std::env::temp_dir()))?;
         let base = scratch.path().join("pack");
-        let base =
-            base.to_str().ok_or_else(|| self.unfit("the path of the temporary directory is not UTF-8"))?;
+        let base = base
+            .to_str()
+            .ok_or_else(|| self.git.unfit("the path of the temporary directory is not UTF-8"))?;
         // Git writes a pack in its object directory and renames it, which works only within one file system.
         // The repository may be on another one, or read-only.
         let new = scratch.path().join("objects");
         fs::create_dir(&new).map_err(io_error(&new))?;
-        let beside = Self { quarantine: Some(new), ..self.clone() };
+        let beside = Git { quarantine: Some(new), ..self.git.clone() };
         // Not `--unpacked`: it skips loose trees of a packed commit, which `git maintenance` can leave.
         let loose = ["pack-objects", "--incremental", "--non-empty", "--delta-base-offset", "-q", base];
         let needed = ["pack-objects", "--revs", "--non-empty", "--delta-base-offset", "-q", base];
@@ -133,7 +146,7 @@ impl Git {
             gone = missing;
         }
         if !settled {
-            return Err(self.unfit("its packs keep changing: Velo reads it when repacking has finished"));
+            return Err(self.git.unfit("its packs keep changing: Velo reads it when repacking has finished"));
         }
         let graph = objects.join(COMMIT_GRAPH);
         if let Ok(file) = File::open(&graph) {

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use crate::git::{Input, KEEP, io_error};
-use crate::snapshot::PACK_FILES;
-use crate::{Git, GitError, Oid};
+use crate::error::io_error;
+use crate::git::{Input, KEEP};
+use crate::{Git, GitError, Oid, PACK_FILES};
 
 /// Uses Git's prefix for such directories, so that `git gc` removes them after a crash.
 const PREFIX: &str = "tmp_objdir-velo-";

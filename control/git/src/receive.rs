@@ -15,9 +15,10 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
 use crate::hook::owners_hook;
+use crate::ref_update::{Outcome, Wish};
 use crate::relay::{self, Pattern};
-use crate::update_ref::Transaction;
-use crate::{check_ref_name, flush_changes, packet};
+use crate::transaction::Transaction;
+use crate::{Git, RefLocks, check_ref_name, flush_changes, pkt_line};
 
 /// Maximum depth of symbolic refs, as in Git.
 const MAX_LINKS: usize = 5;
@@ -35,63 +36,6 @@ pub trait Witness {
     fn committed(&mut self, process: u32, changes: &[u8]);
     /// The transaction was aborted.
     fn aborted(&mut self, process: u32, changes: &[u8]);
-}
-
-/// The outcome of a ref update.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Outcome {
-    /// Git applies or refuses it.
-    LeftToGit,
-    Changed,
-    Refused(String),
-}
-
-/// One requested ref update of a push.
-#[derive(Debug, Clone)]
-pub(crate) struct Wish {
-    old: String,
-    new: String,
-    name: Vec<u8>,
-    outcome: Outcome,
-}
-
-impl Wish {
-    fn parse(line: &[u8]) -> io::Result<Self> {
-        let mut words = line.splitn(3, |byte| *byte == b' ');
-        let oid = |word: Option<&[u8]>| String::from_utf8(word?.to_vec()).ok().filter(|oid| oid.len() >= 40);
-        let parts = (oid(words.next()), oid(words.next()), words.next());
-        let (Some(old), Some(new), Some(name)) = parts else {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "Git sent a command without a ref"));
-        };
-        Ok(Self { old, new, name: name.to_vec(), outcome: Outcome::LeftToGit })
-    }
-
-    pub(crate) fn name(&self) -> &[u8] {
-        &self.name
-    }
-
-    pub(crate) fn creates(&self) -> bool {
-        self.old.bytes().all(|byte| byte == b'0')
-    }
-
-    pub(crate) fn deletes(&self) -> bool {
-        self.new.bytes().all(|byte| byte == b'0')
-    }
-
-    /// Formats the update as `OLD NEW NAME`.
-    pub(crate) fn line(&self, name: &[u8]) -> Vec<u8> {
-        [self.old.as_bytes(), b" ", self.new.as_bytes(), b" ", name].concat()
-    }
-
-    /// Formats the update for `git update-ref --stdin`.
-    fn command(&self) -> Vec<u8> {
-        let (old, new, name) = (self.old.as_bytes(), self.new.as_bytes(), self.name.as_slice());
-        match (self.creates(), self.deletes()) {
-            (true, _) => [b"create ", name, b" ", new, b"\n"].concat(),
-            (_, true) => [b"delete ", name, b" ", old, b"\n"].concat(),
-            _ => [b"update ", name, b" ", new, b" ", old, b"\n"].concat(),
-        }
-    }
 }
 
 /// The settings and state that decide which updates are left to Git.
@@ -310,7 +254,7 @@ fn free(repository: &Path, rules: &Rules, wishes: &[Wish]) {
     if wishes.iter().any(Wish::deletes) {
         refs.insert(b"packed-refs".to_vec());
     }
-    crate::Git::new(repository).free(&refs, || {
+    RefLocks::new(&Git::new(repository)).free(&refs, || {
         eprintln!("waiting for a few seconds: an interrupted push has left some refs locked");
     });
 }
@@ -327,15 +271,15 @@ pub fn receive(
     input: &mut impl Read,
     output: &mut impl Write,
 ) -> io::Result<()> {
-    let greeting = packet::read_list(input)?.into_iter().next().unwrap_or_default();
+    let greeting = pkt_line::read_list(input)?.into_iter().next().unwrap_or_default();
     let owners = owners_hook(hooks, "proc-receive");
     // Only the owner's hook needs push options.
-    let with_options = owners.is_some() && packet::has_word(&greeting, b"push-options");
+    let with_options = owners.is_some() && pkt_line::has_word(&greeting, b"push-options");
     let answer = if with_options { &b"version=1\0push-options"[..] } else { b"version=1" };
-    packet::write_list(output, [answer])?;
-    let wishes = packet::read_list(input)?;
+    pkt_line::write_list(output, [answer])?;
+    let wishes = pkt_line::read_list(input)?;
     let mut wishes: Vec<Wish> = wishes.iter().map(|line| Wish::parse(line)).collect::<io::Result<_>>()?;
-    let options = if with_options { packet::read_list(input)? } else { Vec::new() };
+    let options = if with_options { pkt_line::read_list(input)? } else { Vec::new() };
 
     let mut settings = git(repository);
     settings.args(["config", "--null", "--get-regexp", r"^receive\."]).stderr(Stdio::null());
@@ -356,7 +300,7 @@ pub fn receive(
         wishes = others;
     }
     // Git applies an atomic push in one transaction, so the nodes are notified only once anyway.
-    if let Some(witness) = witness.filter(|_| !packet::has_word(&greeting, b"atomic")) {
+    if let Some(witness) = witness.filter(|_| !pkt_line::has_word(&greeting, b"atomic")) {
         Push { repository, hooks, witness, said: String::new() }.take(&rules, &mut wishes);
     }
     for Wish { name, outcome, .. } in &wishes {
@@ -370,7 +314,7 @@ pub fn receive(
             reports.push(b"option fall-through".to_vec());
         }
     }
-    packet::write_list(output, reports.iter().map(Vec::as_slice))
+    pkt_line::write_list(output, reports.iter().map(Vec::as_slice))
 }
 
 #[cfg(test)]

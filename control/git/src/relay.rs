@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::packet;
-use crate::receive::Wish;
+use crate::pkt_line;
+use crate::ref_update::Wish;
 
 /// A value of `receive.procReceiveRefs`.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,16 +49,16 @@ pub(crate) fn ask(
     }
     let mut child = Command::new(hook).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let (mut stdin, mut stdout) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
-    packet::write_list(&mut stdin, [greeting])?;
-    let answer = packet::read_list(&mut stdout)?;
-    let wants_options = answer.iter().any(|line| packet::has_word(line, b"push-options"));
+    pkt_line::write_list(&mut stdin, [greeting])?;
+    let answer = pkt_line::read_list(&mut stdout)?;
+    let wants_options = answer.iter().any(|line| pkt_line::has_word(line, b"push-options"));
     let lines: Vec<Vec<u8>> = wishes.iter().map(|wish| wish.line(wish.name())).collect();
-    packet::write_list(&mut stdin, lines.iter().map(Vec::as_slice))?;
+    pkt_line::write_list(&mut stdin, lines.iter().map(Vec::as_slice))?;
     if wants_options {
-        packet::write_list(&mut stdin, options.iter().map(Vec::as_slice))?;
+        pkt_line::write_list(&mut stdin, options.iter().map(Vec::as_slice))?;
     }
     drop(stdin);
-    let reports = packet::read_list(&mut stdout)?;
+    let reports = pkt_line::read_list(&mut stdout)?;
     child.wait()?;
     Ok(reports)
 }

@@ -1,11 +1,11 @@
 //! The parts of messages that concern files outside the cluster and Git repositories.
 
 use serde::{Deserialize, Serialize};
-use velo_git::{Acknowledgement, Position, RepositoryName, Snapshot, Update};
 use velo_object::BlobId;
 
 use crate::readers::Key;
-use crate::signed::{Signed, Statement};
+use crate::repository::{Acknowledgement, Position, RepositoryName};
+use crate::signed::Signed;
 
 /// Identifies one version of a remote file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,12 +139,4 @@ pub struct Copy {
     pub problem: Option<String>,
     /// The refs that preserve diverging changes.
     pub conflicts: Vec<String>,
-}
-
-impl Statement for Update {
-    const DOMAIN: &'static str = "velo/repository/update/1";
-}
-
-impl Statement for Snapshot {
-    const DOMAIN: &'static str = "velo/repository/snapshot/1";
 }

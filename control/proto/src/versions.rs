@@ -3,7 +3,6 @@
 use std::collections::{HashMap, HashSet};
 
 use velo_object::BlobId;
-use velo_socket::{ChainPin, Request};
 
 use crate::refs::DELTAS;
 
@@ -164,10 +163,9 @@ impl Chain {
         Some(chain)
     }
 
-    /// The request that pins the target with this chain.
-    pub fn pin_request(&self, pin: ChainPin) -> Request {
-        let steps = self.links.iter().map(|link| (link.delta, link.target)).collect();
-        Request::PinChain { base: self.start, steps, pin }
+    /// Returns each delta with the version that it produces.
+    pub fn steps(&self) -> Vec<(BlobId, BlobId)> {
+        self.links.iter().map(|link| (link.delta, link.target)).collect()
     }
 
     /// The version that the chain produces.

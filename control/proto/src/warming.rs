@@ -1,8 +1,7 @@
 //! Messages for warming: fetching content to nodes ahead of time.
 
 use serde::{Deserialize, Serialize};
-use velo_object::ObjectId;
-use velo_socket::ErrorCode;
+use velo_object::{ErrorCode, ObjectId};
 
 /// The content to fetch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

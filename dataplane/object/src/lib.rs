@@ -28,6 +28,7 @@
 
 mod batch_hash;
 pub mod delta;
+mod error_code;
 mod id;
 mod outboard;
 pub mod pack;
@@ -42,6 +43,7 @@ mod verified;
 pub use velo_simd::Compression;
 
 pub use delta::{ChangedPiece, Delta, DeltaBuilder, DeltaError, PieceBody, PieceEncoder};
+pub use error_code::ErrorCode;
 pub use id::{BlobId, IdError, IdPrefix, NodeId, ObjectId, ObjectKind};
 pub use outboard::{
     MAX_BLOB_BYTES, Outboard, OutboardBuilder, OutboardError, PieceHasher, chaining_value,

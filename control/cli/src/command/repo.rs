@@ -14,7 +14,8 @@ use serde_json::json;
 use velo_api::redact_url;
 use velo_api::{RepositoryAction, RepositoryCopyView, RepositoryDone, RepositoryPut, RepositoryView};
 use velo_git::{
-    Acknowledgement, Git, HookNode, ObjectLocation, Oid, RepositoryName, Watcher, install_hook, remove_hook,
+    Acknowledgement, Git, HookNode, ObjectIndex, ObjectLocation, Oid, RepositoryName, Watcher, install_hook,
+    remove_hook,
 };
 
 use self::hook::Nodes;
@@ -304,13 +305,12 @@ fn cat(
     for view in views.iter().filter(wanted) {
         let Some(path) = &view.path else { continue };
         let git = Git::new(path);
-        let Some((kind, size_bytes)) = git.object(oid)? else { continue };
+        let Some((kind, size_bytes)) = ObjectIndex::new(&git).object(oid)? else { continue };
         if !stat && !node.output.json {
-            return Ok(
-                git.write_object(oid, &fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?))?
-            );
+            return Ok(ObjectIndex::new(&git)
+                .write_object(oid, &fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?))?);
         }
-        let (file, offset_bytes) = match git.locate(oid)? {
+        let (file, offset_bytes) = match ObjectIndex::new(&git).locate(oid)? {
             Some(ObjectLocation::Packed { pack, offset_bytes }) => {
                 (format!("objects/pack/{pack}"), Some(offset_bytes))
             }

@@ -49,7 +49,7 @@ pub fn pin(node: &Node, version: BlobId, limits: Limits<'_>, progress: &mut Prog
 /// Pins the target of a chain that is in the store.
 pub fn record(velod: &mut Client, chain: &Chain, pin: ChainPin) -> anyhow::Result<()> {
     velod
-        .call(&chain.pin_request(pin), &[])
+        .call(&pin_request(chain, pin), &[])
         .map(drop)
         .with_context(|| format!("cannot pin {}", chain.target()))
 }
@@ -75,7 +75,7 @@ pub fn store(
     loop {
         // velod copies the file, because it is writable. The copy is cache, and can be evicted before the pin.
         let id = velod.adopt(file.metadata()?.len(), file.as_fd())?.blob;
-        match velod.call(&chain_with(id).pin_request(pin), &[]) {
+        match velod.call(&pin_request(&chain_with(id), pin), &[]) {
             Err(error) if error.code() == Some(ErrorCode::NotFound) && retries > 0 => retries -= 1,
             result => return result.map(|_| id).context("cannot pin the new version"),
         }
@@ -111,4 +111,8 @@ pub fn ancestors(links: &[Link], mut versions: Vec<BlobId>) -> HashSet<BlobId> {
         }
     }
     found
+}
+
+fn pin_request(chain: &Chain, pin: ChainPin) -> velo_socket::Request {
+    velo_socket::Request::PinChain { base: chain.start, steps: chain.steps(), pin }
 }

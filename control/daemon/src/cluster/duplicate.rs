@@ -8,8 +8,9 @@ use tokio::sync::watch;
 use velo_proto::membership::{Duplicate, MemberRecord};
 
 use crate::cluster::finder::Duplicates;
-use crate::cluster::{Cluster, stamp};
+use crate::cluster::stamp;
 use crate::metadata::CLUSTER;
+use crate::velod::Velod;
 use crate::{lock, now_ms};
 
 /// Key in [`CLUSTER`]: the gossip address of the process to which this node yielded.
@@ -18,8 +19,8 @@ const GAVE_WAY: &[u8] = b"gave-way";
 const TOLD: Duration = Duration::from_secs(900);
 
 /// The known processes that share this node's identity.
-#[derive(Debug)]
 pub(crate) struct Doubles {
+    velod: Velod,
     finder: OnceLock<Arc<Duplicates>>,
     /// A record of this node that another process has signed, and that is not investigated yet.
     strange: Mutex<Option<MemberRecord>>,
@@ -27,13 +28,6 @@ pub(crate) struct Doubles {
     seen: Mutex<Option<(SocketAddr, Instant)>>,
     /// Address of an older duplicate.
     older: watch::Sender<Option<SocketAddr>>,
-}
-
-impl Default for Doubles {
-    fn default() -> Self {
-        let older = watch::Sender::new(None);
-        Self { finder: OnceLock::new(), strange: Mutex::default(), seen: Mutex::default(), older }
-    }
 }
 
 /// This node must stop, because an older process has the same identity.
@@ -44,6 +38,11 @@ impl Default for Doubles {
 pub(crate) struct Doubled(SocketAddr);
 
 impl Doubles {
+    pub(super) fn new(velod: Velod) -> Self {
+        let older = watch::Sender::new(None);
+        Self { velod, finder: OnceLock::new(), strange: Mutex::default(), seen: Mutex::default(), older }
+    }
+
     /// Returns the message about a recently seen younger duplicate.
     pub(crate) fn problem(&self) -> Option<String> {
         let (address, _) = lock(&self.seen).filter(|(_, at)| at.elapsed() < TOLD)?;
@@ -61,17 +60,18 @@ impl Doubles {
     pub(crate) fn suspect(&self, record: &MemberRecord) {
         *lock(&self.strange) = Some(record.clone());
     }
-}
 
-impl Cluster {
     /// Probes the previously known addresses for an older duplicate. Call it before gossip starts.
     ///
     /// # Errors
     /// [`Doubled`].
-    pub(crate) async fn look_for_older(&self, finder: Arc<Duplicates>) -> Result<(), Doubled> {
+    pub(super) async fn look_for_older(
+        &self,
+        finder: Arc<Duplicates>,
+        recorded: Option<SocketAddr>,
+    ) -> Result<(), Doubled> {
         let kept = self.velod.metadata_get(CLUSTER, GAVE_WAY).await.ok().flatten();
         let gave_way = kept.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-        let recorded = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
         let mut places: Vec<SocketAddr> = gave_way.into_iter().chain(recorded).collect();
         places.dedup();
         places.retain(|place| !finder.is_here(*place));
@@ -83,12 +83,12 @@ impl Cluster {
         if kept.is_some() {
             let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, None).await;
         }
-        let _ = self.doubles.finder.set(finder);
+        let _ = self.finder.set(finder);
         Ok(())
     }
 
     /// Handles a probe from a duplicate.
-    pub(crate) async fn meet_duplicate(self: Arc<Self>, found: Duplicate) {
+    pub(super) async fn meet_duplicate(&self, found: Duplicate) {
         if found.older {
             // A probe may be replayed, so confirm it with a fresh nonce.
             self.look_at(found.gossip).await;
@@ -98,7 +98,7 @@ impl Cluster {
     }
 
     fn note_duplicate(&self, gossip: SocketAddr) {
-        let before = lock(&self.doubles.seen).replace((gossip, Instant::now()));
+        let before = lock(&self.seen).replace((gossip, Instant::now()));
         if before.is_none_or(|(known, at)| known != gossip || at.elapsed() > TOLD) {
             tracing::warn!(
                 %gossip,
@@ -107,25 +107,23 @@ impl Cluster {
         }
     }
 
-    /// Checks whether the process that signed a foreign record still runs.
-    pub(crate) async fn look_into_strange_record(self: Arc<Self>) {
-        let Some(record) = lock(&self.doubles.strange).take() else { return };
+    /// Checks whether the process that signed a foreign record still runs. Returns the generation with which this node continues, unless it yields.
+    pub(super) async fn look_into_strange_record(&self) -> Option<u64> {
+        let record = lock(&self.strange).take()?;
         if self.look_at(record.gossip).await {
-            return;
+            return None;
         }
         // Peers accept only a node's highest generation, which was that of the other process.
         let generation = now_ms().max(record.started_ms.saturating_add(1));
         if let Err(error) = stamp::keep(&self.velod, generation).await {
             tracing::debug!(%error, "cannot save the start time");
         }
-        if let Some(gossip) = self.gossip.get() {
-            gossip.renew(generation).await;
-        }
+        Some(generation)
     }
 
     /// Probes an address. If an older duplicate runs there, yields to it and returns true.
     async fn look_at(&self, gossip: SocketAddr) -> bool {
-        let finder = self.doubles.finder.get().filter(|finder| !finder.is_here(gossip));
+        let finder = self.finder.get().filter(|finder| !finder.is_here(gossip));
         let found = match finder {
             Some(finder) => finder.look(gossip).await,
             None => None,
@@ -134,7 +132,7 @@ impl Cluster {
             Some(Duplicate { older: true, .. }) => {
                 let place = gossip.to_string().into_bytes();
                 let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, Some(place)).await;
-                self.doubles.older.send_replace(Some(gossip));
+                self.older.send_replace(Some(gossip));
                 true
             }
             Some(Duplicate { older: false, .. }) => {
@@ -145,20 +143,14 @@ impl Cluster {
         }
     }
 
-    /// Waits until an older duplicate is found. Then closes this node's sessions, which would displace the
-    /// duplicate's.
-    pub(crate) async fn displaced(&self) -> Doubled {
-        let mut older = self.doubles.older.subscribe();
+    /// Waits until an older duplicate is found.
+    pub(super) async fn displaced(&self) -> Doubled {
+        let mut older = self.older.subscribe();
         let address = match older.wait_for(Option::is_some).await {
             Ok(found) => *found,
             Err(_) => None,
         };
         let Some(address) = address else { return std::future::pending().await };
-        let members = self.members().into_iter().map(|member| member.node);
-        let everybody = members.filter(|node| *node != self.node).collect();
-        if let Err(error) = self.velod.revoked(everybody).await {
-            tracing::debug!(%error, "velod keeps its sessions");
-        }
         Doubled(address)
     }
 }

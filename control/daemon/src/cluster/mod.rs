@@ -24,9 +24,9 @@ pub(crate) mod duplicate;
 pub(crate) mod finder;
 pub(crate) mod gossip;
 mod holders;
-pub mod identity;
-mod news;
 pub(crate) mod service;
 pub(crate) mod stamp;
+mod updates;
 
+pub use authority::identity;
 pub(crate) use service::{Cluster, Profile, StartError};

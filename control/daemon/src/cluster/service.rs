@@ -25,7 +25,8 @@ use velo_socket::Member;
 
 use super::address::{self, Reach};
 use super::authority::{self, Authority, AuthorityError, Revocations};
-use super::duplicate::Doubles;
+use super::duplicate::{Doubled, Doubles};
+use super::finder::Duplicates;
 use super::identity::Identity;
 use super::stamp;
 use crate::cluster::gossip::Gossip;
@@ -173,6 +174,7 @@ impl Cluster {
         let identity = ArcSwap::from_pointee(identity);
         let expires_ms = Arc::new(AtomicU64::new(identity.load().expires_ms));
         let peers = Peers { node, expires_ms, velod: velod.clone(), metrics };
+        let doubles = Doubles::new(velod.clone());
         let cluster = Self {
             node,
             id,
@@ -187,7 +189,7 @@ impl Cluster {
             started: Instant::now(),
             started_ms,
             drained: AtomicBool::new(false),
-            doubles: Doubles::default(),
+            doubles,
             members_told: AtomicUsize::new(0),
             gossip: OnceLock::new(),
             keyring: Arc::new(Mutex::new(keyring)),
@@ -280,7 +282,16 @@ impl Cluster {
     /// left stay in it, because their velod may still run.
     pub(crate) fn members(&self) -> Vec<Member> {
         let roster = self.roster();
-        let mut members = roster.members();
+        let member = |entry: &RosterEntry| {
+            let record = &entry.member.record;
+            Member {
+                node: entry.member.node(),
+                name: record.name.clone(),
+                addresses: record.addresses.clone(),
+                zone: record.zone.clone(),
+            }
+        };
+        let mut members: Vec<Member> = roster.iter().map(member).collect();
         let unseen = self.profile.seeds.iter().filter(|seed| roster.get(&seed.node).is_none());
         members.extend(unseen.cloned());
         drop(roster);
@@ -445,7 +456,10 @@ impl Cluster {
                     let _ = holdings.try_send((node, announcement));
                 }
             }
-            GossipEvent::Duplicate(found) => drop(tokio::spawn(Arc::clone(self).meet_duplicate(found))),
+            GossipEvent::Duplicate(found) => {
+                let this = Arc::clone(self);
+                tokio::spawn(async move { this.doubles.meet_duplicate(found).await });
+            }
             GossipEvent::UnknownEpoch => self.sync_wanted.notify_one(),
             GossipEvent::RevokedSerial(serial) => {
                 if serial > self.revocations().serial() {
@@ -453,6 +467,32 @@ impl Cluster {
                 }
             }
         }
+    }
+
+    /// Fails if an older process runs with this node's identity. Call it before gossip starts.
+    pub(crate) async fn look_for_older(&self, finder: Arc<Duplicates>) -> Result<(), Doubled> {
+        let recorded = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
+        self.doubles.look_for_older(finder, recorded).await
+    }
+
+    /// Reacts to a record of this node that another process has signed: yields, or raises the generation.
+    pub(crate) async fn look_into_strange_record(self: Arc<Self>) {
+        if let Some(generation) = self.doubles.look_into_strange_record().await
+            && let Some(gossip) = self.gossip.get()
+        {
+            gossip.renew(generation).await;
+        }
+    }
+
+    /// Waits until an older duplicate is found. Then closes this node's sessions, which would displace the duplicate's.
+    pub(crate) async fn displaced(&self) -> Doubled {
+        let error = self.doubles.displaced().await;
+        let members = self.members().into_iter().map(|member| member.node);
+        let everybody = members.filter(|node| *node != self.node).collect();
+        if let Err(error) = self.velod.revoked(everybody).await {
+            tracing::debug!(%error, "velod keeps its sessions");
+        }
+        error
     }
 
     /// Keeps this node's record up to date.

@@ -17,7 +17,6 @@ use velo_proto::refs::{Change, Held, REPOSITORIES, RefError, RefName};
 
 use super::{ApiError, App};
 use crate::metrics::Reader;
-use crate::observe::problems;
 use crate::services::Services;
 use velo_api::*;
 
@@ -108,7 +107,7 @@ async fn render_metrics(services: &Services, reader: Reader) -> impl IntoRespons
 pub(super) async fn status(State(app): State<App>) -> Answer<StatusView> {
     let services = &app.services;
     let velod = services.velod.status().await;
-    let problems = problems::find(&services.live, &velod, services.live.before());
+    let problems = services.live.problems(&velod);
     let connected = velod.is_ok();
     let velod = velod.unwrap_or_default();
     let members = services.cluster.roster().iter().filter(|entry| entry.liveness == Liveness::Alive).count();

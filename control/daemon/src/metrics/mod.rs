@@ -1,7 +1,7 @@
 //! The metrics of velo-control, together with those of velod under the prefix `velo_`.
 
+mod dataplane;
 mod help;
-mod passed_on;
 
 use std::time::Duration;
 
@@ -318,8 +318,8 @@ impl Metrics {
         }
         let mut text = String::from_utf8(bytes).unwrap_or_default();
         if let Some(status) = velod {
-            passed_on::write(&mut text, "counter", &status.counters);
-            passed_on::write(&mut text, "gauge", &status.gauges);
+            dataplane::write(&mut text, "counter", &status.counters);
+            dataplane::write(&mut text, "gauge", &status.gauges);
         }
         text
     }

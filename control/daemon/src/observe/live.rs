@@ -14,12 +14,12 @@ use velo_socket::{JobId, JobState, JobStatus, Moved, Status};
 use crate::cluster::Cluster;
 use crate::imports::Urls;
 use crate::metrics::{Lookups, Metrics};
-use crate::observe::paces::Paces;
 use crate::observe::problems::{self, Watched};
 use crate::observe::reports::Reports;
-use crate::velod::{self, Velod, gauge};
+use crate::observe::slow_peers::Paces;
+use crate::velod::{self, Velod, VelodError, gauge};
 use crate::{lock, now_ms};
-use velo_api::{Link, MemberNow, Moment, Sample, TierNow, Transfer};
+use velo_api::{Link, MemberNow, Moment, Problem, Sample, TierNow, Transfer};
 
 const EVERY: Duration = Duration::from_secs(2);
 /// Samples of an hour.
@@ -40,11 +40,11 @@ const NEWEST: f64 = 0.25;
 pub(crate) struct Live {
     node: NodeId,
     velod: Velod,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) cluster: Arc<Cluster>,
+    metrics: Arc<Metrics>,
+    cluster: Arc<Cluster>,
     names: Arc<Mutex<Refs>>,
     urls: Arc<Urls>,
-    pub(super) services: Vec<Arc<dyn Reports>>,
+    services: Vec<Arc<dyn Reports>>,
     history: Mutex<VecDeque<Sample>>,
     /// The tier counters at each recent sample.
     lookups: Mutex<VecDeque<Lookups>>,
@@ -89,9 +89,10 @@ impl Live {
         self.now.subscribe()
     }
 
-    /// Returns the error counters at the start of the reporting window.
-    pub(crate) fn before(&self) -> Option<Watched> {
-        lock(&self.troubles).front().map(|(_, watched)| *watched)
+    /// Returns all current problems, most severe first.
+    pub(crate) fn problems(&self, velod: &Result<Status, VelodError>) -> Vec<Problem> {
+        let before = lock(&self.troubles).front().map(|(_, watched)| *watched);
+        problems::find(&self.cluster, &self.services, &self.slow(), velod, before)
     }
 
     /// Returns the ids of the slow peers.
@@ -173,7 +174,7 @@ impl Live {
                 moment.links.iter().map(|link| (link.node.clone(), link.received)).collect();
             self.note_slow(paces.sample(&received));
             self.metrics.slow_sources.set(self.slow().len() as i64);
-            let problems = problems::find(&self, &status, self.before());
+            let problems = self.problems(&status);
             let status = status.ok();
             self.remember(moment.rates.clone(), status.as_ref());
             self.now.send_replace(Arc::new(Moment { problems, ..moment }));

@@ -1,13 +1,15 @@
 //! Detects problems and describes them with their remedy, for `velo status` and the live page.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use velo_object::NodeId;
 use velo_proto::membership::{Liveness, Roster, RosterEntry};
 use velo_socket::Status;
 
+use crate::cluster::Cluster;
 use crate::lock;
-use crate::observe::live::Live;
+use crate::observe::reports::Reports;
 use crate::velod::{VelodError, gauge};
 use velo_api::{Problem, Severity};
 
@@ -41,49 +43,54 @@ const GROWING: [(&str, Severity, &str); 4] = [
 ];
 
 /// The values of the counters in [`GROWING`].
-pub(crate) type Watched = [u64; GROWING.len()];
+pub(super) type Watched = [u64; GROWING.len()];
 
 /// Extracts the error counters.
-pub(crate) fn watched(status: &Status) -> Watched {
+pub(super) fn watched(status: &Status) -> Watched {
     GROWING
         .map(|(name, ..)| status.counters.iter().find(|(own, _)| own == name).map_or(0, |(_, value)| *value))
 }
 
 /// Returns all current problems, most severe first. `before` is an earlier result of [`watched`].
-pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Option<Watched>) -> Vec<Problem> {
+pub(super) fn find(
+    cluster: &Cluster,
+    services: &[Arc<dyn Reports>],
+    slow: &[String],
+    velod: &Result<Status, VelodError>,
+    before: Option<Watched>,
+) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut say = |severity, text: String| found.push(Problem { severity, text });
-    if lock(&live.cluster.keyring).epoch().is_none() {
+    if lock(&cluster.keyring).epoch().is_none() {
         say(
             Severity::Warning,
             "this node has no gossip key yet: it has not reached another member since it joined".to_owned(),
         );
     }
-    if let Some(text) = live.cluster.doubles.problem() {
+    if let Some(text) = cluster.doubles.problem() {
         say(Severity::Error, text);
     }
-    if live.cluster.drained.load(Ordering::Relaxed) {
+    if cluster.drained.load(Ordering::Relaxed) {
         say(
             Severity::Note,
             "this node is drained: it starts no transfers and accepts no new readers (`velo drain --undo` ends this)"
                 .to_owned(),
         );
     }
-    if let Some(text) = silent_members(&live.cluster.roster()) {
+    if let Some(text) = silent_members(&cluster.roster()) {
         say(Severity::Warning, text);
     }
-    if let Some(text) = lost_authority(&live.cluster.roster()) {
+    if let Some(text) = lost_authority(&cluster.roster()) {
         say(Severity::Warning, text);
     }
-    for (severity, text) in live.services.iter().flat_map(|service| service.problems()) {
+    for (severity, text) in services.iter().flat_map(|service| service.problems()) {
         say(severity, text);
     }
-    let slow = live.slow();
     if !slow.is_empty() {
         let names: Vec<String> = slow
             .iter()
             .filter_map(|id| NodeId::from_hex(id).ok())
-            .map(|node| live.cluster.name_of(&node))
+            .map(|node| cluster.name_of(&node))
             .collect();
         say(
             Severity::Warning,
@@ -99,7 +106,7 @@ pub(crate) fn find(live: &Live, velod: &Result<Status, VelodError>, before: Opti
             format!("{error}; no transfer runs until velod is back, and its log says why it stopped"),
         ),
         Ok(status) => {
-            if status.sessions.is_empty() && !live.cluster.reachable().is_empty() {
+            if status.sessions.is_empty() && !cluster.reachable().is_empty() {
                 say(Severity::Error, "no other member can be reached: the network is down, or this node is revoked (run `velo peers` on another node)".to_owned());
             }
             let disks = status.gauges.iter().filter(|(name, _)| name.starts_with("store_dir_failed{"));

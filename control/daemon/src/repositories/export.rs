@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use velo_git::{
-    FileBlob, LargeFile, LargeOid, ObjectFile, ObjectFormat, Oid, Position, RefChange, Refs, RepositoryName,
-    Snapshot, StoredFile,
+    FileBlob, LargeFile, LargeOid, LfsStore, ObjectFile, ObjectFormat, ObjectStore, Oid, Position, RefChange,
+    Refs, RepositoryName, Snapshot, StoredFile,
 };
 use velo_object::Named;
 
@@ -47,8 +47,12 @@ impl Exporter {
         known: Option<&Snapshot>,
     ) -> Result<Named, RepositoryError> {
         let (git, tips) = (hosted.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
-        let found =
-            move || Ok((git.object_files(&tips.into_iter().collect::<Vec<_>>())?, git.large_files()?));
+        let found = move || {
+            Ok((
+                ObjectStore::new(&git).object_files(&tips.into_iter().collect::<Vec<_>>())?,
+                LfsStore::new(&git).large_files()?,
+            ))
+        };
         let (found, large) = blocking(found).await?;
         // A pack's name is the hash of its content.
         let named = known.map(|known| known.files.as_slice()).unwrap_or_default();
@@ -120,7 +124,7 @@ impl Exporter {
                 continue;
             }
             let git = hosted.git.clone();
-            let found = blocking(move || git.large_file(oid)).await?;
+            let found = blocking(move || LfsStore::new(&git).large_file(oid)).await?;
             all.extend(self.take_in_large(&hosted.name, found.into_iter().collect()).await?);
         }
         for large in &all {
@@ -170,8 +174,8 @@ impl Exporter {
         let packed = blocking(move || {
             let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
             let file = tempfile::tempfile_in(&dir).map_err(io)?;
-            let some = git.pack(&wanted, &there, &file)?;
-            let large = git.large_files_between(&wanted, &there)?;
+            let some = ObjectStore::new(&git).pack(&wanted, &there, &file)?;
+            let large = LfsStore::new(&git).large_files_between(&wanted, &there)?;
             let size_bytes = file.metadata().map_err(io)?.len();
             std::io::Seek::rewind(&mut &file).map_err(io)?;
             Ok((some.then_some((file, size_bytes)), large))

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_git::{Applied, Oid, Refs, RepositoryName, Wanted};
+use velo_git::{Applied, Oid, RefLocks, Refs, RepositoryName, Wanted};
 
 use super::error::{RepositoryError, blocking};
 use super::intents::{Intent, Key};
@@ -89,9 +89,9 @@ impl Journal {
             let stale = intent.age();
             let finished = blocking(move || {
                 let names: Vec<&str> = changes.iter().map(|(name, ..)| name.as_str()).collect();
-                git.unlock_after(&names, stale);
+                RefLocks::new(&git).unlock_after(&names, stale);
                 if changes.iter().any(|(_, _, new)| new.is_none()) {
-                    git.unlock_packed_after(stale);
+                    RefLocks::new(&git).unlock_packed_after(stale);
                 }
                 let here = git.refs(Some(&names))?;
                 let done = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| {

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use velo_git::{
-    EARLIER, Git, LargeFile, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update, UpdateError,
+    EARLIER, Git, LargeFile, LfsStore, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update,
+    UpdateError,
 };
 use velo_object::{BlobId, Named, NodeId};
 use velo_proto::signed::{Signed, Statement};
@@ -218,7 +219,10 @@ impl LogStore {
     pub(super) async fn put_large(&self, git: &Git, large: &[LargeFile]) -> Result<(), RepositoryError> {
         for LargeFile { oid, content } in large.iter().copied() {
             let ((file, offset_bytes), git) = (self.open_blob(content.blob).await?, git.clone());
-            blocking(move || git.take_large_file(oid, &file, offset_bytes, content.size_bytes)).await?;
+            blocking(move || {
+                LfsStore::new(&git).take_large_file(oid, &file, offset_bytes, content.size_bytes)
+            })
+            .await?;
         }
         Ok(())
     }

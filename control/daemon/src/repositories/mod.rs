@@ -55,7 +55,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use velo_api::Severity;
-use velo_git::{Acknowledgement, CONFLICTS, Oid, RefChange, RepositoryName};
+use velo_git::{Acknowledgement, CONFLICTS, ObjectIndex, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
 use velo_proto::questions::{Copy, RepositoryRequest, RepositoryResponse};
 
@@ -332,7 +332,7 @@ impl Repositories {
         if !git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
-        blocking(move || git.index()).await
+        blocking(move || ObjectIndex::new(&git).index()).await
     }
 
     /// Compares all local refs with the log and runs `git fsck`. Returns the problems found.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
+use velo_git::{ObjectIndex, RefLocks};
 use velo_object::NodeId;
 use velo_proto::backoff::Backoff;
 
@@ -172,7 +173,10 @@ impl Scheduler {
             self.cleanup.release_old(hosted).await?;
             self.cleanup.release_former(hosted).await?;
             let git = hosted.git.clone();
-            let removed = blocking(move || git.renew_index().map(|_| git.unlock_abandoned())).await?;
+            let removed = blocking(move || {
+                ObjectIndex::new(&git).renew_index().map(|_| RefLocks::new(&git).unlock_abandoned())
+            })
+            .await?;
             if removed > 0 {
                 tracing::info!(repository = %hosted.name, removed, "removed locks that killed processes had left");
             }
@@ -209,7 +213,7 @@ impl Scheduler {
             self.hooks.renew_hooks(hosted).await;
             self.cleanup.release_former(hosted).await?;
             let git = hosted.git.clone();
-            blocking(move || git.tidy().and_then(|()| git.renew_index())).await?;
+            blocking(move || git.tidy().and_then(|()| ObjectIndex::new(&git).renew_index())).await?;
         }
         Ok(())
     }

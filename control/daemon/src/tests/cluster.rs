@@ -60,6 +60,17 @@ async fn newcomers_meet_all_members_and_remember_them() {
 }
 
 #[tokio::test]
+async fn velod_keeps_members_that_are_down_or_have_left() {
+    let (nodes, _net) = cluster(3, None).await;
+    let services = &nodes[0].services;
+    services.cluster.roster().set_liveness(nodes[1].id(), velo_proto::membership::Liveness::Down);
+    nodes[2].services.cluster.publish(true, true).await;
+    services.sync.sync_with(nodes[2].id()).await.expect("synced");
+    assert_eq!(services.cluster.reachable(), []);
+    assert_eq!(services.cluster.members().len(), 3);
+}
+
+#[tokio::test]
 async fn only_a_good_token_lets_in() {
     let (nodes, _net) = cluster(2, None).await;
     let first = &nodes[0].services;

@@ -1,7 +1,7 @@
 //! Tests of several control services on an in-memory network.
 
+mod absence;
 mod alone;
-mod away;
 mod cluster;
 mod content;
 mod holders;

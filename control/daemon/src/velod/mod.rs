@@ -301,7 +301,8 @@ impl Velod {
         chain: &velo_proto::versions::Chain,
         pin: velo_socket::ChainPin,
     ) -> Result<(), VelodError> {
-        expect!(self.ask(chain.pin_request(pin)), "pin", Response::Done => ())
+        let request = Request::PinChain { base: chain.start, steps: chain.steps(), pin };
+        expect!(self.ask(request), "pin", Response::Done => ())
     }
 
     /// The pinned roots.

@@ -79,15 +79,15 @@ impl Repository {
     /// Simulates a push, and returns the hook's report.
     fn push(&self, witness: &mut Heard, greeting: &str, lines: &[String]) -> Vec<String> {
         let mut input = Vec::new();
-        packet::write_list(&mut input, [greeting.as_bytes()]).expect("memory");
-        packet::write_list(&mut input, lines.iter().map(String::as_bytes)).expect("memory");
+        pkt_line::write_list(&mut input, [greeting.as_bytes()]).expect("memory");
+        pkt_line::write_list(&mut input, lines.iter().map(String::as_bytes)).expect("memory");
         let (mut input, mut output) = (input.as_slice(), Vec::new());
         let hooks = self.dir.path().join("hooks");
         receive(self.dir.path(), &hooks, Some(witness), &mut input, &mut output).expect("answered");
         assert!(input.is_empty(), "all was read");
         let mut output = output.as_slice();
-        assert_eq!(packet::read_list(&mut output).expect("an answer"), [b"version=1".to_vec()]);
-        let reports = packet::read_list(&mut output).expect("reports");
+        assert_eq!(pkt_line::read_list(&mut output).expect("an answer"), [b"version=1".to_vec()]);
+        let reports = pkt_line::read_list(&mut output).expect("reports");
         reports.into_iter().map(|line| String::from_utf8(line).expect("UTF-8")).collect()
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use velo_git::{Git, ObjectFormat, Oid, RefChange, Refs, Wanted};
+use velo_git::{Git, ObjectFormat, ObjectStore, Oid, RefChange, Refs, Wanted};
 
 use crate::{Scratch, assert_same, git};
 
@@ -51,7 +51,7 @@ fn a_repository_may_lie_in_another_file_system_than_temporary_files() {
     let before = count();
     let copy = Git::new(copy);
     let tips: Vec<Oid> = copy.refs(None).expect("refs").into_values().collect();
-    assert!(!copy.object_files(&tips).expect("they are packed").is_empty());
+    assert!(!ObjectStore::new(&copy).object_files(&tips).expect("they are packed").is_empty());
     assert_eq!(count(), before, "nothing is written there");
 }
 

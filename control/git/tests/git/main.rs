@@ -10,8 +10,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use velo_git::{
-    CONFLICTS, FileBlob, Git, GitError, HookNode, ObjectFormat, ObjectLocation, Oid, Quarantine, RefChange,
-    Refs, Snapshot, Source, Wanted, install, install_hook,
+    CONFLICTS, FileBlob, Git, GitError, HookNode, ObjectFormat, ObjectIndex, ObjectLocation, ObjectStore,
+    Oid, Quarantine, RefChange, Refs, Snapshot, Source, Wanted, install, install_hook,
 };
 use velo_object::{BlobId, Named};
 
@@ -84,7 +84,7 @@ impl Scratch {
         let origin = Git::new(self.path("origin.git"));
         let refs = origin.refs(None).expect("refs");
         let tips: Vec<Oid> = refs.values().copied().collect();
-        let files = origin.object_files(&tips).expect("packs");
+        let files = ObjectStore::new(&origin).object_files(&tips).expect("packs");
         let content = |size_bytes| Named { blob: BlobId::of(b"not looked at here"), size_bytes };
         let snapshot = Snapshot {
             version: 2,
@@ -119,7 +119,7 @@ impl Scratch {
             .truncate(true)
             .open(self.path("pack"))
             .expect("a file");
-        assert!(origin.pack(&tips(&origin), &tips(replica), &pack).expect("packed"));
+        assert!(ObjectStore::new(&origin).pack(&tips(&origin), &tips(replica), &pack).expect("packed"));
         let size_bytes = pack.metadata().expect("a file").len();
         (pack, size_bytes)
     }
@@ -201,19 +201,21 @@ fn every_object_has_its_place_in_the_index() {
         let origin = Git::new(scratch.path("origin.git"));
         let before = origin.refs(None).expect("refs")["refs/heads/main"];
         assert!(
-            matches!(origin.locate(&before), Ok(Some(ObjectLocation::Loose(_)))),
+            matches!(ObjectIndex::new(&origin).locate(&before), Ok(Some(ObjectLocation::Loose(_)))),
             "nothing is packed yet"
         );
-        assert!(!origin.renew_index().expect("looked"), "nobody asked for one");
+        assert!(!ObjectIndex::new(&origin).renew_index().expect("looked"), "nobody asked for one");
         git(origin.dir(), &["repack", "-q", "-d"]);
         scratch.commit("main", 10);
         git(origin.dir(), &["repack", "-q", "-d"]);
         let all = git(origin.dir(), &["rev-list", "--objects", "--no-object-names", "--all"]);
-        assert_eq!(origin.index().expect("indexed"), all.lines().count() as u64);
+        assert_eq!(ObjectIndex::new(&origin).index().expect("indexed"), all.lines().count() as u64);
         let check = || {
             for line in all.lines() {
                 let oid: Oid = line.parse().expect("an object");
-                let Ok(Some(ObjectLocation::Packed { pack, offset_bytes })) = origin.locate(&oid) else {
+                let Ok(Some(ObjectLocation::Packed { pack, offset_bytes })) =
+                    ObjectIndex::new(&origin).locate(&oid)
+                else {
                     panic!("{oid} is not packed")
                 };
                 // Compare with `git show-index`.
@@ -233,18 +235,21 @@ fn every_object_has_its_place_in_the_index() {
         check();
         // A deleted index is rebuilt.
         fs::remove_file(origin.dir().join("objects/pack/multi-pack-index")).expect("it was there");
-        assert!(origin.renew_index().expect("renewed"));
+        assert!(ObjectIndex::new(&origin).renew_index().expect("renewed"));
         check();
         git(origin.dir(), &["gc", "-q"]);
-        assert!(origin.renew_index().expect("renewed"), "its packs are others");
+        assert!(ObjectIndex::new(&origin).renew_index().expect("renewed"), "its packs are others");
         check();
-        assert!(!origin.renew_index().expect("looked"));
+        assert!(!ObjectIndex::new(&origin).renew_index().expect("looked"));
         let absent = if format == ObjectFormat::Sha1 { Oid::Sha1([7; 20]) } else { Oid::Sha256([7; 32]) };
         assert_eq!(
-            (origin.locate(&absent).expect("looked"), origin.object(&absent).expect("looked")),
+            (
+                ObjectIndex::new(&origin).locate(&absent).expect("looked"),
+                ObjectIndex::new(&origin).object(&absent).expect("looked")
+            ),
             (None, None)
         );
-        assert_eq!(origin.object(&before).expect("looked").expect("a commit").0, "commit");
+        assert_eq!(ObjectIndex::new(&origin).object(&before).expect("looked").expect("a commit").0, "commit");
     }
 }
 

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use velo_git::{Refs, Snapshot, Update};
+use velo_proto::repository::{Refs, Snapshot, Update};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Ok(update) = Update::decode(bytes) {

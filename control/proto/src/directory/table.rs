@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
+use slab::Slab;
 use velo_object::NodeId;
 
 use crate::directory::{Announcement, Key};
-use crate::membership::MAX_MEMBERS;
+use crate::limits::MAX_MEMBERS;
 
 /// Maximum number of entries. Members have equal shares; in a larger cluster each needs less here.
 pub const MAX_ENTRIES: usize = 4 << 20;
@@ -67,8 +68,7 @@ pub struct TableCounts {
 pub struct Table {
     base: Instant,
     places: HashMap<NodeId, u16>,
-    senders: Vec<Sender>,
-    free: Vec<u16>,
+    senders: Slab<Sender>,
     /// Key (48 bits) and holder's slot (16 bits) → expiry in seconds after `base`.
     held: BTreeMap<u64, u32>,
     /// The same for members that are fetching.
@@ -84,8 +84,7 @@ impl Table {
         Self {
             base: now,
             places: HashMap::new(),
-            senders: Vec::new(),
-            free: Vec::new(),
+            senders: Slab::new(),
             held: BTreeMap::new(),
             pulled: BTreeMap::new(),
         }
@@ -105,17 +104,10 @@ impl Table {
         }
         let sender =
             Sender { node, entries: 0, pulls: 0, last_ms: 0, taken: now, allowance: u64::MAX, refilled: now };
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.senders[usize::from(place)] = sender;
-                place
-            }
-            None if self.senders.len() >= MAX_MEMBERS => return None,
-            None => {
-                self.senders.push(sender);
-                u16::try_from(self.senders.len() - 1).ok()?
-            }
-        };
+        if self.senders.len() >= MAX_MEMBERS {
+            return None;
+        }
+        let place = u16::try_from(self.senders.insert(sender)).ok()?;
         self.places.insert(node, place);
         Some(place)
     }
@@ -240,7 +232,6 @@ impl Table {
             senders[usize::from(*word as u16)].pulls -= u32::from(!stays);
             stays
         });
-        let free = &mut self.free;
         self.places.retain(|_, place| {
             let sender = &senders[usize::from(*place)];
             // Keep a sender for a while, so that it can neither replay announcements nor reset its rate
@@ -249,7 +240,7 @@ impl Table {
                 || sender.pulls > 0
                 || now.saturating_duration_since(sender.refilled) < 2 * ALL_AGAIN;
             if !stays {
-                free.push(*place);
+                senders.remove(usize::from(*place));
             }
             stays
         });

@@ -13,7 +13,7 @@ use foca::{Codec, Header, Incarnation, Member, PostcardCodec, State};
 use velo_object::NodeId;
 
 use super::MAX_MEMBERS;
-use super::machine::Peer;
+use super::peer::Peer;
 
 /// Maximum number of members without a record. It applies separately to direct senders and to all others.
 pub(super) const MAX_UNPROVEN: usize = 1024;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 
 use super::admission::{Admission, Admitting, MAX_UNPROVEN};
+use super::peer::Peer;
 use super::{CheckedMember, Duplicate, Keyring, Liveness, MAX_MEMBERS, OpenError, Sealer};
 use crate::directory::{Announcement, MAX_HOT};
 use crate::signed::Signed;
@@ -85,30 +86,6 @@ enum Item {
     Record(Signed),
     RevokedSerial(u64),
     Holds(Signed),
-}
-
-/// A member's identity in foca. The node id is the key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Peer {
-    pub node: NodeId,
-    pub generation: u64,
-    pub address: SocketAddr,
-}
-
-impl foca::Identity for Peer {
-    type Addr = NodeId;
-
-    fn renew(&self) -> Option<Self> {
-        Some(Self { generation: self.generation + 1, ..self.clone() })
-    }
-
-    fn addr(&self) -> NodeId {
-        self.node
-    }
-
-    fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        self.generation > adversary.generation
-    }
 }
 
 #[derive(Debug, Clone, Copy)]

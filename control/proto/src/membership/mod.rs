@@ -2,7 +2,9 @@
 
 mod absent;
 mod admission;
+mod entry;
 mod machine;
+mod peer;
 mod record;
 mod roster;
 mod seal;
@@ -10,10 +12,12 @@ mod seal;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+pub use crate::limits::MAX_MEMBERS;
 pub use absent::{KEPT_ABSENT, RECORD_LIFETIME};
+pub use entry::{Liveness, RosterEntry};
 pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine};
 pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_LOOK};
-pub use roster::{Liveness, MAX_MEMBERS, Roster, RosterEntry, Seeker};
+pub use roster::{Roster, Seeker};
 pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer};
 
 /// Validity period of a member's certificate.

@@ -3,48 +3,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
-use velo_socket::Member;
 
-use super::CheckedMember;
 use super::absent::Horizon;
+use super::{CheckedMember, Liveness, MAX_MEMBERS, RosterEntry};
 use crate::signed::Signed;
-
-/// Maximum number of members.
-pub const MAX_MEMBERS: usize = 10_000;
-
-/// Whether a member answers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Liveness {
-    /// Gossip has not reported on it since this node started.
-    Unknown,
-    /// It answers.
-    Alive,
-    /// It does not answer any more.
-    Down,
-}
-
-/// One member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RosterEntry {
-    /// Its newest record.
-    pub member: CheckedMember,
-    /// Whether it answers.
-    pub liveness: Liveness,
-}
-
-impl RosterEntry {
-    /// `alive`, `left`, `down` or `unknown`.
-    pub fn state(&self) -> &'static str {
-        match self.liveness {
-            _ if self.member.record.left => "left",
-            Liveness::Alive => "alive",
-            Liveness::Down => "down",
-            Liveness::Unknown => "unknown",
-        }
-    }
-}
 
 /// All members.
 #[derive(Debug, Default)]
@@ -197,21 +160,6 @@ impl Roster {
         (lost, alone)
     }
 
-    /// What velod is told: everybody. One that is down or has left stays in: it may be only its control plane, while velod goes on.
-    pub fn members(&self) -> Vec<Member> {
-        self.iter()
-            .map(|entry| {
-                let record = &entry.member.record;
-                Member {
-                    node: entry.member.node(),
-                    name: record.name.clone(),
-                    addresses: record.addresses.clone(),
-                    zone: record.zone.clone(),
-                }
-            })
-            .collect()
-    }
-
     /// Returns the version of each record, for anti-entropy.
     pub fn versions(&self) -> Vec<(NodeId, u64)> {
         self.iter().map(|entry| (entry.member.node(), entry.member.record.version)).collect()
@@ -321,9 +269,9 @@ mod tests {
         assert_eq!(roster.reachable(a.public()), [b.public()]);
         assert!(roster.set_liveness(b.public(), Liveness::Down));
         assert!(roster.reachable(a.public()).is_empty());
-        assert_eq!(roster.members().len(), 2, "velod may still reach one that gossip does not");
+        assert_eq!(roster.iter().count(), 2, "velod may still reach one that gossip does not");
         roster.merge(&checked(&b, &record(2, true)).expect("good"));
-        assert_eq!((roster.members().len(), roster.get(&b.public()).expect("there").state()), (2, "left"));
+        assert_eq!((roster.iter().count(), roster.get(&b.public()).expect("there").state()), (2, "left"));
         assert_eq!(roster.find("n").len(), 2);
         assert_eq!(roster.find(&a.public().to_hex()[..8]), [a.public()]);
         assert!(roster.find("nobody").is_empty());

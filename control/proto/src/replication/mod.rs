@@ -12,13 +12,13 @@
 //!
 //! This module decides; `velo-control` carries it out.
 
-mod calm;
+mod grace_period;
 mod keeper;
 mod placing;
 mod policy;
 mod reconciler;
 
-pub use calm::STARTING;
+pub use grace_period::STARTING;
 pub use keeper::{AT_ONCE, Keeper, Whole};
 pub use placing::{Candidate, Copy, Placing, place};
 pub use policy::{MAX_COPIES, MAX_POLICIES, PARTS, Policies, Policy, PolicyRecord, Wanted, WantedError};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{NodeId, ObjectId};
 
-use super::calm::Calm;
+use super::grace_period::Calm;
 use super::placing::{Candidate, Copy, place};
 use crate::replication::{Policies, Wanted};
 
@@ -431,10 +431,5 @@ impl Reconciler {
     pub fn lacking(&self) -> usize {
         let reports = self.tasks.values().filter_map(|task| task.report.as_ref());
         reports.filter(|report| !report.deficit.is_empty()).count()
-    }
-
-    /// Returns the number of policies that this node reconciles.
-    pub fn tasks(&self) -> usize {
-        self.tasks.len()
     }
 }

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId};
 
-use crate::{RepositoryName, Update};
+use super::{RepositoryName, Update};
 
 /// A position in a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

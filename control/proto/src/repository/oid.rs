@@ -22,14 +22,6 @@ impl ObjectFormat {
             Self::Sha256 => "sha256",
         }
     }
-
-    /// Returns the null id, which stands for "no object".
-    pub fn zero(self) -> String {
-        "0".repeat(match self {
-            Self::Sha1 => 40,
-            Self::Sha256 => 64,
-        })
-    }
 }
 
 impl FromStr for ObjectFormat {
@@ -115,7 +107,7 @@ mod tests {
         let text = "deadbeef".repeat(5);
         let oid: Oid = text.parse().expect("40 digits");
         assert_eq!((oid.to_string(), oid.format()), (text, ObjectFormat::Sha1));
-        assert_eq!(Oid::optional(&ObjectFormat::Sha256.zero()), Ok(None));
+        assert_eq!(Oid::optional(&"0".repeat(64)), Ok(None));
         for wrong in ["", "deadbeef", &"g".repeat(40), &"0".repeat(41), &"é".repeat(20)] {
             assert!(wrong.parse::<Oid>().is_err(), "{wrong}");
         }

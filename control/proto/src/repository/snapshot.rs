@@ -7,8 +7,9 @@
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Named};
 
-use crate::update::{check_head, check_names, parse};
-use crate::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, UpdateError};
+use super::update::{check_head, check_names, parse};
+use super::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, UpdateError};
+use crate::signed::Statement;
 
 /// The version of this format.
 pub const VERSION: u8 = 2;
@@ -46,6 +47,10 @@ pub struct Snapshot {
     pub files: Vec<FileBlob>,
     /// All Git LFS files.
     pub large: Vec<LargeFile>,
+}
+
+impl Statement for Snapshot {
+    const DOMAIN: &'static str = "velo/repository/snapshot/1";
 }
 
 impl Snapshot {
@@ -99,7 +104,7 @@ impl Snapshot {
 
 /// Returns whether a snapshot may contain this path below `objects/`. Excludes path traversal, and files that
 /// control Git's behaviour.
-pub(crate) fn is_object_file(path: &str) -> bool {
+pub fn is_object_file(path: &str) -> bool {
     if path == COMMIT_GRAPH {
         return true;
     }
@@ -112,9 +117,9 @@ pub(crate) fn is_object_file(path: &str) -> bool {
 }
 
 /// Path of the commit-graph, relative to `objects/`.
-pub(crate) const COMMIT_GRAPH: &str = "info/commit-graph";
+pub const COMMIT_GRAPH: &str = "info/commit-graph";
 /// The extensions of a pack's files, in installation order. Git uses a pack as soon as its index exists.
-pub(crate) const PACK_FILES: [&str; 4] = ["pack", "rev", "bitmap", "idx"];
+pub const PACK_FILES: [&str; 4] = ["pack", "rev", "bitmap", "idx"];
 
 #[cfg(test)]
 mod tests {

@@ -7,7 +7,8 @@
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Named};
 
-use crate::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
+use super::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
+use crate::signed::Statement;
 
 /// The version of this format.
 pub const VERSION: u8 = 2;
@@ -117,7 +118,7 @@ pub enum UpdateError {
 }
 
 /// Checks that ref names are valid and strictly ascending.
-pub(crate) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<(), UpdateError> {
+pub(super) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<(), UpdateError> {
     let mut before = "";
     for name in names {
         check_ref_name(name)
@@ -131,12 +132,12 @@ pub(crate) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
 }
 
 /// Checks the target of HEAD.
-pub(crate) fn check_head(head: &str) -> Result<(), UpdateError> {
+pub(super) fn check_head(head: &str) -> Result<(), UpdateError> {
     if head.is_empty() { Ok(()) } else { check_names(std::iter::once(head)) }
 }
 
 /// Decodes a value that starts with its version. Rejects trailing bytes.
-pub(crate) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u8) -> Result<T, UpdateError> {
+pub(super) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u8) -> Result<T, UpdateError> {
     match bytes.first() {
         Some(found) if *found == version => {}
         Some(&other) => return Err(UpdateError::Version(other)),
@@ -146,6 +147,10 @@ pub(crate) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u8) -> Res
         Ok((value, [])) => Ok(value),
         _ => Err(UpdateError::Garbled),
     }
+}
+
+impl Statement for Update {
+    const DOMAIN: &'static str = "velo/repository/update/1";
 }
 
 impl Update {

@@ -1,7 +1,7 @@
 //! Tests of walking a log backwards: common history, divergence and invalid signers.
 
-use velo_git::{Chain, ChainError, Link, Meeting, Position, Update};
 use velo_object::{BlobId, NodeId};
+use velo_proto::repository::{Chain, ChainError, Link, Meeting, Position, Update};
 
 use crate::sample;
 
@@ -13,7 +13,7 @@ fn log(base: &[Link], count: u64, epoch: u64, signer: NodeId) -> Vec<Link> {
     let mut links = base.to_vec();
     for _ in 0..count {
         let sequence = links.len() as u64 + 1;
-        let earlier = links.iter().rev().take(velo_git::EARLIER).map(|link| link.id).collect();
+        let earlier = links.iter().rev().take(velo_proto::repository::EARLIER).map(|link| link.id).collect();
         let update = Update { epoch, earlier, ..sample::update(sequence) };
         links.push(Link { id: BlobId::of(&update.encode()), signer, update });
     }

@@ -6,7 +6,7 @@ mod sample;
 use std::path::Path;
 
 use proptest::prelude::*;
-use velo_git::{Oid, RefChange, Refs, Snapshot, Update, UpdateError};
+use velo_proto::repository::{Oid, RefChange, Refs, Snapshot, Update, UpdateError};
 
 /// These files never change. `VELO_GOLDEN=write cargo test -p velo-proto golden` writes those that are
 /// missing.

@@ -1,9 +1,9 @@
 //! An update and a snapshot with something in every field.
 
-use velo_git::{
+use velo_object::{BlobId, Named};
+use velo_proto::repository::{
     Acknowledgement, EARLIER, FileBlob, LargeFile, LargeOid, ObjectFormat, Oid, RefChange, Snapshot, Update,
 };
-use velo_object::{BlobId, Named};
 
 pub fn named(what: &str) -> Named {
     Named { blob: BlobId::of(what.as_bytes()), size_bytes: what.len() as u64 }

@@ -30,8 +30,7 @@ pub struct Identity {
 }
 
 fn certificate(path: &Path) -> Result<CertificateDer<'static>, AuthorityError> {
-    CertificateDer::from_pem_slice(&crate::cluster::authority::read(path)?)
-        .map_err(|error| malformed(path, error))
+    CertificateDer::from_pem_slice(&authority::read(path)?).map_err(|error| malformed(path, error))
 }
 
 fn malformed(path: &Path, reason: impl ToString) -> AuthorityError {
@@ -59,8 +58,7 @@ impl Identity {
     pub fn load(data_dir: &Path) -> Result<Self, AuthorityError> {
         let files = Paths::new(data_dir.to_owned());
         let (key_path, path) = (files.node_key(), files.node_certificate());
-        let signer = Signer::from_pem(&crate::cluster::authority::read(&key_path)?)
-            .map_err(|e| malformed(&key_path, e))?;
+        let signer = Signer::from_pem(&authority::read(&key_path)?).map_err(|e| malformed(&key_path, e))?;
         let own = certificate(&path)?;
         let node = signer.public();
         if authority::public_key(&own)? != node {

@@ -15,6 +15,7 @@ use velo_socket::join::SEEDS_FILE;
 mod backup;
 mod files;
 mod gossip_key;
+pub mod identity;
 mod issue;
 mod revocation;
 mod tokens;
@@ -188,7 +189,7 @@ pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initia
     let contents = backup::open(backup, passphrase)?;
     let authority = Authority::from_pem(&contents.key, &contents.certificate)?;
     let member = files.node_certificate().exists();
-    if member && crate::cluster::identity::Identity::load(data_dir)?.cluster != authority.cluster() {
+    if member && identity::Identity::load(data_dir)?.cluster != authority.cluster() {
         return Err(AuthorityError::Exists(files.identity_dir()));
     }
     files::private_folder(&files.authority_dir())?;
@@ -200,7 +201,7 @@ pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initia
     }
     write_authority(&files, &contents.key, &contents.certificate)?;
     let node = if member {
-        crate::cluster::identity::Identity::load(data_dir)?.node
+        identity::Identity::load(data_dir)?.node
     } else {
         files::private_folder(&files.identity_dir())?;
         let members = postcard::to_stdvec(&contents.members).expect("plain data");
