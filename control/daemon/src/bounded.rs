@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_table_keeps_what_is_in_use_whatever_its_key() {
+    fn evicts_the_least_recently_used_entry() {
         let mut table = Bounded::<u8, (), 3>::default();
         for key in [7, 8, 9, 1, 2] {
             table.insert(key, ());

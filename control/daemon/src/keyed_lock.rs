@@ -15,12 +15,12 @@ pub(crate) struct KeyedLock(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>)
 impl KeyedLock {
     /// Locks a key until the guard is dropped.
     pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = lock(&self.0);
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-            Arc::clone(turns.entry(name.to_owned()).or_default())
+        let mutex = {
+            let mut locks = lock(&self.0);
+            locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
+            Arc::clone(locks.entry(name.to_owned()).or_default())
         };
-        turn.lock_owned().await
+        mutex.lock_owned().await
     }
 }
 
@@ -31,13 +31,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_same_work_waits() {
-        let turns = KeyedLock::default();
-        let first = turns.lock("a").await;
-        let _other = turns.lock("b").await;
-        assert!(tokio::time::timeout(Duration::from_millis(20), turns.lock("a")).await.is_err());
+    async fn only_the_same_key_blocks() {
+        let locks = KeyedLock::default();
+        let first = locks.lock("a").await;
+        let _other = locks.lock("b").await;
+        assert!(tokio::time::timeout(Duration::from_millis(20), locks.lock("a")).await.is_err());
         drop(first);
-        let _second = turns.lock("a").await;
-        assert_eq!(lock(&turns.0).len(), 2);
+        let _second = locks.lock("a").await;
+        assert_eq!(lock(&locks.0).len(), 2);
     }
 }

@@ -78,9 +78,9 @@ pub(crate) async fn recall(
     let mut refs = Refs::new(*cluster);
     let entries = velod.metadata_scan(REFS).await?;
     let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], seal.holds(REFS, value))).collect();
-    for ((key, _), held) in entries.iter().zip(Held::decode_all(&values, cluster)) {
-        match held {
-            Ok(held) => refs.restore(held),
+    for ((key, _), state) in entries.iter().zip(Held::decode_all(&values, cluster)) {
+        match state {
+            Ok(state) => refs.restore(state),
             Err(error) => {
                 tracing::warn!(name = %String::from_utf8_lossy(key), error, "skipped a stored name");
             }
@@ -97,8 +97,8 @@ pub(crate) async fn recall(
         }
     }
     let mut policies = Policies::default();
-    let kept = statements(velod, seal, POLICIES, |record, signed| Policy::of(record, signed, cluster));
-    for policy in kept.await? {
+    let stored = statements(velod, seal, POLICIES, |record, signed| Policy::of(record, signed, cluster));
+    for policy in stored.await? {
         match policy {
             Ok(policy) => policies.merge(policy),
             Err(error) => tracing::warn!(error, "skipped a stored policy"),

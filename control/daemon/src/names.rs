@@ -55,8 +55,8 @@ impl Names {
     /// Creates the service with the stored names.
     pub(crate) fn new(cluster: Arc<Cluster>, refs: Refs) -> Self {
         let (peers, refs) = (cluster.peers(), Arc::new(Mutex::new(refs)));
-        let kept = Arc::clone(&refs);
-        cluster.keep_signers(move |signers| signers.extend(lock(&kept).writers()));
+        let stored = Arc::clone(&refs);
+        cluster.keep_signers(move |signers| signers.extend(lock(&stored).writers()));
         Self {
             node: cluster.node,
             velod: peers.velod.clone(),
@@ -81,7 +81,7 @@ impl Names {
     /// [`ChangeError`].
     pub(crate) async fn change_ref(self: &Arc<Self>, change: Change) -> Result<Held, ChangeError> {
         let writer = match self.write_ref(&change).await? {
-            Ok(held) => return Ok(held),
+            Ok(state) => return Ok(state),
             Err(writer) => writer,
         };
         let refused = |reason: String| RefError::Writer {
@@ -122,36 +122,36 @@ impl Names {
     async fn write_ref_where(
         self: &Arc<Self>,
         change: &Change,
-        writes_no_more: impl Fn(&NodeId) -> bool,
+        is_deposed: impl Fn(&NodeId) -> bool,
     ) -> Result<Result<Held, NodeId>, ChangeError> {
         drop(self.open.read().await);
-        let one = self.writes.lock().await;
+        let guard = self.writes.lock().await;
         let signing = self.cluster.identity.load_full();
-        let step = self.refs().change(change, &signing.signer, now_ms(), writes_no_more)?;
+        let step = self.refs().change(change, &signing.signer, now_ms(), is_deposed)?;
         let record = match step {
             Step::Write(record) => record,
             Step::Forward(writer) => return Ok(Err(writer)),
         };
-        let (_, held) = self.refs().preview(&record, now_ms());
-        let held = held.ok_or(RefError::Full)?;
+        let (_, state) = self.refs().preview(&record, now_ms());
+        let state = state.ok_or(RefError::Full)?;
         let key = change.name.as_str().as_bytes();
-        self.velod.metadata_put(REFS, key, Some(self.cluster.seal.close(REFS, held.encode()))).await?;
-        self.refs().restore(held.clone());
-        drop(one);
-        let (this, news) = (Arc::clone(self), News::Ref(record.signed.clone()));
-        let telling = tokio::spawn(async move {
-            let (_, silent) = this.cluster.tell_all(vec![news]).await;
-            if !silent.is_empty() {
+        self.velod.metadata_put(REFS, key, Some(self.cluster.seal.close(REFS, state.encode()))).await?;
+        self.refs().restore(state.clone());
+        drop(guard);
+        let (this, update) = (Arc::clone(self), News::Ref(record.signed.clone()));
+        let broadcast = tokio::spawn(async move {
+            let (_, unconfirmed) = this.cluster.tell_all(vec![update]).await;
+            if !unconfirmed.is_empty() {
                 tracing::debug!(
-                    silent = silent.len(),
+                    unconfirmed = unconfirmed.len(),
                     "members will receive the name at the next synchronisation"
                 );
             }
         });
         // Wait briefly, so that a following read on another member sees the change, but an unresponsive
         // member does not block it.
-        let _ = tokio::time::timeout(TELL_PATIENCE, telling).await;
-        Ok(Ok(held))
+        let _ = tokio::time::timeout(TELL_PATIENCE, broadcast).await;
+        Ok(Ok(state))
     }
 
     /// Merges records from a member. Returns for each whether it was new, or the reason for its failure.
@@ -160,21 +160,21 @@ impl Names {
         // Verifying a thousand signatures would block the runtime for too long.
         let checked = tokio::task::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
         let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
-        let (mut heard, mut believed, mut places) = (Vec::with_capacity(count), Vec::new(), Vec::new());
+        let (mut results, mut accepted, mut indexes) = (Vec::with_capacity(count), Vec::new(), Vec::new());
         for record in checked {
             match record.and_then(|record| self.believe_ref(from, record)) {
                 Ok(record) => {
-                    places.push(heard.len());
-                    believed.push(record);
-                    heard.push(Ok(false));
+                    indexes.push(results.len());
+                    accepted.push(record);
+                    results.push(Ok(false));
                 }
-                Err(error) => heard.push(Err(error)),
+                Err(error) => results.push(Err(error)),
             }
         }
-        for (place, taken) in places.into_iter().zip(self.take_refs(&believed).await) {
-            heard[place] = taken.map_err(|error| error.to_string());
+        for (index, result) in indexes.into_iter().zip(self.take_refs(&accepted).await) {
+            results[index] = result.map_err(|error| error.to_string());
         }
-        heard
+        results
     }
 
     fn believe_ref(&self, from: NodeId, record: CheckedRef) -> Result<CheckedRef, String> {
@@ -192,17 +192,17 @@ impl Names {
 
     /// Merges verified records, and returns whether each was new. Each is stored before it becomes visible.
     async fn take_refs(&self, records: &[CheckedRef]) -> Vec<Result<bool, ChangeError>> {
-        let _one = self.writes.lock().await;
-        let (mut taken, mut rest) = (Vec::with_capacity(records.len()), records);
+        let _guard = self.writes.lock().await;
+        let (mut results, mut rest) = (Vec::with_capacity(records.len()), records);
         while !rest.is_empty() {
-            let (some, others) = rest.split_at(self.mergeable_together(rest));
-            taken.extend(self.merge_refs(some).await);
+            let (batch, others) = rest.split_at(self.mergeable_together(rest));
+            results.extend(self.merge_refs(batch).await);
             rest = others;
         }
-        if taken.iter().any(|taken| matches!(taken, Ok(true))) {
+        if results.iter().any(|results| matches!(results, Ok(true))) {
             self.changed.notify_one();
         }
-        taken
+        results
     }
 
     /// Returns the length of the prefix that can be merged as one batch: distinct names that all fit into the
@@ -225,31 +225,31 @@ impl Names {
                         merged => Ok(merged),
                     }
                 });
-            if let Ok((_, Some(held))) = &merged {
+            if let Ok((_, Some(state))) = &merged {
                 let key = record.record.name.as_str().as_bytes().to_vec();
-                entries.push((key, Some(self.cluster.seal.close(REFS, held.encode()))));
+                entries.push((key, Some(self.cluster.seal.close(REFS, state.encode()))));
             }
             merges.push(merged);
         }
-        let mut kept = self.velod.metadata_put_all(REFS, entries).await.into_iter();
+        let mut stored = self.velod.metadata_put_all(REFS, entries).await.into_iter();
         let show = |(record, merged): (&CheckedRef, Result<(Merged, Option<Held>), ChangeError>)| {
-            let (merged, Some(held)) = merged? else { return Ok(false) };
-            kept.next().unwrap_or(Err(VelodError::Unexpected("book")))?;
-            self.show_ref(record, merged, held);
+            let (merged, Some(state)) = merged? else { return Ok(false) };
+            stored.next().unwrap_or(Err(VelodError::Unexpected("metadata")))?;
+            self.show_ref(record, merged, state);
             Ok(true)
         };
         records.iter().zip(merges).map(show).collect()
     }
 
     /// Makes the stored result of merging `record` visible, and reports conflicts.
-    fn show_ref(&self, record: &CheckedRef, merged: Merged, held: Held) {
+    fn show_ref(&self, record: &CheckedRef, merged: Merged, state: Held) {
         let displaced = {
             let mut refs = self.refs();
             let own = refs.live(&record.record.name).filter(|known| known.current.writer() == self.node);
             let displaced = own.is_some_and(|known| {
-                held.current.writer() != self.node && held.current.record.life > known.current.record.life
+                state.current.writer() != self.node && state.current.record.life > known.current.record.life
             });
-            refs.restore(held);
+            refs.restore(state);
             displaced
         };
         // For a repository's log, this is a normal change of primary.
@@ -274,11 +274,11 @@ impl Names {
 
     /// Removes expired tombstones.
     pub(crate) async fn forget_names(&self) {
-        let _one = self.writes.lock().await;
-        let forgettable = self.refs().forgettable(self.node, now_ms());
-        let entries = forgettable.iter().map(|name| (name.as_str().as_bytes().to_vec(), None)).collect();
-        for (name, kept) in forgettable.iter().zip(self.velod.metadata_put_all(REFS, entries).await) {
-            match kept {
+        let _guard = self.writes.lock().await;
+        let expired = self.refs().forgettable(self.node, now_ms());
+        let entries = expired.iter().map(|name| (name.as_str().as_bytes().to_vec(), None)).collect();
+        for (name, stored) in expired.iter().zip(self.velod.metadata_put_all(REFS, entries).await) {
+            match stored {
                 Ok(()) => self.refs().forget(name),
                 Err(error) => tracing::debug!(%error, %name, "cannot purge a deleted name; retrying later"),
             }
@@ -288,8 +288,8 @@ impl Names {
     /// Returns the content and version of a name.
     pub(crate) fn resolve_name(&self, name: &RefName) -> Option<(ObjectId, u64)> {
         let refs = self.refs();
-        let held = refs.live(name)?;
-        held.current.id().map(|id| (id, held.current.value().version))
+        let state = refs.live(name)?;
+        state.current.id().map(|id| (id, state.current.value().version))
     }
 }
 

@@ -27,7 +27,7 @@ impl Services {
     pub(crate) async fn serve_loop(self: Arc<Self>, ready: tokio::sync::oneshot::Sender<()>) {
         let mut ready = Some(ready);
         let members = Arc::new(Semaphore::new(MEMBERS_AT_ONCE));
-        let strangers = Arc::new(Semaphore::new(STRANGERS_AT_ONCE));
+        let unauthenticated = Arc::new(Semaphore::new(STRANGERS_AT_ONCE));
         loop {
             match self.attach().await {
                 Ok(mut calls) => {
@@ -36,9 +36,9 @@ impl Services {
                         let _ = ready.send(());
                     }
                     while let Some(call) = calls.recv().await {
-                        let turns =
-                            if matches!(call.from, Caller::Member(_)) { &members } else { &strangers };
-                        let Ok(turn) = Arc::clone(turns).try_acquire_owned() else {
+                        let permits =
+                            if matches!(call.from, Caller::Member(_)) { &members } else { &unauthenticated };
+                        let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
                             self.metrics.calls_refused.inc();
                             call.answer(Err("busy: try again".to_owned())).await;
                             continue;
@@ -46,7 +46,7 @@ impl Services {
                         let this = Arc::clone(&self);
                         tokio::spawn(async move {
                             this.answer(call).await;
-                            drop(turn);
+                            drop(permit);
                         });
                     }
                     tracing::warn!("lost the connection to velod; waiting for it");
@@ -71,20 +71,20 @@ impl Services {
 
     async fn answer(self: &Arc<Self>, mut call: Incoming) {
         let payload = std::mem::take(&mut call.payload);
-        let answered = match call.from {
+        let result = match call.from {
             Caller::Member(node) => {
                 self.answer_member(node, &payload).await.map(|reply| messages::encode(&reply))
             }
             Caller::Stranger(address) => self.admission.answer_stranger(address, &payload).await,
         };
-        match &answered {
+        match &result {
             Ok(_) => self.metrics.calls_answered.inc(),
             Err(error) => {
                 self.metrics.calls_refused.inc();
                 tracing::info!(error, from = ?call.from, "a call was refused");
             }
         }
-        call.answer(answered).await;
+        call.answer(result).await;
     }
 
     pub(crate) async fn answer_member(
@@ -95,11 +95,11 @@ impl Services {
         if self.cluster.revoked(&node) {
             return Err("this node is revoked".to_owned());
         }
-        let ask: PeerRequest = messages::decode(payload).map_err(|error| error.to_string())?;
-        if !ask.within_limits() {
+        let peer_request: PeerRequest = messages::decode(payload).map_err(|error| error.to_string())?;
+        if !peer_request.within_limits() {
             return Err("the request exceeds the size limits of this node".to_owned());
         }
-        match ask {
+        match peer_request {
             PeerRequest::Sync(theirs) => {
                 let mine = self.sync.knowledge();
                 if theirs.revoked_serial > mine.revoked_serial || theirs.gossip_epoch > mine.gossip_epoch {
@@ -108,12 +108,12 @@ impl Services {
                 Ok(self.sync.answer_sync(&theirs))
             }
             PeerRequest::Names { .. } => {
-                self.sync.answer_names(&ask).ok_or_else(|| "not understood".to_owned())
+                self.sync.answer_names(&peer_request).ok_or_else(|| "not understood".to_owned())
             }
-            PeerRequest::Push(news) => {
+            PeerRequest::Push(records) => {
                 let mut refused = Vec::new();
-                for (number, heard) in (0..).zip(self.sync.apply_news(node, news).await) {
-                    if let Err(error) = heard {
+                for (number, result) in (0..).zip(self.sync.apply_news(node, records).await) {
+                    if let Err(error) = result {
                         tracing::debug!(error, from = %node.short(), "rejected an update from another node");
                         refused.push((number, error));
                     }
@@ -145,9 +145,9 @@ impl Services {
                 self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(|error| error.to_string())
             }
             PeerRequest::Announce(signed) => self.directory.accept_announcement(node, signed).await,
-            PeerRequest::Find { keys, pulling, most } => {
-                let most = usize::from(most).min(crate::directory::EVERYBODY);
-                Ok(PeerResponse::Named(self.directory.named(node, &keys, pulling, most)))
+            PeerRequest::Find { keys, pulling, most: max } => {
+                let max = usize::from(max).min(crate::directory::EVERYBODY);
+                Ok(PeerResponse::Named(self.directory.named(node, &keys, pulling, max)))
             }
             PeerRequest::FindPrefix(first) => {
                 let mut named = messages::Named::default();
@@ -188,12 +188,12 @@ impl Services {
             PeerRequest::Warm(WarmingRequest::Begin(_)) if self.warming.is_drained() => {
                 Ok(PeerResponse::Drained)
             }
-            PeerRequest::Warm(question) => {
-                self.warming.answer(question).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
+            PeerRequest::Warm(inner) => {
+                self.warming.answer(inner).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
             }
-            PeerRequest::Hub(question) => Ok(PeerResponse::Hub(self.imports.answer_hub(question).await)),
-            PeerRequest::Repository(question) => {
-                Ok(PeerResponse::Repository(self.repositories.answer_repository(node, question).await))
+            PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.answer_hub(inner).await)),
+            PeerRequest::Repository(inner) => {
+                Ok(PeerResponse::Repository(self.repositories.answer_repository(node, inner).await))
             }
             PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
             PeerRequest::Resolve(prefix) => self

@@ -50,14 +50,14 @@ impl Peers {
     pub(crate) async fn ask(
         &self,
         node: NodeId,
-        ask: &PeerRequest,
+        request: &PeerRequest,
         timeout: Duration,
     ) -> Result<PeerResponse, PeerError> {
         if node != self.node && self.expires_ms.load(Ordering::Relaxed) <= now_ms() {
             return Err(PeerError::Expired(node));
         }
         self.metrics.calls_sent.inc();
-        let payload = messages::encode(ask);
+        let payload = messages::encode(request);
         let reply = self.velod.call(node, payload, timeout).await;
         let reply = reply.map_err(|error| {
             self.metrics.calls_failed.inc();

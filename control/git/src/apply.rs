@@ -66,19 +66,19 @@ impl Commands {
 
 /// Returns whether a deletion and a creation conflict. Git cannot delete `a` and create `a/b` in one
 /// transaction.
-fn gives_way(wanted: &Wanted<'_>, found: &Found) -> bool {
-    let (mut comes, mut goes) = (BTreeSet::new(), Vec::new());
-    for (name, target) in &wanted.refs {
+fn gives_way(desired: &Wanted<'_>, found: &Found) -> bool {
+    let (mut created, mut deleted) = (BTreeSet::new(), Vec::new());
+    for (name, target) in &desired.refs {
         match (target, found.refs.contains_key(name)) {
-            (Some(_), false) => _ = comes.insert(real_name(name)),
-            (None, true) => goes.push(real_name(name)),
+            (Some(_), false) => _ = created.insert(real_name(name)),
+            (None, true) => deleted.push(real_name(name)),
             _ => {}
         }
     }
-    goes.iter().any(|name| {
+    deleted.iter().any(|name| {
         let below = [name.as_slice(), b"/"].concat();
-        let above = |(at, byte): (usize, &u8)| *byte == b'/' && comes.contains(&name[..at]);
-        comes.range(below.clone()..).next().is_some_and(|next| next.starts_with(&below))
+        let above = |(at, byte): (usize, &u8)| *byte == b'/' && created.contains(&name[..at]);
+        created.range(below.clone()..).next().is_some_and(|next| next.starts_with(&below))
             || name.iter().enumerate().any(above)
     })
 }
@@ -88,71 +88,76 @@ impl Git {
     ///
     /// # Errors
     /// [`GitError`]; nothing was changed then.
-    pub fn apply(&self, wanted: &Wanted<'_>) -> Result<Applied, GitError> {
-        let names: Vec<&str> = wanted.refs.keys().map(String::as_str).collect();
+    pub fn apply(&self, desired: &Wanted<'_>) -> Result<Applied, GitError> {
+        let names: Vec<&str> = desired.refs.keys().map(String::as_str).collect();
         let found = self.find_refs(Some(&names))?;
         let mut applied = Applied::default();
-        let (mut kept, mut gone, mut moved) = (Commands::default(), Commands::default(), Commands::default());
-        let end =
-            |name: &String| wanted.refs.get(name).map_or_else(|| found.refs.get(name).copied(), |to| *to);
+        let (mut conflicts, mut deletions, mut updates) =
+            (Commands::default(), Commands::default(), Commands::default());
+        let final_value =
+            |name: &String| desired.refs.get(name).map_or_else(|| found.refs.get(name).copied(), |to| *to);
         let (mut links, mut unlinked) = (Vec::new(), BTreeSet::new());
-        for (entry, target) in &wanted.refs {
+        for (entry, target) in &desired.refs {
             let Some((name, to)) = symbolic_names(entry) else { continue };
             let links_here = found.symbolic.get(&name) == Some(&to);
-            if target.is_some() && !links_here && end(&name).is_some() && end(&name) == end(&to) {
+            if target.is_some()
+                && !links_here
+                && final_value(&name).is_some()
+                && final_value(&name) == final_value(&to)
+            {
                 links.push((name, to));
             } else if target.is_none() && links_here {
                 unlinked.insert(name);
             }
         }
-        for (name, target) in &wanted.refs {
+        for (name, target) in &desired.refs {
             if symbolic_names(name).is_some() {
                 continue;
             }
-            let here = found.refs.get(name);
+            let current = found.refs.get(name);
             let to = found.symbolic.get(name).filter(|_| !unlinked.contains(name));
-            let follows = to.is_some_and(|to| target.is_some() && end(to) == *target);
-            if follows || here == target.as_ref() && !found.symbolic.contains_key(name) {
+            let follows = to.is_some_and(|to| target.is_some() && final_value(to) == *target);
+            if follows || current == target.as_ref() && !found.symbolic.contains_key(name) {
                 continue;
             }
             applied.changed += 1;
-            if let Some(here) = here
-                && Some(here) != target.as_ref()
-                && wanted.known.get(name) != Some(here)
-                && !target.is_some_and(|target| self.contains(target, *here))
+            if let Some(current) = current
+                && Some(current) != target.as_ref()
+                && desired.known.get(name) != Some(current)
+                && !target.is_some_and(|target| self.contains(target, *current))
             {
                 // The value in the name keeps it distinct from other conflicts of this ref, or of refs below
                 // it.
                 let name = name.trim_start_matches("refs/");
-                let other = format!("{CONFLICTS}{}/{name}-{here}", wanted.node);
-                kept.put(&other, *here);
+                let other = format!("{CONFLICTS}{}/{name}-{current}", desired.node);
+                conflicts.put(&other, *current);
                 applied.kept.push(other);
             }
-            let commands = if target.is_some() { &mut moved } else { &mut gone };
-            commands.set(name, *target, here.copied());
+            let commands = if target.is_some() { &mut updates } else { &mut deletions };
+            commands.set(name, *target, current.copied());
         }
         // These symbolic refs become ordinary ones with the same value.
-        for name in unlinked.iter().filter(|name| !wanted.refs.contains_key(*name)) {
+        for name in unlinked.iter().filter(|name| !desired.refs.contains_key(*name)) {
             applied.changed += 1;
-            moved.set(name, end(name), end(name));
+            updates.set(name, final_value(name), final_value(name));
         }
-        for (entry, oid) in found.entries.iter().filter(|(entry, _)| wanted.refs.contains_key(*entry)) {
+        for (entry, oid) in found.entries.iter().filter(|(entry, _)| desired.refs.contains_key(*entry)) {
             applied.changed += 1;
-            gone.set_real(entry.as_bytes(), None, Some(*oid));
+            deletions.set_real(entry.as_bytes(), None, Some(*oid));
         }
-        if gives_way(wanted, &found) {
-            self.update_refs(&[kept.0, gone.0].concat(), wanted.stale, true)?;
-            (kept, gone) = (Commands::default(), Commands::default());
+        if gives_way(desired, &found) {
+            self.update_refs(&[conflicts.0, deletions.0].concat(), desired.stale, true)?;
+            (conflicts, deletions) = (Commands::default(), Commands::default());
         }
         if applied.changed > 0 {
-            self.update_refs(&[kept.0, gone.0, moved.0].concat(), wanted.stale, true)?;
+            self.update_refs(&[conflicts.0, deletions.0, updates.0].concat(), desired.stale, true)?;
         }
         for (name, to) in &links {
             applied.changed += 1;
             self.link(name, to)?;
         }
-        if !wanted.head.is_empty() && self.head() != wanted.head {
-            self.link("HEAD", wanted.head)?;
+        if !desired.head.is_empty() && self.head() != desired.head {
+            self.link("HEAD", desired.head)?;
         }
         Ok(applied)
     }
@@ -188,11 +193,12 @@ impl Git {
     /// Runs one durable `git update-ref --stdin` transaction. Removes blocking locks that are older than
     /// `stale`.
     fn update_refs(&self, commands: &[u8], stale: Duration, commit: bool) -> Result<(), GitError> {
-        let end: &[u8] = if commit { b"commit" } else { b"abort" };
-        let commands = [b"start\n", commands, b"prepare\n", end, b"\n"].concat();
+        let final_value: &[u8] = if commit { b"commit" } else { b"abort" };
+        let commands = [b"start\n", commands, b"prepare\n", final_value, b"\n"].concat();
         for _ in 0..MAX_LOCKS {
             match self.run(&["update-ref", "--no-deref", "--stdin"], Input::Bytes(&commands)) {
-                Err(GitError::Refused { said, .. }) if RefLocks::new(self).unlock(&said, stale) => {}
+                Err(GitError::Refused { said: message, .. })
+                    if RefLocks::new(self).unlock(&message, stale) => {}
                 Ok(_) if commit => {
                     let lines = commands.split(|byte| *byte == b'\n');
                     let names = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(1));

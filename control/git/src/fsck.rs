@@ -37,10 +37,10 @@ const OLD_FORMS: [&str; 24] = [
 const MAX_FOUND_BYTES: u64 = 500;
 
 /// Returns whether Git reports only dangling symbolic refs, which do not indicate damage.
-fn is_harmless(said: &str) -> bool {
+fn is_harmless(message: &str) -> bool {
     let dangles =
         |line: &str| line.starts_with("error: refs/") && line.contains(": invalid sha1 pointer 0000000000");
-    let lines: Vec<&str> = said.split("; ").collect();
+    let lines: Vec<&str> = message.split("; ").collect();
     // If the output was truncated, the dropped lines may report damage.
     lines.len() < COMPLAINTS && lines.iter().all(|line| dangles(line) || line.starts_with("notice: "))
 }
@@ -56,20 +56,20 @@ impl Git {
         let command = ["fsck", "--full", "--no-dangling", "--no-progress"];
         let arguments: Vec<&str> = settings.chain(command).collect();
         // Git reports damaged objects on stderr, and missing ones on stdout.
-        let mut printed = tempfile::tempfile().map_err(io_error(&std::env::temp_dir()))?;
-        match self.run_into(&arguments, Input::Nothing, Some(&printed)) {
-            Err(GitError::Refused { dir, said, .. }) => {
+        let mut output = tempfile::tempfile().map_err(io_error(&std::env::temp_dir()))?;
+        match self.run_into(&arguments, Input::Nothing, Some(&output)) {
+            Err(GitError::Refused { dir, said: message, .. }) => {
                 let mut found = Vec::new();
-                let read = printed
+                let read = output
                     .rewind()
-                    .and_then(|()| printed.by_ref().take(MAX_FOUND_BYTES).read_to_end(&mut found));
+                    .and_then(|()| output.by_ref().take(MAX_FOUND_BYTES).read_to_end(&mut found));
                 let found = if read.is_ok() { String::from_utf8_lossy(&found) } else { String::new().into() };
-                if found.is_empty() && read.is_ok() && is_harmless(&said) {
+                if found.is_empty() && read.is_ok() && is_harmless(&message) {
                     return Ok(());
                 }
                 let words = found.split_whitespace().collect::<Vec<_>>().join(" ");
-                let said = if words.is_empty() { said } else { format!("{said}; {words}") };
-                Err(GitError::Refused { command: "fsck".to_owned(), dir, said })
+                let message = if words.is_empty() { message } else { format!("{message}; {words}") };
+                Err(GitError::Refused { command: "fsck".to_owned(), dir, said: message })
             }
             done => done.map(drop),
         }

@@ -50,16 +50,21 @@ pub(crate) enum Input<'a> {
 }
 
 /// Copies a range of a file without using the descriptor's position, which may be shared.
-pub(crate) fn copy_part(file: &File, mut at: u64, size_bytes: u64, to: &mut impl Write) -> io::Result<()> {
-    let end = at + size_bytes;
+pub(crate) fn copy_part(
+    file: &File,
+    mut offset: u64,
+    size_bytes: u64,
+    to: &mut impl Write,
+) -> io::Result<()> {
+    let end = offset + size_bytes;
     let mut buffer = vec![0; 256 << 10];
-    while at < end {
-        let most = usize::try_from(end - at).unwrap_or(usize::MAX).min(buffer.len());
-        match file.read_at(&mut buffer[..most], at)? {
+    while offset < end {
+        let max = usize::try_from(end - offset).unwrap_or(usize::MAX).min(buffer.len());
+        match file.read_at(&mut buffer[..max], offset)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             read => {
                 to.write_all(&buffer[..read])?;
-                at += read as u64;
+                offset += read as u64;
             }
         }
     }
@@ -123,54 +128,54 @@ impl Git {
         &self,
         arguments: &[&str],
         input: Input<'_>,
-        output: Option<&File>,
+        target: Option<&File>,
     ) -> Result<Vec<u8>, GitError> {
         let io = || io_error(&self.dir);
-        let output = output.map(File::try_clone).transpose().map_err(io())?;
+        let target = target.map(File::try_clone).transpose().map_err(io())?;
         let stdin = if matches!(input, Input::Nothing) { Stdio::null() } else { Stdio::piped() };
         let mut command = self.command(arguments);
-        command.stdin(stdin).stdout(output.map_or_else(Stdio::piped, Stdio::from)).stderr(Stdio::piped());
+        command.stdin(stdin).stdout(target.map_or_else(Stdio::piped, Stdio::from)).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| match error.kind() {
             io::ErrorKind::NotFound if self.dir.is_dir() => GitError::Missing,
             _ => io()(error),
         })?;
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (printed, said) = std::thread::scope(|scope| {
+        let (captured, message) = std::thread::scope(|scope| {
             scope.spawn(move || {
                 // If Git stops reading, its exit status reports the reason.
                 let Some(mut stdin) = stdin else { return };
                 let _ = match input {
                     Input::Nothing => Ok(()),
                     Input::Bytes(bytes) => stdin.write_all(bytes),
-                    Input::Part(file, at, size_bytes) => copy_part(file, at, size_bytes, &mut stdin),
+                    Input::Part(file, offset, size_bytes) => copy_part(file, offset, size_bytes, &mut stdin),
                 };
             });
-            let said = scope.spawn(move || stderr.map(last_words).unwrap_or_default());
-            let mut printed = Vec::new();
+            let message = scope.spawn(move || stderr.map(last_words).unwrap_or_default());
+            let mut captured = Vec::new();
             let read =
-                stdout.map_or(Ok(0), |stdout| stdout.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut printed));
-            if read.is_err() || printed.len() as u64 > MAX_OUTPUT_BYTES {
+                stdout.map_or(Ok(0), |stdout| stdout.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut captured));
+            if read.is_err() || captured.len() as u64 > MAX_OUTPUT_BYTES {
                 let _ = child.kill();
             }
-            (read.map(|_| printed), said.join().unwrap_or_default())
+            (read.map(|_| captured), message.join().unwrap_or_default())
         });
         let status = child.wait().map_err(io())?;
-        let printed = printed.map_err(io())?;
+        let captured = captured.map_err(io())?;
         // `for-each-ref` skips broken refs with a warning and succeeds. They must not be mistaken for deleted
         // refs.
-        let whole = said.is_empty() || arguments.first() != Some(&"for-each-ref");
-        if status.success() && whole {
-            return Ok(printed);
+        let complete = message.is_empty() || arguments.first() != Some(&"for-each-ref");
+        if status.success() && complete {
+            return Ok(captured);
         }
-        let said = if said.is_empty() { status.to_string() } else { said };
+        let message = if message.is_empty() { status.to_string() } else { message };
         let command = arguments.iter().take(3).copied().collect::<Vec<_>>().join(" ");
-        Err(GitError::Refused { command, dir: self.dir.clone(), said })
+        Err(GitError::Refused { command, dir: self.dir.clone(), said: message })
     }
 
     /// Runs a command that prints one line.
     pub(crate) fn line(&self, arguments: &[&str]) -> Result<String, GitError> {
-        let printed = self.run(arguments, Input::Nothing)?;
-        Ok(String::from_utf8_lossy(&printed).trim_end().to_owned())
+        let output = self.run(arguments, Input::Nothing)?;
+        Ok(String::from_utf8_lossy(&output).trim_end().to_owned())
     }
 
     /// Returns the hash algorithm of the repository.
@@ -178,7 +183,7 @@ impl Git {
     /// # Errors
     /// [`GitError`], also if the repository is shallow, partial or not bare.
     pub fn format(&self) -> Result<ObjectFormat, GitError> {
-        let said = self.line(&[
+        let output = self.line(&[
             "rev-parse",
             "--is-bare-repository",
             "--is-shallow-repository",
@@ -187,7 +192,7 @@ impl Git {
         if self.line(&["config", "--local", "--get-regexp", r"^remote\..*\.promisor$"]).is_ok() {
             return Err(self.unfit("it is a partial clone: some of its objects are stored elsewhere"));
         }
-        match said.lines().collect::<Vec<_>>()[..] {
+        match output.lines().collect::<Vec<_>>()[..] {
             ["true", "false", format] => format.parse().map_err(|_| self.unfit(format!("the object format {format} is not known"))),
             ["false", ..] => Err(self.unfit("it has a working tree: only bare repositories are replicated (`git clone --mirror` makes one)")),
             ["true", "true", ..] => Err(self.unfit("it is shallow: `git fetch --unshallow` fetches the rest of its history")),
@@ -197,9 +202,9 @@ impl Git {
 
     /// Returns the branch that HEAD points to, even if it is unborn. Empty if HEAD is detached.
     pub fn head(&self) -> String {
-        let printed = self.run(&["symbolic-ref", "--quiet", "HEAD"], Input::Nothing).unwrap_or_default();
+        let output = self.run(&["symbolic-ref", "--quiet", "HEAD"], Input::Nothing).unwrap_or_default();
         // The log cannot represent a HEAD that is not UTF-8.
-        String::from_utf8(printed).unwrap_or_default().trim_end().to_owned()
+        String::from_utf8(output).unwrap_or_default().trim_end().to_owned()
     }
 
     /// Checks that all objects reachable from refs exist. A reachability bitmap makes this fast.
@@ -228,7 +233,7 @@ impl Git {
             let age = std::fs::metadata(keep)
                 .and_then(|file| file.modified())
                 .ok()
-                .and_then(|at| at.elapsed().ok());
+                .and_then(|modified| modified.elapsed().ok());
             if age.is_some_and(|age| age > KEPT_FOR) {
                 let _ = std::fs::remove_file(keep);
             }
@@ -257,16 +262,16 @@ fn joining(version: &str) -> &'static [&'static str] {
 
 /// Returns the last lines of a stream, using bounded memory.
 pub(crate) fn last_words(mut from: impl Read) -> String {
-    let (mut kept, mut buffer) = (Vec::new(), [0; 4096]);
+    let (mut tail, mut buffer) = (Vec::new(), [0; 4096]);
     while let Ok(read @ 1..) = from.read(&mut buffer) {
-        kept.extend_from_slice(&buffer[..read]);
-        let excess = kept.len().saturating_sub(MAX_COMPLAINT_BYTES);
-        kept.drain(..excess);
+        tail.extend_from_slice(&buffer[..read]);
+        let excess = tail.len().saturating_sub(MAX_COMPLAINT_BYTES);
+        tail.drain(..excess);
     }
-    let said = String::from_utf8_lossy(&kept);
+    let message = String::from_utf8_lossy(&tail);
     // Dangling symbolic refs are harmless.
     let dangles = |line: &str| line.starts_with("warning: ignoring dangling symref ");
-    let lines = said.lines().map(str::trim).filter(|line| !line.is_empty() && !dangles(line));
+    let lines = message.lines().map(str::trim).filter(|line| !line.is_empty() && !dangles(line));
     let lines: Vec<&str> = lines.collect();
     lines[lines.len().saturating_sub(COMPLAINTS)..].join("; ")
 }
@@ -276,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packs_are_joined_as_the_version_of_git_can() {
+    fn repack_command_depends_on_the_git_version() {
         for old in ["git version 2.31.8", "git version 2.25.1", "git version 1.8.3.1"] {
             assert!(joining(old).contains(&"-a"), "{old}");
         }

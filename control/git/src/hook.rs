@@ -149,16 +149,16 @@ fn is_same(one: &Path, other: &Path) -> bool {
 
 /// Returns whether the hooks should keep their path of `velo`. A symbolic link to the new executable is
 /// preferred, because it survives upgrades.
-fn is_better(there: &Path, new: &Path) -> bool {
-    let is_link = fs::canonicalize(there).is_ok_and(|file| file != there);
-    there.is_file() && (!new.is_file() || is_link && is_same(there, new))
+fn is_better(existing: &Path, new: &Path) -> bool {
+    let is_link = fs::canonicalize(existing).is_ok_and(|file| file != existing);
+    existing.is_file() && (!new.is_file() || is_link && is_same(existing, new))
 }
 
 impl Watcher {
     /// Returns whether the node has moved or no longer has this repository.
     fn is_gone(&self, repository: &Path) -> bool {
         match fs::canonicalize(self.data_dir.join(format!("repositories/{}.git", self.name))) {
-            Ok(there) => there != repository,
+            Ok(existing) => existing != repository,
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
@@ -195,7 +195,7 @@ impl<'a> Hooked<'a> {
     fn put(&self, name: &str, content: &[u8], mode: u32) -> Result<bool, GitError> {
         let path = self.dir.join(name);
         let is_right = |found: &Metadata| found.permissions().mode() & 0o777 == mode;
-        if fs::read(&path).is_ok_and(|there| there == content)
+        if fs::read(&path).is_ok_and(|existing| existing == content)
             && fs::metadata(&path).is_ok_and(|found| is_right(&found))
         {
             return Ok(false);
@@ -233,10 +233,10 @@ impl<'a> Hooked<'a> {
         let config = fs::canonicalize(config)?;
         let mut lock = config.clone().into_os_string();
         lock.push(".lock");
-        let began = std::time::Instant::now();
+        let start = std::time::Instant::now();
         let mut new = loop {
             match OpenOptions::new().write(true).create_new(true).open(&lock) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && began.elapsed() < PATIENCE => {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && start.elapsed() < PATIENCE => {
                     std::thread::sleep(Duration::from_millis(10));
                 }
                 opened => break opened?,
@@ -260,18 +260,18 @@ impl<'a> Hooked<'a> {
 
     /// Returns the hook directory that the repository's own configuration selects.
     fn owners_hooks(&self) -> PathBuf {
-        let said = self.git.line(&["config", "--local", "--path", "--get", "core.hooksPath"]);
-        self.dir.join(said.ok().filter(|path| !path.is_empty()).unwrap_or_else(|| "hooks".to_owned()))
+        let configured = self.git.line(&["config", "--local", "--path", "--get", "core.hooksPath"]);
+        self.dir.join(configured.ok().filter(|path| !path.is_empty()).unwrap_or_else(|| "hooks".to_owned()))
     }
 
-    /// Removes the hook of version 0.1.0 if `is_meant` accepts its text, and restores the owner's hook.
+    /// Removes the hook of version 0.1.0 if `applies` accepts its text, and restores the owner's hook.
     /// Returns whether it did.
-    fn remove_old(&self, is_meant: impl Fn(&str) -> bool) -> Result<bool, GitError> {
+    fn remove_old(&self, applies: impl Fn(&str) -> bool) -> Result<bool, GitError> {
         let dir = self.owners_hooks();
         let (hook, before) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{SET_ASIDE}")));
         let text =
             fs::read(&hook).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
-        if !text.contains(OLD_MARK) || !is_meant(&text) {
+        if !text.contains(OLD_MARK) || !applies(&text) {
             return Ok(false);
         }
         let done = if before.exists() { fs::rename(&before, &hook) } else { fs::remove_file(&hook) };
@@ -299,8 +299,8 @@ fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<
 /// # Errors
 /// [`GitError`].
 pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result<bool, GitError> {
-    let hooked = Hooked::new(git)?;
-    let (dir, hooks) = (&hooked.dir, hooked.dir.join(HOOKS));
+    let installer = Hooked::new(git)?;
+    let (dir, hooks) = (&installer.dir, installer.dir.join(HOOKS));
     let own = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
     let mut all = watchers(dir)?;
     all.retain(|other| {
@@ -314,14 +314,14 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         fs::create_dir_all(&hooks).map_err(io_error(&hooks))?;
         for made in [&dir.join(FOLDER), &hooks] {
             fs::set_permissions(made, fs::Permissions::from_mode(0o755)).map_err(io_error(made))?;
-            hooked.give(made);
+            installer.give(made);
         }
     }
-    changed |= hooked.put("velo/nodes", &list(&all), 0o644)?;
-    let there = fs::read(hooks.join(SCRIPT)).ok().and_then(|text| program_in(&text));
-    let kept = there.filter(|there| is_better(there, &node.program));
-    changed |= hooked.put("velo/hooks/run", &script(kept.as_ref().unwrap_or(&node.program)), 0o755)?;
-    let owners = hooked.owners_hooks();
+    changed |= installer.put("velo/nodes", &list(&all), 0o644)?;
+    let existing = fs::read(hooks.join(SCRIPT)).ok().and_then(|text| program_in(&text));
+    let kept = existing.filter(|existing| is_better(existing, &node.program));
+    changed |= installer.put("velo/hooks/run", &script(kept.as_ref().unwrap_or(&node.program)), 0o755)?;
+    let owners = installer.owners_hooks();
     let names = NAMES.into_iter().chain(MEANINGFUL.into_iter().filter(|name| owners.join(name).exists()));
     for name in names {
         let hook = hooks.join(name);
@@ -330,15 +330,15 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         }
         let _ = fs::remove_file(&hook);
         symlink(SCRIPT, &hook).map_err(io_error(&hook))?;
-        hooked.give(&hook);
+        installer.give(&hook);
         changed = true;
     }
-    changed |= hooked.put("velo/config", &settings(dir), 0o644)?;
+    changed |= installer.put("velo/config", &settings(dir), 0o644)?;
     // Running pushes may still use the old hook, so the next call removes it.
-    if hooked.include()? {
+    if installer.include()? {
         return Ok(true);
     }
-    Ok(hooked.remove_old(|_| true)? || changed)
+    Ok(installer.remove_old(|_| true)? || changed)
 }
 
 /// Installs the hooks in a new repository that will be moved from `staging` to `dir`.
@@ -367,18 +367,18 @@ pub(crate) fn put_hooks(
 /// # Errors
 /// [`GitError`].
 pub fn remove_hook(git: &Git, data_dir: &Path, name: &RepositoryName) -> Result<(), GitError> {
-    let hooked = Hooked::new(git)?;
+    let installer = Hooked::new(git)?;
     // The hook of version 0.1.0 has the repository name at the end of its command.
-    hooked.remove_old(|text| text.contains(&format!(" {name} \"$1\"")))?;
-    let mut left = watchers(&hooked.dir)?;
+    installer.remove_old(|text| text.contains(&format!(" {name} \"$1\"")))?;
+    let mut left = watchers(&installer.dir)?;
     left.retain(|other| {
-        !(other.is_gone(&hooked.dir) || other.name == *name && is_same(&other.data_dir, data_dir))
+        !(other.is_gone(&installer.dir) || other.name == *name && is_same(&other.data_dir, data_dir))
     });
     if !left.is_empty() {
-        return hooked.put("velo/nodes", &list(&left), 0o644).map(drop);
+        return installer.put("velo/nodes", &list(&left), 0o644).map(drop);
     }
-    hooked.exclude()?;
-    let own = hooked.dir.join(FOLDER);
+    installer.exclude()?;
+    let own = installer.dir.join(FOLDER);
     match fs::remove_dir_all(&own) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&own)(error)),
         _ => Ok(()),

@@ -70,12 +70,13 @@ impl PackIndex {
         let entries: Vec<([u8; 4], u64)> = table
             .chunks_exact(12)
             .map(|entry| {
-                let (id, at) = entry.split_at(4);
-                (id.try_into().expect("4 bytes"), u64::from_be_bytes(at.try_into().expect("8 bytes")))
+                let (id, position) = entry.split_at(4);
+                (id.try_into().expect("4 bytes"), u64::from_be_bytes(position.try_into().expect("8 bytes")))
             })
             .collect();
         let find = |id: &[u8; 4]| entries.iter().position(|(found, _)| found == id);
-        let at = |id| find(id).map(|at| entries[at].1).ok_or_else(|| damaged("it lacks a part"));
+        let position =
+            |id| find(id).map(|position| entries[position].1).ok_or_else(|| damaged("it lacks a part"));
         let names = find(b"PNAM").ok_or_else(|| damaged("it lacks the names of packs"))?;
         let length = entries[names + 1].1.saturating_sub(entries[names].1);
         if length > MAX_NAMES_BYTES {
@@ -88,17 +89,17 @@ impl PackIndex {
         Ok(Self {
             packs,
             format,
-            fan: at(b"OIDF")?,
-            ids: at(b"OIDL")?,
-            offsets: at(b"OOFF")?,
-            far: at(b"LOFF").ok(),
+            fan: position(b"OIDF")?,
+            ids: position(b"OIDL")?,
+            offsets: position(b"OOFF")?,
+            far: position(b"LOFF").ok(),
             file,
         })
     }
 
-    fn number(&self, at: u64) -> io::Result<u32> {
+    fn number(&self, position: u64) -> io::Result<u32> {
         let mut bytes = [0; 4];
-        self.file.read_exact_at(&mut bytes, at).map(|()| u32::from_be_bytes(bytes))
+        self.file.read_exact_at(&mut bytes, position).map(|()| u32::from_be_bytes(bytes))
     }
 
     /// Returns the number of objects.
@@ -127,9 +128,9 @@ impl PackIndex {
         Ok(None)
     }
 
-    fn location(&self, at: u32) -> io::Result<ObjectLocation> {
+    fn location(&self, position: u32) -> io::Result<ObjectLocation> {
         const FAR: u32 = 1 << 31;
-        let entry = self.offsets + u64::from(at) * 8;
+        let entry = self.offsets + u64::from(position) * 8;
         let (pack, offset) = (self.number(entry)?, self.number(entry + 4)?);
         let offset_bytes = match self.far {
             Some(far) if offset & FAR != 0 => {
@@ -211,13 +212,13 @@ impl<'a> ObjectIndex<'a> {
     /// # Errors
     /// [`GitError`].
     pub fn object(&self, oid: &Oid) -> Result<Option<(String, u64)>, GitError> {
-        let asked = format!("{oid}\n");
-        let printed = self.git.run(
+        let input = format!("{oid}\n");
+        let output = self.git.run(
             &["cat-file", "--batch-check=%(objecttype) %(objectsize)"],
-            Input::Bytes(asked.as_bytes()),
+            Input::Bytes(input.as_bytes()),
         )?;
-        let said = String::from_utf8_lossy(&printed);
-        let found = said.trim_end().split_once(' ');
+        let text = String::from_utf8_lossy(&output);
+        let found = text.trim_end().split_once(' ');
         Ok(found.and_then(|(kind, size)| Some((kind.to_owned(), size.parse().ok()?))))
     }
 

@@ -81,7 +81,7 @@ pub struct Source {
 /// # Errors
 /// [`GitError`].
 pub fn install(
-    at: &Path,
+    destination: &Path,
     snapshot: &Snapshot,
     sources: &[Source],
     node: &HookNode,
@@ -100,14 +100,15 @@ pub fn install(
             )
         })
     };
-    if at.exists() {
-        put_objects(at, &files)?;
-        flush(at, &["objects/pack", "objects/info"])?;
-        return put_large(&Git::new(at));
+    if destination.exists() {
+        put_objects(destination, &files)?;
+        flush(destination, &["objects/pack", "objects/info"])?;
+        return put_large(&Git::new(destination));
     }
-    let parent = at.parent().unwrap_or(at);
+    let parent = destination.parent().unwrap_or(destination);
     fs::create_dir_all(parent).map_err(io_error(parent))?;
-    let dir = fs::canonicalize(parent).map_err(io_error(parent))?.join(at.file_name().unwrap_or_default());
+    let dir =
+        fs::canonicalize(parent).map_err(io_error(parent))?.join(destination.file_name().unwrap_or_default());
     let staging = tempfile::Builder::new().prefix(UNFINISHED).tempdir_in(parent).map_err(io_error(parent))?;
     let git = Git::new(staging.path());
     put_objects(staging.path(), &files)?;
@@ -124,18 +125,18 @@ pub fn install(
         git.check()?;
     }
     // The original may be private, so restrict access regardless of the umask.
-    fs::set_permissions(staging.path(), fs::Permissions::from_mode(MODE)).map_err(io_error(at))?;
-    fs::rename(staging.path(), at).map_err(io_error(at))?;
+    fs::set_permissions(staging.path(), fs::Permissions::from_mode(MODE)).map_err(io_error(destination))?;
+    fs::rename(staging.path(), destination).map_err(io_error(destination))?;
     let _ = staging.keep();
     File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error(parent))
 }
 
 /// Runs `work` for each item on its own thread. Concurrent flushes take about as long as one.
-fn together<T: Sync, R: Send>(some: &[T], work: impl Fn(&T) -> io::Result<R> + Sync) -> io::Result<Vec<R>> {
+fn together<T: Sync, R: Send>(batch: &[T], work: impl Fn(&T) -> io::Result<R> + Sync) -> io::Result<Vec<R>> {
     std::thread::scope(|scope| {
-        let working: Vec<_> = some.iter().map(|one| scope.spawn(|| work(one))).collect();
+        let working: Vec<_> = batch.iter().map(|item| scope.spawn(|| work(item))).collect();
         let done =
-            working.into_iter().map(|one| one.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into())));
+            working.into_iter().map(|item| item.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into())));
         done.collect()
     })
 }
@@ -157,8 +158,8 @@ fn is_lost(file: &Metadata) -> bool {
 /// user, is writable, or has failed a flush.
 fn link(source: &Source, size_bytes: u64, to: &Path) -> io::Result<File> {
     let found = source.file.metadata()?;
-    let whole = source.offset_bytes == 0 && found.len() == size_bytes;
-    if !whole || found.permissions().mode() & 0o777 != 0o444 || is_lost(&found) {
+    let complete = source.offset_bytes == 0 && found.len() == size_bytes;
+    if !complete || found.permissions().mode() & 0o777 != 0o444 || is_lost(&found) {
         return Err(io::ErrorKind::Unsupported.into());
     }
     link_open_file(&source.file, CWD, to)?;
@@ -230,8 +231,8 @@ fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), 
         let dir = path.parent().unwrap_or(&objects);
         Ok((put_file(dir, source, &file.content, File::sync_data)?, path))
     };
-    for some in files.chunks(AT_ONCE) {
-        for (new, path) in together(some, write).map_err(io_error(&objects))? {
+    for batch in files.chunks(AT_ONCE) {
+        for (new, path) in together(batch, write).map_err(io_error(&objects))? {
             new.persist(&path).map_err(|error| io_error(&path)(error.error))?;
         }
     }
@@ -285,7 +286,7 @@ mod tests {
     /// Creates a read-only file, like those of the store.
     fn stored(dir: &Path, bytes: &[u8]) -> (Source, Named) {
         let path = dir.join("stored");
-        fs::write(&path, bytes).expect("room");
+        fs::write(&path, bytes).expect("enough space");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("ours");
         let source = Source { file: File::open(&path).expect("there"), offset_bytes: 0 };
         // The inode may be reused from another test's file whose flush failed.
@@ -329,7 +330,11 @@ mod tests {
 
         let path = dir.path().join("stored");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("ours");
-        File::options().write(true).open(&path).and_then(|file| file.write_all_at(&[0; 3], 0)).expect("room");
+        File::options()
+            .write(true)
+            .open(&path)
+            .and_then(|file| file.write_all_at(&[0; 3], 0))
+            .expect("enough space");
         let damaged = put_file(dir.path(), &source, &content, |_| Ok(())).expect_err("other bytes");
         assert_eq!(damaged.kind(), io::ErrorKind::InvalidData);
     }

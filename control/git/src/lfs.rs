@@ -42,18 +42,18 @@ fn pointer(text: &[u8]) -> Option<LargeOid> {
 }
 
 /// Splits the output of `git cat-file --batch` into object contents.
-fn contents(mut printed: &[u8]) -> Vec<&[u8]> {
+fn contents(mut output: &[u8]) -> Vec<&[u8]> {
     let mut found = Vec::new();
-    while let Some(end) = printed.iter().position(|byte| *byte == b'\n') {
-        let (head, rest) = (String::from_utf8_lossy(&printed[..end]), &printed[end + 1..]);
+    while let Some(end) = output.iter().position(|byte| *byte == b'\n') {
+        let (head, rest) = (String::from_utf8_lossy(&output[..end]), &output[end + 1..]);
         let size = head.rsplit(' ').next().and_then(|size| size.parse::<usize>().ok());
         // A missing object has no content.
         let Some(size) = size.filter(|size| *size < rest.len()) else {
-            printed = rest;
+            output = rest;
             continue;
         };
         found.push(&rest[..size]);
-        printed = &rest[size + 1..];
+        output = &rest[size + 1..];
     }
     found
 }
@@ -89,25 +89,25 @@ impl<'a> LfsStore<'a> {
         }
     }
 
-    /// Opens the local files that are reachable from `wanted` but not from `there`.
+    /// Opens the local files that are reachable from `wanted` but not from `excluded`.
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn large_files_between(&self, wanted: &[Oid], there: &[Oid]) -> Result<Vec<StoredFile>, GitError> {
+    pub fn large_files_between(&self, wanted: &[Oid], excluded: &[Oid]) -> Result<Vec<StoredFile>, GitError> {
         if wanted.is_empty() || !self.dir.is_dir() {
             return Ok(Vec::new());
         }
-        let there = ObjectStore::new(self.git).existing(there)?;
+        let excluded = ObjectStore::new(self.git).existing(excluded)?;
         let filter = format!("--filter=combine:object:type=blob+blob:limit={}", MAX_POINTER_BYTES + 1);
         let command =
             ["rev-list", "--objects", "--no-object-names", "--stdin", &filter, "--filter-provided-objects"];
-        let listed = self.git.run(&command, Input::Bytes(&lines(wanted, &there)))?;
+        let listed = self.git.run(&command, Input::Bytes(&lines(wanted, &excluded)))?;
         let listed = String::from_utf8_lossy(&listed).into_owned();
         let (mut oids, small) = (Vec::new(), listed.lines().collect::<Vec<_>>());
-        for some in small.chunks(AT_ONCE) {
-            let asked = some.join("\n") + "\n";
-            let printed = self.git.run(&["cat-file", "--batch"], Input::Bytes(asked.as_bytes()))?;
-            oids.extend(contents(&printed).into_iter().filter_map(pointer));
+        for batch in small.chunks(AT_ONCE) {
+            let input = batch.join("\n") + "\n";
+            let output = self.git.run(&["cat-file", "--batch"], Input::Bytes(input.as_bytes()))?;
+            oids.extend(contents(&output).into_iter().filter_map(pointer));
         }
         oids.sort();
         oids.dedup();
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pointers_and_what_is_none() {
+    fn parses_only_valid_pointers() {
         let hash = "4d7a2146".repeat(8);
         let text = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{hash}\nsize 12345\n");
         assert_eq!(pointer(text.as_bytes()).map(|oid| oid.to_string()), Some(hash.clone()));
@@ -229,7 +229,7 @@ mod tests {
         ] {
             assert_eq!(pointer(other.as_bytes()), None, "{other}");
         }
-        let printed = b"aa blob 3\nabc\nbb missing\ncc blob 0\n\n";
-        assert_eq!(contents(printed), [b"abc".as_slice(), b""]);
+        let output = b"aa blob 3\nabc\nbb missing\ncc blob 0\n\n";
+        assert_eq!(contents(output), [b"abc".as_slice(), b""]);
     }
 }

@@ -73,23 +73,26 @@ fn running(process: &Path) -> Option<Duration> {
 /// Returns the age of the oldest Git process that may be changing refs in a repository. It cannot hold a lock
 /// older than itself.
 fn at_work(dir: &Path) -> Option<Duration> {
-    let place = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
-    let own = place(dir).ok();
-    let is_at_work = |process: &Path| {
+    let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    let own = inode(dir).ok();
+    let may_hold_locks = |process: &Path| {
         let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
         // `git daemon` leaves all work to child processes.
         if name.trim_end() != "git" && !name.starts_with("git-") || name.starts_with("git-daemon") {
             return false;
         }
-        let words = fs::read(process.join("cmdline")).unwrap_or_default();
-        if words.split(|byte| *byte == 0).any(|word| READERS.iter().any(|reader| reader.as_bytes() == word)) {
+        let arguments = fs::read(process.join("cmdline")).unwrap_or_default();
+        if arguments
+            .split(|byte| *byte == 0)
+            .any(|word| READERS.iter().any(|reader| reader.as_bytes() == word))
+        {
             return false;
         }
-        if String::from_utf8_lossy(&words).contains(&*dir.to_string_lossy()) {
+        if String::from_utf8_lossy(&arguments).contains(&*dir.to_string_lossy()) {
             return true;
         }
         let cwd = process.join("cwd");
-        match place(&cwd) {
+        match inode(&cwd) {
             // Compare inodes too, because the repository has a different path in another container.
             Ok(found) => Some(found) == own || fs::read_link(cwd).is_ok_and(|cwd| cwd.starts_with(dir)),
             // An exiting process has no working directory.
@@ -100,7 +103,7 @@ fn at_work(dir: &Path) -> Option<Duration> {
         }
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
-    let working = processes.filter(|process| is_at_work(process));
+    let working = processes.filter(|process| may_hold_locks(process));
     working.map(|process| running(&process).unwrap_or(Duration::MAX)).max()
 }
 
@@ -116,35 +119,40 @@ enum Lock {
 }
 
 /// Classifies a lock, given the age of the oldest Git process in the repository.
-fn judge(lock: &Path, at_work: Option<Duration>, old: Duration) -> Lock {
+fn judge(lock: &Path, oldest_process: Option<Duration>, min_age: Duration) -> Lock {
     match age(lock) {
-        Some(age) if at_work.is_some_and(|running| age <= running.saturating_add(INACCURACY)) => Lock::Left,
-        Some(age) if age >= old => Lock::Abandoned,
+        Some(age) if oldest_process.is_some_and(|running| age <= running.saturating_add(INACCURACY)) => {
+            Lock::Left
+        }
+        Some(age) if age >= min_age => Lock::Abandoned,
         Some(_) => Lock::Young,
-        None if at_work.is_none() && is_from_the_future(lock) && lock.parent().is_some_and(sees_all) => {
+        None if oldest_process.is_none()
+            && is_from_the_future(lock)
+            && lock.parent().is_some_and(sees_all) =>
+        {
             Lock::Abandoned
         }
         None => Lock::Left,
     }
 }
 
-fn unlock_older(dir: &Path, old: Duration) -> usize {
+fn unlock_older(dir: &Path, min_age: Duration) -> usize {
     let mut locks = vec![dir.join("HEAD.lock"), dir.join("packed-refs.lock")];
     find(&dir.join("refs"), 0, &mut locks);
-    locks.retain(|lock| age(lock).is_some_and(|age| age >= old) || is_from_the_future(lock));
+    locks.retain(|lock| age(lock).is_some_and(|age| age >= min_age) || is_from_the_future(lock));
     if locks.is_empty() {
         return 0;
     }
-    let at_work = at_work(dir);
-    locks.retain(|lock| judge(lock, at_work, old) == Lock::Abandoned);
+    let oldest_process = at_work(dir);
+    locks.retain(|lock| judge(lock, oldest_process, min_age) == Lock::Abandoned);
     locks.iter().filter(|lock| fs::remove_file(lock).is_ok()).count()
 }
 
 fn free_locks(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
-    let (begun, mut wait) = (Instant::now(), Some(wait));
+    let (start, mut wait) = (Instant::now(), Some(wait));
     loop {
-        let at_work = at_work(dir);
-        locks.retain(|lock| match judge(lock, at_work, OLD) {
+        let oldest_process = at_work(dir);
+        locks.retain(|lock| match judge(lock, oldest_process, OLD) {
             Lock::Left => false,
             Lock::Young => true,
             Lock::Abandoned => {
@@ -152,7 +160,7 @@ fn free_locks(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
                 false
             }
         });
-        if locks.is_empty() || begun.elapsed() > OLD {
+        if locks.is_empty() || start.elapsed() > OLD {
             return;
         }
         wait.take().into_iter().for_each(|wait| wait());
@@ -175,8 +183,8 @@ impl<'a> RefLocks<'a> {
     /// Removes old locks that no running Git process can hold. Returns their number.
     pub fn unlock_abandoned(&self) -> usize {
         let Ok(dir) = fs::canonicalize(self.git.dir()) else { return 0 };
-        let old = if sees_all(&dir) { OLD } else { OLD_UNSEEN };
-        unlock_older(&dir, old)
+        let min_age = if sees_all(&dir) { OLD } else { OLD_UNSEEN };
+        unlock_older(&dir, min_age)
     }
 
     /// Removes stale locks of refs that are about to change. If one is too recent, calls `wait` once and
@@ -210,18 +218,18 @@ impl<'a> RefLocks<'a> {
     }
 
     /// Removes the lock of a file that is at least that old.
-    fn unlock_old(&self, mut name: OsString, old: Duration) {
+    fn unlock_old(&self, mut name: OsString, min_age: Duration) {
         name.push(".lock");
         let lock = self.git.dir().join(name);
-        if age(&lock).is_some_and(|age| age >= old) {
+        if age(&lock).is_some_and(|age| age >= min_age) {
             let _ = fs::remove_file(lock);
         }
     }
 
     /// Removes the lock named in a Git error if it is at least `stale` old. Returns whether it did.
-    pub(crate) fn unlock(&self, said: &str, stale: Duration) -> bool {
+    pub(crate) fn unlock(&self, message: &str, stale: Duration) -> bool {
         let lock =
-            said.split('\'').find(|part| part.ends_with(".lock") && part.starts_with('/')).map(Path::new);
+            message.split('\'').find(|part| part.ends_with(".lock") && part.starts_with('/')).map(Path::new);
         let lock = lock.filter(|lock| lock.starts_with(self.git.dir()));
         lock.filter(|lock| age(lock).is_some_and(|age| age >= stale))
             .is_some_and(|lock| fs::remove_file(lock).is_ok())
@@ -285,16 +293,16 @@ mod tests {
     fn a_lock_stays_while_a_process_runs_that_may_have_taken_it() {
         let (dir, _) = locked(&["refs/heads/main", "packed-refs"], 60);
         assert_eq!(unlock_older(dir.path(), OLD_UNSEEN), 0, "in another container it may be held");
-        let at_work = AtWork::new(dir.path(), &["600"]);
+        let oldest_process = AtWork::new(dir.path(), &["600"]);
         fs::write(dir.path().join("refs/heads/new.lock"), "").expect("a lock that it may have taken");
         assert_eq!(unlock_older(dir.path(), Duration::ZERO), 2, "these are older than the process");
         assert!(dir.path().join("refs/heads/new.lock").exists());
-        drop(at_work);
+        drop(oldest_process);
         assert_eq!(unlock_older(dir.path(), Duration::ZERO), 1);
     }
 
     #[test]
-    fn what_a_killed_push_has_locked_is_free_for_the_next_one() {
+    fn locks_of_a_killed_push_are_removed() {
         let (dir, _) = locked(&["refs/heads/old"], 60);
         let lock = |name: &str| dir.path().join(format!("refs/heads/{name}.lock"));
         let young = File::create(lock("young")).expect("made");
@@ -309,22 +317,22 @@ mod tests {
     }
 
     #[test]
-    fn after_a_change_that_was_broken_off_only_its_own_locks_go() {
+    fn recovery_removes_only_the_locks_of_its_transaction() {
         let (dir, git) = locked(&["refs/heads/a", "refs/heads/b", "HEAD", "packed-refs"], 60);
         // The minimum that Git accepts as a repository.
         fs::create_dir(dir.path().join("objects")).expect("made");
         fs::write(dir.path().join("HEAD"), "ref: refs/heads/a\n").expect("made");
         fs::write(dir.path().join("refs/heads/c.lock"), "").expect("a young one");
-        let there = || {
+        let existing = || {
             ["refs/heads/a", "refs/heads/b", "refs/heads/c", "HEAD", "packed-refs"]
                 .map(|name| dir.path().join(format!("{name}.lock")).exists())
         };
-        let old = Duration::from_secs(30);
-        RefLocks::new(&git).unlock_after(&["refs/heads/c"], old);
-        assert_eq!(there(), [true; 5], "HEAD points to another branch");
-        RefLocks::new(&git).unlock_after(&["refs/heads/a", "refs/heads/c"], old);
-        assert_eq!(there(), [false, true, true, false, true], "`git pack-refs` may be at work");
-        RefLocks::new(&git).unlock_packed_after(old);
-        assert_eq!(there(), [false, true, true, false, false]);
+        let min_age = Duration::from_secs(30);
+        RefLocks::new(&git).unlock_after(&["refs/heads/c"], min_age);
+        assert_eq!(existing(), [true; 5], "HEAD points to another branch");
+        RefLocks::new(&git).unlock_after(&["refs/heads/a", "refs/heads/c"], min_age);
+        assert_eq!(existing(), [false, true, true, false, true], "`git pack-refs` may be at work");
+        RefLocks::new(&git).unlock_packed_after(min_age);
+        assert_eq!(existing(), [false, true, true, false, false]);
     }
 }

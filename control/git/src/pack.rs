@@ -25,9 +25,9 @@ pub struct ObjectFile {
     pub size_bytes: u64,
 }
 
-pub(crate) fn lines(wanted: &[Oid], there: &[Oid]) -> Vec<u8> {
+pub(crate) fn lines(wanted: &[Oid], excluded: &[Oid]) -> Vec<u8> {
     let wanted = wanted.iter().map(|oid| format!("{oid}\n"));
-    wanted.chain(there.iter().map(|oid| format!("^{oid}\n"))).collect::<String>().into_bytes()
+    wanted.chain(excluded.iter().map(|oid| format!("^{oid}\n"))).collect::<String>().into_bytes()
 }
 
 /// The packs and loose objects of a repository.
@@ -43,21 +43,21 @@ impl<'a> ObjectStore<'a> {
         Self { git, dir: git.dir().join("objects") }
     }
 
-    /// Writes a thin pack of the objects reachable from `wanted` but not from `there` to an empty file.
+    /// Writes a thin pack of the objects reachable from `wanted` but not from `excluded` to an empty file.
     /// Returns whether it has any objects.
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn pack(&self, wanted: &[Oid], there: &[Oid], to: &File) -> Result<bool, GitError> {
+    pub fn pack(&self, wanted: &[Oid], excluded: &[Oid], to: &File) -> Result<bool, GitError> {
         const COMMAND: [&str; 6] =
             ["pack-objects", "--revs", "--thin", "--stdout", "--delta-base-offset", "-q"];
-        let first = self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, there)), Some(to));
+        let first = self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, excluded)), Some(to));
         if let Err(error) = first {
             // After a forced push, an excluded object may have been pruned here.
-            let there = self.existing(there)?;
-            let again = |source| GitError::Io { path: self.git.dir().to_owned(), source };
-            to.set_len(0).and_then(|()| std::io::Seek::rewind(&mut &*to)).map_err(again)?;
-            if self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, &there)), Some(to)).is_err() {
+            let excluded = self.existing(excluded)?;
+            let to_error = |source| GitError::Io { path: self.git.dir().to_owned(), source };
+            to.set_len(0).and_then(|()| std::io::Seek::rewind(&mut &*to)).map_err(to_error)?;
+            if self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, &excluded)), Some(to)).is_err() {
                 return Err(error);
             }
         }
@@ -68,10 +68,10 @@ impl<'a> ObjectStore<'a> {
     }
 
     pub(crate) fn existing(&self, oids: &[Oid]) -> Result<Vec<Oid>, GitError> {
-        let asked: String = oids.iter().map(|oid| format!("{oid}\n")).collect();
-        let printed =
-            self.git.run(&["cat-file", "--batch-check=%(objectname)"], Input::Bytes(asked.as_bytes()))?;
-        Ok(String::from_utf8_lossy(&printed).lines().filter_map(|line| line.parse().ok()).collect())
+        let input: String = oids.iter().map(|oid| format!("{oid}\n")).collect();
+        let output =
+            self.git.run(&["cat-file", "--batch-check=%(objectname)"], Input::Bytes(input.as_bytes()))?;
+        Ok(String::from_utf8_lossy(&output).lines().filter_map(|line| line.parse().ok()).collect())
     }
 
     /// Returns the ids of all loose objects, one on each line.
@@ -106,7 +106,7 @@ impl<'a> ObjectStore<'a> {
             self.git.run(&["hash-object", "-w", "-t", "tree", "--stdin"], Input::Nothing)?;
         }
         let objects = &self.dir;
-        let borrows = objects.join("info/alternates").exists();
+        let has_alternates = objects.join("info/alternates").exists();
         let scratch = tempfile::tempdir().map_err(io_error(&std::env::temp_dir()))?;
         let base = scratch.path().join("pack");
         let base = base
@@ -116,18 +116,21 @@ impl<'a> ObjectStore<'a> {
         // The repository may be on another one, or read-only.
         let new = scratch.path().join("objects");
         fs::create_dir(&new).map_err(io_error(&new))?;
-        let beside = Git { quarantine: Some(new), ..self.git.clone() };
+        let scratch_git = Git { quarantine: Some(new), ..self.git.clone() };
         // Not `--unpacked`: it skips loose trees of a packed commit, which `git maintenance` can leave.
         let loose = ["pack-objects", "--incremental", "--non-empty", "--delta-base-offset", "-q", base];
         let needed = ["pack-objects", "--revs", "--non-empty", "--delta-base-offset", "-q", base];
-        let packed =
-            if borrows { None } else { beside.run(&loose, Input::Bytes(&self.loose_objects()?)).ok() };
+        let packed = if has_alternates {
+            None
+        } else {
+            scratch_git.run(&loose, Input::Bytes(&self.loose_objects()?)).ok()
+        };
         // Slower, but unaffected by unreachable objects that are damaged or were just pruned.
         if packed.is_none() {
-            beside.run(&needed, Input::Bytes(&lines(tips, &[])))?;
+            scratch_git.run(&needed, Input::Bytes(&lines(tips, &[])))?;
         }
         let (mut found, _) = open_packs(scratch.path())?;
-        if borrows {
+        if has_alternates {
             return Ok(found);
         }
         // List the packs after the loose objects, so that an object that is packed meanwhile is not missed.
@@ -186,8 +189,8 @@ fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitErr
                 Err(error) => return Err(io_error(&path)(error)),
             }
         }
-        let whole = ["pack", "idx"].iter().all(|kind| files.iter().any(|file| file.path.ends_with(kind)));
-        if whole {
+        let complete = ["pack", "idx"].iter().all(|kind| files.iter().any(|file| file.path.ends_with(kind)));
+        if complete {
             // The same pack may exist under two names.
             found.insert(stem, files);
         } else {

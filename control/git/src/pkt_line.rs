@@ -33,8 +33,8 @@ pub(crate) fn read_list(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
 }
 
 /// Returns whether a version line lists this capability.
-pub(crate) fn has_word(greeting: &[u8], word: &[u8]) -> bool {
-    greeting.split(|byte| matches!(byte, 0 | b' ')).any(|other| other == word)
+pub(crate) fn has_word(version_line: &[u8], word: &[u8]) -> bool {
+    version_line.split(|byte| matches!(byte, 0 | b' ')).any(|other| other == word)
 }
 
 /// Writes a line, truncated to the maximum size.
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_back_as_they_were_written() {
+    fn lines_round_trip() {
         let mut written = Vec::new();
         write_list(&mut written, [&b"version=1\0atomic"[..], b""]).expect("memory");
         assert_eq!(written, b"0015version=1\0atomic\n0005\n0000");
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_line_is_refused() {
+    fn malformed_lines_are_rejected() {
         for text in [&b"0003"[..], b"zzzz", b"ffff", b"0009abc", b"00"] {
             assert!(read(&mut &*text).is_err(), "{}", String::from_utf8_lossy(text));
         }

@@ -55,9 +55,9 @@ struct Rules {
 
 impl Rules {
     /// Parses the output of `git config --null --get-regexp`.
-    fn parse(printed: &[u8]) -> Self {
+    fn parse(output: &[u8]) -> Self {
         let mut rules = Self::default();
-        for entry in String::from_utf8_lossy(printed).split('\0') {
+        for entry in String::from_utf8_lossy(output).split('\0') {
             let (key, value) = entry.split_once('\n').unwrap_or((entry, "true"));
             let is_true = !matches!(value.to_ascii_lowercase().as_str(), "" | "0" | "false" | "no" | "off");
             match key {
@@ -75,22 +75,22 @@ impl Rules {
         rules
     }
 
-    fn leave(&self, wish: &Wish, is_ancestor: impl Fn(&str, &str) -> bool) -> bool {
+    fn leave(&self, update: &Wish, is_ancestor: impl Fn(&str, &str) -> bool) -> bool {
         // Git reports the errors for `refs/x` and for deleting a missing ref.
-        let has_folder = wish.name.strip_prefix(b"refs/").is_some_and(|rest| rest.contains(&b'/'));
-        if self.all || !has_folder || wish.creates() && wish.deletes() {
+        let has_folder = update.name.strip_prefix(b"refs/").is_some_and(|rest| rest.contains(&b'/'));
+        if self.all || !has_folder || update.creates() && update.deletes() {
             return true;
         }
-        if !wish.name.starts_with(b"refs/heads/") {
+        if !update.name.starts_with(b"refs/heads/") {
             return false;
         }
-        let may_be_head = wish.name == self.head || self.head == ELSEWHERE;
+        let may_be_head = update.name == self.head || self.head == ELSEWHERE;
         self.branches
-            || wish.deletes() && (self.deny_deletes || may_be_head)
+            || update.deletes() && (self.deny_deletes || may_be_head)
             || self.deny_non_fast_forwards
-                && !wish.creates()
-                && !wish.deletes()
-                && !is_ancestor(&wish.old, &wish.new)
+                && !update.creates()
+                && !update.deletes()
+                && !is_ancestor(&update.old, &update.new)
     }
 }
 
@@ -114,10 +114,10 @@ struct Push<'a> {
 
 impl Push<'_> {
     /// Prints a message for the user, unless it repeats the previous one.
-    fn say(&mut self, what: &str) {
-        if self.said != what {
-            eprintln!("{what}");
-            what.clone_into(&mut self.said);
+    fn say(&mut self, message: &str) {
+        if self.said != message {
+            eprintln!("{message}");
+            message.clone_into(&mut self.said);
         }
     }
 
@@ -128,12 +128,13 @@ impl Push<'_> {
     }
 
     /// Changes all these refs, or none.
-    fn change(&mut self, wishes: &[Wish]) -> Result<(), Refusal> {
-        let transaction = Transaction::prepare(git(self.repository), wishes.iter().map(Wish::command));
+    fn change(&mut self, updates: &[Wish]) -> Result<(), Refusal> {
+        let transaction = Transaction::prepare(git(self.repository), updates.iter().map(Wish::command));
         let transaction = transaction.map_err(Refusal::Some)?;
-        let line = |wish: &Wish| [wish.line(&target(self.repository, &wish.name)).as_slice(), b"\n"].concat();
+        let line =
+            |update: &Wish| [update.line(&target(self.repository, &update.name)).as_slice(), b"\n"].concat();
         let (process, changes): (u32, Vec<u8>) =
-            (transaction.process(), wishes.iter().flat_map(line).collect());
+            (transaction.process(), updates.iter().flat_map(line).collect());
         let refusal = if !self.ask_owner("prepared", &changes) {
             Some(Refusal::Some("error: the hook `reference-transaction` refuses the change".to_owned()))
         } else if let Err(reason) = self.witness.prepared(process, &changes) {
@@ -157,11 +158,11 @@ impl Push<'_> {
     }
 
     /// Applies as many updates as possible. A failed transaction is split in half and retried.
-    fn change_most(&mut self, wishes: &mut [Wish]) {
-        let outcome = match self.change(wishes) {
+    fn change_most(&mut self, updates: &mut [Wish]) {
+        let outcome = match self.change(updates) {
             Ok(()) => Outcome::Changed,
-            Err(Refusal::Some(_)) if wishes.len() > 1 => {
-                let (some, others) = wishes.split_at_mut(wishes.len() / 2);
+            Err(Refusal::Some(_)) if updates.len() > 1 => {
+                let (some, others) = updates.split_at_mut(updates.len() / 2);
                 self.change_most(some);
                 return self.change_most(others);
             }
@@ -174,43 +175,46 @@ impl Push<'_> {
                 Outcome::Refused("refused by Velo".to_owned())
             }
         };
-        wishes.iter_mut().for_each(|wish| wish.outcome = outcome.clone());
+        updates.iter_mut().for_each(|update| update.outcome = outcome.clone());
     }
 
-    /// Checks the ref name and runs the owner's hook `update`. Returns the reason for a refusal.
-    fn refuse(&mut self, wish: &Wish) -> Option<String> {
-        let name = String::from_utf8_lossy(&wish.name);
+    /// Checks the ref name and runs the owner's hook `hook`. Returns the reason for a refusal.
+    fn refuse(&mut self, update: &Wish) -> Option<String> {
+        let name = String::from_utf8_lossy(&update.name);
         if let Err(reason) = check_ref_name(&name)
-            && !wish.deletes()
+            && !update.deletes()
         {
             return Some(format!("cannot be replicated: {reason}"));
         }
-        let update = owners_hook(self.hooks, "update")?;
-        let name = OsStr::from_bytes(&wish.name);
-        let allowed = run(Command::new(update).arg(name).args([&wish.old, &wish.new]), b"");
+        let hook = owners_hook(self.hooks, "update")?;
+        let name = OsStr::from_bytes(&update.name);
+        let allowed = run(Command::new(hook).arg(name).args([&update.old, &update.new]), b"");
         (!allowed.is_ok_and(|status| status.success())).then(|| "hook declined".to_owned())
     }
 
     /// Decides on all refs of the push.
-    fn take(&mut self, rules: &Rules, wishes: &mut [Wish]) {
+    fn take(&mut self, rules: &Rules, updates: &mut [Wish]) {
         let is_ancestor = |old: &str, new: &str| {
-            let mut asked = git(self.repository);
-            asked.args(["merge-base", "--is-ancestor", old, new]).stdout(Stdio::null()).stderr(Stdio::null());
-            asked.status().is_ok_and(|status| status.success())
+            let mut command = git(self.repository);
+            command
+                .args(["merge-base", "--is-ancestor", old, new])
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            command.status().is_ok_and(|status| status.success())
         };
-        let left: Vec<bool> = wishes.iter().map(|wish| rules.leave(wish, is_ancestor)).collect();
-        let mut taken = Vec::with_capacity(wishes.len());
-        for (at, wish) in wishes.iter_mut().enumerate().filter(|(at, _)| !left[*at]) {
-            match self.refuse(wish) {
-                Some(reason) => wish.outcome = Outcome::Refused(reason),
-                None => taken.push((at, wish.clone())),
+        let left_to_git: Vec<bool> = updates.iter().map(|update| rules.leave(update, is_ancestor)).collect();
+        let mut accepted = Vec::with_capacity(updates.len());
+        for (at, update) in updates.iter_mut().enumerate().filter(|(at, _)| !left_to_git[*at]) {
+            match self.refuse(update) {
+                Some(reason) => update.outcome = Outcome::Refused(reason),
+                None => accepted.push((at, update.clone())),
             }
         }
-        let (places, mut taken): (Vec<usize>, Vec<Wish>) = taken.into_iter().unzip();
-        if !taken.is_empty() {
-            self.change_most(&mut taken);
+        let (indexes, mut accepted): (Vec<usize>, Vec<Wish>) = accepted.into_iter().unzip();
+        if !accepted.is_empty() {
+            self.change_most(&mut accepted);
         }
-        places.into_iter().zip(taken).for_each(|(at, wish)| wishes[at] = wish);
+        indexes.into_iter().zip(accepted).for_each(|(at, update)| updates[at] = update);
     }
 }
 
@@ -245,13 +249,13 @@ fn target(repository: &Path, name: &[u8]) -> Vec<u8> {
 }
 
 /// Removes the locks that a killed push has left on these refs.
-fn free(repository: &Path, rules: &Rules, wishes: &[Wish]) {
-    let mut refs: BTreeSet<Vec<u8>> = wishes.iter().map(|wish| target(repository, &wish.name)).collect();
-    refs.extend(wishes.iter().map(|wish| wish.name.clone()));
+fn free(repository: &Path, rules: &Rules, updates: &[Wish]) {
+    let mut refs: BTreeSet<Vec<u8>> = updates.iter().map(|update| target(repository, &update.name)).collect();
+    refs.extend(updates.iter().map(|update| update.name.clone()));
     if refs.contains(&rules.head) {
         refs.insert(b"HEAD".to_vec());
     }
-    if wishes.iter().any(Wish::deletes) {
+    if updates.iter().any(Wish::deletes) {
         refs.insert(b"packed-refs".to_vec());
     }
     RefLocks::new(&Git::new(repository)).free(&refs, || {
@@ -260,25 +264,25 @@ fn free(repository: &Path, rules: &Rules, wishes: &[Wish]) {
 }
 
 /// Serves receive-pack as the hook `proc-receive` (githooks(5)). `hooks` is the owner's hook directory.
-/// Without `witness`, all updates are left to Git.
+/// Without `observer`, all updates are left to Git.
 ///
 /// # Errors
 /// An I/O or protocol error. Git then refuses the push.
 pub fn receive(
     repository: &Path,
     hooks: &Path,
-    witness: Option<&mut dyn Witness>,
+    observer: Option<&mut dyn Witness>,
     input: &mut impl Read,
     output: &mut impl Write,
 ) -> io::Result<()> {
-    let greeting = pkt_line::read_list(input)?.into_iter().next().unwrap_or_default();
+    let version_line = pkt_line::read_list(input)?.into_iter().next().unwrap_or_default();
     let owners = owners_hook(hooks, "proc-receive");
     // Only the owner's hook needs push options.
-    let with_options = owners.is_some() && pkt_line::has_word(&greeting, b"push-options");
-    let answer = if with_options { &b"version=1\0push-options"[..] } else { b"version=1" };
-    pkt_line::write_list(output, [answer])?;
-    let wishes = pkt_line::read_list(input)?;
-    let mut wishes: Vec<Wish> = wishes.iter().map(|line| Wish::parse(line)).collect::<io::Result<_>>()?;
+    let with_options = owners.is_some() && pkt_line::has_word(&version_line, b"push-options");
+    let response = if with_options { &b"version=1\0push-options"[..] } else { b"version=1" };
+    pkt_line::write_list(output, [response])?;
+    let updates = pkt_line::read_list(input)?;
+    let mut updates: Vec<Wish> = updates.iter().map(|line| Wish::parse(line)).collect::<io::Result<_>>()?;
     let options = if with_options { pkt_line::read_list(input)? } else { Vec::new() };
 
     let mut settings = git(repository);
@@ -289,21 +293,21 @@ pub fn receive(
     rules.branches = fs::read_dir(repository.join("worktrees")).is_ok_and(|mut some| some.next().is_some());
     rules.head = target(repository, b"HEAD");
 
-    free(repository, &rules, &wishes);
+    free(repository, &rules, &updates);
 
     let mut reports = Vec::new();
     if let Some(hook) = owners {
         let patterns: Vec<Pattern> = rules.relayed.iter().map(|text| Pattern::parse(text)).collect();
-        let is_theirs = |wish: &Wish| patterns.iter().any(|pattern| pattern.matches(wish));
-        let (theirs, others): (Vec<Wish>, Vec<Wish>) = wishes.into_iter().partition(is_theirs);
-        reports = relay::ask(&hook, &greeting, &theirs, &options)?;
-        wishes = others;
+        let is_theirs = |update: &Wish| patterns.iter().any(|pattern| pattern.matches(update));
+        let (theirs, others): (Vec<Wish>, Vec<Wish>) = updates.into_iter().partition(is_theirs);
+        reports = relay::ask(&hook, &version_line, &theirs, &options)?;
+        updates = others;
     }
     // Git applies an atomic push in one transaction, so the nodes are notified only once anyway.
-    if let Some(witness) = witness.filter(|_| !pkt_line::has_word(&greeting, b"atomic")) {
-        Push { repository, hooks, witness, said: String::new() }.take(&rules, &mut wishes);
+    if let Some(observer) = observer.filter(|_| !pkt_line::has_word(&version_line, b"atomic")) {
+        Push { repository, hooks, witness: observer, said: String::new() }.take(&rules, &mut updates);
     }
-    for Wish { name, outcome, .. } in &wishes {
+    for Wish { name, outcome, .. } in &updates {
         match outcome {
             Outcome::Refused(reason) => {
                 reports.push([b"ng ", name.as_slice(), b" ", reason.as_bytes()].concat())

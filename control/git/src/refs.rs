@@ -132,9 +132,9 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    fn parse(printed: &[u8]) -> Result<Self, String> {
+    fn parse(output: &[u8]) -> Result<Self, String> {
         let mut found = Self::default();
-        for line in printed.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+        for line in output.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let wrong = || String::from_utf8_lossy(line).into_owned();
             let mut words = line.splitn(3, |byte| *byte == b' ');
             let oid = words.next().and_then(|oid| std::str::from_utf8(oid).ok()?.parse::<Oid>().ok());
@@ -207,8 +207,8 @@ impl Git {
             names.iter().all(|name| !stands_for_bytes(name) && symbolic_names(name).is_none())
         });
         arguments.extend(patterns.unwrap_or_default());
-        let printed = self.run(&arguments, Input::Nothing)?;
-        Found::parse(&printed).map_err(|line| self.unfit(format!("`git for-each-ref` printed {line:?}")))
+        let output = self.run(&arguments, Input::Nothing)?;
+        Found::parse(&output).map_err(|line| self.unfit(format!("`git for-each-ref` printed {line:?}")))
     }
 }
 
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_git_tells_of_changes_has_the_names_of_the_log() {
+    fn hook_input_is_encoded_for_the_log() {
         assert_eq!(
             changes_in_text(b"0 1 refs/heads/main\n1 0 refs/heads/\xe9\n0 ref:refs/heads/main HEAD\n"),
             "0 1 refs/heads/main\n1 0 refs/velo/bytes/heads/%e9\n0 ref:refs/heads/main HEAD\n"

@@ -26,33 +26,33 @@ impl Pattern {
         Self { prefix, created: has('a'), deleted: has('d'), modified: has('m'), negative: has('!') }
     }
 
-    pub(crate) fn matches(&self, wish: &Wish) -> bool {
-        let is_meant = match (wish.creates(), wish.deletes()) {
+    pub(crate) fn matches(&self, update: &Wish) -> bool {
+        let applies = match (update.creates(), update.deletes()) {
             (true, _) => self.created,
             (_, true) => self.deleted,
             _ => self.modified,
         };
-        let rest = wish.name().strip_prefix(self.prefix.as_bytes());
-        is_meant && rest.is_some_and(|rest| rest.is_empty() || rest[0] == b'/') != self.negative
+        let rest = update.name().strip_prefix(self.prefix.as_bytes());
+        applies && rest.is_some_and(|rest| rest.is_empty() || rest[0] == b'/') != self.negative
     }
 }
 
 /// Runs the owner's hook, and returns its report.
 pub(crate) fn ask(
     hook: &Path,
-    greeting: &[u8],
-    wishes: &[Wish],
+    version_line: &[u8],
+    updates: &[Wish],
     options: &[Vec<u8>],
 ) -> io::Result<Vec<Vec<u8>>> {
-    if wishes.is_empty() {
+    if updates.is_empty() {
         return Ok(Vec::new());
     }
     let mut child = Command::new(hook).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let (mut stdin, mut stdout) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
-    pkt_line::write_list(&mut stdin, [greeting])?;
-    let answer = pkt_line::read_list(&mut stdout)?;
-    let wants_options = answer.iter().any(|line| pkt_line::has_word(line, b"push-options"));
-    let lines: Vec<Vec<u8>> = wishes.iter().map(|wish| wish.line(wish.name())).collect();
+    pkt_line::write_list(&mut stdin, [version_line])?;
+    let response = pkt_line::read_list(&mut stdout)?;
+    let wants_options = response.iter().any(|line| pkt_line::has_word(line, b"push-options"));
+    let lines: Vec<Vec<u8>> = updates.iter().map(|update| update.line(update.name())).collect();
     pkt_line::write_list(&mut stdin, lines.iter().map(Vec::as_slice))?;
     if wants_options {
         pkt_line::write_list(&mut stdin, options.iter().map(Vec::as_slice))?;

@@ -26,9 +26,9 @@ impl Transaction {
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (stdin, stdout, stderr) =
             (stdin.expect("a pipe"), stdout.expect("a pipe"), stderr.expect("a pipe"));
-        let said = std::thread::spawn(move || last_words(stderr));
+        let message = std::thread::spawn(move || last_words(stderr));
         let mut transaction =
-            Self { child, words: BufWriter::new(stdin), answers: BufReader::new(stdout), said };
+            Self { child, words: BufWriter::new(stdin), answers: BufReader::new(stdout), said: message };
         let written: io::Result<()> = std::iter::once(b"start\n".to_vec())
             .chain(commands)
             .try_for_each(|command| transaction.words.write_all(&command));
@@ -47,8 +47,8 @@ impl Transaction {
     /// Git's message. Some refs may have been changed.
     pub(crate) fn commit(mut self) -> Result<(), String> {
         let done = self.ask("commit");
-        let said = self.end();
-        if done { Ok(()) } else { Err(said) }
+        let message = self.end();
+        if done { Ok(()) } else { Err(message) }
     }
 
     /// Changes nothing, and releases the locks.
@@ -58,10 +58,10 @@ impl Transaction {
     }
 
     /// Sends a command, and returns whether Git confirms it.
-    fn ask(&mut self, word: &str) -> bool {
-        let asked = writeln!(self.words, "{word}").and_then(|()| self.words.flush());
-        let (done, mut line) = (format!("{word}: ok\n"), String::new());
-        while asked.is_ok() && self.answers.read_line(&mut line).is_ok_and(|read| read > 0) {
+    fn ask(&mut self, command: &str) -> bool {
+        let written = writeln!(self.words, "{command}").and_then(|()| self.words.flush());
+        let (done, mut line) = (format!("{command}: ok\n"), String::new());
+        while written.is_ok() && self.answers.read_line(&mut line).is_ok_and(|read| read > 0) {
             if line == done {
                 return true;
             }
@@ -72,11 +72,11 @@ impl Transaction {
 
     /// Ends the process, and returns its error message.
     fn end(self) -> String {
-        let Self { mut child, words, said, .. } = self;
+        let Self { mut child, words: stdin, said: message, .. } = self;
         // Do not flush: Git could mistake a partial command for a complete one.
-        drop(words.into_parts());
+        drop(stdin.into_parts());
         let status = child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());
-        let said = said.join().unwrap_or_default();
-        if said.is_empty() { format!("`git update-ref` ended with {status}") } else { said }
+        let message = message.join().unwrap_or_default();
+        if message.is_empty() { format!("`git update-ref` ended with {status}") } else { message }
     }
 }

@@ -12,8 +12,8 @@ pub struct Backoff {
 
 impl Backoff {
     /// Creates a backoff with an initial and a maximum delay.
-    pub const fn new(first: Duration, longest: Duration) -> Self {
-        Self { first, next: first, longest }
+    pub const fn new(initial: Duration, max: Duration) -> Self {
+        Self { first: initial, next: initial, longest: max }
     }
 
     /// Returns to the initial delay.
@@ -31,9 +31,9 @@ impl Backoff {
         self.pause_within(self.longest)
     }
 
-    /// Like [`Backoff::pause`], but limits this delay to `most`.
-    pub fn pause_within(&mut self, most: Duration) -> Duration {
-        let pause = self.next.min(most);
+    /// Like [`Backoff::pause`], but limits this delay to `limit`.
+    pub fn pause_within(&mut self, limit: Duration) -> Duration {
+        let pause = self.next.min(limit);
         self.next = (pause * 2).min(self.longest);
         pause
     }

@@ -94,11 +94,11 @@ enum File {
 
 impl File {
     fn is_current(&self, now: Instant) -> bool {
-        let (since, lasts) = match self {
+        let (since, lifetime) = match self {
             Self::Asked(since) => (since, ANSWER_TAKES),
             Self::Hub(since) | Self::At(since, _) => (since, ADDRESS_LASTS),
         };
-        now.duration_since(*since) < lasts
+        now.duration_since(*since) < lifetime
     }
 }
 
@@ -111,26 +111,26 @@ pub struct Budget {
 
 impl Budget {
     /// Handles a member's request.
-    pub fn answer(&mut self, now: Instant, question: HubRequest) -> HubResponse {
+    pub fn answer(&mut self, now: Instant, request: HubRequest) -> HubResponse {
         if self.files.len() >= MOST {
             self.files.retain(|_, file| file.is_current(now));
         }
         if self.accounts.len() >= MOST {
             self.accounts.retain(|_, account| account.until > now);
         }
-        match question {
+        match request {
             HubRequest::Turn { account, file, refused } => self.turn(now, account, file, refused),
-            HubRequest::Heard { account, file, place, allows } => {
-                let heard = match place {
+            HubRequest::Heard { account, file, place: location, allows: rate_limit } => {
+                let state = match location {
                     HubLocation::Unknown => None,
                     HubLocation::Hub => Some(File::Hub(now)),
                     HubLocation::Elsewhere(address) => Some(File::At(now, address)),
                 };
-                match heard.filter(|_| self.files.len() < MOST) {
-                    Some(heard) => _ = self.files.insert((account, file), heard),
+                match state.filter(|_| self.files.len() < MOST) {
+                    Some(state) => _ = self.files.insert((account, file), state),
                     None => _ = self.files.remove(&(account, file)),
                 }
-                if let Some((left, ms)) = allows.filter(|_| self.accounts.len() < MOST) {
+                if let Some((left, ms)) = rate_limit.filter(|_| self.accounts.len() < MOST) {
                     let until = now + Duration::from_millis(ms.min(3_600_000));
                     let known = self.accounts.entry(account).or_insert(Account { left, until });
                     // Reports may be reordered, so the budget only decreases within a period.
@@ -179,8 +179,8 @@ mod tests {
         HubRequest::Turn { account: ACCOUNT, file: [file; 32], refused: None }
     }
 
-    fn heard(file: u8, place: HubLocation, allows: Option<(u64, u64)>) -> HubRequest {
-        HubRequest::Heard { account: ACCOUNT, file: [file; 32], place, allows }
+    fn heard(file: u8, location: HubLocation, rate_limit: Option<(u64, u64)>) -> HubRequest {
+        HubRequest::Heard { account: ACCOUNT, file: [file; 32], place: location, allows: rate_limit }
     }
 
     #[test]
@@ -213,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn nobody_asks_more_often_than_the_hub_allows() {
+    fn requests_stay_within_the_rate_limit() {
         let (mut budget, now) = (Budget::default(), Instant::now());
         budget.answer(now, heard(0, HubLocation::Unknown, Some((2, 5000))));
         budget.answer(now, heard(0, HubLocation::Unknown, Some((9, 5000))));
-        let answers = [1, 2, 3].map(|file| budget.answer(now, turn(file)));
-        assert_eq!(answers, [HubResponse::Go, HubResponse::Go, HubResponse::Later(5000)]);
+        let responses = [1, 2, 3].map(|file| budget.answer(now, turn(file)));
+        assert_eq!(responses, [HubResponse::Go, HubResponse::Go, HubResponse::Later(5000)]);
         assert_eq!(budget.answer(now + Duration::from_secs(5), turn(3)), HubResponse::Go);
         let later = now + Duration::from_secs(9);
         budget.answer(later, heard(0, HubLocation::Unknown, Some((0, 2000))));

@@ -42,7 +42,7 @@ pub fn forgettable<'a>(
     now_ms: u64,
     trusted: impl Fn(&NodeId) -> bool,
 ) -> Vec<&'a [u8]> {
-    let (mut gone, mut dated) = (Vec::new(), Vec::new());
+    let (mut expired, mut dated) = (Vec::new(), Vec::new());
     for (key, value) in entries {
         // Signatures are verified before a mapping is stored and before it is used.
         let signed = postcard::from_bytes::<Signed>(value).ok();
@@ -52,17 +52,17 @@ pub fn forgettable<'a>(
             dated.push((0, key));
             continue;
         };
-        if mapping.vouches.iter().chain([&signed]).all(|said| trusted(&said.signer)) {
+        if mapping.vouches.iter().chain([&signed]).all(|statement| trusted(&statement.signer)) {
             dated.push((mapping.read_ms.min(now_ms), key));
         } else {
-            gone.push(key);
+            expired.push(key);
         }
     }
     if dated.len() > MAX_MAPPINGS {
         dated.sort();
-        gone.extend(dated[..dated.len() - MAX_MAPPINGS * 3 / 4].iter().map(|(_, key)| *key));
+        expired.extend(dated[..dated.len() - MAX_MAPPINGS * 3 / 4].iter().map(|(_, key)| *key));
     }
-    gone
+    expired
 }
 
 #[cfg(test)]
@@ -72,10 +72,17 @@ mod tests {
     use crate::signed::Signer;
     use crate::signed::tests::signer;
 
-    fn mapping(by: &Signer, read_ms: u64, vouches: Vec<Signed>) -> Signed {
+    fn mapping(by: &Signer, read_ms: u64, attestations: Vec<Signed>) -> Signed {
         let (url, version) = ("https://example.com/a".to_owned(), Version::Sha256([1; 32]));
         let file = SourceFile { url, version, size_bytes: None, ranges: true, part: None };
-        by.sign(&Mapping { cluster: [0; 32], file, blob: BlobId::of(b"a"), size_bytes: 1, read_ms, vouches })
+        by.sign(&Mapping {
+            cluster: [0; 32],
+            file,
+            blob: BlobId::of(b"a"),
+            size_bytes: 1,
+            read_ms,
+            vouches: attestations,
+        })
     }
 
     fn stored(signed: &Signed) -> Vec<u8> {
@@ -83,13 +90,13 @@ mod tests {
     }
 
     #[test]
-    fn mappings_go_with_the_trust_in_their_signers_and_vouchers() {
-        let (member, stranger) = (signer(), signer());
-        let strange = mapping(&stranger, 1, vec![]);
+    fn mappings_of_untrusted_nodes_expire() {
+        let (member, outsider) = (signer(), signer());
+        let untrusted = mapping(&outsider, 1, vec![]);
         let entries = [
             ("good", stored(&mapping(&member, 1, vec![mapping(&member, 1, vec![])]))),
-            ("signer", stored(&strange)),
-            ("voucher", stored(&mapping(&member, 1, vec![strange]))),
+            ("signer", stored(&untrusted)),
+            ("voucher", stored(&mapping(&member, 1, vec![untrusted]))),
             ("listing", vec![7; 32]),
         ];
         let entries = entries.iter().map(|(key, value)| (key.as_bytes(), &value[..]));
@@ -102,11 +109,11 @@ mod tests {
         let [old, new] = [1, 2].map(|read_ms| stored(&mapping(&member, read_ms, vec![])));
         let table = |listings: usize| {
             let listings = std::iter::repeat_n((&b"listing"[..], &[7; 32][..]), listings);
-            let news = std::iter::repeat_n((&b"new"[..], &new[..]), MAX_MAPPINGS * 3 / 4);
-            news.chain([(&b"old"[..], &old[..])]).chain(listings)
+            let recent = std::iter::repeat_n((&b"new"[..], &new[..]), MAX_MAPPINGS * 3 / 4);
+            recent.chain([(&b"old"[..], &old[..])]).chain(listings)
         };
         assert!(forgettable(table(MAX_MAPPINGS / 4 - 1), 2, |_| true).is_empty());
-        let gone = forgettable(table(MAX_MAPPINGS / 4), 2, |_| true);
-        assert_eq!((gone.len(), gone.last()), (MAX_MAPPINGS / 4 + 1, Some(&&b"old"[..])));
+        let expired = forgettable(table(MAX_MAPPINGS / 4), 2, |_| true);
+        assert_eq!((expired.len(), expired.last()), (MAX_MAPPINGS / 4 + 1, Some(&&b"old"[..])));
     }
 }

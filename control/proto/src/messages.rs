@@ -207,16 +207,16 @@ pub struct Named {
 impl Named {
     /// Appends the list for the next key.
     pub fn push(&mut self, nodes: &[NodeId]) {
-        let place = |node: &NodeId| {
+        let index = |node: &NodeId| {
             let known = self.nodes.iter().position(|known| known == node);
-            let place = known.unwrap_or_else(|| {
+            let index = known.unwrap_or_else(|| {
                 self.nodes.push(*node);
                 self.nodes.len() - 1
             });
-            u16::try_from(place).ok()
+            u16::try_from(index).ok()
         };
-        let places = nodes.iter().filter_map(place).collect();
-        self.of.push(places);
+        let indexes = nodes.iter().filter_map(index).collect();
+        self.of.push(indexes);
     }
 
     /// Returns the distinct members of all lists.
@@ -224,12 +224,12 @@ impl Named {
         &self.nodes
     }
 
-    /// Pairs the requested `keys` with their members, at most `most` for each key.
-    pub fn iter<'a>(&'a self, keys: &'a [Key], most: usize) -> impl Iterator<Item = (Key, NodeId)> + 'a {
-        let named = move |places: &'a Vec<u16>| {
-            places.iter().take(most).filter_map(|place| self.nodes.get(usize::from(*place)))
+    /// Pairs the requested `keys` with their members, at most `max` for each key.
+    pub fn iter<'a>(&'a self, keys: &'a [Key], max: usize) -> impl Iterator<Item = (Key, NodeId)> + 'a {
+        let named = move |indexes: &'a Vec<u16>| {
+            indexes.iter().take(max).filter_map(|index| self.nodes.get(usize::from(*index)))
         };
-        keys.iter().zip(&self.of).flat_map(move |(key, places)| named(places).map(|node| (*key, *node)))
+        keys.iter().zip(&self.of).flat_map(move |(key, indexes)| named(indexes).map(|node| (*key, *node)))
     }
 }
 
@@ -353,7 +353,7 @@ impl PeerRequest {
         match self {
             Self::Sync(knowledge) => knowledge.members.len() <= crate::membership::MAX_MEMBERS,
             Self::Names { page, .. } => page.len() <= PAGE_NAMES,
-            Self::Push(news) => news.len() <= MAX_RECORDS,
+            Self::Push(records) => records.len() <= MAX_RECORDS,
             Self::Have { ids, .. } => ids.len() <= MAX_IDS,
             Self::Renew { request } => request.len() <= 16 << 10,
             Self::Trees(ids) => ids.len() <= MAX_TREES,
@@ -390,9 +390,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_another_version_or_with_more_behind_are_refused() {
-        let ask = PeerRequest::Have { ids: vec![BlobId::of(b"x")], pulling: true };
-        let bytes = encode(&ask);
+    fn other_versions_and_trailing_bytes_are_rejected() {
+        let request = PeerRequest::Have { ids: vec![BlobId::of(b"x")], pulling: true };
+        let bytes = encode(&request);
         assert!(matches!(decode::<PeerRequest>(&bytes), Ok(PeerRequest::Have { pulling: true, .. })));
         let with = |at: usize, value: u8| {
             let mut bytes = bytes.clone();

@@ -53,8 +53,8 @@ pub fn segment_bytes(size_bytes: u64) -> u64 {
 
 /// Sorts nodes by their rank as readers of `key`.
 pub fn in_order(key: &Key, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
-    let what = u64::from_le_bytes(key[..8].try_into().expect("eight of 32 bytes"));
-    nodes.sort_by_cached_key(|node| std::cmp::Reverse((weight(what, node_key(node)), *node)));
+    let seed = u64::from_le_bytes(key[..8].try_into().expect("eight of 32 bytes"));
+    nodes.sort_by_cached_key(|node| std::cmp::Reverse((weight(seed, node_key(node)), *node)));
     nodes
 }
 
@@ -138,9 +138,9 @@ impl Following {
     }
 
     /// Handles the result of a poll.
-    pub fn heard(&mut self, now: Instant, said: Said) -> Step {
-        self.silences = if said == Said::Nothing { self.silences + 1 } else { 0 };
-        let came = match said {
+    pub fn heard(&mut self, now: Instant, state: Said) -> Step {
+        self.silences = if state == Said::Nothing { self.silences + 1 } else { 0 };
+        let progress = match state {
             Said::Reading(bytes) => Some((true, bytes)),
             Said::Queued(bytes) => Some((false, bytes)),
             Said::Busy | Said::Nothing => None,
@@ -156,42 +156,42 @@ impl Following {
                 return self.next(now);
             }
             Said::Failed | Said::Declined => {
-                self.failures += usize::from(said == Said::Failed);
+                self.failures += usize::from(state == Said::Failed);
                 return self.next(now);
             }
         };
-        if came > self.came {
-            (self.came, self.since) = (came, now);
+        if progress > self.came {
+            (self.came, self.since) = (progress, now);
         }
         if self.silences >= SILENCES || now.duration_since(self.since) >= TAKE_OVER {
             return self.next(now);
         }
-        if let Some(left) = self.left(now, said) {
+        if let Some(left) = self.left(now, state) {
             return Step::PeerRequest((left / 2).clamp(PAUSES[0], PAUSES[1]));
         }
         Step::PeerRequest(self.pauses.pause())
     }
 
     /// Estimates the remaining time from the reader's rate.
-    fn left(&mut self, now: Instant, said: Said) -> Option<Duration> {
-        let Said::Reading(bytes) = said else { return None };
+    fn left(&mut self, now: Instant, state: Said) -> Option<Duration> {
+        let Said::Reading(bytes) = state else { return None };
         let (at, before) = *self.first.get_or_insert((now, bytes));
-        let rate =
-            bytes.checked_sub(before).filter(|came| *came > 0)? as f64 / now.duration_since(at).as_secs_f64();
+        let rate = bytes.checked_sub(before).filter(|progress| *progress > 0)? as f64
+            / now.duration_since(at).as_secs_f64();
         let left = self.size_bytes.saturating_sub(bytes) as f64 / rate;
         Some(Duration::from_secs_f64(left.clamp(0.0, 3600.0)))
     }
 
     fn put_own_next(&mut self) {
         let after = &mut self.order[self.at + 1..];
-        if let Some(place) = after.iter().position(|node| Some(*node) == self.own) {
-            after[..=place].rotate_right(1);
+        if let Some(index) = after.iter().position(|node| Some(*node) == self.own) {
+            after[..=index].rotate_right(1);
         }
     }
 
     fn next(&mut self, now: Instant) -> Step {
-        let most = self.order.len().min(MOST_READERS + self.refusals);
-        if self.failures >= MOST_FAILURES || self.refusals > MOST_REFUSALS || self.at + 1 >= most {
+        let max = self.order.len().min(MOST_READERS + self.refusals);
+        if self.failures >= MOST_FAILURES || self.refusals > MOST_REFUSALS || self.at + 1 >= max {
             return Step::GiveUp;
         }
         self.at += 1;
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn all_name_the_same_reader_and_files_are_spread() {
+    fn nodes_agree_on_the_reader_and_files_are_spread() {
         let mut backwards = nodes();
         backwards.reverse();
         let mut first = BTreeSet::new();
@@ -250,13 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn who_dies_or_stands_still_is_followed_by_the_next_and_who_waits_for_its_turn_is_not() {
+    fn dead_and_stalled_readers_are_replaced_but_queued_ones_are_not() {
         let mut now = Instant::now();
         let (key, order) = ([7; 32], in_order(&[7; 32], nodes()));
-        let mut following = Following::new(now, &key, 1000, nodes());
-        let mut after = |seconds, said| {
+        let mut tracker = Following::new(now, &key, 1000, nodes());
+        let mut after = |seconds, state| {
             now += Duration::from_secs(seconds);
-            (following.heard(now, said), following.reader())
+            (tracker.heard(now, state), tracker.reader())
         };
         assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(PAUSES[0]), order[0]));
         assert_eq!(after(0, Said::Busy).1, order[0]);
@@ -275,54 +275,54 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_read_it_is_passed_over_and_then_the_one_that_asks_reads_it() {
+    fn the_requester_takes_over_from_readers_without_access() {
         let now = Instant::now();
         let many: Vec<NodeId> = (0..100).map(|number| NodeId::from_bytes([number; 32])).collect();
         let order = in_order(&[7; 32], many.clone());
         let own = order[90];
-        let mut following = Following::new(now, &[7; 32], 1000, many.clone()).asked_by(own);
-        let mut asked = vec![following.reader()];
-        while following.heard(now, Said::Refused) != Step::GiveUp {
-            asked.push(following.reader());
+        let mut tracker = Following::new(now, &[7; 32], 1000, many.clone()).asked_by(own);
+        let mut polled = vec![tracker.reader()];
+        while tracker.heard(now, Said::Refused) != Step::GiveUp {
+            polled.push(tracker.reader());
         }
-        assert_eq!(asked, [order[0], order[1], order[2], own]);
+        assert_eq!(polled, [order[0], order[1], order[2], own]);
         // Failures still end the read, regardless of refusals.
-        let mut following = Following::new(now, &[7; 32], 1000, many).asked_by(own);
-        let said = [Said::Refused, Said::Failed, Said::Refused, Said::Failed];
+        let mut tracker = Following::new(now, &[7; 32], 1000, many).asked_by(own);
+        let state = [Said::Refused, Said::Failed, Said::Refused, Said::Failed];
         assert_eq!(
-            said.map(|said| following.heard(now, said))[2..],
+            state.map(|state| tracker.heard(now, state))[2..],
             [Step::PeerRequest(Duration::ZERO), Step::GiveUp]
         );
     }
 
     #[test]
-    fn a_reader_whose_origin_has_put_it_off_keeps_its_turn() {
+    fn a_throttled_reader_is_not_replaced() {
         let mut now = Instant::now();
-        let mut following = Following::new(now, &[7; 32], 1000, nodes());
-        let first = following.reader();
+        let mut tracker = Following::new(now, &[7; 32], 1000, nodes());
+        let first = tracker.reader();
         for _ in 0..10 {
             now += TAKE_OVER - Duration::from_secs(1);
-            assert!(matches!(following.heard(now, Said::Waiting), Step::PeerRequest(_)));
-            assert_eq!(following.reader(), first);
+            assert!(matches!(tracker.heard(now, Said::Waiting), Step::PeerRequest(_)));
+            assert_eq!(tracker.reader(), first);
         }
     }
 
     #[test]
     fn a_reader_is_asked_again_when_it_should_soon_be_done() {
         let now = Instant::now();
-        let mut following = Following::new(now, &[7; 32], 1000, nodes());
-        let mut after = |ms, bytes| following.heard(now + Duration::from_millis(ms), Said::Reading(bytes));
+        let mut tracker = Following::new(now, &[7; 32], 1000, nodes());
+        let mut after = |ms, bytes| tracker.heard(now + Duration::from_millis(ms), Said::Reading(bytes));
         assert_eq!(after(0, 0), Step::PeerRequest(PAUSES[0]));
         assert_eq!(after(100, 200), Step::PeerRequest(Duration::from_millis(200)), "it needs 400 more");
         assert_eq!(after(490, 980), Step::PeerRequest(PAUSES[0]));
     }
 
     #[test]
-    fn one_range_in_a_hundred_is_looked_at_whatever_they_come_in() {
+    fn one_range_in_a_hundred_is_sampled_for_any_batch_size() {
         for parts in [1, 32, 1000] {
-            let (mut look, mut state, mut chosen) = (SecondLook::default(), 1u64, 0);
+            let (mut sampler, mut state, mut chosen) = (SecondLook::default(), 1u64, 0);
             for _ in 0..1_000_000 / parts {
-                let of_part = look.choose(parts, || {
+                let of_part = sampler.choose(parts, || {
                     state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     state >> 33
                 });

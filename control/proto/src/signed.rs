@@ -85,11 +85,11 @@ pub fn open_all<T: Statement>(
     batch: usize,
 ) -> Vec<Result<(NodeId, T), SignatureError>> {
     let mut opened = Vec::with_capacity(statements.len());
-    for some in statements.chunks(batch.max(1)) {
-        let good = some.len() > 1 && verify_batch(some, T::DOMAIN);
-        opened.extend(some.iter().map(|one| {
-            let statement = if good { one.read() } else { one.open() };
-            statement.map(|statement| (one.signer, statement))
+    for chunk in statements.chunks(batch.max(1)) {
+        let good = chunk.len() > 1 && verify_batch(chunk, T::DOMAIN);
+        opened.extend(chunk.iter().map(|signed| {
+            let statement = if good { signed.read() } else { signed.open() };
+            statement.map(|statement| (signed.signer, statement))
         }));
     }
     opened
@@ -117,19 +117,19 @@ fn verify_batch(statements: &[Signed], domain: &str) -> bool {
     let mut keys = Vec::with_capacity(statements.len());
     let mut signatures = Vec::with_capacity(statements.len());
     let mut last = None;
-    for one in statements {
+    for signed in statements {
         // Unpacking a key costs as much as a part of the check, and neighbours often have the same signer.
         let key = match last {
-            Some((signer, key)) if signer == one.signer => Ok(key),
-            _ => ed25519_dalek::VerifyingKey::from_bytes(one.signer.as_bytes()),
+            Some((signer, key)) if signer == signed.signer => Ok(key),
+            _ => ed25519_dalek::VerifyingKey::from_bytes(signed.signer.as_bytes()),
         };
-        let signature = ed25519_dalek::Signature::from_slice(&one.signature);
+        let signature = ed25519_dalek::Signature::from_slice(&signed.signature);
         let (Ok(key), Ok(signature)) = (key, signature) else { return false };
-        last = Some((one.signer, key));
+        last = Some((signed.signer, key));
         keys.push(key);
         signatures.push(signature);
     }
-    let messages: Vec<Vec<u8>> = statements.iter().map(|one| message(domain, &one.body)).collect();
+    let messages: Vec<Vec<u8>> = statements.iter().map(|signed| message(domain, &signed.body)).collect();
     let messages: Vec<&[u8]> = messages.iter().map(Vec::as_slice).collect();
     ed25519_dalek::verify_batch(&messages, &signatures, &keys).is_ok()
 }
@@ -216,7 +216,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_batch_that_is_not_good_names_the_bad_ones() {
+    fn a_failed_batch_rejects_only_invalid_signatures() {
         let signers: Vec<Signer> = (0..10).map(|_| signer()).collect();
         let mut statements: Vec<Signed> =
             (0..).zip(&signers).map(|(n, signer)| signer.sign(&One(n))).collect();
@@ -233,7 +233,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_was_checked_before_is_read_and_the_rest_is_checked() {
+    fn only_unverified_statements_are_verified() {
         let signer = signer();
         let good = signer.sign(&One(1));
         let bad = Signed { body: vec![2], ..good.clone() };
@@ -246,7 +246,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_what_was_signed_opens() {
+    fn forged_statements_are_rejected() {
         let (signer, other) = (signer(), signer());
         let signed = signer.sign(&One(7));
         assert_eq!(signed.open::<One>(), Ok(One(7)));

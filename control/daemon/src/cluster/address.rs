@@ -78,18 +78,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_configured_goes_before_what_is_found() {
+    fn configured_addresses_take_precedence() {
         let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
         let found = Reach::new(&[], Some(&address("127.0.0.1:9")));
         let listens = [address("0.0.0.0:7440"), address("127.0.0.1:7440"), address("[::1]:7440")];
         assert_eq!(found.advertised(&listens), [address("127.0.0.1:7440"), address("[::1]:7440")]);
-        let told = Reach::new(&[address("10.1.2.3:1")], None);
-        assert_eq!(told.advertised(&listens), [address("10.1.2.3:1")]);
-        assert_eq!(told.at(address("10.9.9.9:5")), address("10.9.9.9:5"));
+        let configured = Reach::new(&[address("10.1.2.3:1")], None);
+        assert_eq!(configured.advertised(&listens), [address("10.1.2.3:1")]);
+        assert_eq!(configured.at(address("10.9.9.9:5")), address("10.9.9.9:5"));
     }
 
     #[test]
-    fn a_network_without_a_way_out_has_addresses_too() {
+    fn an_address_is_found_without_a_default_route() {
         let head = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
         let routes = format!("{head}eth0\t00000000\t0100000A\t0003\nhost0\t00004F0A\t00000000\t0001\n");
         assert_eq!(a_neighbour(&routes), Some([10, 79, 0, 1].into()));

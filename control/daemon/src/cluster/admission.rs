@@ -74,7 +74,7 @@ impl Admission {
     }
 
     pub(super) fn own_authority(&self) -> Result<Arc<(Authority, Tokens)>, AuthorityError> {
-        let elsewhere = || {
+        let not_local = || {
             let roster = self.cluster.roster();
             let names: Vec<String> = roster
                 .holders()
@@ -88,17 +88,17 @@ impl Admission {
                 )),
             }
         };
-        self.authority().ok_or_else(elsewhere)
+        self.authority().ok_or_else(not_local)
     }
 
     /// Makes a token.
     ///
     /// # Errors
     /// [`AuthorityError`].
-    pub(crate) fn make_token(&self, uses: u32, life: Duration) -> Result<Token, AuthorityError> {
-        let held = self.own_authority()?;
-        let (authority, tokens) = &*held;
-        if life > MAX_TOKEN_LIFE {
+    pub(crate) fn make_token(&self, uses: u32, lifetime: Duration) -> Result<Token, AuthorityError> {
+        let local = self.own_authority()?;
+        let (authority, tokens) = &*local;
+        if lifetime > MAX_TOKEN_LIFE {
             return Err(AuthorityError::Refused("a token can be valid for at most a year".to_owned()));
         }
         let mut secret = [0; 16];
@@ -107,7 +107,7 @@ impl Admission {
             why: error.to_string(),
         })?;
         let now = now_ms();
-        let expires_s = (now / 1000).saturating_add(life.as_secs());
+        let expires_s = (now / 1000).saturating_add(lifetime.as_secs());
         tokens.add(&secret, uses, expires_s.saturating_mul(1000), now)?;
         Ok(Token { cluster: authority.cluster(), secret, expires_s })
     }
@@ -148,8 +148,8 @@ impl Admission {
     }
 
     fn admit(&self, request: &JoinRequest) -> Result<(NodeId, Joined), AuthorityError> {
-        let held = self.authority();
-        let Some((authority, tokens)) = held.as_deref() else {
+        let local = self.authority();
+        let Some((authority, tokens)) = local.as_deref() else {
             return Err(AuthorityError::Refused(
                 "the cluster's authority is not on this node: join at the node where the token was made"
                     .to_owned(),
@@ -175,8 +175,8 @@ impl Admission {
     /// certificate proves membership.
     fn renew_expired(&self, request: &[u8]) -> Result<(NodeId, Vec<u8>), AuthorityError> {
         let refused = |reason: &str| AuthorityError::Refused(reason.to_owned());
-        let held = self.authority();
-        let Some((authority, _)) = held.as_deref() else {
+        let local = self.authority();
+        let Some((authority, _)) = local.as_deref() else {
             return Err(refused("the cluster's authority is not on this node"));
         };
         let renewal: Renewal = postcard::from_bytes(request)
@@ -261,7 +261,7 @@ impl Admission {
             roster.holders().map(|entry| entry.member.node()).collect()
         };
         let mut last = "no known member holds the cluster's authority".to_owned();
-        let mut not_begun = None;
+        let mut not_yet_valid = None;
         for node in nodes {
             let checked = self.ask_holder(node, &request).await.and_then(|certificate| {
                 let begins_ms = self.check_certificate(&certificate).map_err(|error| error.to_string())?;
@@ -270,7 +270,7 @@ impl Admission {
             match checked {
                 Ok((certificate, begins_ms)) if begins_ms <= now_ms() => return Ok(certificate),
                 Ok((certificate, _)) => {
-                    not_begun = Some(certificate);
+                    not_yet_valid = Some(certificate);
                     last =
                         "the new certificate begins in the future: run `velo doctor` to find the wrong clock"
                             .to_owned();
@@ -281,12 +281,12 @@ impl Admission {
         // If this node's own clock is wrong, such a certificate is valid. So accept it before the current one
         // expires.
         let ends_soon = self.cluster.identity.load().expires_ms <= now_ms() + LAST_RESORT_MS;
-        not_begun.filter(|_| ends_soon).ok_or(last)
+        not_yet_valid.filter(|_| ends_soon).ok_or(last)
     }
 
     async fn ask_holder(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
-        let ask = PeerRequest::Renew { request: request.to_vec() };
-        match self.cluster.peers.ask(node, &ask, CALL_TIMEOUT).await {
+        let peer_request = PeerRequest::Renew { request: request.to_vec() };
+        match self.cluster.peers.ask(node, &peer_request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Certificate(certificate)) => Ok(certificate),
             Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
             Err(_) if !self.cluster.identity.load().is_valid(now_ms()) => {
@@ -305,8 +305,8 @@ impl Admission {
         let payload = postcard::to_stdvec(&request).map_err(|error| error.to_string())?;
         // Right after the start, velod may not have the member list yet.
         self.cluster.velod.members(self.cluster.members()).await.map_err(|error| error.to_string())?;
-        let answered = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;
-        answered.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
+        let response = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;
+        response.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
     }
 
     /// Checks that a received certificate is for this node, signed by the authority, and not expired. Returns

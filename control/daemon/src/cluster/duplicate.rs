@@ -67,23 +67,23 @@ impl Doubles {
     /// [`Doubled`].
     pub(super) async fn look_for_older(
         &self,
-        finder: Arc<Duplicates>,
+        prober: Arc<Duplicates>,
         recorded: Option<SocketAddr>,
     ) -> Result<(), Doubled> {
-        let kept = self.velod.metadata_get(CLUSTER, GAVE_WAY).await.ok().flatten();
-        let gave_way = kept.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-        let mut places: Vec<SocketAddr> = gave_way.into_iter().chain(recorded).collect();
-        places.dedup();
-        places.retain(|place| !finder.is_here(*place));
-        for place in places {
-            if let Some(Duplicate { older: true, .. }) = finder.look(place).await {
-                return Err(Doubled(place));
+        let stored = self.velod.metadata_get(CLUSTER, GAVE_WAY).await.ok().flatten();
+        let yielded_to = stored.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
+        let mut addresses: Vec<SocketAddr> = yielded_to.into_iter().chain(recorded).collect();
+        addresses.dedup();
+        addresses.retain(|address| !prober.is_here(*address));
+        for address in addresses {
+            if let Some(Duplicate { older: true, .. }) = prober.look(address).await {
+                return Err(Doubled(address));
             }
         }
-        if kept.is_some() {
+        if stored.is_some() {
             let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, None).await;
         }
-        let _ = self.finder.set(finder);
+        let _ = self.finder.set(prober);
         Ok(())
     }
 
@@ -123,15 +123,15 @@ impl Doubles {
 
     /// Probes an address. If an older duplicate runs there, yields to it and returns true.
     async fn look_at(&self, gossip: SocketAddr) -> bool {
-        let finder = self.finder.get().filter(|finder| !finder.is_here(gossip));
-        let found = match finder {
-            Some(finder) => finder.look(gossip).await,
+        let prober = self.finder.get().filter(|prober| !prober.is_here(gossip));
+        let found = match prober {
+            Some(prober) => prober.look(gossip).await,
             None => None,
         };
         match found {
             Some(Duplicate { older: true, .. }) => {
-                let place = gossip.to_string().into_bytes();
-                let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, Some(place)).await;
+                let address = gossip.to_string().into_bytes();
+                let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, Some(address)).await;
                 self.older.send_replace(Some(gossip));
                 true
             }

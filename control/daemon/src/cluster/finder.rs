@@ -132,12 +132,12 @@ impl Duplicates {
         let socket = UdpSocket::bind(any).await.ok()?;
         socket.connect(address).await.ok()?;
         let nonce = random().ok()?;
-        for patience_ms in PATIENCE_MS {
+        for timeout_ms in PATIENCE_MS {
             // An error means that the port is closed.
             socket.send(&self.question(nonce)).await.ok()?;
-            let timeout = Duration::from_millis(patience_ms);
-            if let Ok(answered) = tokio::time::timeout(timeout, self.answered(&socket, nonce)).await {
-                return self.compare(answered?, address);
+            let timeout = Duration::from_millis(timeout_ms);
+            if let Ok(result) = tokio::time::timeout(timeout, self.answered(&socket, nonce)).await {
+                return self.compare(result?, address);
             }
         }
         None
@@ -153,7 +153,7 @@ impl Duplicates {
         loop {
             let len = socket.recv(&mut buffer).await.ok()?;
             match self.read::<Answer>(&buffer[..len]) {
-                Some(answer) if answer.nonce == nonce => return Some(answer.process),
+                Some(response) if response.nonce == nonce => return Some(response.process),
                 _ => {}
             }
         }
@@ -165,19 +165,19 @@ impl Duplicates {
     }
 
     /// Returns the response to a probe and its sender, if it comes from a duplicate.
-    pub fn answer(&self, question: &[u8]) -> Option<(Vec<u8>, Duplicate)> {
+    pub fn answer(&self, probe: &[u8]) -> Option<(Vec<u8>, Duplicate)> {
         {
-            let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
-            if question.len() > MAX_BYTES || looked.is_some_and(|at| at.elapsed() < PAUSE) {
+            let mut last_probe = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
+            if probe.len() > MAX_BYTES || last_probe.is_some_and(|at| at.elapsed() < PAUSE) {
                 return None;
             }
-            *looked = Some(Instant::now());
+            *last_probe = Some(Instant::now());
         }
-        let question: Question = self.read(question)?;
-        let asker = self.compare(question.process, question.gossip)?;
-        let answer = Answer { nonce: question.nonce, process: self.process() };
-        (question.cluster == self.identity.cluster)
-            .then(|| (datagram(&self.identity.signer.sign(&answer)), asker))
+        let probe: Question = self.read(probe)?;
+        let sender = self.compare(probe.process, probe.gossip)?;
+        let response = Answer { nonce: probe.nonce, process: self.process() };
+        (probe.cluster == self.identity.cluster)
+            .then(|| (datagram(&self.identity.signer.sign(&response)), sender))
     }
 }
 
@@ -200,8 +200,8 @@ mod tests {
         tokio::spawn(async move {
             let mut buffer = [0; 2048];
             while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-                if let Some((answer, _)) = answering.answer(&buffer[..len]) {
-                    socket.send_to(&answer, from).await.expect("sent");
+                if let Some((response, _)) = answering.answer(&buffer[..len]) {
+                    socket.send_to(&response, from).await.expect("sent");
                 }
             }
         });
@@ -211,8 +211,8 @@ mod tests {
     #[tokio::test]
     async fn two_processes_with_one_identity_find_each_other_and_agree_on_the_older() {
         let identity = identity();
-        let began = Instant::now() - Duration::from_secs(60);
-        let original = process(&identity, began).await;
+        let start = Instant::now() - Duration::from_secs(60);
+        let original = process(&identity, start).await;
         let copy = process(&identity, Instant::now()).await;
         assert!(original.answer(&original.question([1; 16])).is_none(), "it is no duplicate of itself");
         assert_eq!(
@@ -227,11 +227,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn others_and_empty_places_do_not_count() {
+    async fn other_nodes_and_closed_ports_are_not_duplicates() {
         let (own, other) = (identity(), identity());
         let copy = process(&own, Instant::now()).await;
-        let stranger = process(&other, Instant::now()).await;
-        assert!(stranger.answer(&copy.question([1; 16])).is_none(), "another node listens there now");
+        let outsider = process(&other, Instant::now()).await;
+        assert!(outsider.answer(&copy.question([1; 16])).is_none(), "another node listens there now");
         let nobody = StdSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
         assert_eq!(copy.look(nobody).await, None);
         assert!(copy.answer(b"VELODUP1").is_none() && !Duplicates::is_question(b"VG\x01\x00"));

@@ -146,13 +146,13 @@ impl Task {
         }
     }
 
-    async fn answer_duplicate(&self, from: SocketAddr, question: &[u8]) {
-        let answer = self.duplicates.as_ref().and_then(|duplicates| duplicates.answer(question));
-        let Some((answer, asker)) = answer else { return };
-        if let Err(error) = self.socket.send_to(&answer, from).await {
+    async fn answer_duplicate(&self, from: SocketAddr, request: &[u8]) {
+        let response = self.duplicates.as_ref().and_then(|duplicates| duplicates.answer(request));
+        let Some((response, requester)) = response else { return };
+        if let Err(error) = self.socket.send_to(&response, from).await {
             tracing::debug!(%error, %from, "gossip: answering a duplicate");
         }
-        let _ = self.events.try_send(GossipEvent::Duplicate(asker));
+        let _ = self.events.try_send(GossipEvent::Duplicate(requester));
     }
 
     fn handle_command(&mut self, command: Command) {
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_find_each_other_hear_records_and_see_one_leave() {
+    async fn gossip_delivers_joins_records_and_departures() {
         let authority = signer();
         let (mut a, mut b, c) =
             (node(&authority, 1).await, node(&authority, 1).await, node(&authority, 1).await);
@@ -277,20 +277,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_not_the_key_gets_no_answer() {
+    async fn senders_without_the_key_get_no_response() {
         let authority = signer();
         let mut a = node(&authority, 1).await;
-        let stranger = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+        let outsider = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
         let outdated = node(&authority, 0).await;
         outdated.gossip.announce(vec![(a.signer.public(), a.address)]).await;
         until(&mut a, |event| matches!(event, GossipEvent::UnknownEpoch)).await;
         for datagram in
             [&b""[..], b"hello", &[0; 200], b"VG\x01\x00 and not much more than that, is it, or is it?...."]
         {
-            stranger.send_to(datagram, a.address).await.expect("sent");
+            outsider.send_to(datagram, a.address).await.expect("sent");
         }
         let mut buffer = [0; 2000];
-        let answer = tokio::time::timeout(Duration::from_millis(500), stranger.recv_from(&mut buffer)).await;
-        assert!(answer.is_err(), "answered");
+        let response =
+            tokio::time::timeout(Duration::from_millis(500), outsider.recv_from(&mut buffer)).await;
+        assert!(response.is_err(), "answered");
     }
 }

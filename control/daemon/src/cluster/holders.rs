@@ -50,28 +50,29 @@ impl Admission {
 
     /// Signs and broadcasts a list of all revoked nodes plus `more`, with its gossip key.
     async fn sign_revocations(&self, more: Option<NodeId>) -> Result<Revoking, AuthorityError> {
-        let held = self.own_authority()?;
-        let (authority, _) = &*held;
+        let local = self.own_authority()?;
+        let (authority, _) = &*local;
         let failed =
             |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), why: reason };
         // Hold the lock until the key is installed. Two lists with one serial would never converge.
-        let one = self.cluster.revoking.lock().await;
+        let guard = self.cluster.revoking.lock().await;
         let list = self.cluster.revocations().next(more, now_ms())?;
         let epoch = authority::next_epoch(lock(&self.cluster.keyring).epoch(), now_ms());
-        let out: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
-        let key = authority.gossip_key(epoch, &out, list.serial);
+        let revoked_nodes: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
+        let key = authority.gossip_key(epoch, &revoked_nodes, list.serial);
         let (list, key) = (authority.signer().sign(&list), authority.signer().sign(&key));
         // The list precedes the key everywhere, so that no member passes the new key to the revoked node.
-        if !self.cluster.take_revoked(&one, &list).await.map_err(failed)? {
+        if !self.cluster.take_revoked(&guard, &list).await.map_err(failed)? {
             return Err(failed("this node already has a newer revocation list; try again".to_owned()));
         }
-        if !self.cluster.take_key(&one, &key).await.map_err(failed)? {
+        if !self.cluster.take_key(&guard, &key).await.map_err(failed)? {
             return Err(failed("this node already has a newer gossip key; try again".to_owned()));
         }
         let serial = self.cluster.revocations().serial();
-        drop(one);
-        let (told, silent) = self.cluster.tell_all(vec![News::Revoked(list), News::GossipKey(key)]).await;
-        Ok(Revoking { serial, told, silent })
+        drop(guard);
+        let (confirmed, unconfirmed) =
+            self.cluster.tell_all(vec![News::Revoked(list), News::GossipKey(key)]).await;
+        Ok(Revoking { serial, told: confirmed, silent: unconfirmed })
     }
 
     /// Merges diverged revocation lists, and rotates the gossip key monthly. Never returns.
@@ -102,9 +103,9 @@ impl Admission {
             return;
         }
         let holders: Vec<NodeId> = self.cluster.roster().holders().map(|entry| entry.member.node()).collect();
-        let ask = PeerRequest::Push(lists.into_iter().map(News::Revoked).collect());
+        let request = PeerRequest::Push(lists.into_iter().map(News::Revoked).collect());
         for holder in holders {
-            match self.cluster.peers.ask(holder, &ask, CALL_TIMEOUT).await {
+            match self.cluster.peers.ask(holder, &request, CALL_TIMEOUT).await {
                 Ok(PeerResponse::Done) => {
                     self.cluster.sync_wanted.notify_one();
                     return;
@@ -118,20 +119,20 @@ impl Admission {
     }
 
     async fn change_old_gossip_key(&self, used: Duration) {
-        let Some(held) = self.authority() else { return };
+        let Some(local) = self.authority() else { return };
         let key = {
-            let one = self.cluster.revoking.lock().await;
+            let guard = self.cluster.revoking.lock().await;
             let Some(last) = lock(&self.cluster.keyring).epoch() else { return };
             if !authority::is_old(last, used, now_ms()) {
                 return;
             }
-            let (out, serial) = {
+            let (revoked_nodes, serial) = {
                 let revocations = self.cluster.revocations();
                 (revocations.nodes(), revocations.serial())
             };
             let epoch = authority::next_epoch(Some(last), now_ms());
-            let key = held.0.signer().sign(&held.0.gossip_key(epoch, &out, serial));
-            if let Err(error) = self.cluster.take_key(&one, &key).await {
+            let key = local.0.signer().sign(&local.0.gossip_key(epoch, &revoked_nodes, serial));
+            if let Err(error) = self.cluster.take_key(&guard, &key).await {
                 tracing::warn!(error, "the gossip key cannot be changed");
                 return;
             }
@@ -149,7 +150,7 @@ impl Admission {
         if node == self.node {
             return Ok(());
         }
-        let ask = PeerRequest::HoldAuthority(authority::copy(&self.cluster.files)?);
+        let request = PeerRequest::HoldAuthority(authority::copy(&self.cluster.files)?);
         let refused = |reason: String| {
             let release = self.cluster.roster().get(&node).map(|entry| entry.member.record.software.clone());
             let release = release.unwrap_or_default();
@@ -158,7 +159,7 @@ impl Admission {
                 "{name} (release {release}) did not take the authority; it must run, and release 0.1.0 cannot hold a copy: {reason}"
             ))
         };
-        match self.cluster.peers.ask(node, &ask, CALL_TIMEOUT).await {
+        match self.cluster.peers.ask(node, &request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Done) => {
                 self.wait_for_record(node).await;
                 Ok(())
@@ -170,9 +171,9 @@ impl Admission {
 
     /// Waits until the new record of a holder has come, so that this node lists it from now on.
     async fn wait_for_record(&self, node: NodeId) {
-        let began = tokio::time::Instant::now();
+        let start = tokio::time::Instant::now();
         while !self.cluster.roster().holders().any(|entry| entry.member.node() == node) {
-            if began.elapsed() > HEARD_WITHIN {
+            if start.elapsed() > HEARD_WITHIN {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

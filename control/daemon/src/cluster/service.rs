@@ -150,8 +150,8 @@ impl Cluster {
             return Err(StartError::Revoked(node));
         }
         let seal = Seal::new(&identity.signer);
-        let out = |node: &NodeId| revocations.contains(node);
-        let Recalled { refs, roster, policies } = metadata::recall(&velod, &seal, &id, out).await?;
+        let is_revoked = |node: &NodeId| revocations.contains(node);
+        let Recalled { refs, roster, policies } = metadata::recall(&velod, &seal, &id, is_revoked).await?;
         let last_ms = roster.get(&node).map_or(0, |own| own.member.record.version);
         let started_ms = stamp::next(&velod, last_ms).await?;
         let mut keyring = Keyring::default();
@@ -299,12 +299,12 @@ impl Cluster {
         members
     }
 
-    /// Signs, stores and gossips this node's record if it has changed, is old, or `again` is set.
-    pub(crate) async fn publish(&self, left: bool, again: bool) {
+    /// Signs, stores and gossips this node's record if it has changed, is old, or `force` is set.
+    pub(crate) async fn publish(&self, left: bool, force: bool) {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
         let drained = self.drained.load(Ordering::Relaxed);
-        let room_bytes = if drained { 0 } else { velod::store_room_bytes(&status) };
+        let available_bytes = if drained { 0 } else { velod::store_room_bytes(&status) };
         let members = self.roster().len();
         let member = {
             let mut own = lock(&self.own);
@@ -322,7 +322,7 @@ impl Cluster {
                 software: env!("CARGO_PKG_VERSION").to_owned(),
                 authority: self.has_authority.load(Ordering::Relaxed),
                 started_ms: self.started_ms,
-                room_bytes,
+                room_bytes: available_bytes,
                 left,
             };
             let same = before.is_some_and(|before| {
@@ -330,7 +330,7 @@ impl Cluster {
                     && !before.needs_refresh(record.version)
                     && !before.space_differs(&record, &self.node, members)
             });
-            if same && !again {
+            if same && !force {
                 return;
             }
             let signed = self.identity.load().signer.sign(&record);
@@ -393,12 +393,12 @@ impl Cluster {
     pub(crate) async fn ask_each(
         &self,
         members: Vec<NodeId>,
-        ask: &PeerRequest,
+        request: &PeerRequest,
     ) -> Vec<(NodeId, Result<PeerResponse, PeerError>)> {
-        let asks = members
+        let requests = members
             .into_iter()
-            .map(|node| async move { (node, self.peers.ask(node, ask, ASK_TIMEOUT).await) });
-        stream::iter(asks).buffer_unordered(AT_ONCE).collect().await
+            .map(|node| async move { (node, self.peers.ask(node, request, ASK_TIMEOUT).await) });
+        stream::iter(requests).buffer_unordered(AT_ONCE).collect().await
     }
 
     /// Handles gossip events, and reconnects to lost members.
@@ -407,19 +407,19 @@ impl Cluster {
         mut events: mpsc::Receiver<GossipEvent>,
         holdings: mpsc::Sender<HotHoldings>,
     ) {
-        let mut again = tokio::time::interval(Duration::from_secs(1));
-        let mut seeker = Seeker::default();
+        let mut ticker = tokio::time::interval(Duration::from_secs(1));
+        let mut reconnector = Seeker::default();
         loop {
             tokio::select! {
                 event = events.recv() => match event {
                     Some(event) => self.handle_gossip(event, &holdings).await,
                     None => return,
                 },
-                _ = again.tick() => {
+                _ = ticker.tick() => {
                     if self.doubles.is_suspicious() {
                         tokio::spawn(Arc::clone(&self).look_into_strange_record());
                     }
-                    let lost = seeker.tick(&self.roster(), self.node);
+                    let lost = reconnector.tick(&self.roster(), self.node);
                     if !lost.is_empty() && let Some(gossip) = self.gossip.get() {
                         gossip.announce(lost).await;
                     }
@@ -470,9 +470,9 @@ impl Cluster {
     }
 
     /// Fails if an older process runs with this node's identity. Call it before gossip starts.
-    pub(crate) async fn look_for_older(&self, finder: Arc<Duplicates>) -> Result<(), Doubled> {
+    pub(crate) async fn look_for_older(&self, prober: Arc<Duplicates>) -> Result<(), Doubled> {
         let recorded = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
-        self.doubles.look_for_older(finder, recorded).await
+        self.doubles.look_for_older(prober, recorded).await
     }
 
     /// Reacts to a record of this node that another process has signed: yields, or raises the generation.
@@ -509,12 +509,12 @@ impl Cluster {
         }
     }
 
-    /// Returns at most `most` member records, in rotation, because a peer does not report which it lacks.
-    pub(crate) fn members_in_turn(&self, most: usize) -> Vec<Signed> {
+    /// Returns at most `max` member records, in rotation, because a peer does not report which it lacks.
+    pub(crate) fn members_in_turn(&self, max: usize) -> Vec<Signed> {
         let roster = self.roster();
-        let first = self.members_told.fetch_add(most, Ordering::Relaxed) % roster.passed_on().count().max(1);
-        let in_turn = roster.passed_on().skip(first).chain(roster.passed_on().take(first));
-        in_turn.take(most).map(|entry| entry.member.signed.clone()).collect()
+        let first = self.members_told.fetch_add(max, Ordering::Relaxed) % roster.passed_on().count().max(1);
+        let rotated = roster.passed_on().skip(first).chain(roster.passed_on().take(first));
+        rotated.take(max).map(|entry| entry.member.signed.clone()).collect()
     }
 
     /// Returns all other members that have not left, regardless of liveness.
@@ -526,21 +526,22 @@ impl Cluster {
     }
 
     /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.
-    pub(crate) async fn tell_all(&self, news: Vec<News>) -> (Vec<NodeId>, Vec<NodeId>) {
-        let ask = PeerRequest::Push(news);
-        let told = self.reachable().into_iter().map(|node| {
-            let ask = &ask;
+    pub(crate) async fn tell_all(&self, records: Vec<News>) -> (Vec<NodeId>, Vec<NodeId>) {
+        let request = PeerRequest::Push(records);
+        let confirmed = self.reachable().into_iter().map(|node| {
+            let request = &request;
             async move {
-                let reply = self.peers.ask(node, ask, CALL_TIMEOUT).await;
-                if let Ok(PeerResponse::Refused(news)) = &reply {
-                    tracing::warn!(node = %node.short(), ?news, "a member rejected an update from this node");
+                let reply = self.peers.ask(node, request, CALL_TIMEOUT).await;
+                if let Ok(PeerResponse::Refused(records)) = &reply {
+                    tracing::warn!(node = %node.short(), ?records, "a member rejected an update from this node");
                 }
                 (node, matches!(reply, Ok(PeerResponse::Done)))
             }
         });
-        let told: Vec<_> = stream::iter(told).buffer_unordered(AT_ONCE).collect().await;
-        let (told, silent): (Vec<_>, Vec<_>) = told.into_iter().partition(|(_, told)| *told);
+        let confirmed: Vec<_> = stream::iter(confirmed).buffer_unordered(AT_ONCE).collect().await;
+        let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
+            confirmed.into_iter().partition(|(_, confirmed)| *confirmed);
         let nodes = |list: Vec<(NodeId, bool)>| list.into_iter().map(|(node, _)| node).collect();
-        (nodes(told), nodes(silent))
+        (nodes(confirmed), nodes(unconfirmed))
     }
 }

@@ -15,9 +15,9 @@ pub(crate) const KEEP_EVERY: Duration = Duration::from_secs(600);
 
 /// Returns and stores the number of this start. It also exceeds `known_ms`.
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
-    let kept = velod.metadata_get(CLUSTER, STAMP).await?;
-    let kept = kept.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
-    let next = after(kept.unwrap_or(0).max(known_ms), now_ms());
+    let stored = velod.metadata_get(CLUSTER, STAMP).await?;
+    let stored = stored.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
+    let next = after(stored.unwrap_or(0).max(known_ms), now_ms());
     keep(velod, next).await?;
     Ok(next)
 }
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_rise_whatever_the_clock_says() {
+    fn stamps_increase_with_any_clock() {
         let hour = 3_600_000;
         assert_eq!(after(10 * hour, 11 * hour), 11 * hour);
         assert_eq!(after(10 * hour, 9 * hour), 10 * hour + hour / 6);

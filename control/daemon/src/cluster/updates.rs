@@ -16,9 +16,9 @@ const FORGOTTEN_AT_ONCE: usize = 500;
 impl Cluster {
     /// Verifies and merges member records. Returns whether each was new.
     pub(crate) async fn apply_members(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
-        let (mut heard, mut new) = (Vec::with_capacity(signed.len()), Vec::new());
+        let (mut results, mut new) = (Vec::with_capacity(signed.len()), Vec::new());
         for signed in signed {
-            heard.push(match CheckedMember::check(signed, &self.id) {
+            results.push(match CheckedMember::check(signed, &self.id) {
                 Ok(member) => {
                     let is_new = self.merge_member(&member).await;
                     new.extend(is_new.then_some(member));
@@ -28,7 +28,7 @@ impl Cluster {
             });
         }
         self.keep_members(&new).await;
-        heard
+        results
     }
 
     pub(crate) async fn apply_member(&self, member: &CheckedMember) -> bool {
@@ -87,8 +87,8 @@ impl Cluster {
         };
         let entries = others.iter().map(entry).collect();
         // A failure is harmless: stored records only seed the next start.
-        for kept in self.velod.metadata_put_all(MEMBERS, entries).await {
-            if let Err(error) = kept {
+        for stored in self.velod.metadata_put_all(MEMBERS, entries).await {
+            if let Err(error) = stored {
                 tracing::debug!(%error, "cannot save a member's record");
             }
         }
@@ -98,72 +98,75 @@ impl Cluster {
     /// Evicts inactive members with expired certificates from a full roster. Signers of stored records stay,
     /// because new nodes accept only signatures of known members.
     async fn forget_members(&self) {
-        let mut gone = self.roster().forgettable(now_ms(), |entry| self.takes_part(entry));
-        if gone.is_empty() {
+        let mut expired = self.roster().forgettable(now_ms(), |entry| self.takes_part(entry));
+        if expired.is_empty() {
             return;
         }
         let signers = self.signers();
-        gone.retain(|node| !signers.contains(node));
-        gone.truncate(FORGOTTEN_AT_ONCE);
-        for node in &gone {
+        expired.retain(|node| !signers.contains(node));
+        expired.truncate(FORGOTTEN_AT_ONCE);
+        for node in &expired {
             self.roster().remove(node);
         }
-        tracing::info!(members = gone.len(), "removed members that left long ago, to make room for new ones");
-        self.erase_members(gone).await;
+        tracing::info!(
+            members = expired.len(),
+            "removed members that left long ago, to make room for new ones"
+        );
+        self.erase_members(expired).await;
     }
 
     /// Removes long absent members.
     pub(crate) async fn forget_absent_members(&self) {
         let signers = self.signers();
-        let gone = self.roster().forget_absent(now_ms(), |entry| self.takes_part(entry), &signers);
-        if !gone.is_empty() {
-            tracing::info!(members = gone.len(), "removed members that have been absent for months");
-            self.erase_members(gone).await;
+        let expired = self.roster().forget_absent(now_ms(), |entry| self.takes_part(entry), &signers);
+        if !expired.is_empty() {
+            tracing::info!(members = expired.len(), "removed members that have been absent for months");
+            self.erase_members(expired).await;
         }
     }
 
     /// Removes members from the metadata database, from gossip and from velod.
-    async fn erase_members(&self, gone: Vec<NodeId>) {
-        let entries = gone.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
+    async fn erase_members(&self, expired: Vec<NodeId>) {
+        let entries = expired.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
         self.velod.metadata_put_all(MEMBERS, entries).await;
         if let Some(gossip) = self.gossip.get() {
-            gossip.forget(gone).await;
+            gossip.forget(expired).await;
         }
         self.members_changed.notify_one();
     }
 
     pub(crate) async fn apply_gossip_key(&self, signed: &Signed) -> Result<bool, String> {
-        let one = self.revoking.lock().await;
-        self.take_key(&one, signed).await
+        let guard = self.revoking.lock().await;
+        self.take_key(&guard, signed).await
     }
 
     /// Like [`Self::apply_gossip_key`], for a caller that holds the lock.
-    pub(crate) async fn take_key(&self, _one: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
+    pub(crate) async fn take_key(&self, _guard: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
         let authority = self.identity.load().authority;
-        let heard = self.revocations().serial();
-        let key = Keyring::check(signed, &self.id, authority, heard)?;
+        let serial = self.revocations().serial();
+        let key = Keyring::check(signed, &self.id, authority, serial)?;
         if lock(&self.keyring).epoch() >= Some(key.epoch) {
             return Ok(false);
         }
         // Store first: after a failure, the key must still count as new when it arrives again.
         let value = postcard::to_stdvec(signed).map_err(|error| error.to_string())?;
-        let kept = self.velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
-        kept.map_err(|error| error.to_string())?;
-        let new = lock(&self.keyring).merge(signed, &self.id, authority, heard, now_ms());
+        let stored = self.velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
+        stored.map_err(|error| error.to_string())?;
+        let new = lock(&self.keyring).merge(signed, &self.id, authority, serial, now_ms());
         tracing::info!(epoch = key.epoch, "the gossip key has changed");
         Ok(new)
     }
 
     pub(crate) async fn apply_revocations(&self, signed: &Signed) -> Result<bool, String> {
-        let one = self.revoking.lock().await;
-        self.take_revoked(&one, signed).await
+        let guard = self.revoking.lock().await;
+        self.take_revoked(&guard, signed).await
     }
 
     /// Like [`Self::apply_revocations`], for a caller that holds the lock.
-    pub(crate) async fn take_revoked(&self, _one: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
+    pub(crate) async fn take_revoked(&self, _guard: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
         let mut next = self.revocations().clone();
-        let heard = next.merge(signed);
-        match heard {
+        let outcome = next.merge(signed);
+        match outcome {
             Heard::Known => return Ok(false),
             Heard::Foreign => {
                 return Err(
@@ -189,7 +192,7 @@ impl Cluster {
             tracing::warn!(%error, "velod does not know of the revocation yet");
         }
         self.members_changed.notify_one();
-        if heard == Heard::Divided {
+        if outcome == Heard::Divided {
             self.revocations_divided.notify_one();
         }
         Ok(true)

@@ -21,9 +21,9 @@ pub(crate) trait Holders: Send + Sync {
     /// Returns the members that any index holder lists for each key, or all members if none is listed.
     async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>>;
 
-    /// Looks up about `most` members for each key in the local index. If `pulling`, records `asker` as
+    /// Looks up about `max` members for each key in the local index. If `pulling`, records `requester` as
     /// fetching.
-    fn named(&self, asker: NodeId, keys: &[Key], pulling: bool, most: usize) -> Named;
+    fn named(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> Named;
 
     /// Looks up a 32-bit id prefix in the local index.
     fn begin_with(&self, first: u32) -> Vec<NodeId>;
@@ -45,8 +45,8 @@ impl Holders for Arc<DirectoryService> {
         DirectoryService::named_by_all(self, keys).await
     }
 
-    fn named(&self, asker: NodeId, keys: &[Key], pulling: bool, most: usize) -> Named {
-        DirectoryService::named(self, asker, keys, pulling, most)
+    fn named(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> Named {
+        DirectoryService::named(self, requester, keys, pulling, max)
     }
 
     fn begin_with(&self, first: u32) -> Vec<NodeId> {

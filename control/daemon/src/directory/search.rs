@@ -56,7 +56,7 @@ impl DirectoryService {
     /// members; for a continued fetch, that is rate-limited.
     pub(crate) fn search(self: &Arc<Self>, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered> {
         let ids = ids[..ids.len().min(MAX_IDS)].to_vec();
-        let (answers, receiver) = mpsc::channel(AT_ONCE);
+        let (responses, receiver) = mpsc::channel(AT_ONCE);
         let search = Search {
             directory: Arc::clone(self),
             ids: ids.into(),
@@ -65,7 +65,7 @@ impl DirectoryService {
             turns: Arc::new(Semaphore::new(AT_ONCE)),
             claims: HashSet::new(),
             lacking: HashSet::new(),
-            answers,
+            answers: responses,
         };
         tokio::spawn(search.run());
         receiver
@@ -73,24 +73,24 @@ impl DirectoryService {
 
     /// Returns the members that any index holder lists for each key, or all members if none is listed.
     pub(crate) async fn named_by_all(self: &Arc<Self>, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
-        let mut named: HashMap<Key, BTreeSet<NodeId>> = HashMap::new();
+        let mut listed: HashMap<Key, BTreeSet<NodeId>> = HashMap::new();
         let mut note = |keys: &[Key], found: &Named| {
             let known = found.iter(keys, EVERYBODY).filter(|(_, node)| self.cluster.was_member(node));
-            known.for_each(|(key, node)| _ = named.entry(key).or_default().insert(node));
+            known.for_each(|(key, node)| _ = listed.entry(key).or_default().insert(node));
         };
         note(keys, &self.named(self.node, keys, false, EVERYBODY));
         let mut lookup = self.lookup(keys);
-        let questions = lookup.next(|_| true, true).into_iter();
-        let questions: Vec<(NodeId, Vec<Key>)> = questions
+        let requests = lookup.next(|_| true, true).into_iter();
+        let requests: Vec<(NodeId, Vec<Key>)> = requests
             .flat_map(|(node, keys)| {
                 keys.chunks(MAX_IDS).map(|some| (node, some.to_vec())).collect::<Vec<_>>()
             })
             .collect();
-        let asks = questions.into_iter().map(|(node, keys)| async move {
-            let ask = PeerRequest::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
-            (keys, self.peers.ask(node, &ask, ASK_TIMEOUT).await)
+        let calls = requests.into_iter().map(|(node, keys)| async move {
+            let request = PeerRequest::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
+            (keys, self.peers.ask(node, &request, ASK_TIMEOUT).await)
         });
-        let mut replies = futures_util::stream::iter(asks).buffer_unordered(AT_ONCE);
+        let mut replies = futures_util::stream::iter(calls).buffer_unordered(AT_ONCE);
         while let Some((keys, reply)) = replies.next().await {
             if let Ok(PeerResponse::Named(found)) = reply {
                 note(&keys, &found);
@@ -99,7 +99,7 @@ impl DirectoryService {
         let everybody = self.cluster.reachable();
         let of = |key: &Key| {
             let nodes =
-                named.get(key).map_or_else(|| everybody.clone(), |nodes| nodes.iter().copied().collect());
+                listed.get(key).map_or_else(|| everybody.clone(), |nodes| nodes.iter().copied().collect());
             // An index never lists the requester.
             nodes.into_iter().chain([self.node]).collect()
         };
@@ -148,17 +148,17 @@ impl Search {
         let keys: Vec<Key> = self.ids.iter().map(Key::of).collect();
         let here = directory.named(directory.node, &keys, self.pulling(), self.most());
         let mut lookup = directory.lookup(&keys);
-        let (mut questions, mut held, mut everybody) = (Questions::new(), HashSet::new(), false);
-        self.ask_named(&mut questions, &keys, &here);
+        let (mut requests, mut held, mut everybody) = (Questions::new(), HashSet::new(), false);
+        self.ask_named(&mut requests, &keys, &here);
         loop {
-            if questions.is_empty() || self.pulling() {
+            if requests.is_empty() || self.pulling() {
                 // A fetch registers with all index holders, even if the content is already found.
                 for (node, keys) in lookup.next(|key| !held.contains(&key), self.pulling()) {
-                    questions.push(self.ask_index(node, keys));
+                    requests.push(self.ask_index(node, keys));
                 }
             }
-            match questions.next().await {
-                Some(Heard::Named(keys, named)) => self.ask_named(&mut questions, &keys, &named),
+            match requests.next().await {
+                Some(Heard::Named(keys, listed)) => self.ask_named(&mut requests, &keys, &listed),
                 Some(Heard::Has((node, holdings))) => {
                     for (key, holding) in keys.iter().zip(holdings.iter().flatten()) {
                         match holding {
@@ -190,7 +190,7 @@ impl Search {
                         .cluster
                         .reachable()
                         .into_iter()
-                        .for_each(|node| self.ask_member(&mut questions, node));
+                        .for_each(|node| self.ask_member(&mut requests, node));
                 }
             }
         }
@@ -201,44 +201,44 @@ impl Search {
 
     fn ask_index(&self, node: NodeId, keys: Vec<Key>) -> BoxFuture<'static, Heard> {
         let (directory, pulling) = (Arc::clone(&self.directory), self.pulling());
-        let most = u16::try_from(self.most()).unwrap_or(u16::MAX);
+        let max = u16::try_from(self.most()).unwrap_or(u16::MAX);
         Box::pin(async move {
-            let ask = PeerRequest::Find { keys: keys.clone(), pulling, most };
-            let reply = directory.peers.ask(node, &ask, ASK_TIMEOUT).await;
-            let named = match reply {
-                Ok(PeerResponse::Named(named)) => named,
+            let request = PeerRequest::Find { keys: keys.clone(), pulling, most: max };
+            let reply = directory.peers.ask(node, &request, ASK_TIMEOUT).await;
+            let listed = match reply {
+                Ok(PeerResponse::Named(listed)) => listed,
                 _ => Named::default(),
             };
-            Heard::Named(keys, named)
+            Heard::Named(keys, listed)
         })
     }
 
-    fn ask_named(&mut self, questions: &mut Questions, keys: &[Key], named: &Named) {
+    fn ask_named(&mut self, requests: &mut Questions, keys: &[Key], listed: &Named) {
         let directory = Arc::clone(&self.directory);
         for (key, node) in
-            named.iter(keys, self.most() + MORE).filter(|(_, node)| directory.cluster.was_member(node))
+            listed.iter(keys, self.most() + MORE).filter(|(_, node)| directory.cluster.was_member(node))
         {
             self.claims.insert((node, key));
-            self.ask_member(questions, node);
+            self.ask_member(requests, node);
         }
     }
 
-    fn ask_member(&mut self, questions: &mut Questions, node: NodeId) {
-        let may = node != self.directory.node
+    fn ask_member(&mut self, requests: &mut Questions, node: NodeId) {
+        let is_eligible = node != self.directory.node
             && !self.directory.cluster.revoked(&node)
             && self.asked.len() < MAX_ASKED;
-        if !may || !self.asked.insert(node) {
+        if !is_eligible || !self.asked.insert(node) {
             return;
         }
         let (directory, ids, pulling) = (Arc::clone(&self.directory), Arc::clone(&self.ids), self.pulling());
-        let turns = Arc::clone(&self.turns);
-        questions.push(Box::pin(async move {
-            let _turn = turns.acquire().await;
-            let asked = ids.len();
-            let ask = PeerRequest::Have { ids: ids.to_vec(), pulling };
-            let reply = directory.peers.ask(node, &ask, ASK_TIMEOUT).await;
+        let permits = Arc::clone(&self.turns);
+        requests.push(Box::pin(async move {
+            let _permit = permits.acquire().await;
+            let count = ids.len();
+            let request = PeerRequest::Have { ids: ids.to_vec(), pulling };
+            let reply = directory.peers.ask(node, &request, ASK_TIMEOUT).await;
             let holdings = match reply {
-                Ok(PeerResponse::Have(holdings)) if holdings.len() == asked => Some(holdings),
+                Ok(PeerResponse::Have(holdings)) if holdings.len() == count => Some(holdings),
                 Ok(PeerResponse::Drained) => return Heard::Drained(node),
                 Ok(_) => None,
                 Err(error) => {

@@ -48,11 +48,11 @@ impl DirectoryService {
     /// # Errors
     /// The system has no randomness.
     pub(crate) fn new(cluster: Arc<Cluster>) -> Result<Self, getrandom::Error> {
-        let mut spread = [0; 1];
-        getrandom::fill(&mut spread)?;
-        let spread = f64::from(spread[0]) / 256.0;
+        let mut jitter = [0; 1];
+        getrandom::fill(&mut jitter)?;
+        let jitter = f64::from(jitter[0]) / 256.0;
         let zone = &cluster.profile.zone;
-        let mut machine = Directory::new(Instant::now(), cluster.node, zone, &cluster.id, spread);
+        let mut machine = Directory::new(Instant::now(), cluster.node, zone, &cluster.id, jitter);
         machine.begin_after(cluster.started_ms, now_ms());
         let peers = cluster.peers();
         Ok(Self {
@@ -74,8 +74,8 @@ impl DirectoryService {
         // The end of the grace period for unknown liveness is a change too.
         let changes = roster.changes() << 1 | u64::from(self.cluster.started.elapsed() >= UNHEARD);
         if self.indexed_changes.swap(changes, Ordering::Relaxed) != changes {
-            let living = roster.iter().filter(|entry| self.cluster.takes_part(entry));
-            let indexers = living.map(|entry| Indexer {
+            let live = roster.iter().filter(|entry| self.cluster.takes_part(entry));
+            let indexers = live.map(|entry| Indexer {
                 node: entry.member.node(),
                 zone: entry.member.record.zone.clone(),
                 started_ms: entry.member.record.started_ms,
@@ -116,8 +116,8 @@ impl DirectoryService {
     fn tell_verdicts(&self, directory: &mut Directory) {
         let mut tickets = lock(&self.tickets);
         while let Some((ticket, verdict)) = directory.poll_verdict() {
-            if let Some(waits) = tickets.remove(&ticket) {
-                let _ = waits.send(verdict);
+            if let Some(sender) = tickets.remove(&ticket) {
+                let _ = sender.send(verdict);
             }
         }
     }
@@ -139,7 +139,7 @@ impl DirectoryService {
         from: NodeId,
         signed: Signed,
     ) -> Result<PeerResponse, String> {
-        let (verdict, heard) = oneshot::channel();
+        let (verdict, receiver) = oneshot::channel();
         let ticket = TICKET.fetch_add(1, Ordering::Relaxed);
         {
             let mut tickets = lock(&self.tickets);
@@ -150,7 +150,7 @@ impl DirectoryService {
         }
         self.index().receive(Instant::now(), ticket, from, signed);
         self.news.notify_one();
-        match heard.await {
+        match receiver.await {
             Ok(Ok(())) => Ok(PeerResponse::Done),
             Ok(Err(Refusal::TooFast(pause))) => {
                 Ok(PeerResponse::Later(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)))
@@ -167,7 +167,7 @@ impl DirectoryService {
     async fn holdings_loop(self: Arc<Self>) {
         let mut seen = None;
         loop {
-            let began = Instant::now();
+            let start = Instant::now();
             match self.store_changes().await {
                 Ok(changes) if seen.as_ref() != Some(&changes) => match self.velod.list().await {
                     Ok(held) => {
@@ -181,7 +181,7 @@ impl DirectoryService {
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "cannot query the store"),
             }
-            tokio::time::sleep(LOOK.max(began.elapsed() * LISTING)).await;
+            tokio::time::sleep(LOOK.max(start.elapsed() * LISTING)).await;
         }
     }
 
@@ -202,29 +202,29 @@ impl DirectoryService {
     }
 
     /// Looks up keys in the local index.
-    pub(crate) fn named(&self, asker: NodeId, keys: &[Key], pulling: bool, most: usize) -> Named {
-        let mut named = Named::default();
+    pub(crate) fn named(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> Named {
+        let mut listed = Named::default();
         let mut directory = self.index();
         let now = Instant::now();
         for key in keys {
-            named.push(&directory.find(now, *key, asker, pulling, most));
+            listed.push(&directory.find(now, *key, requester, pulling, max));
         }
-        named
+        listed
     }
 
     /// Removes the entries of a member that lacks this content, here and at the index holders.
     pub(crate) fn disprove(self: &Arc<Self>, node: NodeId, keys: &[Key]) {
-        let mut told: std::collections::HashMap<NodeId, Vec<Key>> = Default::default();
+        let mut by_indexer: std::collections::HashMap<NodeId, Vec<Key>> = Default::default();
         {
             let mut directory = self.index();
             for &key in keys {
                 directory.disprove(self.node, node, key);
                 for indexer in directory.indexers(key).into_iter().filter(|indexer| *indexer != self.node) {
-                    told.entry(indexer).or_default().push(key);
+                    by_indexer.entry(indexer).or_default().push(key);
                 }
             }
         }
-        for (indexer, keys) in told {
+        for (indexer, keys) in by_indexer {
             let this = Arc::clone(self);
             tokio::spawn(async move {
                 // Best effort: index entries are only hints.

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_stand_in_families() {
+    fn samples_are_grouped_by_family() {
         let text = written(
             "counter",
             &[("a_total{x=\"1\"}", 1), ("b_total", u64::from(u32::MAX) * 9), ("a_total{x=\"2\"}", 3)],

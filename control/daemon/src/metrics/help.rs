@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_stand_in_order() {
+    fn families_are_sorted() {
         assert!(FAMILIES.is_sorted_by(|(one, _), (next, _)| one < next));
         assert_eq!(of("sessions"), "Sessions with other nodes");
         assert_eq!(of("tier_hits_total"), "tier hits");

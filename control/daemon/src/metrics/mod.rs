@@ -171,11 +171,11 @@ impl Metrics {
         ];
         let repositories = repositories.map(|(unit, help)| {
             let lag = Opts::new(format!("velo_repository_lag_{unit}"), help);
-            let most = Gauge::with_opts(lag.clone()).expect("a valid name");
-            unlabelled.register(Box::new(most.clone())).expect("registered once");
+            let max = Gauge::with_opts(lag.clone()).expect("a valid name");
+            unlabelled.register(Box::new(max.clone())).expect("registered once");
             let lag = GaugeVec::new(lag, &["repository"]).expect("a valid name");
             labelled.register(Box::new(lag.clone())).expect("registered once");
-            (lag, most)
+            (lag, max)
         });
         let build = Opts::new("velo_build_info", "Always 1; its label is the release that runs");
         let build = build.const_label("version", env!("CARGO_PKG_VERSION"));
@@ -193,7 +193,7 @@ impl Metrics {
                 "calls_answered_total",
                 "Requests from other control planes that were answered",
             ),
-            calls_refused: counter("calls_refused_total", "Questions refused"),
+            calls_refused: counter("calls_refused_total", "Requests from other nodes that were refused"),
             syncs: counter("syncs_total", "Rounds of anti-entropy"),
             pulls: counter("pulls_total", "Pulls begun"),
             pushed_pack_bytes: counter(
@@ -250,7 +250,7 @@ impl Metrics {
     }
 
     /// Records a lookup in a tier. `None` is a miss.
-    pub(crate) fn looked(&self, tier: Tier, found_bytes: Option<u64>, took: Duration) {
+    pub(crate) fn looked(&self, tier: Tier, found_bytes: Option<u64>, elapsed: Duration) {
         let name = &[tier.name()];
         let [hits, misses, bytes] = &self.tiers;
         match found_bytes {
@@ -260,7 +260,7 @@ impl Metrics {
             }
             None => misses.with_label_values(name).inc(),
         }
-        self.tier_seconds.with_label_values(name).observe(took.as_secs_f64());
+        self.tier_seconds.with_label_values(name).observe(elapsed.as_secs_f64());
     }
 
     /// Returns the total hits and misses of each tier.
@@ -292,15 +292,15 @@ impl Metrics {
 
     /// Sets the lag of the local replicas: name, updates, milliseconds.
     pub fn set_repositories(&self, lags: impl Iterator<Item = (String, u64, u64)>) {
-        for (each, most) in &self.repositories {
+        for (each, max) in &self.repositories {
             each.reset();
-            most.set(0.0);
+            max.set(0.0);
         }
         for (name, lacking, behind_ms) in lags {
             let values = [lacking as f64, behind_ms as f64 / 1000.0];
-            for ((each, most), value) in self.repositories.iter().zip(values) {
+            for ((each, max), value) in self.repositories.iter().zip(values) {
                 each.with_label_values(&[&name]).set(value);
-                most.set(most.get().max(value));
+                max.set(max.get().max(value));
             }
         }
     }
@@ -348,15 +348,15 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_token_sees_no_names_of_repositories() {
+    fn anonymous_scrapes_omit_repository_names() {
         let metrics = Metrics::new();
         metrics.set_repositories([("a".to_owned(), 3, 500), ("secret".to_owned(), 1, 9000)].into_iter());
         let text = metrics.render(None, Reader::Trusted);
         assert!(text.contains("velo_repository_lag_seconds{repository=\"secret\"} 9\n"), "{text}");
         let text = metrics.render(None, Reader::Anybody);
         assert!(!text.contains("secret"), "{text}");
-        for most in ["velo_repository_lag_updates 3\n", "velo_repository_lag_seconds 9\n"] {
-            assert!(text.contains(most), "{text}");
+        for max in ["velo_repository_lag_updates 3\n", "velo_repository_lag_seconds 9\n"] {
+            assert!(text.contains(max), "{text}");
         }
     }
 }

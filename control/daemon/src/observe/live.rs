@@ -127,19 +127,19 @@ impl Live {
         }
         history.push_back(sample);
         if let Some(status) = status {
-            let (mut troubles, now) = (lock(&self.troubles), Instant::now());
+            let (mut error_counts, now) = (lock(&self.troubles), Instant::now());
             let watched = problems::watched(status);
             // A restart of velod resets its counters.
-            if troubles
+            if error_counts
                 .back()
                 .is_some_and(|(_, last)| last.iter().zip(&watched).any(|(last, new)| new < last))
             {
-                troubles.clear();
+                error_counts.clear();
             }
-            while troubles.front().is_some_and(|(at, _)| now.duration_since(*at) > TROUBLE) {
-                troubles.pop_front();
+            while error_counts.front().is_some_and(|(at, _)| now.duration_since(*at) > TROUBLE) {
+                error_counts.pop_front();
             }
-            troubles.push_back((now, watched));
+            error_counts.push_back((now, watched));
         }
     }
 }
@@ -167,9 +167,9 @@ impl Live {
             every.tick().await;
             let status = self.velod.status().await;
             let jobs = if status.is_ok() { self.velod.jobs().await.unwrap_or_default() } else { Vec::new() };
-            let took = last.elapsed().as_secs_f64().max(0.001);
+            let elapsed_s = last.elapsed().as_secs_f64().max(0.001);
             last = Instant::now();
-            let moment = self.moment(status.as_ref().ok(), jobs, &mut before, took);
+            let moment = self.moment(status.as_ref().ok(), jobs, &mut before, elapsed_s);
             let received: Vec<_> =
                 moment.links.iter().map(|link| (link.node.clone(), link.received)).collect();
             self.note_slow(paces.sample(&received));
@@ -199,7 +199,7 @@ impl Live {
         velod: Option<&Status>,
         jobs: Vec<JobStatus>,
         before: &mut Option<Before>,
-        took: f64,
+        elapsed_s: f64,
     ) -> Moment {
         let none = Status::default();
         let status = velod.unwrap_or(&none);
@@ -208,7 +208,7 @@ impl Live {
         let known = before.take();
         // A rate needs a previous value.
         let rate = |new: u64, old: Option<u64>| {
-            old.filter(|old| *old <= new).map_or(0, |old| ((new - old) as f64 / took) as u64)
+            old.filter(|old| *old <= new).map_or(0, |old| ((new - old) as f64 / elapsed_s) as u64)
         };
         let by_fabric = |name: &str, next: &mut Before| {
             let mut rates = BTreeMap::new();
@@ -248,7 +248,7 @@ impl Live {
             }
         });
         let links = links.collect();
-        let transfers = self.transfers(jobs, known.as_ref(), &mut next, took);
+        let transfers = self.transfers(jobs, known.as_ref(), &mut next, elapsed_s);
         *before = velod.map(|_| next);
         let measured = velod.is_some() && known.is_some();
         let (mut members_up, mut members) = (0, 0);
@@ -282,16 +282,16 @@ impl Live {
         jobs: Vec<JobStatus>,
         known: Option<&Before>,
         next: &mut Before,
-        took: f64,
+        elapsed_s: f64,
     ) -> Vec<Transfer> {
-        let goes_on = |job: &JobStatus| matches!(job.state, JobState::Running | JobState::Waiting);
-        let (mut shown, mut ended): (Vec<_>, Vec<_>) = jobs.into_iter().partition(goes_on);
+        let is_active = |job: &JobStatus| matches!(job.state, JobState::Running | JobState::Waiting);
+        let (mut listed, mut ended): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_active);
         // Job ids are based on the start time.
         let since = now_ms().saturating_sub(ENDED_FOR.as_millis() as u64);
         ended.retain(|job| job.job + job.elapsed_ms >= since);
-        shown.extend(last_ended(ended, |job| job.total_bytes));
-        shown.reverse();
-        shown.sort_by_key(|job| !goes_on(job));
+        listed.extend(last_ended(ended, |job| job.total_bytes));
+        listed.reverse();
+        listed.sort_by_key(|job| !is_active(job));
         let transfer = |job: JobStatus| {
             let old = known.and_then(|known| known.jobs.get(&job.job).copied());
             let mut moved = old.map(|old| old.0).unwrap_or_default();
@@ -299,14 +299,14 @@ impl Live {
             moved.update(&job);
             let newest = moved.done_bytes().saturating_sub(before) as f64;
             let pace = match old {
-                Some((_, pace)) if pace > 0.0 => pace + NEWEST * (newest / took - pace),
-                Some(_) => newest / took,
+                Some((_, pace)) if pace > 0.0 => pace + NEWEST * (newest / elapsed_s - pace),
+                Some(_) => newest / elapsed_s,
                 None => first_pace(newest, job.elapsed_ms),
             };
             next.jobs.insert(job.job, (moved, pace));
             let name = known.and_then(|known| known.names.get(&job.job).cloned());
-            let what = name.unwrap_or_else(|| self.called(&job.roots));
-            next.names.insert(job.job, what.clone());
+            let title = name.unwrap_or_else(|| self.called(&job.roots));
+            next.names.insert(job.job, title.clone());
             let rest = job.total_bytes.saturating_sub(job.done_bytes) as f64;
             let running = job.state == JobState::Running;
             let mut sources = job.sources.clone();
@@ -314,7 +314,7 @@ impl Live {
             let given = sources.iter().filter(|(_, bytes)| *bytes > 0);
             Transfer {
                 job: job.job,
-                what,
+                what: title,
                 state: job.state.name().to_owned(),
                 error: if let JobState::Failed(error) = &job.state {
                     Some(error.message.clone())
@@ -331,18 +331,18 @@ impl Live {
                 from: given.take(NAMED).map(|(node, _)| self.cluster.name_of(node)).collect(),
             }
         };
-        shown.into_iter().map(transfer).collect()
+        listed.into_iter().map(transfer).collect()
     }
 
     /// Returns a name that refers to one of the roots, or else the URL or id of the first.
     fn called(&self, roots: &[ObjectId]) -> String {
         let refs = lock(&self.names);
-        let means = |held: &&Held| held.current.value().id.is_some_and(|id| roots.contains(&id));
+        let matches_root = |state: &&Held| state.current.value().id.is_some_and(|id| roots.contains(&id));
         // Prefer users' names to internal ones.
-        let for_programs = |held: &&Held| is_internal(held.current.record.name.as_str());
-        let named = refs.iter_live().filter(means).min_by_key(for_programs);
+        let internal = |state: &&Held| is_internal(state.current.record.name.as_str());
+        let named = refs.iter_live().filter(matches_root).min_by_key(internal);
         match (named, roots) {
-            (Some(held), _) => held.current.record.name.to_string(),
+            (Some(state), _) => state.current.record.name.to_string(),
             (None, [first, ..]) => self.urls.of(&first.blob).unwrap_or_else(|| first.to_string()),
             (None, []) => String::new(),
         }
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_burst_is_not_taken_for_the_pace() {
+    fn an_initial_burst_does_not_inflate_the_rate() {
         assert!(first_pace(2e6, 10) <= 1e6);
         assert!((first_pace(8e6, 4_000) - 2e6).abs() < 1.0);
     }

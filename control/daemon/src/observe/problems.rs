@@ -60,31 +60,31 @@ pub(super) fn find(
     before: Option<Watched>,
 ) -> Vec<Problem> {
     let mut found = Vec::new();
-    let mut say = |severity, text: String| found.push(Problem { severity, text });
+    let mut report = |severity, text: String| found.push(Problem { severity, text });
     if lock(&cluster.keyring).epoch().is_none() {
-        say(
+        report(
             Severity::Warning,
             "this node has no gossip key yet: it has not reached another member since it joined".to_owned(),
         );
     }
     if let Some(text) = cluster.doubles.problem() {
-        say(Severity::Error, text);
+        report(Severity::Error, text);
     }
     if cluster.drained.load(Ordering::Relaxed) {
-        say(
+        report(
             Severity::Note,
             "this node is drained: it starts no transfers and accepts no new readers (`velo drain --undo` ends this)"
                 .to_owned(),
         );
     }
     if let Some(text) = silent_members(&cluster.roster()) {
-        say(Severity::Warning, text);
+        report(Severity::Warning, text);
     }
     if let Some(text) = lost_authority(&cluster.roster()) {
-        say(Severity::Warning, text);
+        report(Severity::Warning, text);
     }
     for (severity, text) in services.iter().flat_map(|service| service.problems()) {
-        say(severity, text);
+        report(severity, text);
     }
     if !slow.is_empty() {
         let names: Vec<String> = slow
@@ -92,7 +92,7 @@ pub(super) fn find(
             .filter_map(|id| NodeId::from_hex(id).ok())
             .map(|node| cluster.name_of(&node))
             .collect();
-        say(
+        report(
             Severity::Warning,
             format!(
                 "{} is much slower than its peers, so other nodes are used instead: check its network link and its load",
@@ -101,18 +101,18 @@ pub(super) fn find(
         );
     }
     match velod {
-        Err(error) => say(
+        Err(error) => report(
             Severity::Error,
             format!("{error}; no transfer runs until velod is back, and its log says why it stopped"),
         ),
         Ok(status) => {
             if status.sessions.is_empty() && !cluster.reachable().is_empty() {
-                say(Severity::Error, "no other member can be reached: the network is down, or this node is revoked (run `velo peers` on another node)".to_owned());
+                report(Severity::Error, "no other member can be reached: the network is down, or this node is revoked (run `velo peers` on another node)".to_owned());
             }
             let disks = status.gauges.iter().filter(|(name, _)| name.starts_with("store_dir_failed{"));
             let (all, failed) = disks.fold((0, 0), |(all, failed), (_, value)| (all + 1, failed + value));
             if failed > 0 {
-                say(
+                report(
                     Severity::Error,
                     format!(
                         "disks of `store.dirs` have failed ({failed} of {all}): repair or replace them, and restart the node"
@@ -121,7 +121,7 @@ pub(super) fn find(
             }
             let incomplete = gauge(status, "store_incomplete_pins");
             if incomplete > 0 {
-                say(
+                report(
                     Severity::Warning,
                     format!(
                         "pinned items have lost content ({incomplete}), and the node tries to fetch it again: \
@@ -135,7 +135,7 @@ pub(super) fn find(
                 && (failed == 0 || failed < all)
                 && gauge(status, "store_blobs") + gauge(status, "store_partial") > 0
             {
-                say(
+                report(
                     Severity::Error,
                     format!(
                         "the disk of the store is full ({} MB are free): free disk space, or set `store.capacity` so that old content is evicted in time",
@@ -146,10 +146,10 @@ pub(super) fn find(
             let now = watched(status);
             for (at, (_, severity, text)) in GROWING.iter().enumerate() {
                 if before.is_some_and(|before| now[at] > before[at]) {
-                    say(*severity, (*text).to_owned());
+                    report(*severity, (*text).to_owned());
                 }
             }
-            status.notes.iter().for_each(|note| say(Severity::Note, note.clone()));
+            status.notes.iter().for_each(|note| report(Severity::Note, note.clone()));
         }
     }
     found.sort_by_key(|problem| problem.severity);

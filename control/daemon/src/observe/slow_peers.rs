@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_gives_a_tenth_is_slow_and_one_that_is_not_asked_is_not() {
+    fn a_peer_at_a_tenth_of_the_rate_is_slow_but_an_unused_one_is_not() {
         let node = |number: u8| number.to_string();
         let mut paces = Paces::default();
         let rates = [(node(1), 100_000_000), (node(2), 90_000_000), (node(3), 9_000_000), (node(4), 0)];

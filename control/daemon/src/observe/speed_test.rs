@@ -60,7 +60,7 @@ impl SpeedTests {
         count: u32,
         size_bytes: u64,
     ) -> Result<Vec<BlobId>, String> {
-        let _one =
+        let _guard =
             self.one_at_a_time.try_lock().map_err(|_| "another node is measuring: try again in a moment")?;
         let mut blobs = Vec::with_capacity(count as usize);
         for _ in 0..count {
@@ -68,11 +68,11 @@ impl SpeedTests {
             getrandom::fill(&mut seed).map_err(|error| error.to_string())?;
             let (from, into) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
                 .map_err(|error| error.to_string())?;
-            let (say, said) = tokio::sync::oneshot::channel();
+            let (report, receiver) = tokio::sync::oneshot::channel();
             let writes = tokio::task::spawn_blocking(move || {
-                write(&seed, size_bytes, into, |blob| _ = say.send(blob))
+                write(&seed, size_bytes, into, |blob| _ = report.send(blob))
             });
-            let blob = said.await.map_err(|error| error.to_string())?;
+            let blob = receiver.await.map_err(|error| error.to_string())?;
             let ingested = self.velod.ingest(blob, from).await;
             writes.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
             ingested.map_err(|error| error.to_string())?;
@@ -92,8 +92,8 @@ impl SpeedTests {
         node: NodeId,
         request: &SpeedTestRequest,
     ) -> Result<SpeedTestReply, PeerError> {
-        let ask = PeerRequest::TestContent { count: request.count, size_bytes: request.size_bytes };
-        match self.peers.ask(node, &ask, MAKING).await? {
+        let peer_request = PeerRequest::TestContent { count: request.count, size_bytes: request.size_bytes };
+        match self.peers.ask(node, &peer_request, MAKING).await? {
             PeerResponse::TestContent(blobs) => Ok(SpeedTestReply {
                 node: node.to_hex(),
                 blobs: blobs.iter().map(ToString::to_string).collect(),
@@ -104,29 +104,34 @@ impl SpeedTests {
 
     /// Estimates the clock offset of each member from one round trip.
     pub(crate) async fn clocks(&self) -> ClocksView {
-        let asks = self.cluster.reachable().into_iter().map(|node| async move {
-            let asked = now_ms();
+        let requests = self.cluster.reachable().into_iter().map(|node| async move {
+            let sent_ms = now_ms();
             let Ok(PeerResponse::Clock(theirs)) =
                 self.peers.ask(node, &PeerRequest::Clock, ASK_TIMEOUT).await
             else {
                 return None;
             };
-            let middle = asked + (now_ms().saturating_sub(asked)) / 2;
+            let middle = sent_ms + (now_ms().saturating_sub(sent_ms)) / 2;
             let ahead_ms = i64::try_from(theirs).ok()? - i64::try_from(middle).ok()?;
             Some(ClockView { node: node.to_hex(), name: self.cluster.name_of(&node), ahead_ms })
         });
-        ClocksView { clocks: join_all(asks).await.into_iter().flatten().collect() }
+        ClocksView { clocks: join_all(requests).await.into_iter().flatten().collect() }
     }
 }
 
 /// Reports the id of the content, then writes the content to a pipe.
-fn write(seed: &[u8; 32], size_bytes: u64, into: OwnedFd, say: impl FnOnce(BlobId)) -> std::io::Result<()> {
+fn write(
+    seed: &[u8; 32],
+    size_bytes: u64,
+    into: OwnedFd,
+    report: impl FnOnce(BlobId),
+) -> std::io::Result<()> {
     let mut hasher = blake3::Hasher::new();
     content(seed, size_bytes, |part| {
         hasher.update(part);
         Ok(())
     })?;
-    say(BlobId::from_bytes(*hasher.finalize().as_bytes()));
+    report(BlobId::from_bytes(*hasher.finalize().as_bytes()));
     let mut into = File::from(into);
     content(seed, size_bytes, |part| into.write_all(part))
 }

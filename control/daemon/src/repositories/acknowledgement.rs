@@ -71,17 +71,17 @@ pub(super) struct Acknowledgements {
 
 impl Acknowledgements {
     /// Returns whether pushes are logged before Git applies them.
-    pub(super) async fn logs_ahead(&self, hosted: &Hosted) -> Result<bool, RepositoryError> {
+    pub(super) async fn logs_ahead(&self, repository: &Hosted) -> Result<bool, RepositoryError> {
         if self.heads.etcd().is_some() {
             return Ok(true);
         }
-        let known = lock(&hosted.shown).acknowledgement;
+        let known = lock(&repository.shown).acknowledgement;
         let level = match known {
             Some(level) => level,
             None => {
-                let head = self.heads.own_head(&hosted.name)?;
-                let mut log = hosted.log.lock().await;
-                self.follower.recall(hosted, &mut log, head).await?;
+                let head = self.heads.own_head(&repository.name)?;
+                let mut log = repository.log.lock().await;
+                self.follower.recall(repository, &mut log, head).await?;
                 log.last.as_ref().expect("recalled").update.acknowledgement
             }
         };
@@ -92,14 +92,14 @@ impl Acknowledgements {
     /// replica that forwarded the push.
     pub(super) async fn log_ahead(
         &self,
-        hosted: &Arc<Hosted>,
+        repository: &Arc<Hosted>,
         changes: &[(String, Option<Oid>, Option<Oid>)],
         from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
         let link = {
-            let mut log = hosted.log.lock().await;
-            let head = self.heads.own_head(&hosted.name)?;
-            self.follower.recall(hosted, &mut log, head).await?;
+            let mut log = repository.log.lock().await;
+            let head = self.heads.own_head(&repository.name)?;
+            self.follower.recall(repository, &mut log, head).await?;
             let change = |(name, _, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
                 name: name.clone(),
                 old: log.refs.get(name).copied(),
@@ -109,12 +109,12 @@ impl Acknowledgements {
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
             changes.sort_by(|one, other| one.name.cmp(&other.name));
             if !changes.is_empty() {
-                let points_to = log.last.as_ref().expect("recalled").update.head.clone();
-                self.primary.log_these(hosted, &mut log, changes, points_to).await?;
+                let head_target = log.last.as_ref().expect("recalled").update.head.clone();
+                self.primary.log_these(repository, &mut log, changes, head_target).await?;
             }
             log.last.clone().expect("recalled")
         };
-        self.wait_for_acknowledgement(&hosted.name, &link, from).await
+        self.wait_for_acknowledgement(&repository.name, &link, from).await
     }
 
     async fn wait_for_acknowledgement(
@@ -123,7 +123,7 @@ impl Acknowledgements {
         link: &Link,
         from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
-        let electorate = {
+        let quorum = {
             let roster = self.cluster.roster();
             let others =
                 roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
@@ -132,25 +132,25 @@ impl Acknowledgements {
         };
         let timeout = self.timeout;
         let deadline = Instant::now() + timeout;
-        let mut silent = electorate.groups.clone();
+        let mut unconfirmed_zones = quorum.groups.clone();
         // The forwarding replica has the push already, and follows the log only after this call.
-        silent.retain(|_, nodes| !nodes.iter().any(|node| Some(*node) == from));
-        let asked =
-            electorate.groups.iter().flat_map(|(zone, nodes)| nodes.iter().map(move |node| (zone, *node)));
-        let mut asked: FuturesUnordered<_> = asked
+        unconfirmed_zones.retain(|_, nodes| !nodes.iter().any(|node| Some(*node) == from));
+        let requests =
+            quorum.groups.iter().flat_map(|(zone, nodes)| nodes.iter().map(move |node| (zone, *node)));
+        let mut requests: FuturesUnordered<_> = requests
             .map(|(zone, node)| async move {
                 self.until_reached(node, name, link.position()).await;
                 zone
             })
             .collect();
-        while electorate.groups.len() - silent.len() < electorate.needed {
-            match timeout_at(deadline, asked.next()).await {
-                Ok(Some(zone)) => _ = silent.remove(zone),
+        while quorum.groups.len() - unconfirmed_zones.len() < quorum.needed {
+            match timeout_at(deadline, requests.next()).await {
+                Ok(Some(zone)) => _ = unconfirmed_zones.remove(zone),
                 Ok(None) | Err(_) => {
                     return Err(RepositoryError::Unacknowledged {
                         name: name.clone(),
                         level: link.update.acknowledgement,
-                        silent: silent.into_keys().collect::<Vec<_>>().join(", "),
+                        silent: unconfirmed_zones.into_keys().collect::<Vec<_>>().join(", "),
                         patience: timeout,
                     });
                 }
@@ -162,8 +162,8 @@ impl Acknowledgements {
     /// Polls a node until it has an update.
     async fn until_reached(&self, node: NodeId, name: &RepositoryName, update: Position) {
         loop {
-            let question = RepositoryRequest::Reached(name.clone(), update);
-            match self.client.ask_repository(node, question, WAIT * 2).await {
+            let request = RepositoryRequest::Reached(name.clone(), update);
+            match self.client.ask_repository(node, request, WAIT * 2).await {
                 Ok(RepositoryResponse::Last(_)) => return,
                 // The node is behind or restarting.
                 _ => sleep(AGAIN).await,
@@ -179,8 +179,8 @@ impl Acknowledgements {
     ) -> Result<BlobId, RepositoryError> {
         self.heads.repository_head(name)?;
         let mut reached = self.registry.hosted(name).reached.subscribe();
-        let there = timeout(WAIT, reached.wait_for(|reached| reached.has(update))).await;
-        match there {
+        let result = timeout(WAIT, reached.wait_for(|reached| reached.has(update))).await;
+        match result {
             Ok(Ok(_)) => Ok(update.id),
             _ => Err(RepositoryError::Refused(format!("update {} has not arrived yet", update.sequence))),
         }
@@ -194,24 +194,25 @@ impl Acknowledgements {
     ) -> Result<(), RepositoryError> {
         let head = self.heads.repository_head(name)?;
         if head.writer != self.node {
-            let question = RepositoryRequest::Acknowledge(name.clone(), level);
-            let told = self.client.ask_repository(head.writer, question, HAND_OVER).await;
+            let request = RepositoryRequest::Acknowledge(name.clone(), level);
+            let response = self.client.ask_repository(head.writer, request, HAND_OVER).await;
             let missing = |reason| RepositoryError::Missing {
                 name: name.clone(),
                 what: "the confirmation of the primary".to_owned(),
                 why: reason,
             };
-            return told.map(drop).map_err(missing);
+            return response.map(drop).map_err(missing);
         }
-        let hosted = self.registry.hosted(name);
-        let mut log = hosted.log.lock().await;
-        self.follower.recall(&hosted, &mut log, head).await?;
+        let repository = self.registry.hosted(name);
+        let mut log = repository.log.lock().await;
+        self.follower.recall(&repository, &mut log, head).await?;
         let last = &log.last.as_ref().expect("recalled").update;
         if last.acknowledgement == level {
             return Ok(());
         }
-        let (head, next) = (self.heads.own_head(name)?, Next { acknowledgement: level, ..Next::after(last) });
-        self.primary.append(&hosted, &mut log, Some(head), next).await
+        let (head, draft) =
+            (self.heads.own_head(name)?, Next { acknowledgement: level, ..Next::after(last) });
+        self.primary.append(&repository, &mut log, Some(head), draft).await
     }
 }
 
@@ -240,15 +241,15 @@ mod tests {
     }
 
     #[test]
-    fn who_must_have_a_push() {
+    fn quorum_follows_from_level_and_zones() {
         use Acknowledgement::{Local, Quorum, Zone};
         let members = |zones: &[&str]| {
             let node = |(at, zone): (usize, &&str)| (NodeId::from_bytes([at as u8; 32]), (*zone).to_owned());
             zones.iter().enumerate().map(node).collect::<Vec<_>>()
         };
         let needs = |level, keep: &[&str], others: &[&str]| {
-            let electorate = Electorate::of(&update(level, keep), "eu", members(others).into_iter());
-            (electorate.needed, electorate.groups.into_keys().collect::<Vec<_>>().join(" "))
+            let quorum = Electorate::of(&update(level, keep), "eu", members(others).into_iter());
+            (quorum.needed, quorum.groups.into_keys().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(needs(Local, &[], &["eu", "us"]).0, 0);
         assert_eq!(needs(Zone, &[], &["eu", "us"]), (1, "eu".to_owned()));

@@ -24,17 +24,17 @@ impl Client {
     pub(super) async fn ask_repository(
         &self,
         node: NodeId,
-        question: RepositoryRequest,
+        request: RepositoryRequest,
         timeout: Duration,
     ) -> Result<RepositoryResponse, String> {
         match self
             .peers
-            .ask(node, &PeerRequest::Repository(question), timeout)
+            .ask(node, &PeerRequest::Repository(request), timeout)
             .await
             .map_err(|error| error.to_string())?
         {
             PeerResponse::Repository(RepositoryResponse::Refused(reason)) => Err(reason),
-            PeerResponse::Repository(answer) => Ok(answer),
+            PeerResponse::Repository(response) => Ok(response),
             _ => Err("it sent an unexpected answer".to_owned()),
         }
     }

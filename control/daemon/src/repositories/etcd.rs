@@ -75,33 +75,33 @@ fn client_for(config: &velo_config::Repositories) -> Result<Client, EtcdError> {
         return Ok(client().clone());
     }
     provide_tls();
-    let wrong = |key: &str, path: &Path, error: &dyn std::fmt::Display| {
+    let invalid = |key: &str, path: &Path, error: &dyn std::fmt::Display| {
         EtcdError(format!("`repositories.{key}`: {} cannot be used: {error}", path.display()))
     };
     let mut builder = Client::builder();
     if !identity.as_os_str().is_empty() {
-        let wrong = |error: &dyn std::fmt::Display| wrong("etcd_identity", identity, error);
-        let pem = std::fs::read(identity).map_err(|error| wrong(&error))?;
-        builder = builder.identity(Identity::from_pem(&pem).map_err(|error| wrong(&error))?);
+        let invalid = |error: &dyn std::fmt::Display| invalid("etcd_identity", identity, error);
+        let pem = std::fs::read(identity).map_err(|error| invalid(&error))?;
+        builder = builder.identity(Identity::from_pem(&pem).map_err(|error| invalid(&error))?);
     }
     if !authorities.as_os_str().is_empty() {
-        let wrong = |error: &dyn std::fmt::Display| wrong("etcd_authorities", authorities, error);
-        let pem = std::fs::read(authorities).map_err(|error| wrong(&error))?;
-        let given = Certificate::from_pem_bundle(&pem).map_err(|error| wrong(&error))?;
-        if given.is_empty() {
-            return Err(wrong(&"it has no certificate"));
+        let invalid = |error: &dyn std::fmt::Display| invalid("etcd_authorities", authorities, error);
+        let pem = std::fs::read(authorities).map_err(|error| invalid(&error))?;
+        let loaded = Certificate::from_pem_bundle(&pem).map_err(|error| invalid(&error))?;
+        if loaded.is_empty() {
+            return Err(invalid(&"it has no certificate"));
         }
-        builder = builder.tls_certs_only(given);
+        builder = builder.tls_certs_only(loaded);
     }
     builder.build().map_err(|error| EtcdError(error.to_string()))
 }
 
 /// Returns whether the error means that the token has expired or etcd's users have changed.
-fn is_stale(status: StatusCode, said: &str) -> bool {
+fn is_stale(status: StatusCode, message: &str) -> bool {
     status == StatusCode::UNAUTHORIZED
         || ["invalid auth token", "user name is empty", "revision of auth store is old"]
             .iter()
-            .any(|stale| said.contains(stale))
+            .any(|stale| message.contains(stale))
 }
 
 impl Etcd {
@@ -133,17 +133,17 @@ impl Etcd {
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, token);
         }
-        let answer = async {
-            let answer = request.send().await?;
-            let status = answer.status();
-            Ok::<_, reqwest::Error>((status, answer.bytes().await?))
+        let response = async {
+            let response = request.send().await?;
+            let status = response.status();
+            Ok::<_, reqwest::Error>((status, response.bytes().await?))
         };
-        match answer.await {
+        match response.await {
             Ok((status, text)) if status.is_success() => serde_json::from_slice(&text)
                 .map_err(|error| failed(format!("{url} answers something else: {error}"))),
             Ok((status, text)) => {
-                let said = String::from_utf8_lossy(&text).chars().take(300).collect::<String>();
-                Err((status, format!("{url}: {status}: {}", said.trim())))
+                let message = String::from_utf8_lossy(&text).chars().take(300).collect::<String>();
+                Err((status, format!("{url}: {status}: {}", message.trim())))
             }
             Err(error) => Err(failed(error.to_string())),
         }
@@ -157,8 +157,8 @@ impl Etcd {
         }
         let body = json!({ "name": name, "password": password });
         match self.post(&format!("{url}/v3/auth/authenticate"), &body, None).await {
-            Ok(given) => {
-                let token = given["token"].as_str().map(str::to_owned);
+            Ok(loaded) => {
+                let token = loaded["token"].as_str().map(str::to_owned);
                 lock(&self.token).clone_from(&token);
                 Ok(token)
             }
@@ -171,8 +171,8 @@ impl Etcd {
 
     async fn call(&self, path: &str, body: &Value) -> Result<Value, EtcdError> {
         let (first, mut reason) = (self.answers.load(Ordering::Relaxed), String::new());
-        for at in (0..self.urls.len()).map(|turn| (first + turn) % self.urls.len()) {
-            let url = &self.urls[at];
+        for index in (0..self.urls.len()).map(|offset| (first + offset) % self.urls.len()) {
+            let url = &self.urls[index];
             // An expired token is replaced once.
             for last in [false, true] {
                 let token = match self.log_in(url).await {
@@ -183,14 +183,14 @@ impl Etcd {
                     }
                 };
                 match self.post(&format!("{url}/v3/{path}"), body, token.as_deref()).await {
-                    Ok(answer) => {
-                        self.answers.store(at, Ordering::Relaxed);
-                        return Ok(answer);
+                    Ok(response) => {
+                        self.answers.store(index, Ordering::Relaxed);
+                        return Ok(response);
                     }
-                    Err((status, said)) => {
-                        let again = !last && token.is_some() && is_stale(status, &said);
-                        reason = said;
-                        if !again {
+                    Err((status, message)) => {
+                        let retry = !last && token.is_some() && is_stale(status, &message);
+                        reason = message;
+                        if !retry {
                             break;
                         }
                         *lock(&self.token) = None;
@@ -236,11 +236,11 @@ impl Etcd {
             "success": [{ "requestPut": { "key": key, "value": to.encode() } }],
             "failure": [{ "requestRange": { "key": key } }],
         });
-        let done = self.call("kv/txn", &body).await?;
-        if done["succeeded"] == true {
+        let response = self.call("kv/txn", &body).await?;
+        if response["succeeded"] == true {
             return Ok(Ok(()));
         }
-        let found = Entry::decode(&done["responses"][0]["response_range"]["kvs"][0]["value"]);
+        let found = Entry::decode(&response["responses"][0]["response_range"]["kvs"][0]["value"]);
         // An earlier attempt may have succeeded although its response was lost.
         Ok(if found == Some(to) { Ok(()) } else { Err(found) })
     }
@@ -255,9 +255,9 @@ impl Etcd {
         let mut lease: Option<String> = None;
         loop {
             if let Some(id) = &lease {
-                let kept = self.call("lease/keepalive", &json!({ "ID": id })).await;
+                let response = self.call("lease/keepalive", &json!({ "ID": id })).await;
                 // An expired lease has no TTL.
-                if kept.is_ok_and(|kept| kept["result"]["TTL"].is_null()) {
+                if response.is_ok_and(|response| response["result"]["TTL"].is_null()) {
                     lease = None;
                 }
             }

@@ -39,14 +39,14 @@ impl Exporter {
     /// Stores and pins a snapshot. Files of the `known` previous snapshot are reused.
     pub(super) async fn write_snapshot(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         last: Option<Position>,
         format: ObjectFormat,
         head: &str,
         refs: &Refs,
         known: Option<&Snapshot>,
     ) -> Result<Named, RepositoryError> {
-        let (git, tips) = (hosted.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
+        let (git, tips) = (repository.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
         let found = move || {
             Ok((
                 ObjectStore::new(&git).object_files(&tips.into_iter().collect::<Vec<_>>())?,
@@ -61,11 +61,11 @@ impl Exporter {
         // Concurrency lets small files finish during the large pack, and lets the disk combine flushes.
         let files = futures_util::stream::iter(found).map(|file| self.keep_file(file, &packs));
         let files: Vec<FileBlob> = files.buffered(AT_ONCE).try_collect().await?;
-        let large = self.snapshot_large(hosted, large, known).await?;
+        let large = self.snapshot_large(repository, large, known).await?;
         let snapshot = Snapshot {
             version: velo_git::SNAPSHOT_VERSION,
             cluster: self.cluster.id,
-            repository: hosted.name.clone(),
+            repository: repository.name.clone(),
             sequence: last.map_or(0, |last| last.sequence),
             last: last.map(|last| last.id),
             format,
@@ -75,7 +75,7 @@ impl Exporter {
             large,
         };
         snapshot.check().map_err(|error| {
-            RepositoryError::Refused(format!("`{}` cannot be replicated: {error}", hosted.name))
+            RepositoryError::Refused(format!("`{}` cannot be replicated: {error}", repository.name))
         })?;
         let entry = self.store.write_entry(&snapshot).await?;
         self.velod.pin(blob(entry.blob), true).await?;
@@ -111,21 +111,21 @@ impl Exporter {
 
     async fn snapshot_large(
         &self,
-        hosted: &Hosted,
-        there: Vec<LargeOid>,
+        repository: &Hosted,
+        existing: Vec<LargeOid>,
         known: Option<&Snapshot>,
     ) -> Result<Vec<LargeFile>, RepositoryError> {
         let named = known.map(|known| known.large.as_slice()).unwrap_or_default();
         let named: HashMap<LargeOid, Named> = named.iter().map(|large| (large.oid, large.content)).collect();
-        let mut all = Vec::with_capacity(there.len());
-        for oid in there {
+        let mut all = Vec::with_capacity(existing.len());
+        for oid in existing {
             if let Some(content) = self.still_there(named.get(&oid)).await? {
                 all.push(LargeFile { oid, content });
                 continue;
             }
-            let git = hosted.git.clone();
+            let git = repository.git.clone();
             let found = blocking(move || LfsStore::new(&git).large_file(oid)).await?;
-            all.extend(self.take_in_large(&hosted.name, found.into_iter().collect()).await?);
+            all.extend(self.take_in_large(&repository.name, found.into_iter().collect()).await?);
         }
         for large in &all {
             self.velod.pin(blob(large.content.blob), true).await?;
@@ -141,12 +141,12 @@ impl Exporter {
     ) -> Result<Vec<LargeFile>, RepositoryError> {
         let mut large = Vec::with_capacity(found.len());
         for stored in found {
-            let (stored, whole) = blocking(move || {
-                let whole = stored.is_whole().unwrap_or(false);
-                Ok((stored, whole))
+            let (stored, is_intact) = blocking(move || {
+                let is_intact = stored.is_whole().unwrap_or(false);
+                Ok((stored, is_intact))
             })
             .await?;
-            if !whole {
+            if !is_intact {
                 tracing::error!(repository = %name, oid = %stored.oid, "a file of Git LFS is damaged and is not replicated: push it again (`git lfs push --object-id`)");
                 continue;
             }
@@ -160,25 +160,25 @@ impl Exporter {
     /// Stores the pack and the Git LFS files that replicas need for these changes.
     pub(super) async fn pack_changes(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         log: &Log,
         changes: &[RefChange],
     ) -> Result<(Option<Named>, Vec<LargeFile>), RepositoryError> {
-        let there = log.tips();
+        let existing = log.tips();
         let mut wanted: Vec<Oid> = changes.iter().filter_map(|change| change.new).collect();
-        wanted.retain(|oid| there.binary_search(oid).is_err());
+        wanted.retain(|oid| existing.binary_search(oid).is_err());
         if wanted.is_empty() {
             return Ok((None, Vec::new()));
         }
-        let (git, dir) = (hosted.git.clone(), self.cluster.files.repositories_dir());
+        let (git, dir) = (repository.git.clone(), self.cluster.files.repositories_dir());
         let packed = blocking(move || {
             let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
             let file = tempfile::tempfile_in(&dir).map_err(io)?;
-            let some = ObjectStore::new(&git).pack(&wanted, &there, &file)?;
-            let large = LfsStore::new(&git).large_files_between(&wanted, &there)?;
+            let has_objects = ObjectStore::new(&git).pack(&wanted, &existing, &file)?;
+            let large = LfsStore::new(&git).large_files_between(&wanted, &existing)?;
             let size_bytes = file.metadata().map_err(io)?.len();
             std::io::Seek::rewind(&mut &file).map_err(io)?;
-            Ok((some.then_some((file, size_bytes)), large))
+            Ok((has_objects.then_some((file, size_bytes)), large))
         });
         let (pack, large) = packed.await?;
         let pack = match pack {
@@ -188,6 +188,6 @@ impl Exporter {
             }
             None => None,
         };
-        Ok((pack, self.take_in_large(&hosted.name, large).await?))
+        Ok((pack, self.take_in_large(&repository.name, large).await?))
     }
 }

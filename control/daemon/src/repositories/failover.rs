@@ -28,57 +28,57 @@ pub(super) struct Failover {
 
 impl Failover {
     /// Tracks how long the primary has been down, and starts a failover after the configured delay.
-    pub(super) fn look_after_primary(self: &Arc<Self>, hosted: &Arc<Hosted>, head: Head) {
-        let after = self.delay;
-        if after.is_zero() || head.writer == self.node {
+    pub(super) fn look_after_primary(self: &Arc<Self>, repository: &Arc<Hosted>, head: Head) {
+        let delay = self.delay;
+        if delay.is_zero() || head.writer == self.node {
             return;
         }
-        let gone = {
+        let primary_down = {
             let roster = self.cluster.roster();
             let entry = roster.get(&head.writer);
             entry.is_none_or(|entry| entry.member.record.left || entry.liveness == Liveness::Down)
         };
-        let mut shown = lock(&hosted.shown);
-        if !gone {
-            shown.orphaned = None;
+        let mut state = lock(&repository.shown);
+        if !primary_down {
+            state.orphaned = None;
             return;
         }
-        if shown.orphaned.get_or_insert_with(Instant::now).elapsed() < after {
+        if state.orphaned.get_or_insert_with(Instant::now).elapsed() < delay {
             return;
         }
         // An earlier attempt may still be running `git fsck`.
-        if std::mem::replace(&mut shown.taking_over, true) {
+        if std::mem::replace(&mut state.taking_over, true) {
             return;
         }
         // A failed attempt is repeated after the same delay.
-        shown.orphaned = Some(Instant::now());
-        drop(shown);
-        let (this, hosted) = (Arc::clone(self), Arc::clone(hosted));
+        state.orphaned = Some(Instant::now());
+        drop(state);
+        let (this, repository) = (Arc::clone(self), Arc::clone(repository));
         tokio::spawn(async move {
-            if let Err(error) = this.fail_over(&hosted, head.writer).await {
-                tracing::warn!(repository = %hosted.name, %error, "the primary is down, and this node does not take over");
+            if let Err(error) = this.fail_over(&repository, head.writer).await {
+                tracing::warn!(repository = %repository.name, %error, "the primary is down, and this node does not take over");
             }
-            lock(&hosted.shown).taking_over = false;
+            lock(&repository.shown).taking_over = false;
         });
     }
 
-    async fn fail_over(&self, hosted: &Hosted, gone: NodeId) -> Result<(), RepositoryError> {
-        let (heard, members) = {
+    async fn fail_over(&self, repository: &Hosted, old_primary: NodeId) -> Result<(), RepositoryError> {
+        let (active, members) = {
             let roster = self.cluster.roster();
             let members = || roster.iter().filter(|entry| !entry.member.record.left);
             (members().filter(|entry| self.cluster.takes_part(entry)).count(), members().count())
         };
-        if heard * 2 <= members {
+        if active * 2 <= members {
             return Err(RepositoryError::Refused(format!(
-                "only {heard} of {members} members are reachable, which is not a majority"
+                "only {active} of {members} members are reachable, which is not a majority"
             )));
         }
-        let copies = self.status.repository_status(&hosted.name).await?.copies.into_iter();
-        let copies = copies.filter(|(node, _)| *node != gone);
+        let copies = self.status.repository_status(&repository.name).await?.copies.into_iter();
+        let copies = copies.filter(|(node, _)| *node != old_primary);
         let copies = copies.filter_map(|(node, copy)| Some((copy.ok()?.sequence, Reverse(node))));
         match copies.max() {
             Some((sequence, Reverse(node))) if node == self.node && sequence > 0 => {
-                self.takeovers.promote_repository(&hosted.name, Manner::Alone).await
+                self.takeovers.promote_repository(&repository.name, Manner::Alone).await
             }
             // Another node has a better copy, or none has a usable one.
             _ => Ok(()),

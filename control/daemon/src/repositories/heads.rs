@@ -84,8 +84,8 @@ impl Heads {
     /// Returns the current head of a repository's log.
     pub(super) fn repository_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let refs = self.names.refs();
-        let held = refs.live(&ref_name(name)).and_then(|held| Head::of(&held.current));
-        held.ok_or_else(|| RepositoryError::Absent(name.clone()))
+        let states = refs.live(&ref_name(name)).and_then(|states| Head::of(&states.current));
+        states.ok_or_else(|| RepositoryError::Absent(name.clone()))
     }
 
     pub(super) fn own_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
@@ -98,11 +98,11 @@ impl Heads {
 
     pub(super) fn repository_heads(&self) -> Vec<(RepositoryName, Head)> {
         let refs = self.names.refs();
-        let held = refs.beginning_with(REPOSITORIES).filter_map(|held| {
-            let name = held.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
-            Some((name, Head::of(&held.current)?))
+        let states = refs.beginning_with(REPOSITORIES).filter_map(|states| {
+            let name = states.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
+            Some((name, Head::of(&states.current)?))
         });
-        held.collect()
+        states.collect()
     }
 
     /// Returns the head and the primary. They disagree if etcd records a takeover that this node has not
@@ -123,8 +123,8 @@ impl Heads {
     /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
     pub(super) fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
         let refs = self.names.refs();
-        let held = refs.get(&ref_name(name))?;
-        held.current.id().is_none().then(|| held.current.writer())
+        let states = refs.get(&ref_name(name))?;
+        states.current.id().is_none().then(|| states.current.writer())
     }
 
     /// Waits until the head is `last`. After a timeout, synchronises with the primary instead.
@@ -134,8 +134,8 @@ impl Heads {
         last: BlobId,
         primary: NodeId,
     ) -> Result<(), RepositoryError> {
-        let began = Instant::now();
-        while began.elapsed() < NEWS {
+        let start = Instant::now();
+        while start.elapsed() < NEWS {
             if self.repository_head(name)?.id == last {
                 return Ok(());
             }

@@ -45,10 +45,10 @@ impl Hooks {
 
     /// Reinstalls the hooks after an upgrade, a move of the repository or data directory, or a change of the
     /// Git configuration. Cheap if nothing has changed.
-    pub(super) async fn renew_hooks(&self, hosted: &Hosted) {
-        let Ok(path) = std::fs::canonicalize(hosted.git.dir()) else { return };
-        let is_replica = !hosted.git.dir().is_symlink();
-        let (git, node, name) = (Git::new(path), self.hook_command(), hosted.name.clone());
+    pub(super) async fn renew_hooks(&self, repository: &Hosted) {
+        let Ok(path) = std::fs::canonicalize(repository.git.dir()) else { return };
+        let is_replica = !repository.git.dir().is_symlink();
+        let (git, node, name) = (Git::new(path), self.hook_command(), repository.name.clone());
         let renewed = blocking(move || {
             if is_replica && !git.dir().join("velo").exists() {
                 close(git.dir())?;
@@ -57,26 +57,26 @@ impl Hooks {
         });
         let renewed = match renewed.await {
             // The repository was removed concurrently, so the installation is undone.
-            Ok((_, git)) if self.heads.repository_head(&hosted.name).is_err() => {
-                let (data_dir, name) = (self.hook_command().data_dir, hosted.name.clone());
+            Ok((_, git)) if self.heads.repository_head(&repository.name).is_err() => {
+                let (data_dir, name) = (self.hook_command().data_dir, repository.name.clone());
                 blocking(move || remove_hook(&git, &data_dir, &name)).await.map(|()| false)
             }
             done => done.map(|(changed, _)| changed),
         };
         let failures = {
-            let mut intents = lock(&hosted.intents);
+            let mut intents = lock(&repository.intents);
             intents.hook_failures = if renewed.is_ok() { 0 } else { intents.hook_failures + 1 };
             intents.hook_failures
         };
         match renewed {
-            Ok(true) => tracing::info!(repository = %hosted.name, "installed the hooks of a repository"),
+            Ok(true) => tracing::info!(repository = %repository.name, "installed the hooks of a repository"),
             // Not on the first failure: `velo repo add` may be about to install them with its user's rights.
             Err(error) if failures == 2 => {
                 let remedy = format!(
                     "`velo repo verify {}` updates the hooks with the permissions of the user who runs it",
-                    hosted.name
+                    repository.name
                 );
-                tracing::warn!(repository = %hosted.name, %error, remedy, "the hooks of a repository are old, and this node may not change them");
+                tracing::warn!(repository = %repository.name, %error, remedy, "the hooks of a repository are old, and this node may not change them");
             }
             _ => {}
         }

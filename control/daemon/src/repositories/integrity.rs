@@ -35,11 +35,11 @@ fn is_loss(gone: usize, all: usize) -> bool {
 /// same. In that case, returns the number of missing refs and of all refs.
 pub(super) fn keep_lost(
     known: &Refs,
-    told: &BTreeSet<String>,
+    reported: &BTreeSet<String>,
     changes: &mut Vec<RefChange>,
 ) -> Option<(usize, usize)> {
     let all = known.keys().filter(|name| !is_reserved(name)).count();
-    let lost = |change: &RefChange| change.new.is_none() && !told.contains(&change.name);
+    let lost = |change: &RefChange| change.new.is_none() && !reported.contains(&change.name);
     let gone = changes.iter().filter(|change| lost(change) && !is_reserved(&change.name)).count();
     if gone == 0 || !is_loss(gone, all) {
         return None;
@@ -50,9 +50,9 @@ pub(super) fn keep_lost(
 
 impl Hosted {
     fn show_soundness(&self, found: Option<&str>) {
-        let mut shown = lock(&self.shown);
-        shown.unchecked = found.is_some_and(str::is_empty);
-        shown.damage = found.filter(|found| !found.is_empty()).map(str::to_owned);
+        let mut state = lock(&self.shown);
+        state.unchecked = found.is_some_and(str::is_empty);
+        state.damage = found.filter(|found| !found.is_empty()).map(str::to_owned);
     }
 }
 
@@ -69,12 +69,12 @@ impl Integrity {
     /// Records the state of a copy: `None` if intact, an empty string if unchecked, otherwise the damage.
     pub(super) async fn note_soundness(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         found: Option<&str>,
     ) -> Result<(), RepositoryError> {
         let value = found.map(|found| found.as_bytes().to_vec());
-        self.velod.metadata_put(UNSOUND, hosted.name.as_str().as_bytes(), value).await?;
-        hosted.show_soundness(found);
+        self.velod.metadata_put(UNSOUND, repository.name.as_str().as_bytes(), value).await?;
+        repository.show_soundness(found);
         Ok(())
     }
 
@@ -85,61 +85,61 @@ impl Integrity {
     ) -> Result<(), RepositoryError> {
         for (name, found) in self.velod.metadata_scan(UNSOUND).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse::<RepositoryName>() else { continue };
-            let hosted = registry.hosted(&name);
+            let repository = registry.hosted(&name);
             let found = String::from_utf8_lossy(&found).into_owned();
-            hosted.show_soundness(Some(&found));
+            repository.show_soundness(Some(&found));
             if found.is_empty() {
-                tokio::spawn(Arc::clone(self).check_behind(hosted));
+                tokio::spawn(Arc::clone(self).check_behind(repository));
             }
         }
         Ok(())
     }
 
     /// Checks a new replica in the background. It serves meanwhile, because the primary has signed its packs.
-    pub(super) async fn check_behind(self: Arc<Self>, hosted: Arc<Hosted>) {
+    pub(super) async fn check_behind(self: Arc<Self>, repository: Arc<Hosted>) {
         // Other nodes may be fetching their initial copy from this one.
         tokio::time::sleep(SETTLED).await;
-        if !hosted.git.dir().is_dir() {
+        if !repository.git.dir().is_dir() {
             return;
         }
-        if let Err(error) = self.make_sure_it_is_sound(&hosted).await {
-            tracing::error!(repository = %hosted.name, %error, "a replica is damaged or cannot be checked");
+        if let Err(error) = self.make_sure_it_is_sound(&repository).await {
+            tracing::error!(repository = %repository.name, %error, "a replica is damaged or cannot be checked");
         }
     }
 
     /// Runs `git fsck`, and records and returns the damage.
-    pub(super) async fn check_objects(&self, hosted: &Hosted) -> Result<Option<String>, RepositoryError> {
+    pub(super) async fn check_objects(&self, repository: &Hosted) -> Result<Option<String>, RepositoryError> {
         let mut found = None;
-        for turn in 0..2 {
-            let git = hosted.git.clone();
+        for attempt in 0..2 {
+            let git = repository.git.clone();
             found = match blocking(move || git.check()).await {
                 Ok(()) => None,
-                Err(RepositoryError::Git(GitError::Refused { said, .. })) => Some(said),
+                Err(RepositoryError::Git(GitError::Refused { said: message, .. })) => Some(message),
                 Err(error) => return Err(error),
             };
             if found.is_none() {
                 break;
             }
-            if turn == 0 {
+            if attempt == 0 {
                 tokio::time::sleep(AGAIN).await;
             }
         }
-        self.note_soundness(hosted, found.as_deref()).await?;
+        self.note_soundness(repository, found.as_deref()).await?;
         Ok(found)
     }
 
     /// Fails if the copy is damaged. An unchecked copy is checked first.
-    pub(super) async fn make_sure_it_is_sound(&self, hosted: &Hosted) -> Result<(), RepositoryError> {
+    pub(super) async fn make_sure_it_is_sound(&self, repository: &Hosted) -> Result<(), RepositoryError> {
         let (damage, unchecked) = {
-            let shown = lock(&hosted.shown);
-            (shown.damage.clone(), shown.unchecked)
+            let state = lock(&repository.shown);
+            (state.damage.clone(), state.unchecked)
         };
-        let damage = if unchecked { self.check_objects(hosted).await? } else { damage };
+        let damage = if unchecked { self.check_objects(repository).await? } else { damage };
         let Some(damage) = damage else { return Ok(()) };
         Err(RepositoryError::Refused(format!(
             "the copy of `{name}` on this node is damaged and does not become the primary ({damage}): repair it and run `velo repo verify {name}` here, or delete {path} to have it copied again",
-            name = hosted.name,
-            path = hosted.git.dir().display(),
+            name = repository.name,
+            path = repository.git.dir().display(),
         )))
     }
 }
@@ -151,15 +151,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_refs_go_only_with_a_push() {
+    fn mass_deletion_requires_a_push() {
         let refs = |names: std::ops::Range<usize>| -> Refs {
             names.map(|name| (format!("refs/heads/{name}"), Oid::Sha1([1; 20]))).collect()
         };
-        let left = |known: usize, gone: usize, told: usize| {
+        let left = |known: usize, gone: usize, reported: usize| {
             let (known, now) = (refs(0..known), refs(gone..known));
-            let told = refs(0..told).into_keys().collect();
+            let reported = refs(0..reported).into_keys().collect();
             let mut changes = RefChange::between(&known, &now);
-            (keep_lost(&known, &told, &mut changes), changes.len())
+            (keep_lost(&known, &reported, &mut changes), changes.len())
         };
         assert_eq!(left(1, 1, 0), (Some((1, 1)), 0));
         assert_eq!(left(1, 1, 1), (None, 1), "a push deleted it");

@@ -70,12 +70,14 @@ impl Intents {
     /// Returns the committed transactions and their refs. Omits those that share a ref with a transaction
     /// that is logged ahead but not yet committed.
     pub(super) fn committed(&self) -> Vec<(Key, Vec<String>)> {
-        let ahead = self.begun.values().filter(|intent| intent.logged && !intent.committed);
-        let ahead: HashSet<&String> =
-            ahead.flat_map(|intent| &intent.changes).map(|(name, ..)| name).collect();
-        let done = self.begun.iter().filter(|(_, intent)| intent.committed);
-        let done = done.filter(|(_, intent)| !intent.changes.iter().any(|(name, ..)| ahead.contains(name)));
-        done.map(|(key, intent)| (*key, intent.changes.iter().map(|(name, ..)| name.clone()).collect()))
+        let logged_ahead = self.begun.values().filter(|intent| intent.logged && !intent.committed);
+        let logged_ahead: HashSet<&String> =
+            logged_ahead.flat_map(|intent| &intent.changes).map(|(name, ..)| name).collect();
+        let committed = self.begun.iter().filter(|(_, intent)| intent.committed);
+        let committed = committed
+            .filter(|(_, intent)| !intent.changes.iter().any(|(name, ..)| logged_ahead.contains(name)));
+        committed
+            .map(|(key, intent)| (*key, intent.changes.iter().map(|(name, ..)| name.clone()).collect()))
             .collect()
     }
 
@@ -91,14 +93,14 @@ impl Intents {
 
     /// Returns the refs that Git is about to change.
     pub(super) fn pending(&self) -> BTreeSet<String> {
-        let begun = self.begun.values().filter(|intent| !intent.committed);
-        begun.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
+        let start = self.begun.values().filter(|intent| !intent.committed);
+        start.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
     }
 
     /// Registers a transaction that this process runs itself, and may log ahead.
     pub(super) fn begin_own(&mut self, id: BlobId, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Key {
         let (key, own) = (key_of(id), std::process::id());
-        let process = began(own).map(|began| (own, began));
+        let process = began(own).map(|started_at| (own, started_at));
         let intent = Intent { logged: true, ..Intent::new(process, changes) };
         self.begun.insert(key, intent);
         key
@@ -145,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_known_by_when_it_began() {
+    fn a_process_is_identified_by_its_start_time() {
         let own = std::process::id();
         let intent =
             |process| Intent { seen: Instant::now() - 2 * SETTLE, ..Intent::new(process, Vec::new()) };

@@ -51,12 +51,12 @@ impl Journal {
     /// Removes intents that are logged or were aborted.
     pub(super) async fn forget_intents(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         keys: Vec<Key>,
     ) -> Result<(), RepositoryError> {
         for key in keys {
-            self.velod.metadata_put(INTENTS, &book_key(&hosted.name, &key), None).await?;
-            lock(&hosted.intents).begun.remove(&key);
+            self.velod.metadata_put(INTENTS, &book_key(&repository.name, &key), None).await?;
+            lock(&repository.intents).begun.remove(&key);
         }
         Ok(())
     }
@@ -78,14 +78,14 @@ impl Journal {
 
     /// Completes transactions whose process was killed. If one ref has its new value, the others get theirs
     /// too. Otherwise the transaction may have been refused, and is dropped. Returns whether there were any.
-    pub(super) async fn finish_intents(&self, hosted: &Arc<Hosted>) -> Result<bool, RepositoryError> {
+    pub(super) async fn finish_intents(&self, repository: &Arc<Hosted>) -> Result<bool, RepositoryError> {
         let dead: Vec<(Key, Intent)> = {
-            let intents = lock(&hosted.intents);
+            let intents = lock(&repository.intents);
             let left = intents.begun.iter().filter(|(_, intent)| !intent.committed && intent.is_dead());
             left.map(|(key, intent)| (*key, intent.clone())).collect()
         };
         for (key, intent) in &dead {
-            let (git, changes) = (hosted.git.clone(), intent.changes.clone());
+            let (git, changes) = (repository.git.clone(), intent.changes.clone());
             let stale = intent.age();
             let finished = blocking(move || {
                 let names: Vec<&str> = changes.iter().map(|(name, ..)| name.as_str()).collect();
@@ -93,31 +93,32 @@ impl Journal {
                 if changes.iter().any(|(_, _, new)| new.is_none()) {
                     RefLocks::new(&git).unlock_packed_after(stale);
                 }
-                let here = git.refs(Some(&names))?;
-                let done = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| {
-                    old != new && here.get(name) == new.as_ref()
+                let current = git.refs(Some(&names))?;
+                let is_applied = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| {
+                    old != new && current.get(name) == new.as_ref()
                 };
-                if !changes.iter().any(done) {
+                if !changes.iter().any(is_applied) {
                     return Ok(Applied::default());
                 }
                 // Refs that no longer have their old value stay as they are. Deletions are skipped, because
                 // no client was told that they succeeded.
-                let left =
-                    changes.iter().filter(|(name, old, new)| new.is_some() && here.get(name) == old.as_ref());
+                let left = changes
+                    .iter()
+                    .filter(|(name, old, new)| new.is_some() && current.get(name) == old.as_ref());
                 let refs = left.map(|(name, _, new)| (name.clone(), *new)).collect();
-                let known: Refs = here;
+                let known: Refs = current;
                 git.apply(&Wanted { known: &known, refs, head: "", node: "", stale })
             });
             match finished.await {
                 Ok(applied) => {
-                    tracing::info!(repository = %hosted.name, refs = applied.changed, "finished a change whose process had ended");
+                    tracing::info!(repository = %repository.name, refs = applied.changed, "finished a change whose process had ended");
                 }
                 // Its objects may never have arrived.
                 Err(error) => {
-                    tracing::warn!(repository = %hosted.name, %error, "a change whose process had ended is dropped");
+                    tracing::warn!(repository = %repository.name, %error, "a change whose process had ended is dropped");
                 }
             }
-            if let Some(intent) = lock(&hosted.intents).begun.get_mut(key) {
+            if let Some(intent) = lock(&repository.intents).begun.get_mut(key) {
                 intent.committed = true;
             }
         }

@@ -165,32 +165,32 @@ impl LogStore {
         std::iter::once(primary).chain(near).filter(|node| *node != self.node).collect()
     }
 
-    /// Fetches missing blobs into the store. `what` describes them in errors.
+    /// Fetches missing blobs into the store. `description` describes them in errors.
     pub(super) async fn fetch_blobs(
         self: &Arc<Self>,
         name: &RepositoryName,
-        what: &str,
+        description: &str,
         blobs: &[(BlobId, Option<u64>)],
-        from: &[NodeId],
+        sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
         let missing = |reason: String| RepositoryError::Missing {
             name: name.clone(),
-            what: what.to_owned(),
+            what: description.to_owned(),
             why: reason,
         };
         let stats = self.velod.stat(blobs.iter().map(|(id, _)| *id).collect()).await?;
-        let lacking =
+        let absent =
             blobs.iter().zip(stats).filter(|(_, stat)| !stat.as_ref().is_some_and(|stat| stat.complete));
-        let (roots, sizes): (Vec<_>, Vec<_>) = lacking.map(|((id, size), _)| (blob(*id), *size)).unzip();
+        let (roots, sizes): (Vec<_>, Vec<_>) = absent.map(|((id, size), _)| (blob(*id), *size)).unzip();
         if roots.is_empty() {
             return Ok(());
         }
-        let job = self.velod.pull(roots, sizes, false, from.to_vec(), Priority::Interactive).await?;
+        let job = self.velod.pull(roots, sizes, false, sources.to_vec(), Priority::Interactive).await?;
         let mut progress = self.transfers.follow(job, SOON).await?;
-        let mut fed = false;
+        let mut searching = false;
         while progress.goes_on().await.map_err(|ended| missing(ended.to_string()))? {
-            if progress.idle() > NAMED_FIRST && !fed {
-                fed = true;
+            if progress.idle() > NAMED_FIRST && !searching {
+                searching = true;
                 let this = Arc::clone(self);
                 tokio::spawn(async move { this.transfers.feed_job(job).await });
             }
@@ -206,13 +206,13 @@ impl LogStore {
     pub(super) async fn fetch_content(
         self: &Arc<Self>,
         name: &RepositoryName,
-        what: &str,
+        description: &str,
         content: impl Iterator<Item = Named>,
-        from: &[NodeId],
+        sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
         let blobs: Vec<(BlobId, Option<u64>)> =
             content.map(|named| (named.blob, Some(named.size_bytes))).collect();
-        self.fetch_blobs(name, what, &blobs, from).await
+        self.fetch_blobs(name, description, &blobs, sources).await
     }
 
     /// Copies Git LFS files from the store into a repository.
@@ -238,22 +238,22 @@ impl LogStore {
         self: &Arc<Self>,
         name: &RepositoryName,
         last: BlobId,
-        from: &[NodeId],
+        sources: &[NodeId],
     ) -> Result<Log, RepositoryError> {
-        self.fetch_blobs(name, "the last update", &[(last, None)], from).await?;
+        self.fetch_blobs(name, "the last update", &[(last, None)], sources).await?;
         let mut links = vec![self.read_update(name, last).await?];
         let named = links[0].update.snapshot;
-        self.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], from).await?;
+        self.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], sources).await?;
         let snapshot = self.read_snapshot(name, named.blob).await?;
         loop {
             let oldest = links.last().expect("not empty");
             if oldest.update.sequence <= snapshot.sequence + 1 {
                 break;
             }
-            let most = usize::try_from(oldest.update.sequence - snapshot.sequence - 1).unwrap_or(EARLIER);
-            let earlier: Vec<BlobId> = oldest.update.earlier.iter().take(most).copied().collect();
+            let max = usize::try_from(oldest.update.sequence - snapshot.sequence - 1).unwrap_or(EARLIER);
+            let earlier: Vec<BlobId> = oldest.update.earlier.iter().take(max).copied().collect();
             let wanted: Vec<(BlobId, Option<u64>)> = earlier.iter().map(|id| (*id, None)).collect();
-            self.fetch_blobs(name, "a part of the log", &wanted, from).await?;
+            self.fetch_blobs(name, "a part of the log", &wanted, sources).await?;
             for id in earlier {
                 links.push(self.read_update(name, id).await?);
             }

@@ -299,9 +299,9 @@ impl Repositories {
     pub(crate) async fn promote_repository(
         &self,
         name: &RepositoryName,
-        manner: Manner,
+        mode: Manner,
     ) -> Result<(), RepositoryError> {
-        self.takeovers.promote_repository(name, manner).await
+        self.takeovers.promote_repository(name, mode).await
     }
 
     /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
@@ -344,42 +344,42 @@ impl Repositories {
         name: &RepositoryName,
     ) -> Result<Vec<String>, RepositoryError> {
         let head = self.heads.repository_head(name)?;
-        let hosted = self.registry.hosted(name);
-        if !hosted.git.dir().is_dir() {
+        let repository = self.registry.hosted(name);
+        if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
         if head.writer == self.node {
-            self.primary.log_changes(&hosted, true).await?;
+            self.primary.log_changes(&repository, true).await?;
         }
-        let mut log = hosted.log.lock().await;
-        self.follower.recall(&hosted, &mut log, head).await?;
+        let mut log = repository.log.lock().await;
+        self.follower.recall(&repository, &mut log, head).await?;
         // Refs with a transaction in progress may differ.
-        let mut changing = lock(&hosted.intents).pending();
+        let mut changing = lock(&repository.intents).pending();
         let (git, known, own) =
-            (hosted.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
+            (repository.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
         let differing = blocking(move || Ok(RefChange::between(&known, &git.refs(None)?))).await?;
         drop(log);
-        changing.extend(lock(&hosted.intents).pending());
+        changing.extend(lock(&repository.intents).pending());
         let value = |oid: Option<Oid>| oid.map_or("gone".to_owned(), |oid| oid.to_string());
         let differing = differing
             .into_iter()
             .filter(|change| !change.name.starts_with(&own) && !changing.contains(&change.name));
-        let mut wrong: Vec<String> = differing
+        let mut problems: Vec<String> = differing
             .map(|change| {
                 format!("{} is {} here, and {} in the log", change.name, value(change.new), value(change.old))
             })
             .collect();
-        wrong.extend(self.integrity.check_objects(&hosted).await?);
-        Ok(wrong)
+        problems.extend(self.integrity.check_objects(&repository).await?);
+        Ok(problems)
     }
 
     /// Handles a request of another node.
     pub(crate) async fn answer_repository(
         &self,
         from: NodeId,
-        question: RepositoryRequest,
+        request: RepositoryRequest,
     ) -> RepositoryResponse {
-        let answered = match question {
+        let result = match request {
             RepositoryRequest::Copy(name) => Ok(RepositoryResponse::Copy(self.status.repository_copy(&name))),
             RepositoryRequest::HandOver(name) => {
                 self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Last)
@@ -398,6 +398,6 @@ impl Repositories {
                 set.and_then(|()| Ok(RepositoryResponse::Last(self.heads.repository_head(&name)?.id)))
             }
         };
-        answered.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))
+        result.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))
     }
 }

@@ -30,20 +30,20 @@ const PUSH: Duration = Duration::from_secs(600);
 
 /// Keeps a replica from following the log while Git holds ref locks for a forwarded push.
 struct Hold<'a> {
-    hosted: &'a Hosted,
+    repository: &'a Hosted,
     key: Key,
     git_goes_on: bool,
 }
 
 impl<'a> Hold<'a> {
-    fn new(hosted: &'a Hosted, key: Key, most: Duration) -> Self {
-        lock(&hosted.intents).held.insert(key, Instant::now() + most);
-        Self { hosted, key, git_goes_on: false }
+    fn new(repository: &'a Hosted, key: Key, timeout: Duration) -> Self {
+        lock(&repository.intents).held.insert(key, Instant::now() + timeout);
+        Self { repository: repository, key, git_goes_on: false }
     }
 
     /// Keeps the hold until Git reports the end of its transaction, or until the timeout.
-    fn leave_to_git(mut self, most: Duration) {
-        lock(&self.hosted.intents).held.insert(self.key, Instant::now() + most);
+    fn leave_to_git(mut self, timeout: Duration) {
+        lock(&self.repository.intents).held.insert(self.key, Instant::now() + timeout);
         self.git_goes_on = true;
     }
 }
@@ -52,7 +52,7 @@ impl Drop for Hold<'_> {
     /// Releases the hold if the push was refused or cancelled.
     fn drop(&mut self) {
         if !self.git_goes_on {
-            lock(&self.hosted.intents).held.remove(&self.key);
+            lock(&self.repository.intents).held.remove(&self.key);
         }
     }
 }
@@ -60,27 +60,27 @@ impl Drop for Hold<'_> {
 /// The intent of a change that this node applies for another. On drop, its refs become due for a comparison
 /// with the log.
 struct Begun<'a> {
-    hosted: &'a Hosted,
+    repository: &'a Hosted,
     key: Key,
 }
 
 impl<'a> Begun<'a> {
     fn new(
-        hosted: &'a Hosted,
+        repository: &'a Hosted,
         id: BlobId,
         changes: &[(String, Option<Oid>, Option<Oid>)],
     ) -> Result<Self, RepositoryError> {
-        let mut intents = lock(&hosted.intents);
+        let mut intents = lock(&repository.intents);
         if intents.is_closed() {
-            return Err(RepositoryError::Moving(hosted.name.clone()));
+            return Err(RepositoryError::Moving(repository.name.clone()));
         }
-        Ok(Self { hosted, key: intents.begin_own(id, changes.to_vec()) })
+        Ok(Self { repository: repository, key: intents.begin_own(id, changes.to_vec()) })
     }
 }
 
 impl Drop for Begun<'_> {
     fn drop(&mut self) {
-        lock(&self.hosted.intents).settle(&self.key);
+        lock(&self.repository.intents).settle(&self.key);
     }
 }
 
@@ -120,13 +120,13 @@ impl Offers {
     /// Stores an offer, which is a proposed next update signed by this node. Returns its id.
     async fn write_offer(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         log: &Log,
         head: Head,
         changes: Vec<RefChange>,
     ) -> Result<BlobId, RepositoryError> {
-        let last = log.last.as_ref().ok_or_else(|| RepositoryError::NotHere(hosted.name.clone()))?;
-        let (pack, large) = self.exporter.pack_changes(hosted, log, &changes).await?;
+        let last = log.last.as_ref().ok_or_else(|| RepositoryError::NotHere(repository.name.clone()))?;
+        let (pack, large) = self.exporter.pack_changes(repository, log, &changes).await?;
         let (sequence, earlier) = (last.update.sequence + 1, log.earlier());
         let update = Update {
             epoch: head.epoch,
@@ -144,15 +144,15 @@ impl Offers {
     /// Forwards a push to the primary before Git applies it here. Returns after the primary has logged it.
     pub(super) async fn forward_push(
         &self,
-        hosted: &Arc<Hosted>,
+        repository: &Arc<Hosted>,
         head: Head,
         key: Key,
         changes: &[(String, Option<Oid>, Option<Oid>)],
     ) -> Result<(), RepositoryError> {
-        let name = &hosted.name;
+        let name = &repository.name;
         let offer = {
-            let mut log = hosted.log.lock().await;
-            self.follower.recall(hosted, &mut log, head).await?;
+            let mut log = repository.log.lock().await;
+            self.follower.recall(repository, &mut log, head).await?;
             let change = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
                 name: name.clone(),
                 old: *old,
@@ -161,18 +161,18 @@ impl Offers {
             let mut changes: Vec<RefChange> =
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
             changes.sort_by(|one, other| one.name.cmp(&other.name));
-            self.write_offer(hosted, &log, head, through_symbolic(&log.refs, changes)).await?
+            self.write_offer(repository, &log, head, through_symbolic(&log.refs, changes)).await?
         };
-        let question = RepositoryRequest::Push(name.clone(), offer);
-        let hold = Hold::new(hosted, key, PUSH);
-        let taken = self.client.ask_repository(head.writer, question, PUSH).await;
+        let request = RepositoryRequest::Push(name.clone(), offer);
+        let hold = Hold::new(repository, key, PUSH);
+        let result = self.client.ask_repository(head.writer, request, PUSH).await;
         let refused = |reason| {
             RepositoryError::Refused(format!(
                 "{}, the primary of `{name}`, did not accept the push: {reason}",
                 self.heads.node_called(&head.writer)
             ))
         };
-        let RepositoryResponse::Last(last) = taken.map_err(refused)? else {
+        let RepositoryResponse::Last(last) = result.map_err(refused)? else {
             return Err(refused("it sent an unexpected answer".to_owned()));
         };
         // With an outdated head, this node would revert the change that Git is about to make.
@@ -183,29 +183,29 @@ impl Offers {
     }
 
     /// Sends the primary the conflict refs of this node that are not in the log.
-    pub(super) async fn offer_conflicts(&self, hosted: &Arc<Hosted>) -> Result<(), RepositoryError> {
-        let head = self.heads.repository_head(&hosted.name)?;
-        let own = format!("{CONFLICTS}{}/", self.node.short());
+    pub(super) async fn offer_conflicts(&self, repository: &Arc<Hosted>) -> Result<(), RepositoryError> {
+        let head = self.heads.repository_head(&repository.name)?;
+        let own_prefix = format!("{CONFLICTS}{}/", self.node.short());
         let offer = {
-            let log = hosted.log.lock().await;
-            let git = hosted.git.clone();
-            let here: Refs = blocking(move || git.refs(None)).await?;
-            let kept: Refs = here.into_iter().filter(|(name, _)| name.starts_with(&own)).collect();
-            let known = log.refs.iter().filter(|(name, _)| name.starts_with(&own));
+            let log = repository.log.lock().await;
+            let git = repository.git.clone();
+            let local: Refs = blocking(move || git.refs(None)).await?;
+            let kept: Refs = local.into_iter().filter(|(name, _)| name.starts_with(&own_prefix)).collect();
+            let known = log.refs.iter().filter(|(name, _)| name.starts_with(&own_prefix));
             let known: Refs = known.map(|(name, oid)| (name.clone(), *oid)).collect();
             let mut changes = RefChange::between(&known, &kept);
             changes.retain(|change| change.new.is_some());
             if changes.is_empty() {
                 return Ok(());
             }
-            self.write_offer(hosted, &log, head, changes).await?
+            self.write_offer(repository, &log, head, changes).await?
         };
         let kept = self
             .client
-            .ask_repository(head.writer, RepositoryRequest::Keep(hosted.name.clone(), offer), HAND_OVER)
+            .ask_repository(head.writer, RepositoryRequest::Keep(repository.name.clone(), offer), HAND_OVER)
             .await;
         let missing = |reason| RepositoryError::Missing {
-            name: hosted.name.clone(),
+            name: repository.name.clone(),
             what: "the primary's confirmation that it keeps a conflict".to_owned(),
             why: reason,
         };
@@ -220,11 +220,11 @@ impl Offers {
         id: BlobId,
         conflicts: bool,
     ) -> Result<BlobId, RepositoryError> {
-        let (head, hosted) = (self.heads.repository_head(name)?, self.registry.hosted(name));
+        let (head, repository) = (self.heads.repository_head(name)?, self.registry.hosted(name));
         if head.writer != self.node {
             return Err(self.heads.not_primary(name, head.writer));
         }
-        if lock(&hosted.intents).is_closed() {
+        if lock(&repository.intents).is_closed() {
             return Err(RepositoryError::Moving(name.clone()));
         }
         self.store.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
@@ -235,12 +235,12 @@ impl Offers {
                 from.short()
             )));
         }
-        let own = format!("{CONFLICTS}{}/", from.short());
-        let may = |change: &&RefChange| match conflicts {
-            true => change.name.starts_with(&own) && change.new.is_some(),
+        let own_prefix = format!("{CONFLICTS}{}/", from.short());
+        let is_allowed = |change: &&RefChange| match conflicts {
+            true => change.name.starts_with(&own_prefix) && change.new.is_some(),
             false => !is_reserved(&change.name),
         };
-        if let Some(change) = update.changes.iter().find(|change| !may(change)) {
+        if let Some(change) = update.changes.iter().find(|change| !is_allowed(change)) {
             return Err(RepositoryError::Refused(format!(
                 "node {} may not write `{}`",
                 from.short(),
@@ -248,7 +248,7 @@ impl Offers {
             )));
         }
         self.store.fetch_content(name, "a pack", update.content(), &[from]).await?;
-        self.store.put_large(&hosted.git, &update.large).await?;
+        self.store.put_large(&repository.git, &update.large).await?;
         let pack = match update.pack {
             Some(pack) => {
                 let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
@@ -256,14 +256,14 @@ impl Offers {
             }
             None => None,
         };
-        let ahead = !conflicts && self.acknowledgements.logs_ahead(&hosted).await?;
+        let log_ahead = !conflicts && self.acknowledgements.logs_ahead(&repository).await?;
         let mut changes = {
-            let mut log = hosted.log.lock().await;
-            self.follower.recall(&hosted, &mut log, head).await?;
+            let mut log = repository.log.lock().await;
+            self.follower.recall(&repository, &mut log, head).await?;
             through_symbolic(&log.refs, update.changes)
         };
-        let git = hosted.git.clone();
-        let taken = blocking(move || {
+        let git = repository.git.clone();
+        let result = blocking(move || {
             let quarantine = Quarantine::new(&git)?;
             if let Some((file, offset_bytes, size_bytes)) = &pack {
                 quarantine.take(file, *offset_bytes, *size_bytes)?;
@@ -271,36 +271,36 @@ impl Offers {
             quarantine.check(&changes.iter().filter_map(|change| change.new).collect::<Vec<_>>())?;
             if conflicts {
                 let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
-                let here = git.refs(Some(&names))?;
-                changes.iter_mut().for_each(|change| change.old = here.get(&change.name).copied());
+                let local = git.refs(Some(&names))?;
+                changes.iter_mut().for_each(|change| change.old = local.get(&change.name).copied());
                 changes.retain(|change| change.old != change.new);
             }
-            let kept = quarantine.admit()?;
-            if ahead {
+            let keep_guard = quarantine.admit()?;
+            if log_ahead {
                 git.try_change(&changes)?;
             }
-            Ok((kept, changes))
+            Ok((keep_guard, changes))
         });
-        let (kept, changes) = taken.await?;
-        let told: Vec<_> =
+        let (keep_guard, changes) = result.await?;
+        let intended: Vec<_> =
             changes.iter().map(|change| (change.name.clone(), change.old, change.new)).collect();
         // From here on a handover waits for this change.
-        let begun = Begun::new(&hosted, id, &told)?;
+        let intent = Begun::new(&repository, id, &intended)?;
         self.heads.own_head(name)?;
-        if ahead {
-            self.acknowledgements.log_ahead(&hosted, &told, Some(from)).await?;
+        if log_ahead {
+            self.acknowledgements.log_ahead(&repository, &intended, Some(from)).await?;
         }
-        let git = hosted.git.clone();
+        let git = repository.git.clone();
         let changed = blocking(move || git.change(&changes)).await;
-        drop(kept);
+        drop(keep_guard);
         // If the change was logged ahead and has failed, the next update reverts it.
-        drop(begun);
+        drop(intent);
         self.wakeup.notify_one();
         changed?;
         if conflicts {
             tracing::warn!(repository = %name, node = %from.short(), "diverging changes are kept as conflicts");
         }
-        self.primary.log_changes(&hosted, false).await?;
+        self.primary.log_changes(&repository, false).await?;
         Ok(self.heads.repository_head(name)?.id)
     }
 }

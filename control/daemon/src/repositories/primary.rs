@@ -85,14 +85,14 @@ impl Primary {
                 primary: self.heads.node_called(&head.writer),
             });
         }
-        let hosted = self.registry.hosted(name);
-        if !hosted.git.dir().is_dir() {
+        let repository = self.registry.hosted(name);
+        if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
-        let mut log = hosted.log.lock().await;
+        let mut log = repository.log.lock().await;
         *log = Log::default();
-        let git = hosted.git.clone();
-        let look = move || {
+        let git = repository.git.clone();
+        let inspect = move || {
             std::thread::scope(|scope| {
                 // Replicas rely on the snapshot being complete.
                 let checked = scope.spawn(|| git.check_connected());
@@ -103,10 +103,10 @@ impl Primary {
                 joined(checked).map(|()| found)
             })
         };
-        let (format, refs, head) = blocking(look).await?;
-        let snapshot = self.exporter.write_snapshot(&hosted, None, format, &head, &refs, None).await?;
+        let (format, refs, head) = blocking(inspect).await?;
+        let snapshot = self.exporter.write_snapshot(&repository, None, format, &head, &refs, None).await?;
         log.refs = refs;
-        let next = Next {
+        let draft = Next {
             zones,
             acknowledgement,
             format,
@@ -116,7 +116,7 @@ impl Primary {
             changes: Vec::new(),
             snapshot,
         };
-        self.append(&hosted, &mut log, None, next).await?;
+        self.append(&repository, &mut log, None, draft).await?;
         tracing::info!(repository = %name, refs = log.refs.len(), "started the log of a repository");
         Ok(())
     }
@@ -124,28 +124,29 @@ impl Primary {
     /// Signs, stores and publishes the next update.
     pub(super) async fn append(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         log: &mut Log,
         head: Option<Head>,
-        next: Next,
+        draft: Next,
     ) -> Result<(), RepositoryError> {
-        if lock(&hosted.shown).handed_over.is_some_and(|(_, until)| Instant::now() < until) {
-            return Err(RepositoryError::Moving(hosted.name.clone()));
+        if lock(&repository.shown).handed_over.is_some_and(|(_, until)| Instant::now() < until) {
+            return Err(RepositoryError::Moving(repository.name.clone()));
         }
         // A primary restored from a backup can learn of its later updates at any time. Appending now would
         // fork the log.
         if head.is_some_and(|head| log.last.as_ref().is_none_or(|last| last.id != head.id)) {
             let reason = format!(
                 "`{}` has later updates that this node must fetch first: try again in a few seconds",
-                hosted.name
+                repository.name
             );
             return Err(RepositoryError::Refused(reason));
         }
-        let Next { zones, acknowledgement, format, head: points_to, pack, large, changes, snapshot } = next;
+        let Next { zones, acknowledgement, format, head: head_target, pack, large, changes, snapshot } =
+            draft;
         let update = Update {
             version: velo_git::UPDATE_VERSION,
             cluster: self.cluster_id,
-            repository: hosted.name.clone(),
+            repository: repository.name.clone(),
             epoch: head.map_or(0, |head| head.epoch),
             sequence: log.last.as_ref().map_or(0, |last| last.update.sequence) + 1,
             earlier: log.earlier(),
@@ -153,14 +154,14 @@ impl Primary {
             format,
             zones,
             acknowledgement,
-            head: points_to,
+            head: head_target,
             pack,
             large,
             changes,
             snapshot,
         };
         update.check().map_err(|error| {
-            RepositoryError::Refused(format!("`{}` cannot be logged: {error}", hosted.name))
+            RepositoryError::Refused(format!("`{}` cannot be logged: {error}", repository.name))
         })?;
         let entry = self.store.write_entry(&update).await?;
         let next_entry = Entry { primary: self.node, head: entry.blob };
@@ -170,113 +171,121 @@ impl Primary {
         }
         if let Some(etcd) = self.heads.etcd() {
             let before = head.map(|head| Entry { primary: self.node, head: head.id });
-            let mut done = etcd.change(&hosted.name, before, next_entry, None).await?;
-            if matches!(done, Err(None)) {
+            let mut result = etcd.change(&repository.name, before, next_entry, None).await?;
+            if matches!(result, Err(None)) {
                 // The repository was added before etcd was configured.
-                done = etcd.change(&hosted.name, None, next_entry, None).await?;
+                result = etcd.change(&repository.name, None, next_entry, None).await?;
             }
-            if let Err(found) = done {
+            if let Err(found) = result {
                 // This node's last update may be in etcd but unpublished. Reloading the log repairs that.
                 *log = Log::default();
                 let other = found.filter(|found| found.primary != self.node);
                 return Err(match other {
-                    Some(found) => self.heads.not_primary(&hosted.name, found.primary),
-                    None => RepositoryError::Moving(hosted.name.clone()),
+                    Some(found) => self.heads.not_primary(&repository.name, found.primary),
+                    None => RepositoryError::Moving(repository.name.clone()),
                 });
             }
         }
         let version = head.map_or(0, |head| head.version);
         // If this future is cancelled, the log stays empty and is reloaded.
         let known = std::mem::take(log);
-        let written = self.heads.publish(&hosted.name, entry.blob, version).await;
+        let written = self.heads.publish(&repository.name, entry.blob, version).await;
         *log = known;
         written?;
         log.advance(Link { id: entry.blob, signer: self.node, update });
-        self.registry.remember_standing(hosted, log).await
+        self.registry.remember_standing(repository, log).await
     }
 
     /// Logs the changes since the last update: those that the hook has reported, or those of `all` refs.
-    pub(super) async fn log_changes(&self, hosted: &Arc<Hosted>, all: bool) -> Result<(), RepositoryError> {
-        let mut log = hosted.log.lock().await;
-        let head = self.heads.own_head(&hosted.name)?;
-        self.follower.recall(hosted, &mut log, head).await?;
+    pub(super) async fn log_changes(
+        &self,
+        repository: &Arc<Hosted>,
+        all: bool,
+    ) -> Result<(), RepositoryError> {
+        let mut log = repository.log.lock().await;
+        let head = self.heads.own_head(&repository.name)?;
+        self.follower.recall(repository, &mut log, head).await?;
         loop {
             // Take the intents before reading the refs, so that a later change is handled in the next
             // iteration.
-            let (told, pending) = {
-                let intents = lock(&hosted.intents);
+            let (reported, pending) = {
+                let intents = lock(&repository.intents);
                 (intents.committed(), intents.pending())
             };
-            let names: BTreeSet<String> = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
-            self.publish_once(hosted, &mut log, &names, all, &pending).await?;
-            self.journal.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
-            if lock(&hosted.intents).committed().is_empty() {
+            let names: BTreeSet<String> =
+                reported.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
+            self.publish_once(repository, &mut log, &names, all, &pending).await?;
+            self.journal
+                .forget_intents(repository, reported.into_iter().map(|(key, _)| key).collect())
+                .await?;
+            if lock(&repository.intents).committed().is_empty() {
                 break;
             }
         }
         let last = log.last.as_ref().expect("recalled");
         // A former primary may be the only holder of its snapshot.
         if last.update.sequence - log.since >= SNAPSHOT_EVERY || log.since_by != Some(self.node) {
-            self.renew_snapshot(hosted, &mut log).await?;
+            self.renew_snapshot(repository, &mut log).await?;
         }
         Ok(())
     }
 
-    /// Logs the current values of the `told` refs, or of `all` refs. Other refs that are `pending` are
+    /// Logs the current values of the `reported` refs, or of `all` refs. Other refs that are `pending` are
     /// skipped.
     async fn publish_once(
         &self,
-        hosted: &Arc<Hosted>,
+        repository: &Arc<Hosted>,
         log: &mut Log,
-        told: &BTreeSet<String>,
+        reported: &BTreeSet<String>,
         all: bool,
         pending: &BTreeSet<String>,
     ) -> Result<(), RepositoryError> {
-        let (git, names) = (hosted.git.clone(), told.clone());
-        let (seen, points_to) = blocking(move || {
+        let (git, names) = (repository.git.clone(), reported.clone());
+        let (current, head_target) = blocking(move || {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             Ok((git.refs((!all).then_some(&names))?, git.head()))
         })
         .await?;
         let mut changes = if all {
-            RefChange::between(&log.refs, &seen)
+            RefChange::between(&log.refs, &current)
         } else {
-            let known = told.iter().filter_map(|name| Some((name.clone(), *log.refs.get(name)?))).collect();
-            RefChange::between(&known, &seen)
+            let known =
+                reported.iter().filter_map(|name| Some((name.clone(), *log.refs.get(name)?))).collect();
+            RefChange::between(&known, &current)
         };
-        changes.retain(|change| told.contains(&change.name) || !pending.contains(&change.name));
+        changes.retain(|change| reported.contains(&change.name) || !pending.contains(&change.name));
         if all {
-            let lost = keep_lost(&log.refs, told, &mut changes);
-            let before = std::mem::replace(&mut lock(&hosted.shown).lost, lost);
+            let lost = keep_lost(&log.refs, reported, &mut changes);
+            let before = std::mem::replace(&mut lock(&repository.shown).lost, lost);
             if let Some((gone, all)) = lost.filter(|_| before != lost) {
-                tracing::error!(repository = %hosted.name, gone, all, "refs have disappeared without a push; the log keeps them");
+                tracing::error!(repository = %repository.name, gone, all, "refs have disappeared without a push; the log keeps them");
             }
         }
         let last = &log.last.as_ref().expect("recalled").update;
-        if changes.is_empty() && last.head == points_to {
+        if changes.is_empty() && last.head == head_target {
             return Ok(());
         }
-        self.log_these(hosted, log, changes, points_to).await
+        self.log_these(repository, log, changes, head_target).await
     }
 
     /// Appends an update with these changes. Their objects must be in the repository.
     pub(super) async fn log_these(
         &self,
-        hosted: &Arc<Hosted>,
+        repository: &Arc<Hosted>,
         log: &mut Log,
         changes: Vec<RefChange>,
-        points_to: String,
+        head_target: String,
     ) -> Result<(), RepositoryError> {
         let changes = with_symbolic(&log.refs, changes);
-        let (pack, large) = self.exporter.pack_changes(hosted, log, &changes).await?;
+        let (pack, large) = self.exporter.pack_changes(repository, log, &changes).await?;
         let last = &log.last.as_ref().expect("recalled").update;
-        let next = Next { head: points_to, pack, large, changes, ..Next::after(last) };
-        let (refs, head) = (next.changes.len(), self.heads.own_head(&hosted.name)?);
-        self.append(hosted, log, Some(head), next).await?;
+        let draft = Next { head: head_target, pack, large, changes, ..Next::after(last) };
+        let (refs, head) = (draft.changes.len(), self.heads.own_head(&repository.name)?);
+        self.append(repository, log, Some(head), draft).await?;
         self.metrics.pushed_pack_bytes.inc_by(pack.map_or(0, |pack| pack.size_bytes));
         let last = log.last.as_ref().expect("just written");
         tracing::info!(
-            repository = %hosted.name,
+            repository = %repository.name,
             sequence = last.update.sequence,
             refs,
             pack_bytes = pack.map_or(0, |pack| pack.size_bytes),
@@ -288,17 +297,17 @@ impl Primary {
     /// Appends an update that refers to a new snapshot.
     pub(super) async fn renew_snapshot(
         &self,
-        hosted: &Arc<Hosted>,
+        repository: &Arc<Hosted>,
         log: &mut Log,
     ) -> Result<(), RepositoryError> {
-        let head = self.heads.own_head(&hosted.name)?;
+        let head = self.heads.own_head(&repository.name)?;
         let last = log.last.clone().expect("recalled");
-        let known = self.store.read_snapshot(&hosted.name, last.update.snapshot.blob).await.ok();
-        let (format, points_to) = (last.update.format, &last.update.head);
+        let known = self.store.read_snapshot(&repository.name, last.update.snapshot.blob).await.ok();
+        let (format, head_target) = (last.update.format, &last.update.head);
         let snapshot = self
             .exporter
-            .write_snapshot(hosted, Some(last.position()), format, points_to, &log.refs, known.as_ref())
+            .write_snapshot(repository, Some(last.position()), format, head_target, &log.refs, known.as_ref())
             .await?;
-        self.append(hosted, log, Some(head), Next { snapshot, ..Next::after(&last.update) }).await
+        self.append(repository, log, Some(head), Next { snapshot, ..Next::after(&last.update) }).await
     }
 }

@@ -45,11 +45,11 @@ impl Hosted {
     pub(super) fn show(&self, log: &Log) {
         let Some(last) = &log.last else { return };
         self.reached.send_replace(Reached::of(log));
-        let mut shown = lock(&self.shown);
-        (shown.sequence, shown.newest) = (last.update.sequence, last.update.sequence);
-        shown.acknowledgement = Some(last.update.acknowledgement);
+        let mut state = lock(&self.shown);
+        (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
+        state.acknowledgement = Some(last.update.acknowledgement);
         let from = log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
-        shown.conflicts = from.map(|(name, _)| name.clone()).collect();
+        state.conflicts = from.map(|(name, _)| name.clone()).collect();
     }
 }
 
@@ -135,7 +135,7 @@ impl Registry {
 
     /// Returns a repository, and registers it if it is new.
     pub(super) fn hosted(&self, name: &RepositoryName) -> Arc<Hosted> {
-        let mut here = lock(&self.here);
+        let mut repositories = lock(&self.here);
         let new = || {
             let path = self.repository_path(name);
             Arc::new(Hosted {
@@ -147,7 +147,7 @@ impl Registry {
                 shown: Mutex::default(),
             })
         };
-        Arc::clone(here.entry(name.clone()).or_insert_with(new))
+        Arc::clone(repositories.entry(name.clone()).or_insert_with(new))
     }
 
     /// Returns a repository if it is registered.
@@ -170,11 +170,11 @@ impl Registry {
         &self,
         removed_by: impl Fn(&RepositoryName) -> Option<NodeId>,
     ) -> Vec<(NodeId, Arc<Hosted>)> {
-        let mut here = lock(&self.here);
-        let idle = |hosted: &Hosted| !lock(&hosted.shown).busy;
-        let gone = here.iter().filter(|(_, hosted)| idle(hosted));
+        let mut repositories = lock(&self.here);
+        let idle = |repository: &Hosted| !lock(&repository.shown).busy;
+        let gone = repositories.iter().filter(|(_, repository)| idle(repository));
         let gone: Vec<_> = gone.filter_map(|(name, _)| Some((removed_by(name)?, name.clone()))).collect();
-        gone.into_iter().filter_map(|(writer, name)| Some((writer, here.remove(&name)?))).collect()
+        gone.into_iter().filter_map(|(writer, name)| Some((writer, repositories.remove(&name)?))).collect()
     }
 
     /// Returns the repositories that have a checkpoint.
@@ -187,15 +187,19 @@ impl Registry {
         let value = self.velod.metadata_get(STANDINGS, name.as_str().as_bytes()).await?;
         Ok(value
             .and_then(|value| postcard::from_bytes::<Standing>(&value).ok())
-            .map(|standing| standing.last))
+            .map(|checkpoint| checkpoint.last))
     }
 
     /// Stores the checkpoint of a repository and updates its status.
-    pub(super) async fn remember_standing(&self, hosted: &Hosted, log: &Log) -> Result<(), RepositoryError> {
+    pub(super) async fn remember_standing(
+        &self,
+        repository: &Hosted,
+        log: &Log,
+    ) -> Result<(), RepositoryError> {
         let Some(last) = &log.last else { return Ok(()) };
         let value = postcard::to_stdvec(&Standing { last: last.id }).expect("plain data");
-        self.velod.metadata_put(STANDINGS, hosted.name.as_str().as_bytes(), Some(value)).await?;
-        hosted.show(log);
+        self.velod.metadata_put(STANDINGS, repository.name.as_str().as_bytes(), Some(value)).await?;
+        repository.show(log);
         Ok(())
     }
 
@@ -209,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_long_been_passed_is_there() {
+    fn old_updates_count_as_applied() {
         let id = |number: u64| BlobId::of(&number.to_le_bytes());
         let reached = Reached { sequence: 20, ids: (12..=20).rev().map(id).collect() };
         let at = |sequence| Position { sequence, id: id(sequence) };

@@ -38,12 +38,12 @@ impl Cleanup {
     pub(super) fn give_up_removed(self: &Arc<Self>) {
         let Some(no_additions) = self.registry.try_block_additions().map(Arc::new) else { return };
         let gone = self.registry.take_removed(|name| self.heads.removed_by(name));
-        for (writer, hosted) in gone {
+        for (writer, repository) in gone {
             let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
             tokio::spawn(async move {
                 let _no_additions = no_additions;
-                if let Err(error) = this.clear_away(writer, &hosted).await {
-                    tracing::warn!(repository = %hosted.name, %error, "cannot clean up a removed repository");
+                if let Err(error) = this.clear_away(writer, &repository).await {
+                    tracing::warn!(repository = %repository.name, %error, "cannot clean up a removed repository");
                 }
             });
         }
@@ -51,68 +51,68 @@ impl Cleanup {
 
     /// Deletes a plain replica. A linked repository, the primary's copy and a copy with unlogged refs only
     /// lose their hooks.
-    async fn clear_away(&self, primary: NodeId, hosted: &Hosted) -> Result<(), RepositoryError> {
-        let mut log = hosted.log.lock().await;
+    async fn clear_away(&self, primary: NodeId, repository: &Hosted) -> Result<(), RepositoryError> {
+        let mut log = repository.log.lock().await;
         if log.last.is_none()
-            && let Ok(Some(last)) = self.registry.standing(&hosted.name).await
-            && let Ok(known) = self.store.load_log(&hosted.name, last, &[]).await
+            && let Ok(Some(last)) = self.registry.standing(&repository.name).await
+            && let Ok(known) = self.store.load_log(&repository.name, last, &[]).await
         {
             *log = known;
         }
         let followed = log.last.as_ref().is_some_and(|last| last.signer != self.node);
-        let (git, own) = (hosted.git.clone(), primary == self.node || !followed);
+        let (git, keep) = (repository.git.clone(), primary == self.node || !followed);
         let (known, name, data_dir) =
-            (log.refs.clone(), hosted.name.clone(), self.hooks.hook_command().data_dir);
-        let done = blocking(move || {
+            (log.refs.clone(), repository.name.clone(), self.hooks.hook_command().data_dir);
+        let result = blocking(move || {
             let path = git.dir();
-            let gone = |done: std::io::Result<()>| match done {
+            let ignore_missing = |result: std::io::Result<()>| match result {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     Err(GitError::Io { path: path.to_owned(), source: error })
                 }
                 _ => Ok(()),
             };
-            let elsewhere = path.is_symlink();
+            let is_link = path.is_symlink();
             // Refs that differ from the log were written here.
-            let own = own || !elsewhere && path.is_dir() && git.refs(None)? != known;
-            if !own && !elsewhere {
-                return gone(std::fs::remove_dir_all(path));
+            let keep = keep || !is_link && path.is_dir() && git.refs(None)? != known;
+            if !keep && !is_link {
+                return ignore_missing(std::fs::remove_dir_all(path));
             }
             let removed = if path.is_dir() { remove_hook(&git, &data_dir, &name) } else { Ok(()) };
-            if elsewhere {
-                gone(std::fs::remove_file(path))?;
+            if is_link {
+                ignore_missing(std::fs::remove_file(path))?;
             }
             removed
         });
         if let Some(last) = &log.last {
-            self.release_log(&hosted.name, last.id, &HashSet::new()).await;
+            self.release_log(&repository.name, last.id, &HashSet::new()).await;
         }
         *log = Log::default();
-        self.registry.remove_checkpoint(&hosted.name).await?;
-        done.await
+        self.registry.remove_checkpoint(&repository.name).await?;
+        result.await
     }
 
     /// Unpins the log before the newest snapshot once all reachable copies are past it. Later replicas start
     /// from the snapshot.
-    pub(super) async fn release_old(&self, hosted: &Hosted) -> Result<(), RepositoryError> {
+    pub(super) async fn release_old(&self, repository: &Hosted) -> Result<(), RepositoryError> {
         let (since, snapshot) = {
-            let log = hosted.log.lock().await;
+            let log = repository.log.lock().await;
             let Some(last) = &log.last else { return Ok(()) };
             (log.since, last.update.snapshot.blob)
         };
-        if lock(&hosted.shown).released >= since {
+        if lock(&repository.shown).released >= since {
             return Ok(());
         }
-        let copies = self.status.repository_status(&hosted.name).await?.copies;
+        let copies = self.status.repository_status(&repository.name).await?.copies;
         if copies.iter().any(|(_, copy)| copy.as_ref().map_or(true, |copy| copy.sequence < since)) {
             return Ok(());
         }
-        let snapshot = self.store.read_snapshot(&hosted.name, snapshot).await?;
+        let snapshot = self.store.read_snapshot(&repository.name, snapshot).await?;
         if let Some(last) = snapshot.last {
             // Unchanged packs belong to both snapshots.
             let kept = snapshot.content().map(|content| content.blob).collect();
-            self.release_log(&hosted.name, last, &kept).await;
+            self.release_log(&repository.name, last, &kept).await;
         }
-        lock(&hosted.shown).released = since;
+        lock(&repository.shown).released = since;
         Ok(())
     }
 
@@ -127,10 +127,10 @@ impl Cleanup {
     }
 
     /// Unpins the logs that this node wrote as a former primary, once a later snapshot covers them.
-    pub(super) async fn release_former(&self, hosted: &Hosted) -> Result<(), RepositoryError> {
-        let name = &hosted.name;
+    pub(super) async fn release_former(&self, repository: &Hosted) -> Result<(), RepositoryError> {
+        let name = &repository.name;
         let newest = {
-            let log = hosted.log.lock().await;
+            let log = repository.log.lock().await;
             let Some(last) = &log.last else { return Ok(()) };
             last.update.snapshot.blob
         };

@@ -57,65 +57,75 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Applies the missing updates. With `all`, also compares the refs that they do not change. Returns
+    /// Applies the missing updates. With `full_scan`, also compares the refs that they do not change. Returns
     /// whether local changes were kept as conflicts. Does nothing on the primary, whose refs are ahead of the
     /// log.
-    pub(super) async fn follow_log(&self, hosted: &Arc<Hosted>, all: bool) -> Result<bool, RepositoryError> {
-        let mut log = hosted.log.lock().await;
+    pub(super) async fn follow_log(
+        &self,
+        repository: &Arc<Hosted>,
+        full_scan: bool,
+    ) -> Result<bool, RepositoryError> {
+        let mut log = repository.log.lock().await;
         // Take the intents before reading the head: that head includes them, or no head ever will.
-        let told = lock(&hosted.intents).committed();
-        let head = self.heads.repository_head(&hosted.name)?;
+        let committed = lock(&repository.intents).committed();
+        let head = self.heads.repository_head(&repository.name)?;
         // The previous holder of the lock may have made this node the primary.
         if head.writer == self.node {
             return Ok(false);
         }
-        let from = self.store.log_sources(head.writer);
-        self.store.fetch_blobs(&hosted.name, "the newest update", &[(head.id, None)], &from).await?;
-        let newest = self.store.read_update(&hosted.name, head.id).await?;
-        let recalled = self.recall(hosted, &mut log, head).await;
-        lock(&hosted.shown).newest = newest.update.sequence;
-        if recalled.is_err() || log.last.is_none() || !hosted.git.dir().exists() {
-            if let Err(error) = recalled {
-                tracing::info!(repository = %hosted.name, %error, "the last state of this replica is unknown");
+        let sources = self.store.log_sources(head.writer);
+        self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &sources).await?;
+        let newest = self.store.read_update(&repository.name, head.id).await?;
+        let loaded = self.recall(repository, &mut log, head).await;
+        lock(&repository.shown).newest = newest.update.sequence;
+        if loaded.is_err() || log.last.is_none() || !repository.git.dir().exists() {
+            if let Err(error) = loaded {
+                tracing::info!(repository = %repository.name, %error, "the last state of this replica is unknown");
             }
             *log = Log::default();
         }
         // A former primary may have accepted changes that it never logged.
-        let all = all || log.last.as_ref().is_none_or(|last| last.signer == self.node);
-        let unlogged = told.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
-        let kept = self.advance_to(hosted, &mut log, head, newest, all, unlogged).await?;
-        self.journal.forget_intents(hosted, told.into_iter().map(|(key, _)| key).collect()).await?;
-        Ok(kept)
+        let full_scan = full_scan || log.last.as_ref().is_none_or(|last| last.signer == self.node);
+        let unlogged = committed.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
+        let has_conflicts = self.advance_to(repository, &mut log, head, newest, full_scan, unlogged).await?;
+        self.journal.forget_intents(repository, committed.into_iter().map(|(key, _)| key).collect()).await?;
+        Ok(has_conflicts)
     }
 
     /// Advances the repository from the end of `log` to the `newest` update. Returns whether local changes
     /// were kept as conflicts.
     async fn advance_to(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         log: &mut Log,
         head: Head,
         newest: Link,
-        mut all: bool,
+        mut full_scan: bool,
         unlogged: BTreeSet<String>,
     ) -> Result<bool, RepositoryError> {
-        let (from, there) = (self.store.log_sources(head.writer), hosted.git.dir().exists());
-        let seen =
+        let (sources, exists) = (self.store.log_sources(head.writer), repository.git.dir().exists());
+        let last_sequence =
             log.last.as_ref().filter(|last| last.update.epoch == head.epoch).map(|last| last.update.sequence);
-        let chain = Chain::begin(&self.cluster_id, &hosted.name, (head.writer, head.epoch), seen, newest);
-        let mut chain = chain.map_err(|source| self.refused(hosted, source))?;
-        let mut is_whole = false;
-        let mut way = match self.way(hosted, log, &mut chain, &from).await {
+        let chain = Chain::begin(
+            &self.cluster_id,
+            &repository.name,
+            (head.writer, head.epoch),
+            last_sequence,
+            newest,
+        );
+        let mut chain = chain.map_err(|source| self.refused(repository, source))?;
+        let mut is_complete = false;
+        let mut plan = match self.way(repository, log, &mut chain, &sources).await {
             // Old updates may be gone, or signed by an expired member. The newest snapshot is neither.
             Err(
                 RepositoryError::Missing { .. }
                 | RepositoryError::Update { source: UpdateError::Shape(UNKNOWN_SIGNER), .. },
             )
             | Ok(None) => {
-                all = true;
-                let snapshot = self.begin_from_snapshot(hosted, chain.head(), &from).await?;
+                full_scan = true;
+                let snapshot = self.begin_from_snapshot(repository, chain.head(), &sources).await?;
                 let position = snapshot.last.map(|id| Position { sequence: snapshot.sequence, id });
-                let links = self.links_since(hosted, &mut chain, position, &from).await?;
+                let links = self.links_since(repository, &mut chain, position, &sources).await?;
                 let changes_nothing = |update: &Update| {
                     update.changes.is_empty()
                         && update.content().next().is_none()
@@ -123,60 +133,60 @@ impl Follower {
                 };
                 // Encoded refs (symbolic or not UTF-8) are decoded only when refs are applied.
                 let plain = snapshot.refs.iter().all(|(name, _)| !name.starts_with(OWN));
-                is_whole = !there && plain && links.iter().all(|link| changes_nothing(&link.update));
+                is_complete = !exists && plain && links.iter().all(|link| changes_nothing(&link.update));
                 Way { base: snapshot.refs(), from: None, links, undone: BTreeSet::new() }
             }
-            way => way?.expect("not none"),
+            plan => plan?.expect("not none"),
         };
         // Changes that this node accepted as primary but did not log are kept as conflicts.
-        way.undone.extend(unlogged);
-        let applied = match is_whole {
+        plan.undone.extend(unlogged);
+        let applied = match is_complete {
             true => Applied::default(),
-            false => self.take_updates(hosted, &way, all, &from).await?,
+            false => self.take_updates(repository, &plan, full_scan, &sources).await?,
         };
         if let Some(own) = log.last.as_ref().filter(|last| last.signer == self.node) {
-            self.cleanup.remember_former(&hosted.name, own.id).await?;
+            self.cleanup.remember_former(&repository.name, own.id).await?;
         }
-        let mut next = Log { last: way.from, refs: way.base, since: log.since, since_by: log.since_by };
-        way.links.into_iter().for_each(|link| next.advance(link));
+        let mut next = Log { last: plan.from, refs: plan.base, since: log.since, since_by: log.since_by };
+        plan.links.into_iter().for_each(|link| next.advance(link));
         *log = next;
-        self.registry.remember_standing(hosted, log).await?;
+        self.registry.remember_standing(repository, log).await?;
         // Refs that this node lost as primary are restored now.
-        lock(&hosted.shown).lost = None;
+        lock(&repository.shown).lost = None;
         let last = log.last.as_ref().expect("the log has an end");
         if applied.changed > 0 {
-            tracing::info!(repository = %hosted.name, sequence = last.update.sequence, refs = applied.changed, "the replica is updated");
+            tracing::info!(repository = %repository.name, sequence = last.update.sequence, refs = applied.changed, "the replica is updated");
         }
-        for kept in &applied.kept {
-            tracing::warn!(repository = %hosted.name, kept, "a ref was changed here and elsewhere; its local value is kept");
+        for conflict in &applied.kept {
+            tracing::warn!(repository = %repository.name, kept = conflict, "a ref was changed here and elsewhere; its local value is kept");
         }
         Ok(!applied.kept.is_empty())
     }
 
-    fn refused(&self, hosted: &Hosted, source: ChainError) -> RepositoryError {
-        RepositoryError::Chain { name: hosted.name.clone(), source }
+    fn refused(&self, repository: &Hosted, source: ChainError) -> RepositoryError {
+        RepositoryError::Chain { name: repository.name.clone(), source }
     }
 
     /// Finds the steps from the local state to the head. Returns `None` if there is no common update.
     async fn way(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         log: &Log,
         chain: &mut Chain,
-        from: &[NodeId],
+        sources: &[NodeId],
     ) -> Result<Option<Way>, RepositoryError> {
         let Some(mut own) = log.last.clone() else { return Ok(None) };
         let (mut base, mut undone) = (log.refs.clone(), BTreeSet::new());
         loop {
             match chain.meets(Some(own.position())) {
                 Meeting::Joined => break,
-                Meeting::Further => self.extend(hosted, chain, from).await?,
+                Meeting::Further => self.extend(repository, chain, sources).await?,
                 // This node wrote the update as a primary that had been replaced.
                 Meeting::Apart => {
                     own.update.undo(&mut base);
                     undone.extend(own.update.changes.iter().map(|change| change.name.clone()));
                     let Some(before) = own.before() else { return Ok(None) };
-                    own = self.store.read_update(&hosted.name, before.id).await?;
+                    own = self.store.read_update(&repository.name, before.id).await?;
                 }
             }
         }
@@ -187,29 +197,29 @@ impl Follower {
     /// Fetches the next batch of older updates into the chain.
     async fn extend(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         chain: &mut Chain,
-        from: &[NodeId],
+        sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
         let wanted: Vec<BlobId> = chain.wanted().to_vec();
         let blobs: Vec<(BlobId, Option<u64>)> = wanted.iter().map(|id| (*id, None)).collect();
-        self.store.fetch_blobs(&hosted.name, "a part of the log", &blobs, from).await?;
+        self.store.fetch_blobs(&repository.name, "a part of the log", &blobs, sources).await?;
         for id in wanted {
-            let link = self.store.read_update(&hosted.name, id).await?;
-            chain.extend(link).map_err(|source| self.refused(hosted, source))?;
+            let link = self.store.read_update(&repository.name, id).await?;
+            chain.extend(link).map_err(|source| self.refused(repository, source))?;
         }
         Ok(())
     }
 
     async fn links_since(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         chain: &mut Chain,
         known: Option<Position>,
-        from: &[NodeId],
+        sources: &[NodeId],
     ) -> Result<Vec<Link>, RepositoryError> {
         while chain.meets(known) == Meeting::Further {
-            self.extend(hosted, chain, from).await?;
+            self.extend(repository, chain, sources).await?;
         }
         Ok(chain.after(known).cloned().collect())
     }
@@ -217,11 +227,11 @@ impl Follower {
     /// Fetches and installs the newest snapshot.
     async fn begin_from_snapshot(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         newest: &Link,
         from: &[NodeId],
     ) -> Result<Arc<Snapshot>, RepositoryError> {
-        let (name, began) = (&hosted.name, Instant::now());
+        let (name, start) = (&repository.name, Instant::now());
         let named = newest.update.snapshot;
         self.store.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], from).await?;
         let snapshot = self.store.read_snapshot(name, named.blob).await?;
@@ -232,7 +242,7 @@ impl Follower {
             sources.push(Source { file, offset_bytes });
         }
         let (path, hook, check) =
-            (hosted.git.dir().to_owned(), self.hooks.hook_command(), self.check_first_copy);
+            (repository.git.dir().to_owned(), self.hooks.hook_command(), self.check_first_copy);
         if path.is_symlink() && !path.exists() {
             return Err(RepositoryError::Refused(format!(
                 "the repository that {path} links to is gone: restore it, or delete the link so that this node fetches its own copy",
@@ -241,16 +251,16 @@ impl Follower {
         }
         let first = !path.exists();
         if first {
-            self.integrity.note_soundness(hosted, Some("")).await?;
+            self.integrity.note_soundness(repository, Some("")).await?;
         }
         let snapshot: Arc<Snapshot> = Arc::new(snapshot);
-        let laid = Arc::clone(&snapshot);
-        blocking(move || install(&path, &laid, &sources, &hook, check)).await?;
+        let installed = Arc::clone(&snapshot);
+        blocking(move || install(&path, &installed, &sources, &hook, check)).await?;
         if first && check {
-            self.integrity.note_soundness(hosted, None).await?;
+            self.integrity.note_soundness(repository, None).await?;
         }
         let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
-        let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(repository = %name, refs = snapshot.refs.len(), bytes, ms, "created a replica");
         Ok(snapshot)
     }
@@ -258,35 +268,35 @@ impl Follower {
     /// Fetches the packs of the updates, checks connectivity, and updates the refs.
     async fn take_updates(
         &self,
-        hosted: &Hosted,
-        way: &Way,
-        all: bool,
-        from: &[NodeId],
+        repository: &Hosted,
+        plan: &Way,
+        full_scan: bool,
+        sources: &[NodeId],
     ) -> Result<Applied, RepositoryError> {
-        let content = way.links.iter().flat_map(|link| link.update.content());
-        self.store.fetch_content(&hosted.name, "a pack", content, from).await?;
-        let packs: Vec<Named> = way.links.iter().filter_map(|link| link.update.pack).collect();
+        let content = plan.links.iter().flat_map(|link| link.update.content());
+        self.store.fetch_content(&repository.name, "a pack", content, sources).await?;
+        let packs: Vec<Named> = plan.links.iter().filter_map(|link| link.update.pack).collect();
         let mut files = Vec::with_capacity(packs.len());
         for pack in &packs {
             let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
             files.push((file, offset_bytes, pack.size_bytes));
         }
-        for link in &way.links {
-            self.store.put_large(&hosted.git, &link.update.large).await?;
+        for link in &plan.links {
+            self.store.put_large(&repository.git, &link.update.large).await?;
         }
-        let mut refs = way.base.clone();
-        way.links.iter().for_each(|link| link.update.apply(&mut refs));
-        let changed = way.links.iter().flat_map(|link| &link.update.changes).map(|change| &change.name);
-        let mut names: BTreeSet<String> = changed.chain(&way.undone).cloned().collect();
-        let last = way.links.last().or(way.from.as_ref());
+        let mut refs = plan.base.clone();
+        plan.links.iter().for_each(|link| link.update.apply(&mut refs));
+        let changed = plan.links.iter().flat_map(|link| &link.update.changes).map(|change| &change.name);
+        let mut names: BTreeSet<String> = changed.chain(&plan.undone).cloned().collect();
+        let last = plan.links.last().or(plan.from.as_ref());
         let head = last.map(|last| last.update.head.clone()).unwrap_or_default();
-        let (git, node, known) = (hosted.git.clone(), self.node.short(), way.base.clone());
+        let (git, node, known) = (repository.git.clone(), self.node.short(), plan.base.clone());
         blocking(move || {
-            if all {
+            if full_scan {
                 names.extend(refs.keys().cloned());
                 // Local conflict refs stay until the primary has them.
-                let own = format!("{CONFLICTS}{node}/");
-                names.extend(git.refs(None)?.into_keys().filter(|name| !name.starts_with(&own)));
+                let own_prefix = format!("{CONFLICTS}{node}/");
+                names.extend(git.refs(None)?.into_keys().filter(|name| !name.starts_with(&own_prefix)));
             }
             let wanted: BTreeMap<String, Option<Oid>> = names
                 .into_iter()
@@ -298,7 +308,7 @@ impl Follower {
                 quarantine.take(pack, *offset_bytes, *size_bytes)?;
             }
             quarantine.check(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
-            let kept = quarantine.admit()?;
+            let keep_guard = quarantine.admit()?;
             let applied = git.apply(&Wanted {
                 known: &known,
                 refs: wanted,
@@ -306,7 +316,7 @@ impl Follower {
                 node: &node,
                 stale: STALE_LOCK,
             })?;
-            drop(kept);
+            drop(keep_guard);
             Ok(applied)
         })
         .await
@@ -315,13 +325,13 @@ impl Follower {
     /// Applies the updates that a primary wrote after the backup from which it was restored. Otherwise it
     /// would log its old refs as changes, and all replicas would lose these pushes. Returns whether there
     /// were any.
-    async fn recover_own_updates(&self, hosted: &Hosted, log: &mut Log) -> Result<bool, RepositoryError> {
-        let name = &hosted.name;
+    async fn recover_own_updates(&self, repository: &Hosted, log: &mut Log) -> Result<bool, RepositoryError> {
+        let name = &repository.name;
         let Ok(head) = self.heads.own_head(name) else { return Ok(false) };
         if log.last.as_ref().is_some_and(|last| last.id == head.id) {
             return Ok(false);
         }
-        let Some(standing) = self.registry.standing(name).await?.filter(|last| *last != head.id) else {
+        let Some(checkpoint) = self.registry.standing(name).await?.filter(|last| *last != head.id) else {
             return Ok(false);
         };
         // A primary pins each update before publishing it. So a pinned head means that the node was killed
@@ -329,13 +339,13 @@ impl Follower {
         if self.store.is_pinned(head.id).await? {
             return Ok(false);
         }
-        let from = self.store.log_sources(self.node);
-        self.store.fetch_blobs(name, "the newest update", &[(head.id, None)], &from).await?;
+        let sources = self.store.log_sources(self.node);
+        self.store.fetch_blobs(name, "the newest update", &[(head.id, None)], &sources).await?;
         let newest = self.store.read_update(name, head.id).await?;
         tracing::warn!(repository = %name, sequence = newest.update.sequence, "this primary is behind its own log and fetches the later pushes");
         // If the old entries are gone, start from the newest snapshot.
-        *log = self.store.load_log(&hosted.name, standing, &from).await.unwrap_or_default();
-        self.advance_to(hosted, log, head, newest, false, BTreeSet::new()).await?;
+        *log = self.store.load_log(&repository.name, checkpoint, &sources).await.unwrap_or_default();
+        self.advance_to(repository, log, head, newest, false, BTreeSet::new()).await?;
         // The fetched updates are not pinned, so a new snapshot is due.
         log.since_by = None;
         Ok(true)
@@ -343,15 +353,15 @@ impl Follower {
 
     /// Returns this primary's last update. If the node was killed between writing an update to etcd and
     /// publishing it, it is published now.
-    async fn own_last(&self, hosted: &Hosted, head: Head) -> Result<BlobId, RepositoryError> {
+    async fn own_last(&self, repository: &Hosted, head: Head) -> Result<BlobId, RepositoryError> {
         let Some(etcd) = self.heads.etcd() else { return Ok(head.id) };
-        let found = etcd.read(&hosted.name).await?.filter(|found| found.primary == self.node);
+        let found = etcd.read(&repository.name).await?.filter(|found| found.primary == self.node);
         let Some(found) = found.filter(|found| found.head != head.id) else { return Ok(head.id) };
-        let next = self.store.read_update(&hosted.name, found.head).await?;
+        let next = self.store.read_update(&repository.name, found.head).await?;
         if next.before().map(|before| before.id) != Some(head.id) {
             return Ok(head.id);
         }
-        self.heads.publish(&hosted.name, next.id, head.version).await?;
+        self.heads.publish(&repository.name, next.id, head.version).await?;
         Ok(next.id)
     }
 
@@ -359,25 +369,26 @@ impl Follower {
     /// replica.
     pub(super) async fn recall(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         log: &mut Log,
         head: Head,
     ) -> Result<(), RepositoryError> {
-        if head.writer == self.node && self.recover_own_updates(hosted, log).await? || log.last.is_some() {
+        if head.writer == self.node && self.recover_own_updates(repository, log).await? || log.last.is_some()
+        {
             return Ok(());
         }
         let last = if head.writer == self.node {
-            Some(self.own_last(hosted, head).await?)
+            Some(self.own_last(repository, head).await?)
         } else {
-            self.registry.standing(&hosted.name).await?
+            self.registry.standing(&repository.name).await?
         };
         if let Some(last) = last {
-            *log = self.store.load_log(&hosted.name, last, &self.store.log_sources(head.writer)).await?;
+            *log = self.store.load_log(&repository.name, last, &self.store.log_sources(head.writer)).await?;
             if head.writer == self.node && !self.store.is_pinned(last).await? {
                 // The node fetched its own updates, but stopped before it wrote the next snapshot.
                 log.since_by = None;
             }
-            hosted.show(log);
+            repository.show(log);
         }
         Ok(())
     }

@@ -55,13 +55,13 @@ impl Scheduler {
     /// Loads the stored state of all local repositories, including those that were removed since.
     pub(super) async fn recall_hosted(&self) -> Result<(), RepositoryError> {
         for name in self.registry.stored_names().await? {
-            let hosted = self.registry.hosted(&name);
+            let repository = self.registry.hosted(&name);
             // The status may be requested before the log is loaded.
             if let Ok(Some(last)) = self.registry.standing(&name).await
                 && let Ok(last) = self.store.read_update(&name, last).await
             {
-                let mut shown = lock(&hosted.shown);
-                (shown.sequence, shown.newest) = (last.update.sequence, last.update.sequence);
+                let mut state = lock(&repository.shown);
+                (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
             }
         }
         self.journal.recall_intents(&self.registry).await?;
@@ -88,11 +88,11 @@ impl Scheduler {
         }
         loop {
             for (name, head) in self.heads.repository_heads() {
-                let hosted = self.registry.hosted(&name);
-                self.failover.look_after_primary(&hosted, head);
-                if self.is_due(&hosted, head) {
+                let repository = self.registry.hosted(&name);
+                self.failover.look_after_primary(&repository, head);
+                if self.is_due(&repository, head) {
                     let this = Arc::clone(&self);
-                    tokio::spawn(async move { this.work_on(hosted, head).await });
+                    tokio::spawn(async move { this.work_on(repository, head).await });
                 }
             }
             self.cleanup.give_up_removed();
@@ -104,137 +104,137 @@ impl Scheduler {
     }
 
     /// Returns whether work is due. If so, the repository is marked busy and the caller must do the work.
-    fn is_due(&self, hosted: &Hosted, head: Head) -> bool {
+    fn is_due(&self, repository: &Hosted, head: Head) -> bool {
         let primary = head.writer == self.node;
-        let (told, held) = {
-            let intents = lock(&hosted.intents);
-            let told = !intents.committed().is_empty() || primary && intents.is_abandoned();
+        let (reported, held) = {
+            let intents = lock(&repository.intents);
+            let reported = !intents.committed().is_empty() || primary && intents.is_abandoned();
             // While another node takes over, nothing is added to the log.
-            (told, intents.is_held() || primary && intents.is_closed())
+            (reported, intents.is_held() || primary && intents.is_closed())
         };
-        let mut shown = lock(&hosted.shown);
+        let mut state = lock(&repository.shown);
         let now = Instant::now();
-        let behind = !primary && shown.seen != Some(head.id);
+        let behind = !primary && state.seen != Some(head.id);
         if behind {
-            shown.behind_since.get_or_insert(now);
+            state.behind_since.get_or_insert(now);
         }
-        let scan = shown.scanned.is_none_or(|at| at.elapsed() >= SCAN);
-        let waits = held || shown.busy || shown.again.is_some_and(|again| now < again);
-        let due = (behind || told || scan) && !waits;
-        shown.busy |= due;
+        let scan = state.scanned.is_none_or(|at| at.elapsed() >= SCAN);
+        let blocked = held || state.busy || state.again.is_some_and(|retry_at| now < retry_at);
+        let due = (behind || reported || scan) && !blocked;
+        state.busy |= due;
         due
     }
 
-    async fn work_on(self: Arc<Self>, hosted: Arc<Hosted>, head: Head) {
-        let scan = lock(&hosted.shown).scanned.is_none_or(|at| at.elapsed() >= SCAN);
-        let done = if head.writer == self.node {
-            self.serve_primary(&hosted, scan).await
+    async fn work_on(self: Arc<Self>, repository: Arc<Hosted>, head: Head) {
+        let scan = lock(&repository.shown).scanned.is_none_or(|at| at.elapsed() >= SCAN);
+        let result = if head.writer == self.node {
+            self.serve_primary(&repository, scan).await
         } else {
-            self.serve_replica(&hosted, scan).await
+            self.serve_replica(&repository, scan).await
         };
         // If the primary has changed meanwhile, the full scan must be repeated.
         let same_primary =
-            self.heads.repository_head(&hosted.name).is_ok_and(|now| now.writer == head.writer);
-        let mut shown = lock(&hosted.shown);
-        shown.busy = false;
-        match done {
+            self.heads.repository_head(&repository.name).is_ok_and(|now| now.writer == head.writer);
+        let mut state = lock(&repository.shown);
+        state.busy = false;
+        match result {
             Ok(()) => {
-                (shown.problem, shown.failing_since) = (None, None);
-                (shown.again, shown.pauses) = (None, None);
-                (shown.seen, shown.behind_since) = (Some(head.id), None);
+                (state.problem, state.failing_since) = (None, None);
+                (state.again, state.pauses) = (None, None);
+                (state.seen, state.behind_since) = (Some(head.id), None);
                 if scan && same_primary {
-                    shown.scanned = Some(Instant::now());
+                    state.scanned = Some(Instant::now());
                 }
             }
             Err(error) => {
-                shown.failing_since.get_or_insert_with(Instant::now);
+                state.failing_since.get_or_insert_with(Instant::now);
                 let text = error.to_string();
-                if shown.problem.as_ref() != Some(&text) {
-                    tracing::warn!(repository = %hosted.name, error = text, "cannot synchronise a repository; retrying");
+                if state.problem.as_ref() != Some(&text) {
+                    tracing::warn!(repository = %repository.name, error = text, "cannot synchronise a repository; retrying");
                 }
-                shown.problem = Some(text);
-                let pauses = shown.pauses.get_or_insert(Backoff::new(PAUSES[0], PAUSES[1]));
-                let pause = pauses.pause();
-                shown.again = Some(Instant::now() + pause);
+                state.problem = Some(text);
+                let backoff = state.pauses.get_or_insert(Backoff::new(PAUSES[0], PAUSES[1]));
+                let pause = backoff.pause();
+                state.again = Some(Instant::now() + pause);
             }
         }
-        drop(shown);
+        drop(state);
         self.wakeup.notify_one();
     }
 
-    async fn serve_primary(&self, hosted: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
-        if !hosted.git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(hosted.name.clone()));
+    async fn serve_primary(&self, repository: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
+        if !repository.git.dir().is_dir() {
+            return Err(RepositoryError::NotHere(repository.name.clone()));
         }
-        let finished = self.journal.finish_intents(hosted).await?;
-        self.primary.log_changes(hosted, scan || finished).await?;
+        let finished = self.journal.finish_intents(repository).await?;
+        self.primary.log_changes(repository, scan || finished).await?;
         if scan {
-            self.hooks.renew_hooks(hosted).await;
-            self.cleanup.release_old(hosted).await?;
-            self.cleanup.release_former(hosted).await?;
-            let git = hosted.git.clone();
+            self.hooks.renew_hooks(repository).await;
+            self.cleanup.release_old(repository).await?;
+            self.cleanup.release_former(repository).await?;
+            let git = repository.git.clone();
             let removed = blocking(move || {
                 ObjectIndex::new(&git).renew_index().map(|_| RefLocks::new(&git).unlock_abandoned())
             })
             .await?;
             if removed > 0 {
-                tracing::info!(repository = %hosted.name, removed, "removed locks that killed processes had left");
+                tracing::info!(repository = %repository.name, removed, "removed locks that killed processes had left");
             }
         }
         Ok(())
     }
 
-    async fn serve_replica(&self, hosted: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
-        let new = !hosted.git.dir().exists();
-        if new && !self.is_wanted_here(hosted, scan).await? {
+    async fn serve_replica(&self, repository: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
+        let new = !repository.git.dir().exists();
+        if new && !self.is_wanted_here(repository, scan).await? {
             return Ok(());
         }
         // A primary follows a new one only if etcd agrees.
-        let own = !new && self.was_primary(hosted).await;
-        if own || !new && scan {
-            match self.takeovers.reclaim(hosted).await {
+        let was_primary = !new && self.was_primary(repository).await;
+        if was_primary || !new && scan {
+            match self.takeovers.reclaim(repository).await {
                 Ok(true) => return Ok(()),
-                Err(error) if own => return Err(error),
+                Err(error) if was_primary => return Err(error),
                 _ => {}
             }
         }
-        let kept = self.follower.follow_log(hosted, scan).await?;
+        let has_conflicts = self.follower.follow_log(repository, scan).await?;
         // This node may have become the primary while it waited for the log.
-        if self.heads.repository_head(&hosted.name)?.writer == self.node {
+        if self.heads.repository_head(&repository.name)?.writer == self.node {
             return Ok(());
         }
         if new {
-            tokio::spawn(Arc::clone(&self.integrity).check_behind(Arc::clone(hosted)));
+            tokio::spawn(Arc::clone(&self.integrity).check_behind(Arc::clone(repository)));
         }
-        if scan || kept {
-            self.offers.offer_conflicts(hosted).await?;
+        if scan || has_conflicts {
+            self.offers.offer_conflicts(repository).await?;
         }
         if scan {
-            self.hooks.renew_hooks(hosted).await;
-            self.cleanup.release_former(hosted).await?;
-            let git = hosted.git.clone();
+            self.hooks.renew_hooks(repository).await;
+            self.cleanup.release_former(repository).await?;
+            let git = repository.git.clone();
             blocking(move || git.tidy().and_then(|()| ObjectIndex::new(&git).renew_index())).await?;
         }
         Ok(())
     }
 
     /// Returns whether this node signed the last applied update.
-    async fn was_primary(&self, hosted: &Hosted) -> bool {
-        hosted.log.lock().await.last.as_ref().is_some_and(|last| last.signer == self.node)
+    async fn was_primary(&self, repository: &Hosted) -> bool {
+        repository.log.lock().await.last.as_ref().is_some_and(|last| last.signer == self.node)
     }
 
     /// Returns whether this node's zone keeps replicas. That needs the newest update, so a negative result is
     /// cached until the next scan.
-    async fn is_wanted_here(&self, hosted: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
-        if lock(&hosted.shown).elsewhere && !scan {
+    async fn is_wanted_here(&self, repository: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
+        if lock(&repository.shown).elsewhere && !scan {
             return Ok(false);
         }
-        let head = self.heads.repository_head(&hosted.name)?;
+        let head = self.heads.repository_head(&repository.name)?;
         let from = self.store.log_sources(head.writer);
-        self.store.fetch_blobs(&hosted.name, "the newest update", &[(head.id, None)], &from).await?;
-        let zones = self.store.read_update(&hosted.name, head.id).await?.update.zones;
+        self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &from).await?;
+        let zones = self.store.read_update(&repository.name, head.id).await?.update.zones;
         let wanted = zones.is_empty() || zones.contains(&self.cluster.profile.zone);
-        lock(&hosted.shown).elsewhere = !wanted;
+        lock(&repository.shown).elsewhere = !wanted;
         Ok(wanted)
     }
 }

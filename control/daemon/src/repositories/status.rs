@@ -43,26 +43,26 @@ pub(super) struct StatusReporter {
 impl StatusReporter {
     /// Returns the status of the local copy, if there is one.
     pub(super) fn repository_copy(&self, name: &RepositoryName) -> Option<Copy> {
-        let hosted = self.registry.find(name)?;
-        let shown = lock(&hosted.shown);
-        if !hosted.git.dir().is_dir() && shown.problem.is_none() {
+        let repository = self.registry.find(name)?;
+        let state = lock(&repository.shown);
+        if !repository.git.dir().is_dir() && state.problem.is_none() {
             return None;
         }
         // A damaged copy reports sequence 0, so that failover skips it, even on nodes of version 0.1.0.
-        let sequence = if shown.damage.is_some() { 0 } else { shown.sequence };
+        let sequence = if state.damage.is_some() { 0 } else { state.sequence };
         let lost = || {
-            let (gone, all) = shown.lost?;
+            let (gone, all) = state.lost?;
             Some(format!("{gone} of {all} refs have disappeared here without a push; the replicas keep them"))
         };
         Some(Copy {
             sequence,
-            behind_updates: shown.newest.saturating_sub(sequence),
-            behind_ms: shown
+            behind_updates: state.newest.saturating_sub(sequence),
+            behind_ms: state
                 .behind_since
                 .map_or(0, |since| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)),
-            acknowledgement: shown.acknowledgement.unwrap_or_default(),
-            problem: shown.damage.clone().or_else(lost).or_else(|| shown.problem.clone()),
-            conflicts: shown.conflicts.iter().take(MOST_CONFLICTS).cloned().collect(),
+            acknowledgement: state.acknowledgement.unwrap_or_default(),
+            problem: state.damage.clone().or_else(lost).or_else(|| state.problem.clone()),
+            conflicts: state.conflicts.iter().take(MOST_CONFLICTS).cloned().collect(),
         })
     }
 
@@ -82,7 +82,7 @@ impl StatusReporter {
     ) -> Result<Whereabouts, RepositoryError> {
         let primary = self.heads.repository_head(name)?.writer;
         let others = self.cluster.reachable();
-        let asked = others.into_iter().map(|node| async move {
+        let responses = others.into_iter().map(|node| async move {
             let copy =
                 self.client.ask_repository(node, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
             match copy {
@@ -91,22 +91,22 @@ impl StatusReporter {
                 Err(reason) => Some((node, Err(reason))),
             }
         });
-        let asked: Vec<_> = stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
+        let responses: Vec<_> = stream::iter(responses).buffer_unordered(AT_ONCE).collect().await;
         let own = self.repository_copy(name).map(|copy| (self.node, Ok(copy)));
-        let mut copies: Vec<_> = own.into_iter().chain(asked.into_iter().flatten()).collect();
+        let mut copies: Vec<_> = own.into_iter().chain(responses.into_iter().flatten()).collect();
         copies.sort_by_key(|(node, _)| (*node != primary, *node));
         Ok(Whereabouts { primary, copies })
     }
 
     /// Returns the problems of the local repositories, each with its remedy.
     pub(super) fn repository_problems(&self) -> Vec<(Severity, String)> {
-        let mut found = Vec::new();
+        let mut problems = Vec::new();
         for (name, head) in self.heads.repository_heads() {
-            let Some(hosted) = self.registry.find(&name) else { continue };
-            let (path, primary) = (hosted.git.dir(), head.writer == self.node);
+            let Some(repository) = self.registry.find(&name) else { continue };
+            let (path, primary) = (repository.git.dir(), head.writer == self.node);
             if primary && !path.is_dir() {
                 let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
-                found.push((
+                problems.push((
                     Severity::Error,
                     format!(
                         "the repository `{name}`, whose primary is this node, is gone from {}: restore it (check that its disk is mounted), or run `velo repo promote --force {name}` on a node that has a replica; the replicas keep what they have",
@@ -115,9 +115,9 @@ impl StatusReporter {
                 ));
                 continue;
             }
-            let shown = lock(&hosted.shown);
-            if let Some((gone, all)) = shown.lost.filter(|_| primary) {
-                found.push((
+            let state = lock(&repository.shown);
+            if let Some((gone, all)) = state.lost.filter(|_| primary) {
+                problems.push((
                     Severity::Error,
                     format!(
                         "{gone} of {all} refs of the repository `{name}` have disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
@@ -125,17 +125,17 @@ impl StatusReporter {
                     ),
                 ));
             }
-            let lasts = shown.failing_since.is_some_and(|since| since.elapsed() >= LASTING);
-            if let Some(damage) = &shown.damage {
+            let persists = state.failing_since.is_some_and(|since| since.elapsed() >= LASTING);
+            if let Some(damage) = &state.damage {
                 let text = format!(
                     "the repository `{name}` is damaged on this node ({damage}): repair it, then run `velo repo verify {name}`"
                 );
-                found.push((Severity::Error, text));
-            } else if let Some(problem) = shown.problem.as_ref().filter(|_| lasts) {
+                problems.push((Severity::Error, text));
+            } else if let Some(problem) = state.problem.as_ref().filter(|_| persists) {
                 let severity = if primary { Severity::Error } else { Severity::Warning };
-                found.push((severity, format!("the repository `{name}`: {problem}")));
+                problems.push((severity, format!("the repository `{name}`: {problem}")));
             }
         }
-        found
+        problems
     }
 }

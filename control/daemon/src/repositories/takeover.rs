@@ -67,78 +67,78 @@ impl Takeovers {
         to: NodeId,
         name: &RepositoryName,
     ) -> Result<BlobId, RepositoryError> {
-        let hosted = self.registry.hosted(name);
-        self.reclaim(&hosted).await?;
-        let taken = lock(&hosted.shown).handed_over;
-        if taken.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
+        let repository = self.registry.hosted(name);
+        self.reclaim(&repository).await?;
+        let successor = lock(&repository.shown).handed_over;
+        if successor.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
             return Err(RepositoryError::Moving(name.clone()));
         }
         // The same successor may repeat its request.
-        lock(&hosted.shown).handed_over = None;
-        let handed_over = self.log_and_close(&hosted, to).await;
+        lock(&repository.shown).handed_over = None;
+        let handed_over = self.log_and_close(&repository, to).await;
         if handed_over.is_err() {
-            lock(&hosted.intents).closed = None;
+            lock(&repository.intents).closed = None;
         }
         handed_over
     }
 
-    async fn log_and_close(&self, hosted: &Arc<Hosted>, to: NodeId) -> Result<BlobId, RepositoryError> {
-        let began = Instant::now();
-        while began.elapsed() < HAND_OVER {
+    async fn log_and_close(&self, repository: &Arc<Hosted>, to: NodeId) -> Result<BlobId, RepositoryError> {
+        let start = Instant::now();
+        while start.elapsed() < HAND_OVER {
             // Logging may take long; the caller waits no longer than this.
-            lock(&hosted.intents).closed = Some(Instant::now() + HAND_OVER);
-            while lock(&hosted.intents).is_busy() && began.elapsed() < CLOSED / 2 {
+            lock(&repository.intents).closed = Some(Instant::now() + HAND_OVER);
+            while lock(&repository.intents).is_busy() && start.elapsed() < CLOSED / 2 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            if lock(&hosted.intents).is_busy() {
+            if lock(&repository.intents).is_busy() {
                 // The process of a pending transaction may be dead.
-                self.journal.finish_intents(hosted).await?;
+                self.journal.finish_intents(repository).await?;
             }
-            if lock(&hosted.intents).is_busy() {
+            if lock(&repository.intents).is_busy() {
                 break;
             }
-            self.primary.log_changes(hosted, true).await?;
+            self.primary.log_changes(repository, true).await?;
             // The lock keeps other writers out. A concurrent takeover by this node may have allowed changes
             // again.
-            let _log = hosted.log.lock().await;
-            let last = self.heads.own_head(&hosted.name)?.id;
+            let _log = repository.log.lock().await;
+            let last = self.heads.own_head(&repository.name)?.id;
             let all_logged = {
-                let mut intents = lock(&hosted.intents);
+                let mut intents = lock(&repository.intents);
                 let all = intents.is_closed() && !intents.is_busy() && intents.committed().is_empty();
                 intents.closed = Some(Instant::now() + CLOSED);
                 all
             };
             if all_logged {
-                lock(&hosted.shown).handed_over = Some((to, std::time::Instant::now() + CLOSED));
+                lock(&repository.shown).handed_over = Some((to, std::time::Instant::now() + CLOSED));
                 return Ok(last);
             }
         }
-        Err(RepositoryError::Busy(hosted.name.clone()))
+        Err(RepositoryError::Busy(repository.name.clone()))
     }
 
     /// Makes this node the primary.
     pub(super) async fn promote_repository(
         &self,
         name: &RepositoryName,
-        manner: Manner,
+        mode: Manner,
     ) -> Result<(), RepositoryError> {
         let (before, primary) = self.heads.primary_now(name).await?;
         if before.writer == self.node && primary == self.node {
             return Ok(());
         }
-        let hosted = self.registry.hosted(name);
-        if !hosted.git.dir().is_dir() {
+        let repository = self.registry.hosted(name);
+        if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
-        if self.reclaim(&hosted).await? {
+        if self.reclaim(&repository).await? {
             return Ok(());
         }
         // This may take long, so it comes before the primary stops accepting pushes.
-        self.integrity.make_sure_it_is_sound(&hosted).await?;
+        self.integrity.make_sure_it_is_sound(&repository).await?;
         // Probe first, so that an unreachable primary does not cost the long handover timeout.
-        let there =
+        let probe =
             self.client.ask_repository(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
-        let handed_over = match there {
+        let handed_over = match probe {
             Ok(_) => {
                 self.client
                     .ask_repository(primary, RepositoryRequest::HandOver(name.clone()), HAND_OVER)
@@ -146,19 +146,19 @@ impl Takeovers {
             }
             Err(reason) => Err(reason),
         };
-        let began = Instant::now();
+        let start = Instant::now();
         // Let Git finish the pushes that this node has forwarded.
-        while lock(&hosted.intents).is_held() && began.elapsed() < CLOSED / 4 {
+        while lock(&repository.intents).is_held() && start.elapsed() < CLOSED / 4 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let mut whole = None;
+        let mut handed_over_head = None;
         match handed_over {
             Ok(RepositoryResponse::Last(last)) => {
-                whole = Some(last);
+                handed_over_head = Some(last);
                 self.heads.wait_for_name(name, last, primary).await?;
-                _ = self.follower.follow_log(&hosted, false).await?;
+                _ = self.follower.follow_log(&repository, false).await?;
             }
-            Err(reason) if manner == Manner::Asked => {
+            Err(reason) if mode == Manner::Asked => {
                 let primary = self.heads.node_called(&primary);
                 return Err(RepositoryError::Silent { name: name.clone(), primary, why: reason });
             }
@@ -167,14 +167,14 @@ impl Takeovers {
             _ => {
                 // A local failure, such as a ref lock, must not drop updates that have arrived. After other
                 // errors, continue with the current state.
-                let followed = self.follower.follow_log(&hosted, false).await;
+                let followed = self.follower.follow_log(&repository, false).await;
                 if let Err(error @ (RepositoryError::Git(_) | RepositoryError::Velod(_))) = followed {
                     return Err(error);
                 }
             }
         }
-        let mut log = hosted.log.lock().await;
-        self.follower.recall(&hosted, &mut log, before).await?;
+        let mut log = repository.log.lock().await;
+        self.follower.recall(&repository, &mut log, before).await?;
         let last = log.position().ok_or_else(|| RepositoryError::NotHere(name.clone()))?;
         let head = self.heads.repository_head(name)?;
         if head.writer == self.node && before.writer != self.node {
@@ -182,36 +182,38 @@ impl Takeovers {
             return Ok(());
         }
         // This node must have the complete log before the former primary accepts pushes again.
-        let all = |whole| whole == last.id && head.id == last.id && began.elapsed() <= CLOSED / 2;
-        if !whole.is_none_or(all) {
+        let all = |handed_over_head| {
+            handed_over_head == last.id && head.id == last.id && start.elapsed() <= CLOSED / 2
+        };
+        if !handed_over_head.is_none_or(all) {
             return Err(RepositoryError::Busy(name.clone()));
         }
         if let Some(etcd) = self.heads.etcd() {
             let found = etcd.read(name).await?;
             let next = Entry { primary: self.node, head: last.id };
-            if manner == Manner::Alone && found.is_some_and(|found| found.head != last.id) {
+            if mode == Manner::Alone && found.is_some_and(|found| found.head != last.id) {
                 return Err(RepositoryError::Refused(format!(
                     "the newest update of `{name}` has not reached this node: `velo repo promote --force {name}` continues without it"
                 )));
             }
             let other = found.map(|found| found.primary).filter(|primary| *primary != self.node);
-            let absent = other.filter(|_| manner == Manner::Alone);
-            if let Err(left) = etcd.change(name, found, next, absent.as_ref()).await? {
-                if absent.is_some() && left == found {
+            let absent = other.filter(|_| mode == Manner::Alone);
+            if let Err(current) = etcd.change(name, found, next, absent.as_ref()).await? {
+                if absent.is_some() && current == found {
                     return Err(RepositoryError::Refused(
                         "it contacted etcd in the last few seconds".to_owned(),
                     ));
                 }
-                let primary = left.map_or(primary, |left| left.primary);
+                let primary = current.map_or(primary, |current| current.primary);
                 return Err(self.heads.not_primary(name, primary));
             }
         }
-        self.begin_as_primary(&hosted, last.id, head.version).await?;
+        self.begin_as_primary(&repository, last.id, head.version).await?;
         tracing::warn!(repository = %name, sequence = last.sequence, "this node is the primary now");
         // The former primary may be the only holder of the log so far.
-        self.primary.renew_snapshot(&hosted, &mut log).await?;
+        self.primary.renew_snapshot(&repository, &mut log).await?;
         // Force a full scan, which logs local refs that the log lacks.
-        lock(&hosted.shown).scanned = None;
+        lock(&repository.shown).scanned = None;
         self.wakeup.notify_one();
         Ok(())
     }
@@ -219,25 +221,25 @@ impl Takeovers {
     /// Takes over the log's name. This node accepts pushes from then on, even right after a handover.
     async fn begin_as_primary(
         &self,
-        hosted: &Hosted,
+        repository: &Hosted,
         update: BlobId,
         version: u64,
     ) -> Result<(), RepositoryError> {
-        lock(&hosted.intents).closed = None;
-        lock(&hosted.shown).handed_over = None;
-        self.heads.take_over(&hosted.name, update, version).await
+        lock(&repository.intents).closed = None;
+        lock(&repository.shown).handed_over = None;
+        self.heads.take_over(&repository.name, update, version).await
     }
 
     /// Takes over the log's name if etcd lists this node as primary but the name does not. That happens after
     /// a crash during a takeover, or after two takeovers during a partition. Returns whether the name is now
     /// this node's again.
-    pub(super) async fn reclaim(&self, hosted: &Arc<Hosted>) -> Result<bool, RepositoryError> {
+    pub(super) async fn reclaim(&self, repository: &Arc<Hosted>) -> Result<bool, RepositoryError> {
         let Some(etcd) = self.heads.etcd() else { return Ok(false) };
-        let name = &hosted.name;
+        let name = &repository.name;
         if self.heads.repository_head(name)?.writer == self.node {
             return Ok(false);
         }
-        let mut log = hosted.log.lock().await;
+        let mut log = repository.log.lock().await;
         let Some(found) = etcd.read(name).await?.filter(|found| found.primary == self.node) else {
             return Ok(false);
         };
@@ -247,11 +249,13 @@ impl Takeovers {
             return Ok(true);
         }
         if log.position().is_none_or(|last| last.id != found.head) {
-            *log =
-                self.store.load_log(&hosted.name, found.head, &self.store.log_sources(head.writer)).await?;
+            *log = self
+                .store
+                .load_log(&repository.name, found.head, &self.store.log_sources(head.writer))
+                .await?;
         }
-        self.begin_as_primary(hosted, found.head, head.version).await?;
+        self.begin_as_primary(repository, found.head, head.version).await?;
         tracing::warn!(repository = %name, "this node is the primary according to etcd");
-        self.primary.renew_snapshot(hosted, &mut log).await.map(|()| true)
+        self.primary.renew_snapshot(repository, &mut log).await.map(|()| true)
     }
 }

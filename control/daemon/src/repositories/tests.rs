@@ -20,8 +20,8 @@ use crate::tests::{Node, cluster, cluster_of, until};
 
 fn git(dir: &Path, arguments: &[&str]) -> String {
     let mut command = Command::new("git");
-    for who in ["AUTHOR", "COMMITTER"] {
-        command.env(format!("GIT_{who}_NAME"), "A").env(format!("GIT_{who}_EMAIL"), "a@b");
+    for role in ["AUTHOR", "COMMITTER"] {
+        command.env(format!("GIT_{role}_NAME"), "A").env(format!("GIT_{role}_EMAIL"), "a@b");
     }
     let output = command.arg("-C").arg(dir).args(arguments).output().expect("git is installed");
     assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -93,7 +93,7 @@ impl Pair {
     }
 
     /// Publishes an invalid update, and returns the replica's error.
-    async fn refuse(&self, harm: impl FnOnce(&mut Update)) -> String {
+    async fn refuse(&self, corrupt: impl FnOnce(&mut Update)) -> String {
         let (name, before) = ("x".parse().expect("a name"), git(&self.copy, &["for-each-ref"]));
         let primary: &Arc<Services> = &self.nodes[0].services;
         let last =
@@ -103,7 +103,7 @@ impl Pair {
         update.sequence += 1;
         update.earlier.insert(0, last.id);
         update.pack = None;
-        harm(&mut update);
+        corrupt(&mut update);
         let entry = primary.repositories.scheduler.store.write_entry(&update).await.expect("written");
         self.point(entry.blob).await;
         let error = self.follow().await.expect_err("it does harm").to_string();
@@ -120,30 +120,30 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn what_does_harm_is_refused_by_name_and_changes_nothing() {
+async fn invalid_updates_are_rejected_and_change_nothing() {
     let pair = pair().await;
     let next = commit(&pair.origin, "two");
     let main = |update: &mut Update, name: &str, oid| {
         update.changes = vec![RefChange { name: name.to_owned(), old: None, new: Some(oid) }];
     };
     for name in ["../../x", "refs/heads/a b"] {
-        let said = pair.refuse(|update| main(update, name, next)).await;
-        assert!(said.contains(name), "{said}");
+        let message = pair.refuse(|update| main(update, name, next)).await;
+        assert!(message.contains(name), "{message}");
     }
-    let said = pair.refuse(|update| main(update, "refs/heads/next", next)).await;
-    assert!(said.contains("git"), "its objects are nowhere: {said}");
-    let said = pair.refuse(|update| update.sequence += 5).await;
-    assert!(said.contains("does not name the updates before it"), "{said}");
-    let said = pair.refuse(|update| update.cluster = [0; 32]).await;
-    assert!(said.contains("another repository or cluster"), "{said}");
+    let message = pair.refuse(|update| main(update, "refs/heads/next", next)).await;
+    assert!(message.contains("git"), "its objects are nowhere: {message}");
+    let message = pair.refuse(|update| update.sequence += 5).await;
+    assert!(message.contains("does not name the updates before it"), "{message}");
+    let message = pair.refuse(|update| update.cluster = [0; 32]).await;
+    assert!(message.contains("another repository or cluster"), "{message}");
     let garbage = lock(&pair.nodes[0].velod.state).store(b"PACK, or not");
-    let said = pair
+    let message = pair
         .refuse(|update| {
             main(update, "refs/heads/next", next);
             update.pack = Some(Named { blob: garbage, size_bytes: 12 });
         })
         .await;
-    assert!(said.contains("index-pack"), "{said}");
+    assert!(message.contains("index-pack"), "{message}");
 
     // A valid update, followed by a replay of its predecessor.
     let name = "x".parse().expect("a name");
@@ -158,24 +158,24 @@ async fn what_does_harm_is_refused_by_name_and_changes_nothing() {
     pair.follow().await.expect("followed");
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), next.to_string());
     pair.point(old).await;
-    let said = pair.follow().await.expect_err("replayed").to_string();
-    assert!(said.contains("replayed"), "{said}");
+    let message = pair.follow().await.expect_err("replayed").to_string();
+    assert!(message.contains("replayed"), "{message}");
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), next.to_string());
 }
 
 #[tokio::test]
-async fn a_former_primary_keeps_nothing_that_the_next_one_has() {
+async fn a_former_primary_unpins_its_log_after_the_next_snapshot() {
     let pair = pair().await;
     let name = "x".parse().expect("a name");
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at]);
     let pins = |node: &Node| lock(&node.velod.state).pins.clone();
     assert!(!pins(one).is_empty(), "a primary keeps its log");
     other.services.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
-    let hosted = one.services.repositories.registry.hosted(&name);
-    one.services.repositories.scheduler.cleanup.release_former(&hosted).await.expect("looked");
+    let repository = one.services.repositories.registry.hosted(&name);
+    one.services.repositories.scheduler.cleanup.release_former(&repository).await.expect("checked");
     assert!(!pins(one).is_empty(), "the next one may not have it yet");
     pair.follow_from(1, 0).await.expect("followed");
-    one.services.repositories.scheduler.cleanup.release_former(&hosted).await.expect("released");
+    one.services.repositories.scheduler.cleanup.release_former(&repository).await.expect("released");
     assert_eq!(pins(one).len(), 0);
     let last = other
         .services
@@ -201,7 +201,7 @@ async fn a_former_primary_keeps_nothing_that_the_next_one_has() {
 }
 
 #[tokio::test]
-async fn with_etcd_a_primary_that_was_replaced_while_it_was_cut_off_writes_no_more() {
+async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     let Some(etcd) = Etcd::start() else {
         return println!("SKIP: etcd is missing (the Debian package etcd-server)");
     };

@@ -63,15 +63,15 @@ impl Transactions {
         transaction: Transaction,
     ) -> Result<(), RepositoryError> {
         let head = self.heads.repository_head(name)?;
-        let hosted = self.registry.hosted(name);
+        let repository = self.registry.hosted(name);
         let Transaction { phase, process, changes } = transaction;
         let hash = BlobId::of(format!("{process}\n{changes}").as_bytes());
         let key = key_of(hash);
         let changes = parse(&changes);
         match phase {
             ChangePhase::Prepared => {
-                if head.writer != self.node && self.forward_pushes && hosted.git.dir().is_dir() {
-                    return self.offers.forward_push(&hosted, head, key, &changes).await;
+                if head.writer != self.node && self.forward_pushes && repository.git.dir().is_dir() {
+                    return self.offers.forward_push(&repository, head, key, &changes).await;
                 }
                 if head.writer != self.node {
                     return Err(self.heads.not_primary(name, head.writer));
@@ -81,11 +81,11 @@ impl Transactions {
                 }) {
                     return Err(RepositoryError::Refused(format!("`{name}` cannot be replicated: {reason}")));
                 }
-                let process = git_began(process).map(|began| (process, began));
-                let ahead = self.acknowledgements.logs_ahead(&hosted).await?;
-                let intent = Intent { logged: ahead, ..Intent::new(process, changes.clone()) };
+                let process = git_began(process).map(|started_at| (process, started_at));
+                let log_ahead = self.acknowledgements.logs_ahead(&repository).await?;
+                let intent = Intent { logged: log_ahead, ..Intent::new(process, changes.clone()) };
                 {
-                    let mut intents = lock(&hosted.intents);
+                    let mut intents = lock(&repository.intents);
                     if intents.is_closed() {
                         return Err(RepositoryError::Moving(name.clone()));
                     }
@@ -93,34 +93,38 @@ impl Transactions {
                 }
                 // The primary may have changed during the wait for the log. From here on, a handover waits
                 // for this transaction.
-                if let Err(elsewhere) = self.heads.own_head(name) {
-                    lock(&hosted.intents).begun.remove(&key);
-                    return Err(elsewhere);
+                if let Err(error) = self.heads.own_head(name) {
+                    lock(&repository.intents).begun.remove(&key);
+                    return Err(error);
                 }
-                let kept = self.journal.save(name, key, intent).await;
-                if kept.is_err() {
-                    lock(&hosted.intents).begun.remove(&key);
+                let saved = self.journal.save(name, key, intent).await;
+                if saved.is_err() {
+                    lock(&repository.intents).begun.remove(&key);
                 }
-                kept?;
-                if ahead { self.acknowledgements.log_ahead(&hosted, &changes, None).await } else { Ok(()) }
+                saved?;
+                if log_ahead {
+                    self.acknowledgements.log_ahead(&repository, &changes, None).await
+                } else {
+                    Ok(())
+                }
             }
             ChangePhase::Committed => {
-                lock(&hosted.intents).held.remove(&key);
+                lock(&repository.intents).held.remove(&key);
                 // An unknown transaction started while the control service was down.
                 let intent = Intent { committed: true, ..Intent::new(None, changes) };
-                lock(&hosted.intents).begun.entry(key).or_insert(intent).committed = true;
+                lock(&repository.intents).begun.entry(key).or_insert(intent).committed = true;
                 self.wakeup.notify_one();
                 Ok(())
             }
             ChangePhase::Aborted => {
                 let logged = {
-                    let mut intents = lock(&hosted.intents);
+                    let mut intents = lock(&repository.intents);
                     intents.held.remove(&key);
                     // If it was logged ahead, the next update reverts it.
                     intents.begun.get(&key).is_some_and(|intent| intent.logged) && intents.settle(&key)
                 };
                 self.wakeup.notify_one();
-                if logged { Ok(()) } else { self.journal.forget_intents(&hosted, vec![key]).await }
+                if logged { Ok(()) } else { self.journal.forget_intents(&repository, vec![key]).await }
             }
         }
     }
@@ -131,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_as_git_tells_them() {
+    fn parses_the_input_of_the_hook() {
         let (zero, one) = ("0".repeat(40), "1".repeat(40));
         let lines = format!(
             "{zero} {one} refs/heads/a b\n{one} {zero} refs/tags/x\n{zero} {one} HEAD\nref:refs/heads/a ref:refs/heads/b HEAD\n\n"

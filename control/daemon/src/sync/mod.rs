@@ -33,8 +33,8 @@ const AFTER_START: Duration = Duration::from_secs(10);
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
 /// Logs the rejected records.
-fn note_refused(from: NodeId, heard: &[Result<bool, String>]) {
-    for error in heard.iter().filter_map(|heard| heard.as_ref().err()) {
+fn note_refused(from: NodeId, results: &[Result<bool, String>]) {
+    for error in results.iter().filter_map(|results| results.as_ref().err()) {
         tracing::debug!(error, from = %from.short(), "rejected an update from another node");
     }
 }
@@ -69,8 +69,8 @@ pub(crate) struct Shared<T> {
 }
 
 impl<T> Shared<T> {
-    pub(crate) fn new(known: Arc<Mutex<T>>, keeper: impl TakeRecords + 'static) -> Self {
-        Self { known, keeper: Box::new(keeper) }
+    pub(crate) fn new(known: Arc<Mutex<T>>, sink: impl TakeRecords + 'static) -> Self {
+        Self { known, keeper: Box::new(sink) }
     }
 }
 
@@ -105,29 +105,29 @@ impl AntiEntropy {
 
     /// Responds to a peer's summary with the records that it lacks. The revocation list comes first.
     pub(crate) fn answer_sync(&self, theirs: &Knowledge) -> PeerResponse {
-        let mut news = Vec::new();
+        let mut updates = Vec::new();
         let revoked_serial = {
             let revocations = self.cluster.revocations();
             let newer = revocations.serial() > theirs.revoked_serial;
-            news.extend(revocations.signed().filter(|_| newer).cloned().map(News::Revoked));
+            updates.extend(revocations.signed().filter(|_| newer).cloned().map(News::Revoked));
             revocations.serial()
         };
         let gossip_epoch = {
             let keyring = lock(&self.cluster.keyring);
             let newer = keyring.epoch() > theirs.gossip_epoch;
-            news.extend(keyring.signed().filter(|_| newer).cloned().map(News::GossipKey));
+            updates.extend(keyring.signed().filter(|_| newer).cloned().map(News::GossipKey));
             keyring.epoch()
         };
         let (members, want_members) = self.cluster.roster().compare(&theirs.members);
-        news.extend(members.into_iter().take(MAX_RECORDS).map(News::Member));
+        updates.extend(members.into_iter().take(MAX_RECORDS).map(News::Member));
         let refs = lock(&self.names.known).digest(now_ms());
         let policies = lock(&self.policies.known).digest(now_ms());
-        PeerResponse::Sync { news, want_members, revoked_serial, gossip_epoch, refs, policies }
+        PeerResponse::Sync { news: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
     /// Responds to one page of a peer's name digests.
-    pub(crate) fn answer_names(&self, ask: &PeerRequest) -> Option<PeerResponse> {
-        let PeerRequest::Names { after, page, last } = ask else { return None };
+    pub(crate) fn answer_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
+        let PeerRequest::Names { after, page, last } = request else { return None };
         let (records, want) =
             lock(&self.names.known).compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
         Some(PeerResponse::Names { records, want })
@@ -140,12 +140,13 @@ impl AntiEntropy {
     pub(crate) async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
         let mine = self.knowledge();
         let reply = self.peers.ask(node, &PeerRequest::Sync(Box::new(mine.clone())), CALL_TIMEOUT).await?;
-        let PeerResponse::Sync { news, want_members, revoked_serial, gossip_epoch, refs, policies } = reply
+        let PeerResponse::Sync { news: updates, want_members, revoked_serial, gossip_epoch, refs, policies } =
+            reply
         else {
             return Err(PeerError::Unexpected(node));
         };
-        let news = news.into_iter().take(MAX_RECORDS + 2).collect();
-        note_refused(node, &self.apply_news(node, news).await);
+        let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
+        note_refused(node, &self.apply_news(node, updates).await);
         let mut push = Vec::new();
         if mine.revoked_serial > revoked_serial {
             push.extend(self.cluster.revocations().signed().cloned().map(News::Revoked));
@@ -184,7 +185,7 @@ impl AntiEntropy {
     /// finds the others only meanwhile. So each attempt chooses anew: the least tried member, then one that is alive, then the newest record.
     pub(crate) async fn catch_up_after_start(&self) {
         let members = self.cluster.members_but_this_one();
-        let at_once = members.len().clamp(1, CAUGHT_UP_WITH);
+        let concurrency = members.len().clamp(1, CAUGHT_UP_WITH);
         let attempt = |node| async move {
             let result = self.sync_with(node).await;
             if let Err(error) = &result {
@@ -196,15 +197,15 @@ impl AntiEntropy {
         let mut tries: Vec<(usize, NodeId)> = members.into_iter().map(|node| (0, node)).collect();
         let next = move || {
             let roster = self.cluster.roster();
-            let promise = |node| {
+            let rank = |node| {
                 roster.get(node).map(|entry| (entry.liveness == Liveness::Alive, entry.member.record.version))
             };
-            let at = (0..tries.len()).min_by_key(|at| (tries[*at].0, Reverse(promise(&tries[*at].1))))?;
+            let at = (0..tries.len()).min_by_key(|at| (tries[*at].0, Reverse(rank(&tries[*at].1))))?;
             tries[at].0 += 1;
             Some(tries[at].1)
         };
         let attempts = futures_util::stream::iter(std::iter::from_fn(next)).map(attempt);
-        let one_success = attempts.buffer_unordered(at_once).any(std::future::ready);
+        let one_success = attempts.buffer_unordered(concurrency).any(std::future::ready);
         if tokio::time::timeout(AFTER_START, one_success).await.is_err() {
             tracing::info!(
                 "no member answered after the start; this node continues with the names that it has"
@@ -234,8 +235,8 @@ impl AntiEntropy {
             note_refused(node, &self.apply_news(node, records).await);
             let wanted: Vec<News> = {
                 let refs = lock(&self.names.known);
-                let held = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
-                held.map(|held| News::Ref(held.current.signed.clone())).collect()
+                let state = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
+                state.map(|state| News::Ref(state.current.signed.clone())).collect()
             };
             if !wanted.is_empty() {
                 self.peers.ask(node, &PeerRequest::Push(wanted), PUSH_TIMEOUT).await?;
@@ -251,7 +252,7 @@ impl AntiEntropy {
     /// Synchronises with the members in rotation: every few seconds, and sooner without a gossip key or on
     /// request. Never returns.
     pub(crate) async fn sync_loop(self: Arc<Self>) {
-        let mut turn: usize = 0;
+        let mut round: usize = 0;
         loop {
             let keyless = lock(&self.cluster.keyring).epoch().is_none();
             let mut nodes = self.cluster.reachable();
@@ -262,8 +263,8 @@ impl AntiEntropy {
             }
             let mut pause = Duration::from_millis(if keyless { 300 } else { 4000 });
             if !nodes.is_empty() {
-                let node = nodes[turn % nodes.len()];
-                turn += 1;
+                let node = nodes[round % nodes.len()];
+                round += 1;
                 if let Err(error) = self.sync_with(node).await {
                     tracing::debug!(%error, "anti-entropy");
                     pause = pause.min(Duration::from_secs(1));
@@ -281,34 +282,34 @@ impl AntiEntropy {
     }
 
     /// Merges records from a member. Returns for each whether it was new, or the reason for its failure.
-    pub(crate) async fn apply_news(&self, from: NodeId, news: Vec<News>) -> Vec<Result<bool, String>> {
-        let mut heard: Vec<Result<bool, String>> = vec![Ok(false); news.len()];
+    pub(crate) async fn apply_news(&self, from: NodeId, updates: Vec<News>) -> Vec<Result<bool, String>> {
+        let mut results: Vec<Result<bool, String>> = vec![Ok(false); updates.len()];
         let (mut members, mut refs, mut policies) = (Vec::new(), Vec::new(), Vec::new());
-        for (place, news) in news.into_iter().enumerate() {
-            match news {
-                News::Revoked(signed) => heard[place] = self.cluster.apply_revocations(&signed).await,
-                News::GossipKey(signed) => heard[place] = self.cluster.apply_gossip_key(&signed).await,
-                News::Member(signed) => members.push((place, signed)),
-                News::Ref(signed) => refs.push((place, signed)),
-                News::Policy(signed) => policies.push((place, signed)),
+        for (index, updates) in updates.into_iter().enumerate() {
+            match updates {
+                News::Revoked(signed) => results[index] = self.cluster.apply_revocations(&signed).await,
+                News::GossipKey(signed) => results[index] = self.cluster.apply_gossip_key(&signed).await,
+                News::Member(signed) => members.push((index, signed)),
+                News::Ref(signed) => refs.push((index, signed)),
+                News::Policy(signed) => policies.push((index, signed)),
             }
         }
         // Members come first, because names and policies need a known signer.
-        let (places, members): (Vec<usize>, Vec<Signed>) = members.into_iter().unzip();
-        places
+        let (indexes, members): (Vec<usize>, Vec<Signed>) = members.into_iter().unzip();
+        indexes
             .into_iter()
             .zip(self.cluster.apply_members(members).await)
-            .for_each(|(at, new)| heard[at] = new);
-        let (places, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
-        places
+            .for_each(|(at, new)| results[at] = new);
+        let (indexes, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
+        indexes
             .into_iter()
             .zip(self.names.keeper.take(from, refs).await)
-            .for_each(|(at, new)| heard[at] = new);
-        let (places, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
-        places
+            .for_each(|(at, new)| results[at] = new);
+        let (indexes, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
+        indexes
             .into_iter()
             .zip(self.policies.keeper.take(from, policies).await)
-            .for_each(|(at, new)| heard[at] = new);
-        heard
+            .for_each(|(at, new)| results[at] = new);
+        results
     }
 }

@@ -37,18 +37,18 @@ impl AntiEntropy {
         theirs: &mut Vec<[u8; 8]>,
     ) -> Result<bool, PeerError> {
         // For other partitions, echo the peer's hashes, so that it does not send them.
-        let said = |theirs: &[[u8; 8]]| {
-            let mut said = lock(&self.policies.known).digests(now_ms());
-            said.iter_mut().zip(theirs).enumerate().for_each(|(part, (own, theirs))| {
+        let advertised = |theirs: &[[u8; 8]]| {
+            let mut advertised = lock(&self.policies.known).digests(now_ms());
+            advertised.iter_mut().zip(theirs).enumerate().for_each(|(part, (own, theirs))| {
                 if !parts.contains(&part) {
                     *own = *theirs;
                 }
             });
-            said
+            advertised
         };
         let mut all = true;
         for _ in 0..MAX_ROUNDS {
-            let mine = said(theirs);
+            let mine = advertised(theirs);
             if mine == *theirs {
                 return Ok(all);
             }
@@ -58,22 +58,22 @@ impl AntiEntropy {
             };
             *theirs = digests;
             all = policies.len() < MAX_RECORDS;
-            let heard =
+            let results =
                 self.policies.keeper.take(node, policies.into_iter().take(MAX_RECORDS).collect()).await;
-            note_refused(node, &heard);
-            if all || parts.len() > 1 || !heard.contains(&Ok(true)) {
+            note_refused(node, &results);
+            if all || parts.len() > 1 || !results.contains(&Ok(true)) {
                 break;
             }
         }
         let push = {
-            let mine = said(theirs);
+            let mine = advertised(theirs);
             let policies = lock(&self.policies.known);
             // Use the local hash for equal or excluded partitions, so that they are not pushed.
             let theirs: Vec<[u8; 8]> = policies
                 .digests(now_ms())
                 .into_iter()
                 .zip(theirs.iter().zip(&mine))
-                .map(|(own, (theirs, said))| if theirs == said { own } else { *theirs })
+                .map(|(own, (theirs, advertised))| if theirs == advertised { own } else { *theirs })
                 .collect();
             policies.differing(&theirs, MAX_RECORDS, now_ms())
         };

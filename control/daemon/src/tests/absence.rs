@@ -30,13 +30,13 @@ fn know(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Opti
         let wanted = copies.map(|copies| Wanted::new(copies, Default::default()).expect("good"));
         let signer = &by.cluster.identity.load().signer;
         let policy = lock(&by.replication.policies).set(by.cluster.id, id(kind, n), wanted, signer, now_ms());
-        let policy = policy.expect("room");
+        let policy = policy.expect("enough space");
         all.iter().for_each(|node| lock(&node.services.replication.policies).merge(policy.clone()));
     }
 }
 
 #[tokio::test]
-async fn policies_and_removals_come_through_whatever_else_there_is() {
+async fn more_policies_than_fit_into_a_message_converge() {
     let (nodes, _net) = cluster(2, None).await;
     let (first, second) = (&nodes[0], &nodes[1]);
     // More policies than fit into one message.
@@ -76,7 +76,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(known(&nodes[1]), names);
     nodes[1].restart().await;
-    assert_eq!(known(&nodes[1]), names, "from the book");
+    assert_eq!(known(&nodes[1]), names, "from the metadata database");
     // A stored value needs a valid seal or, failing that, a valid signature.
     let entries = nodes[1].services.velod.metadata_scan(crate::metadata::REFS).await.expect("read");
     let damaged = |at: usize, change: fn(&mut Vec<u8>)| {
@@ -107,15 +107,15 @@ async fn expire(nodes: &mut [Node], at: usize) {
 }
 
 #[tokio::test]
-async fn a_node_whose_certificate_has_ended_gets_a_new_one_with_its_old_key() {
+async fn an_expired_certificate_is_renewed_for_the_same_key() {
     let (mut nodes, _net) = cluster(4, None).await;
     for at in 1..4 {
         expire(&mut nodes, at).await;
     }
     let (authority, away) = (nodes[0].id(), &nodes[1]);
-    let asked =
+    let response =
         away.services.cluster.peers().ask(authority, &PeerRequest::Clock, Duration::from_secs(1)).await;
-    assert!(matches!(asked, Err(PeerError::Expired(_))), "{asked:?}");
+    assert!(matches!(response, Err(PeerError::Expired(_))), "{response:?}");
     away.services.admission.renew().await.expect("renewed");
     assert!(away.services.cluster.identity.load().expires_ms > now_ms() + 29 * 24 * 3_600_000);
     assert_eq!(Identity::load(away.dir.path()).expect("good").node, away.id());
@@ -134,22 +134,22 @@ async fn a_node_whose_certificate_has_ended_gets_a_new_one_with_its_old_key() {
 }
 
 #[tokio::test]
-async fn every_start_counts_as_later_than_the_one_before_whatever_the_clock_says() {
+async fn start_times_increase_with_any_clock() {
     let (mut nodes, _net) = cluster(1, None).await;
     let ahead = now_ms() + 3_600_000;
     crate::cluster::stamp::keep(&nodes[0].services.velod, ahead).await.expect("kept");
     let mut last = ahead;
     for _ in 0..3 {
         nodes[0].restart().await;
-        let (started_ms, said_ms) =
+        let (started_ms, announced_ms) =
             (nodes[0].services.cluster.started_ms, nodes[0].services.directory.index().last_ms());
-        assert!(started_ms > last && said_ms >= started_ms, "{last}, {started_ms}, {said_ms}");
+        assert!(started_ms > last && announced_ms >= started_ms, "{last}, {started_ms}, {announced_ms}");
         last = started_ms;
     }
 }
 
 #[tokio::test]
-async fn members_that_are_long_gone_make_room_for_new_ones() {
+async fn a_full_roster_evicts_expired_members() {
     let (nodes, _net) = cluster(2, None).await;
     let services = &nodes[0].services;
     let newcomer = nodes[1].services.cluster.own_record().expect("its record");
@@ -185,7 +185,7 @@ async fn members_that_are_long_gone_make_room_for_new_ones() {
 }
 
 #[tokio::test]
-async fn long_absent_members_leave_the_book_and_do_not_come_back_from_others() {
+async fn expired_members_are_deleted_and_do_not_return_from_peers() {
     let (mut nodes, _net) = cluster(2, None).await;
     let own = lock(&nodes[1].services.cluster.own).clone().expect("its record").record;
     let absent: Vec<_> = (0..KEPT_ABSENT + 3).map(|_| super::signer()).collect();
@@ -197,7 +197,7 @@ async fn long_absent_members_leave_the_book_and_do_not_come_back_from_others() {
     // The oldest has signed a policy.
     let wanted = Some(Wanted::new(1, Default::default()).expect("good"));
     let policy = Policies::default().set(own.cluster, id(ObjectKind::Blob, 1), wanted, &absent[0], 1);
-    lock(&nodes[0].services.replication.policies).merge(policy.expect("room"));
+    lock(&nodes[0].services.replication.policies).merge(policy.expect("enough space"));
     let known = |node: &Node| node.services.cluster.roster().len() - 2;
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(known(&nodes[1]), KEPT_ABSENT + 3);
@@ -230,7 +230,7 @@ async fn a_member_signs_its_record_again_after_a_week() {
 }
 
 #[tokio::test]
-async fn a_drained_member_says_that_its_copies_do_not_come() {
+async fn a_drained_member_reports_new_copies_as_failed() {
     let (nodes, _net) = cluster(2, None).await;
     let (drained, wanted) = (&nodes[1].services, id(ObjectKind::Blob, 1));
     let here = ObjectId { kind: ObjectKind::Blob, blob: lock(&nodes[1].velod.state).store(b"here") };
@@ -259,25 +259,25 @@ async fn a_drained_member_says_that_its_copies_do_not_come() {
 async fn double(of: &Node, ran: Duration) -> Arc<Duplicates> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let gossip = socket.local_addr().expect("its address");
-    let double = Duplicates::new(of.services.cluster.identity.load_full(), gossip, Instant::now() - ran);
-    let double = Arc::new(double.expect("randomness"));
-    let answering = Arc::clone(&double);
+    let duplicate = Duplicates::new(of.services.cluster.identity.load_full(), gossip, Instant::now() - ran);
+    let duplicate = Arc::new(duplicate.expect("randomness"));
+    let answering = Arc::clone(&duplicate);
     tokio::spawn(async move {
         let mut buffer = [0; 2048];
         while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-            if let Some((answer, _)) = answering.answer(&buffer[..len]) {
-                socket.send_to(&answer, from).await.expect("sent");
+            if let Some((response, _)) = answering.answer(&buffer[..len]) {
+                socket.send_to(&response, from).await.expect("sent");
             }
         }
     });
-    double
+    duplicate
 }
 
 #[tokio::test]
-async fn the_copy_of_a_node_gives_way_and_the_original_goes_on() {
+async fn the_younger_duplicate_yields() {
     let (mut nodes, _net) = cluster(2, None).await;
     // A record of this node that another process has signed, later than its own.
-    let strange = |node: &Node, gossip| {
+    let foreign_record = |node: &Node, gossip| {
         let own = lock(&node.services.cluster.own).clone().expect("its record").record;
         let started_ms = own.started_ms + 1;
         let record = MemberRecord { version: own.version + 1000, started_ms, gossip, ..own };
@@ -294,15 +294,20 @@ async fn the_copy_of_a_node_gives_way_and_the_original_goes_on() {
     let newer = double(&nodes[1], Duration::ZERO).await;
     let original = &nodes[1];
     original.services.cluster.look_for_older(finder(original)).await.expect("nobody is older");
-    let heard = original.services.sync.hear(nodes[0].id(), strange(original, newer.gossip())).await;
-    assert_eq!(heard, Ok(true));
+    let received = original.services.sync.hear(nodes[0].id(), foreign_record(original, newer.gossip())).await;
+    assert_eq!(received, Ok(true));
     assert!(original.services.cluster.doubles.is_suspicious());
     Arc::clone(&original.services.cluster).look_into_strange_record().await;
     let problem = original.services.cluster.doubles.problem().expect("people are told");
     assert!(problem.contains(&newer.gossip().to_string()), "{problem}");
 
     let older = double(&nodes[1], Duration::from_secs(60)).await;
-    original.services.sync.hear(nodes[0].id(), strange(original, older.gossip())).await.expect("heard");
+    original
+        .services
+        .sync
+        .hear(nodes[0].id(), foreign_record(original, older.gossip()))
+        .await
+        .expect("heard");
     Arc::clone(&original.services.cluster).look_into_strange_record().await;
     let displaced = original.services.cluster.displaced().await.to_string();
     assert!(displaced.contains(&older.gossip().to_string()), "{displaced}");

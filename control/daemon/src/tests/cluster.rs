@@ -71,7 +71,7 @@ async fn velod_keeps_members_that_are_down_or_have_left() {
 }
 
 #[tokio::test]
-async fn only_a_good_token_lets_in() {
+async fn joining_requires_a_valid_token() {
     let (nodes, _net) = cluster(2, None).await;
     let first = &nodes[0].services;
     let dir = || tempfile::tempdir().expect("a directory");
@@ -126,14 +126,14 @@ async fn names_are_written_at_their_writer_and_read_everywhere() {
     net.cut(nodes[1].id(), false);
 
     nodes[2].restart().await;
-    assert_eq!(read(&nodes[2].services, "m/llama:prod"), Some((id(2), 2)), "from the book");
+    assert_eq!(read(&nodes[2].services, "m/llama:prod"), Some((id(2), 2)), "from the metadata database");
     let gone = Change { id: None, ..set("m/llama:prod", 0, None) };
     nodes[0].services.names.change_ref(gone).await.expect("deleted");
     until("all know it", || nodes.iter().all(|n| read(&n.services, "m/llama:prod").is_none())).await;
 }
 
 #[tokio::test]
-async fn creations_on_both_sides_of_a_cut_meet_again() {
+async fn concurrent_creations_converge_after_a_partition() {
     let (nodes, net) = cluster(3, None).await;
     net.cut(nodes[2].id(), true);
     nodes[1].services.names.change_ref(set("x", 1, Some(0))).await.expect("created");
@@ -162,32 +162,32 @@ async fn creations_on_both_sides_of_a_cut_meet_again() {
 }
 
 #[tokio::test]
-async fn names_of_strangers_and_of_no_honest_clock_are_refused() {
+async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     let (nodes, _net) = cluster(3, None).await;
     nodes[1].services.names.change_ref(set("x", 1, Some(0))).await.expect("created");
     until("all know it", || nodes.iter().all(|n| read(&n.services, "x").is_some())).await;
     let now = crate::now_ms();
-    let record = |life, version| RefRecord {
+    let record = |epoch, version| RefRecord {
         cluster: nodes[0].services.cluster.id,
         name: "x".parse().expect("a name"),
-        life,
+        life: epoch,
         created_ms: 1,
         values: vec![Value { id: Some(id(6)), version, written_ms: now }],
     };
-    let stranger = crate::tests::signer();
-    let hear = |record: Signed| nodes[0].services.sync.hear(nodes[2].id(), News::Ref(record));
-    let refused = hear(stranger.sign(&record(now, 2))).await.expect_err("nobody knows the signer");
+    let outsider = crate::tests::signer();
+    let apply = |record: Signed| nodes[0].services.sync.hear(nodes[2].id(), News::Ref(record));
+    let refused = apply(outsider.sign(&record(now, 2))).await.expect_err("nobody knows the signer");
     assert!(refused.contains("never a member"), "{refused}");
     let insider = nodes[2].services.cluster.identity.load_full();
-    assert!(hear(insider.signer.sign(&record(u64::MAX, 2))).await.is_err());
-    assert!(hear(insider.signer.sign(&record(now, u64::MAX))).await.is_err());
+    assert!(apply(insider.signer.sign(&record(u64::MAX, 2))).await.is_err());
+    assert!(apply(insider.signer.sign(&record(now, u64::MAX))).await.is_err());
     assert_eq!(read(&nodes[0].services, "x"), Some((id(1), 1)));
 
     // Even the highest valid epoch can be superseded. The former writer notices the takeover, and can reclaim
     // the name after a revocation.
-    let most = insider.signer.sign(&record(velo_proto::refs::highest_number(now), now));
+    let max = insider.signer.sign(&record(velo_proto::refs::highest_number(now), now));
     for node in &nodes[..2] {
-        assert_eq!(node.services.sync.hear(nodes[2].id(), News::Ref(most.clone())).await, Ok(true));
+        assert_eq!(node.services.sync.hear(nodes[2].id(), News::Ref(max.clone())).await, Ok(true));
     }
     assert_eq!(nodes[1].services.metrics.ref_conflicts.get(), 1);
     nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
@@ -197,7 +197,7 @@ async fn names_of_strangers_and_of_no_honest_clock_are_refused() {
 }
 
 #[tokio::test]
-async fn deleted_names_are_forgotten_by_all_but_their_writer() {
+async fn tombstones_expire_except_on_their_writer() {
     let (mut nodes, _net) = cluster(2, None).await;
     let long_ago = crate::now_ms() - velo_proto::refs::TOMBSTONE_LIFE_MS - 1000;
     let signing = nodes[0].services.cluster.identity.load_full();
@@ -229,21 +229,23 @@ async fn deleted_names_are_forgotten_by_all_but_their_writer() {
 }
 
 #[tokio::test]
-async fn a_revoked_node_is_out_and_the_key_of_gossip_is_another() {
+async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     let (mut nodes, _net) = cluster(3, None).await;
-    let out = nodes[2].id();
+    let revoked = nodes[2].id();
     nodes[2].services.names.change_ref(set("theirs", 1, None)).await.expect("created");
     until("all know it", || nodes.iter().all(|n| read(&n.services, "theirs").is_some())).await;
-    assert!(nodes[1].services.admission.revoke(out).await.is_err(), "only the authority can");
+    assert!(nodes[1].services.admission.revoke(revoked).await.is_err(), "only the authority can");
     assert!(nodes[0].services.admission.revoke(nodes[0].id()).await.is_err(), "not itself");
     let before = epoch(&nodes[0]);
-    let done = nodes[0].services.admission.revoke(out).await.expect("revoked");
+    let done = nodes[0].services.admission.revoke(revoked).await.expect("revoked");
     assert_eq!((done.told, done.silent), (vec![nodes[1].id()], vec![]));
     for node in &nodes[..2] {
-        assert!(node.services.cluster.revoked(&out) && node.services.cluster.roster().get(&out).is_none());
+        assert!(
+            node.services.cluster.revoked(&revoked) && node.services.cluster.roster().get(&revoked).is_none()
+        );
         assert!(epoch(node) > before && epoch(node) == epoch(&nodes[0]));
-        assert_eq!(lock(&node.velod.state).revoked, [out]);
-        assert!(node.services.cluster.members().iter().all(|member| member.node != out));
+        assert_eq!(lock(&node.velod.state).revoked, [revoked]);
+        assert!(node.services.cluster.members().iter().all(|member| member.node != revoked));
         assert!(Paths::new(node.dir.path().to_owned()).revoked().exists());
     }
     assert_eq!(epoch(&nodes[2]), before, "it does not get the new key");
@@ -254,13 +256,13 @@ async fn a_revoked_node_is_out_and_the_key_of_gossip_is_another() {
         refs: [0; 32],
         policies: [0; 32],
     };
-    let asked = nodes[2]
+    let response = nodes[2]
         .services
         .cluster
         .peers()
         .ask(nodes[1].id(), &PeerRequest::Sync(Box::new(knowledge)), Duration::from_secs(1))
         .await;
-    assert!(matches!(asked, Err(PeerError::Unreachable(..))), "{asked:?}");
+    assert!(matches!(response, Err(PeerError::Unreachable(..))), "{response:?}");
     // Its record is rejected if a peer sends it, and its names can be taken over.
     let record = nodes[2].services.cluster.own_record().expect("its record");
     assert_eq!(nodes[1].services.sync.hear(nodes[1].id(), News::Member(record)).await, Ok(false));
@@ -268,7 +270,7 @@ async fn a_revoked_node_is_out_and_the_key_of_gossip_is_another() {
     assert_eq!(taken.current.writer(), nodes[1].id());
 
     nodes[1].restart().await;
-    assert!(nodes[1].services.cluster.revoked(&out));
+    assert!(nodes[1].services.cluster.revoked(&revoked));
     // The list reaches the revoked node itself only by chance; if it does, it does not start again.
     let list = Paths::new(nodes[1].dir.path().to_owned()).revoked();
     std::fs::copy(list, Paths::new(nodes[2].dir.path().to_owned()).revoked()).expect("copied");
@@ -280,11 +282,11 @@ async fn a_revoked_node_is_out_and_the_key_of_gossip_is_another() {
         Default::default(),
     )
     .await;
-    assert!(matches!(again, Err(StartError::Revoked(node)) if node == out));
+    assert!(matches!(again, Err(StartError::Revoked(node)) if node == revoked));
 }
 
 #[tokio::test]
-async fn who_missed_a_revocation_hears_of_it_later() {
+async fn anti_entropy_delivers_a_missed_revocation() {
     let (nodes, net) = cluster(3, None).await;
     net.cut(nodes[1].id(), true);
     let done = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
@@ -305,7 +307,7 @@ async fn who_missed_a_revocation_hears_of_it_later() {
 }
 
 #[tokio::test]
-async fn revocations_at_once_follow_each_other_and_all_hold() {
+async fn concurrent_revocations_are_serialised() {
     let (nodes, _net) = cluster(5, None).await;
     let authority_node = &nodes[0];
     let authority = &authority_node.services;
@@ -320,7 +322,7 @@ async fn revocations_at_once_follow_each_other_and_all_hold() {
     assert!(serials.is_sorted_by(|a, b| a < b), "{serials:?}");
     for node in [&nodes[0], &nodes[4]] {
         assert_eq!(node.services.cluster.revocations().serial(), serials[2]);
-        assert!(nodes[1..4].iter().all(|out| node.services.cluster.revoked(&out.id())));
+        assert!(nodes[1..4].iter().all(|revoked| node.services.cluster.revoked(&revoked.id())));
         assert_eq!(epoch(node), epoch(authority_node));
     }
 }
@@ -341,8 +343,8 @@ async fn a_member_that_cannot_keep_a_revocation_has_not_confirmed_it() {
     let known = PeerRequest::Push(vec![News::Revoked(
         nodes[0].services.cluster.revocations().signed().expect("one").clone(),
     )]);
-    let asked = nodes[0].services.cluster.peers().ask(nodes[1].id(), &known, Duration::from_secs(1)).await;
-    assert!(matches!(asked, Ok(PeerResponse::Done)), "what is known is confirmed: {asked:?}");
+    let response = nodes[0].services.cluster.peers().ask(nodes[1].id(), &known, Duration::from_secs(1)).await;
+    assert!(matches!(response, Ok(PeerResponse::Done)), "what is known is confirmed: {response:?}");
     let forged =
         nodes[0].services.cluster.identity.load().signer.sign(&crate::cluster::authority::RevocationList {
             cluster: nodes[0].services.cluster.id,
@@ -353,10 +355,10 @@ async fn a_member_that_cannot_keep_a_revocation_has_not_confirmed_it() {
         News::Member(nodes[0].services.cluster.own_record().expect("one")),
         News::Revoked(forged),
     ]);
-    let asked = nodes[0].services.cluster.peers().ask(nodes[1].id(), &news, Duration::from_secs(1)).await;
+    let response = nodes[0].services.cluster.peers().ask(nodes[1].id(), &news, Duration::from_secs(1)).await;
     assert!(
-        matches!(&asked, Ok(PeerResponse::Refused(refused)) if refused.len() == 1 && refused[0].0 == 1),
-        "{asked:?}"
+        matches!(&response, Ok(PeerResponse::Refused(refused)) if refused.len() == 1 && refused[0].0 == 1),
+        "{response:?}"
     );
 }
 
@@ -372,8 +374,8 @@ async fn certificates_renew_themselves() {
         assert_eq!(lock(&node.velod.state).reloads, 1);
     }
     let identity = Identity::load(nodes[1].dir.path()).expect("good");
-    let life = identity.expires_ms - identity.begins_ms;
-    assert!(identity.renew_at_ms().abs_diff(identity.begins_ms + life * 2 / 3) < 3);
+    let lifetime = identity.expires_ms - identity.begins_ms;
+    assert!(identity.renew_at_ms().abs_diff(identity.begins_ms + lifetime * 2 / 3) < 3);
 
     // With ten minutes of backdating and four of validity, two thirds of the lifetime are over, so the loop
     // renews at once.
@@ -398,29 +400,29 @@ async fn certificates_renew_themselves() {
 
     let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
     let request = authority::request(&other).expect("a request");
-    let asked = nodes[1]
+    let response = nodes[1]
         .services
         .cluster
         .peers()
         .ask(nodes[0].id(), &PeerRequest::Renew { request }, Duration::from_secs(1))
         .await;
-    assert!(asked.is_err(), "a certificate for another key: {asked:?}");
+    assert!(response.is_err(), "a certificate for another key: {response:?}");
 }
 
 #[tokio::test]
 async fn calls_that_exceed_limits_or_make_no_sense_are_refused() {
     let (nodes, _net) = cluster(2, None).await;
     let ids = vec![BlobId::of(b"x"); velo_proto::messages::MAX_IDS + 1];
-    let ask = |ask: PeerRequest| {
+    let request = |request: PeerRequest| {
         let (services, node) = (nodes[1].services.clone(), nodes[0].id());
-        async move { services.cluster.peers().ask(node, &ask, Duration::from_secs(1)).await }
+        async move { services.cluster.peers().ask(node, &request, Duration::from_secs(1)).await }
     };
-    assert!(ask(PeerRequest::Have { ids, pulling: false }).await.is_err());
-    assert!(ask(PeerRequest::Renew { request: vec![0; 20_000] }).await.is_err());
+    assert!(request(PeerRequest::Have { ids, pulling: false }).await.is_err());
+    assert!(request(PeerRequest::Renew { request: vec![0; 20_000] }).await.is_err());
     let call = nodes[1].services.velod.call(nodes[0].id(), b"\x01\xff".to_vec(), Duration::from_secs(1));
     assert!(call.await.is_err());
     assert!(
-        matches!(ask(PeerRequest::Have { ids: vec![], pulling: false }).await, Ok(PeerResponse::Have(list)) if list.is_empty())
+        matches!(request(PeerRequest::Have { ids: vec![], pulling: false }).await, Ok(PeerResponse::Have(list)) if list.is_empty())
     );
     assert!(nodes[0].services.metrics.calls_refused.get() >= 3);
 }
@@ -442,15 +444,15 @@ async fn policies_reach_all_members_also_those_that_were_away() {
     nodes[2].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(count(&nodes[2]), 19);
     nodes[2].restart().await;
-    assert_eq!(count(&nodes[2]), 19, "from the book");
-    let stranger = crate::tests::signer();
+    assert_eq!(count(&nodes[2]), 19, "from the metadata database");
+    let outsider = crate::tests::signer();
     let policy = lock(&nodes[0].services.replication.policies).set(
         nodes[0].services.cluster.id,
         id(5),
         wanted(9),
-        &stranger,
+        &outsider,
         0,
     );
-    let forged = News::Policy(policy.expect("room").signed);
+    let forged = News::Policy(policy.expect("enough space").signed);
     assert!(nodes[0].services.sync.hear(nodes[1].id(), forged).await.is_err());
 }

@@ -33,9 +33,9 @@ async fn holders_and_other_pullers_become_sources() {
     until("the second knows the holder and the first", || both(&nodes[2], second, [0, 1])).await;
     until("the first knows the second", || both(&nodes[1], first, [0, 2])).await;
 
-    let mut answers = nodes[3].services.directory.search(&[root.blob], crate::directory::Purpose::Show);
+    let mut responses = nodes[3].services.directory.search(&[root.blob], crate::directory::Purpose::Show);
     let mut found = Vec::new();
-    while let Some((node, holdings)) = answers.recv().await {
+    while let Some((node, holdings)) = responses.recv().await {
         found.extend(
             holdings.expect("an answer")[0].clone().map(|holding| (node, holding.complete, holding.pulling)),
         );
@@ -48,7 +48,7 @@ async fn holders_and_other_pullers_become_sources() {
 }
 
 #[tokio::test]
-async fn index_holders_name_who_holds_it_and_a_liar_only_until_somebody_asks_it() {
+async fn false_index_entries_are_invalidated() {
     let (nodes, _net) = cluster(6, None).await;
     // Synchronise all pairs, so that all nodes agree on the index holders.
     for (one, other) in (0..6).flat_map(|one| (0..6).map(move |other| (one, other))).filter(|(a, b)| a != b) {
@@ -69,13 +69,13 @@ async fn index_holders_name_who_holds_it_and_a_liar_only_until_somebody_asks_it(
 
     let liar = &nodes[1].services;
     let false_key = velo_proto::directory::Key::of(&BlobId::of(b"nothing"));
-    let said = velo_proto::directory::Announcement {
+    let announcement = velo_proto::directory::Announcement {
         cluster: liar.cluster.id[..8].try_into().expect("8 bytes"),
         sent_ms: crate::now_ms() + 1000,
         holds: vec![key, false_key],
         dropped: vec![],
     };
-    let signed = liar.cluster.identity.load().signer.sign(&said);
+    let signed = liar.cluster.identity.load().signer.sign(&announcement);
     for node in indexing().filter(|node| node.id() != liar.node) {
         assert!(
             node.services.directory.accept_announcement(nodes[2].id(), signed.clone()).await.is_err(),
@@ -87,7 +87,10 @@ async fn index_holders_name_who_holds_it_and_a_liar_only_until_somebody_asks_it(
     let job = nodes[5].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("the holder is found", || sources(&nodes[5], job).contains(&nodes[0].id())).await;
     let others = || indexing().filter(|node| node.id() != liar.node);
-    until("the liar is struck off", || others().all(|node| !named(node, key).contains(&liar.node))).await;
+    until("the liar is removed from the index", || {
+        others().all(|node| !named(node, key).contains(&liar.node))
+    })
+    .await;
 
     // A failed read exposes a member that also claims the content in its responses.
     lock(&nodes[0].velod.state).jobs.clear();
@@ -100,7 +103,7 @@ async fn index_holders_name_who_holds_it_and_a_liar_only_until_somebody_asks_it(
     if let Some(status) = lock(&nodes[5].velod.state).jobs.get_mut(&job) {
         status.lacking.push((nodes[0].id(), root.blob));
     }
-    until("a failed read has struck it off", || {
+    until("a failed read has removed it from the index", || {
         indexing()
             .filter(|node| node.id() != nodes[0].id())
             .all(|node| !named(node, key).contains(&nodes[0].id()))
@@ -166,7 +169,7 @@ fn tree(node: &Node) -> (ObjectId, BlobId) {
 }
 
 #[tokio::test]
-async fn what_no_member_has_comes_from_the_origin_whole() {
+async fn content_without_holders_comes_from_the_origin() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(2, Some(folder.path())).await;
     let (root, file) = tree(&nodes[0]);
@@ -227,7 +230,7 @@ fn complete(node: &Node, job: u64) -> bool {
 }
 
 #[tokio::test]
-async fn the_origin_gives_what_is_missing_whoever_has_the_table() {
+async fn the_origin_supplies_files_although_a_member_has_the_table() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(2, Some(folder.path())).await;
     let (root, file) = tree(&nodes[0]);
@@ -285,7 +288,7 @@ async fn a_job_that_gets_nothing_from_the_origin_waits_and_does_not_seem_to_run(
 }
 
 #[tokio::test]
-async fn a_control_plane_that_starts_again_feeds_the_jobs_that_it_finds() {
+async fn a_restarted_control_service_finds_sources_for_existing_jobs() {
     let (mut nodes, _net) = cluster(2, None).await;
     let root = blob(b"left behind");
     let velod = nodes[1].services.velod.clone();
@@ -316,7 +319,7 @@ async fn jobs_that_nobody_wants_do_not_wait_for_ever() {
 }
 
 #[tokio::test]
-async fn an_origin_takes_nothing_that_is_not_what_its_id_says() {
+async fn uploads_with_a_hash_mismatch_are_rejected() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
     let wrong = BlobId::of(b"right");
@@ -336,7 +339,7 @@ async fn an_origin_takes_nothing_that_is_not_what_its_id_says() {
 }
 
 #[tokio::test]
-async fn many_who_ask_the_origin_at_once_share_one_read() {
+async fn concurrent_origin_fetches_share_one_read() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
     let services = &nodes[0].services;
@@ -346,8 +349,8 @@ async fn many_who_ask_the_origin_at_once_share_one_read() {
     let origin = services.transfers.origin.as_ref().expect("an origin");
     origin.put(&services.velod, root).await.expect("stored");
     lock(&nodes[0].velod.state).blobs.clear();
-    let asked = [root.blob];
-    let fetches = (0..8).map(|_| origin.fetch(&services.velod, &asked));
+    let response = [root.blob];
+    let fetches = (0..8).map(|_| origin.fetch(&services.velod, &response));
     let fetched = futures_util::future::join_all(fetches).await;
     assert!(fetched.iter().all(|fetched| fetched.failed.is_empty()), "{fetched:?}");
     assert_eq!(fetched.iter().map(|fetched| fetched.moved.blobs).sum::<u64>(), 1);

@@ -61,21 +61,21 @@ async fn a_second_holder_does_all_that_the_first_can() {
 }
 
 #[tokio::test]
-async fn revocations_on_both_sides_of_a_cut_all_hold() {
+async fn revocations_on_both_sides_of_a_partition_are_merged() {
     let (nodes, net) = cluster(6, None).await;
     nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("taken");
     compare(&nodes).await;
-    let (first, second, out) = (&nodes[0], &nodes[1], [nodes[2].id(), nodes[3].id()]);
+    let (first, second, revoked) = (&nodes[0], &nodes[1], [nodes[2].id(), nodes[3].id()]);
     // Each holder reaches one of the others.
     for hidden in [first, &nodes[4]] {
         net.cut(hidden.id(), true);
     }
-    second.services.admission.revoke(out[0]).await.expect("revoked");
+    second.services.admission.revoke(revoked[0]).await.expect("revoked");
     for (node, hidden) in [(first, false), (&nodes[4], false), (second, true), (&nodes[5], true)] {
         net.cut(node.id(), hidden);
     }
-    first.services.admission.revoke(out[1]).await.expect("revoked");
-    assert!(!first.services.cluster.revoked(&out[0]) && !second.services.cluster.revoked(&out[1]));
+    first.services.admission.revoke(revoked[1]).await.expect("revoked");
+    assert!(!first.services.cluster.revoked(&revoked[0]) && !second.services.cluster.revoked(&revoked[1]));
 
     // Two ordinary members synchronise first and detect the divergence. A holder then merges the lists.
     let (one, other) = (&nodes[4], &nodes[5]);
@@ -86,7 +86,7 @@ async fn revocations_on_both_sides_of_a_cut_all_hold() {
             || other.services.cluster.revocations().divided().is_some()
     );
     net.cut(second.id(), false);
-    let looking: Vec<_> = [0, 1, 4, 5]
+    let loops: Vec<_> = [0, 1, 4, 5]
         .map(|at| tokio::spawn(nodes[at].services.admission.clone().holders_loop()).abort_handle())
         .into();
     let members = [first, second, one, other];
@@ -102,7 +102,7 @@ async fn revocations_on_both_sides_of_a_cut_all_hold() {
         let known = first.services.cluster.revocations().serial();
         agreed = members.iter().all(|node| {
             let revocations = node.services.cluster.revocations();
-            out.iter().all(|out| revocations.contains(out))
+            revoked.iter().all(|revoked| revocations.contains(revoked))
                 && revocations.divided().is_none()
                 && revocations.serial() == known
                 && key(node) == key(first)
@@ -113,5 +113,5 @@ async fn revocations_on_both_sides_of_a_cut_all_hold() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(agreed, "one list and one key for all");
-    looking.iter().for_each(tokio::task::AbortHandle::abort);
+    loops.iter().for_each(tokio::task::AbortHandle::abort);
 }

@@ -30,8 +30,8 @@ impl Fixture {
 
     fn git(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new("git");
-        for who in ["AUTHOR", "COMMITTER"] {
-            command.env(format!("GIT_{who}_NAME"), "A").env(format!("GIT_{who}_EMAIL"), "a@b");
+        for role in ["AUTHOR", "COMMITTER"] {
+            command.env(format!("GIT_{role}_NAME"), "A").env(format!("GIT_{role}_EMAIL"), "a@b");
         }
         command.env("GIT_CONFIG_GLOBAL", self.at("gitconfig")).env("GIT_CONFIG_NOSYSTEM", "1");
         command.current_dir(self.dir.path()).args(arguments).output().expect("git is installed")
@@ -74,9 +74,9 @@ impl Fixture {
 
     /// Returns and clears the recorded calls.
     fn asked(&self) -> String {
-        let asked = fs::read_to_string(self.at("asked")).unwrap_or_default();
+        let calls = fs::read_to_string(self.at("asked")).unwrap_or_default();
         let _ = fs::remove_file(self.at("asked"));
-        asked
+        calls
     }
 }
 
@@ -89,7 +89,7 @@ fn git_flushes_refs_and_objects_in_a_repository_with_hooks() {
 }
 
 #[test]
-fn no_setting_of_git_lets_a_push_pass_by() {
+fn no_git_setting_bypasses_the_hooks() {
     let fixture = Fixture::new();
     assert!(fixture.install("x"));
     assert!(!fixture.install("x"), "nothing to do any more");
@@ -141,7 +141,7 @@ fn a_repository_with_two_names_keeps_its_hooks_until_both_are_removed() {
 }
 
 #[test]
-fn the_hook_of_version_0_1_0_is_replaced_and_what_it_set_aside_comes_back() {
+fn the_hook_of_version_0_1_0_is_replaced_and_the_owners_hook_restored() {
     let fixture = Fixture::new();
     let old =
         format!("{OLD_MARK}\nexec '/gone/velo' --data-dir '/gone' repo hook --process \"$PPID\" x \"$1\"");
@@ -176,7 +176,7 @@ fn hooks_follow_a_repository_a_node_and_a_program_that_move() {
 }
 
 #[test]
-fn a_link_to_the_program_is_kept_while_it_leads_there() {
+fn a_valid_link_to_the_executable_is_kept() {
     let fixture = Fixture::new();
     let link = fixture.at("it's linked");
     symlink(fixture.at("velo"), &link).expect("a link");

@@ -54,8 +54,8 @@ impl Repository {
 
     fn git(&self, arguments: &[&str]) -> String {
         let mut command = Command::new("git");
-        for who in ["AUTHOR", "COMMITTER"] {
-            command.env(format!("GIT_{who}_NAME"), "A").env(format!("GIT_{who}_EMAIL"), "a@b");
+        for role in ["AUTHOR", "COMMITTER"] {
+            command.env(format!("GIT_{role}_NAME"), "A").env(format!("GIT_{role}_EMAIL"), "a@b");
         }
         command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1").stdin(Stdio::null());
         let output =
@@ -77,13 +77,13 @@ impl Repository {
     }
 
     /// Simulates a push, and returns the hook's report.
-    fn push(&self, witness: &mut Heard, greeting: &str, lines: &[String]) -> Vec<String> {
+    fn push(&self, observer: &mut Heard, version_line: &str, lines: &[String]) -> Vec<String> {
         let mut input = Vec::new();
-        pkt_line::write_list(&mut input, [greeting.as_bytes()]).expect("memory");
+        pkt_line::write_list(&mut input, [version_line.as_bytes()]).expect("memory");
         pkt_line::write_list(&mut input, lines.iter().map(String::as_bytes)).expect("memory");
         let (mut input, mut output) = (input.as_slice(), Vec::new());
         let hooks = self.dir.path().join("hooks");
-        receive(self.dir.path(), &hooks, Some(witness), &mut input, &mut output).expect("answered");
+        receive(self.dir.path(), &hooks, Some(observer), &mut input, &mut output).expect("answered");
         assert!(input.is_empty(), "all was read");
         let mut output = output.as_slice();
         assert_eq!(pkt_line::read_list(&mut output).expect("an answer"), [b"version=1".to_vec()]);
@@ -93,21 +93,21 @@ impl Repository {
 }
 
 #[test]
-fn the_nodes_hear_of_a_push_once_however_many_refs_it_has() {
+fn a_push_of_many_refs_is_reported_once() {
     let repository = Repository::new();
     let lines: Vec<String> =
         (0..300).map(|tag| format!("{NONE} {} refs/tags/t{tag}", repository.commits[0])).collect();
-    let mut witness = Heard::default();
-    let reports = repository.push(&mut witness, "version=1", &lines);
+    let mut observer = Heard::default();
+    let reports = repository.push(&mut observer, "version=1", &lines);
     let wanted: Vec<String> = (0..300).map(|tag| format!("ok refs/tags/t{tag}")).collect();
     assert_eq!(reports, wanted, "in the order in which Git looks for them");
-    let told = lines.join("\n") + "\n";
-    assert_eq!(witness.told, [("prepared", told.clone()), ("committed", told)]);
+    let reported = lines.join("\n") + "\n";
+    assert_eq!(observer.told, [("prepared", reported.clone()), ("committed", reported)]);
     assert_eq!(repository.git(&["tag"]).lines().count(), 300);
 }
 
 #[test]
-fn a_ref_that_cannot_be_changed_does_not_keep_the_others() {
+fn a_failing_ref_does_not_block_the_others() {
     let repository = Repository::new();
     let [first, second] = &repository.commits;
     repository.git(&["update-ref", "refs/heads/moved", second]);
@@ -142,10 +142,10 @@ fn a_ref_that_cannot_be_changed_does_not_keep_the_others() {
 fn a_node_that_refuses_a_push_refuses_all_of_it() {
     let repository = Repository::new();
     let lines = ["a", "b", "c"].map(|name| format!("{NONE} {} refs/heads/{name}", repository.commits[0]));
-    let mut witness = Heard { refused: "refs/heads/b", ..Heard::default() };
-    let reports = repository.push(&mut witness, "version=1", &lines);
+    let mut observer = Heard { refused: "refs/heads/b", ..Heard::default() };
+    let reports = repository.push(&mut observer, "version=1", &lines);
     assert_eq!(reports, ["a", "b", "c"].map(|name| format!("ng refs/heads/{name} refused by Velo")));
-    assert_eq!(witness.told.iter().map(|(phase, _)| *phase).collect::<Vec<_>>(), ["prepared", "aborted"]);
+    assert_eq!(observer.told.iter().map(|(phase, _)| *phase).collect::<Vec<_>>(), ["prepared", "aborted"]);
     assert_eq!(repository.refs(), "");
     // The locks are gone.
     repository.git(&["update-ref", "refs/heads/a", &repository.commits[0]]);
@@ -170,25 +170,25 @@ fn a_push_gets_the_refs_that_a_killed_one_has_left_locked() {
 }
 
 #[test]
-fn a_symbolic_ref_is_told_of_as_its_target() {
+fn a_symbolic_ref_is_reported_as_its_target() {
     let repository = Repository::new();
     let [first, second] = &repository.commits;
     repository.git(&["update-ref", "refs/heads/main", first]);
     repository.git(&["symbolic-ref", "refs/heads/master", "refs/heads/main"]);
-    let mut witness = Heard::default();
-    repository.push(&mut witness, "version=1", &[format!("{first} {second} refs/heads/master")]);
-    assert_eq!(witness.told[0].1, format!("{first} {second} refs/heads/main\n"));
+    let mut observer = Heard::default();
+    repository.push(&mut observer, "version=1", &[format!("{first} {second} refs/heads/master")]);
+    assert_eq!(observer.told[0].1, format!("{first} {second} refs/heads/main\n"));
     assert_eq!(&repository.git(&["rev-parse", "main"]), second);
 }
 
 #[test]
 fn an_atomic_push_is_left_to_git() {
     let repository = Repository::new();
-    let mut witness = Heard::default();
+    let mut observer = Heard::default();
     let line = format!("{NONE} {} refs/heads/a", repository.commits[0]);
-    let reports = repository.push(&mut witness, "version=1\0atomic", &[line]);
+    let reports = repository.push(&mut observer, "version=1\0atomic", &[line]);
     assert_eq!(reports, ["ok refs/heads/a", "option fall-through"]);
-    assert!(witness.told.is_empty());
+    assert!(observer.told.is_empty());
 }
 
 #[test]
@@ -209,20 +209,20 @@ fn the_owners_hook_gets_the_refs_that_it_is_for() {
 }
 
 #[test]
-fn what_the_configuration_decides_is_left_to_git() {
-    let wish = |old, new, name: &str| {
+fn configured_restrictions_are_left_to_git() {
+    let update = |old, new, name: &str| {
         let oid = |number: u8| format!("{number:040}");
         Wish::parse(format!("{} {} {name}", oid(old), oid(new)).as_bytes()).expect("a line")
     };
     let (created, deleted, moved) =
-        (wish(0, 1, "refs/heads/x"), wish(1, 0, "refs/heads/x"), wish(1, 2, "refs/heads/x"));
-    let left = |printed: &str, wish: &Wish, forward: bool| {
-        let rules = Rules { head: b"refs/heads/main".to_vec(), ..Rules::parse(printed.as_bytes()) };
-        rules.leave(wish, |_, _| forward)
+        (update(0, 1, "refs/heads/x"), update(1, 0, "refs/heads/x"), update(1, 2, "refs/heads/x"));
+    let left = |output: &str, update: &Wish, forward: bool| {
+        let rules = Rules { head: b"refs/heads/main".to_vec(), ..Rules::parse(output.as_bytes()) };
+        rules.leave(update, |_, _| forward)
     };
-    for wish in [&created, &deleted, &moved] {
-        assert!(!left("", wish, false));
-        assert!(left("receive.shallowupdate\nyes\0", wish, true));
+    for update in [&created, &deleted, &moved] {
+        assert!(!left("", update, false));
+        assert!(left("receive.shallowupdate\nyes\0", update, true));
     }
     assert!(left("receive.denydeletes\0", &deleted, true) && !left("receive.denydeletes\0", &created, true));
     assert!(
@@ -231,7 +231,7 @@ fn what_the_configuration_decides_is_left_to_git() {
     );
     let deny = "receive.denynonfastforwards\ntrue\0";
     assert!(left(deny, &moved, false) && !left(deny, &moved, true) && !left(deny, &created, false));
-    assert!(!left(deny, &wish(1, 2, "refs/tags/x"), false));
-    assert!(left("", &wish(1, 0, "refs/heads/main"), true), "the current branch");
-    assert!(left("", &wish(0, 1, "refs/x"), true) && left("", &wish(0, 0, "refs/heads/x"), true));
+    assert!(!left(deny, &update(1, 2, "refs/tags/x"), false));
+    assert!(left("", &update(1, 0, "refs/heads/main"), true), "the current branch");
+    assert!(left("", &update(0, 1, "refs/x"), true) && left("", &update(0, 0, "refs/heads/x"), true));
 }

@@ -37,7 +37,7 @@ fn listed(git: &Git) -> Vec<u8> {
 
 /// Many hosts have their folder for temporary files in memory, or the node may not write to the repository.
 #[test]
-fn a_repository_may_lie_in_another_file_system_than_temporary_files() {
+fn a_repository_may_be_on_another_file_system_than_temporary_files() {
     let Ok(elsewhere) = tempfile::tempdir_in("/dev/shm") else {
         return println!("SKIP: there is no second file system at /dev/shm");
     };
@@ -172,7 +172,7 @@ fn names_that_are_not_utf8_are_the_same_in_copies() {
 }
 
 #[test]
-fn what_old_tools_wrote_is_no_damage_and_what_is_missing_is_named() {
+fn fsck_accepts_old_objects_and_reports_missing_ones() {
     let scratch = Scratch::new(ObjectFormat::Sha1);
     let origin = Git::new(scratch.path("origin.git"));
     let tree = git(origin.dir(), &["rev-parse", "main^{tree}"]);

@@ -141,7 +141,7 @@ fn assert_same(one: &Git, other: &Git) {
 }
 
 #[test]
-fn a_copy_and_then_what_changed() {
+fn a_replica_installs_a_snapshot_and_applies_updates() {
     for format in [ObjectFormat::Sha1, ObjectFormat::Sha256] {
         let scratch = Scratch::new(format);
         let origin = Git::new(scratch.path("origin.git"));
@@ -180,13 +180,13 @@ fn a_copy_and_then_what_changed() {
 }
 
 #[test]
-fn a_replica_is_for_its_node_and_has_its_hooks() {
+fn a_replica_is_private_and_has_hooks() {
     let scratch = Scratch::new(ObjectFormat::Sha1);
     let replica = scratch.replica("replica.git");
     let mode = fs::metadata(replica.dir()).expect("there").permissions().mode();
     assert_eq!(mode & 0o7777, 0o750, "who may use the node may read it, and nobody else");
     let renewed = install_hook(&replica, &scratch.node(), &"team/project".parse().expect("a name"));
-    assert!(!renewed.expect("looked"), "nothing is left to do");
+    assert!(!renewed.expect("checked"), "nothing is left to do");
     // This node does not run.
     let commit = scratch.commit("main", 10).to_string();
     let push = ["push", "-q", "../replica.git", &format!("{commit}:refs/heads/next")];
@@ -195,7 +195,7 @@ fn a_replica_is_for_its_node_and_has_its_hooks() {
 }
 
 #[test]
-fn every_object_has_its_place_in_the_index() {
+fn the_index_locates_every_object() {
     for format in [ObjectFormat::Sha1, ObjectFormat::Sha256] {
         let scratch = Scratch::new(format);
         let origin = Git::new(scratch.path("origin.git"));
@@ -204,7 +204,7 @@ fn every_object_has_its_place_in_the_index() {
             matches!(ObjectIndex::new(&origin).locate(&before), Ok(Some(ObjectLocation::Loose(_)))),
             "nothing is packed yet"
         );
-        assert!(!ObjectIndex::new(&origin).renew_index().expect("looked"), "nobody asked for one");
+        assert!(!ObjectIndex::new(&origin).renew_index().expect("checked"), "nobody asked for one");
         git(origin.dir(), &["repack", "-q", "-d"]);
         scratch.commit("main", 10);
         git(origin.dir(), &["repack", "-q", "-d"]);
@@ -240,21 +240,24 @@ fn every_object_has_its_place_in_the_index() {
         git(origin.dir(), &["gc", "-q"]);
         assert!(ObjectIndex::new(&origin).renew_index().expect("renewed"), "its packs are others");
         check();
-        assert!(!ObjectIndex::new(&origin).renew_index().expect("looked"));
+        assert!(!ObjectIndex::new(&origin).renew_index().expect("checked"));
         let absent = if format == ObjectFormat::Sha1 { Oid::Sha1([7; 20]) } else { Oid::Sha256([7; 32]) };
         assert_eq!(
             (
-                ObjectIndex::new(&origin).locate(&absent).expect("looked"),
-                ObjectIndex::new(&origin).object(&absent).expect("looked")
+                ObjectIndex::new(&origin).locate(&absent).expect("checked"),
+                ObjectIndex::new(&origin).object(&absent).expect("checked")
             ),
             (None, None)
         );
-        assert_eq!(ObjectIndex::new(&origin).object(&before).expect("looked").expect("a commit").0, "commit");
+        assert_eq!(
+            ObjectIndex::new(&origin).object(&before).expect("checked").expect("a commit").0,
+            "commit"
+        );
     }
 }
 
 #[test]
-fn an_empty_repository_and_one_that_borrows() {
+fn empty_repositories_and_alternates_are_copied() {
     let scratch = Scratch::new(ObjectFormat::Sha1);
     git(scratch.dir.path(), &["clone", "-q", "--mirror", "--shared", "origin.git", "borrows.git"]);
     fs::rename(scratch.path("origin.git"), scratch.path("lender.git")).expect("moved");
@@ -315,7 +318,7 @@ fn damaged_and_incomplete_packs_change_nothing() {
 }
 
 #[test]
-fn what_was_written_past_the_log_is_kept_under_another_name() {
+fn changes_that_bypassed_the_log_become_conflict_refs() {
     let scratch = Scratch::new(ObjectFormat::Sha1);
     let origin = Git::new(scratch.path("origin.git"));
     let known = origin.refs(None).expect("refs");
@@ -345,7 +348,7 @@ fn what_was_written_past_the_log_is_kept_under_another_name() {
 }
 
 #[test]
-fn what_cannot_be_replicated_is_named() {
+fn unsupported_repositories_are_rejected() {
     let scratch = Scratch::new(ObjectFormat::Sha1);
     git(scratch.dir.path(), &["clone", "-q", "origin.git", "worktree"]);
     let error = Git::new(scratch.path("worktree/.git")).format().expect_err("it has a working tree");

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn its_bytes_never_change() {
+    fn the_encoding_is_stable() {
         let key = Key::of(&BlobId::of(b"x"));
         let bytes = postcard::to_stdvec(&announcement(vec![key], vec![])).expect("plain data");
         assert_eq!(
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_and_garbage_is_not(
+        fn announcements_round_trip_and_reject_truncation(
             holds in proptest::collection::vec(any::<[u8; 6]>(), 0..50),
             dropped in proptest::collection::vec(any::<[u8; 6]>(), 0..50),
             garbage in proptest::collection::vec(any::<u8>(), 0..200),
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_stand_in_the_order_of_ids() {
+    fn keys_sort_like_ids() {
         let mut ids: Vec<BlobId> = (0..100u8).map(|n| BlobId::of(&[n])).collect();
         ids.sort_unstable();
         let keys: Vec<Key> = ids.iter().map(Key::of).collect();

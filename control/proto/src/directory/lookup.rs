@@ -21,14 +21,14 @@ impl Lookup {
     /// Returns the next index holder of each `wanted` id, or `all` remaining ones, with the keys to query.
     /// Empty if none is left.
     pub fn next(&mut self, wanted: impl Fn(Key) -> bool, all: bool) -> BTreeMap<NodeId, Vec<Key>> {
-        let mut questions: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
-        for (key, unasked) in &mut self.unasked {
-            let most = if all { unasked.len() } else { usize::from(wanted(*key)).min(unasked.len()) };
-            for node in unasked.drain(..most) {
-                questions.entry(node).or_default().push(*key);
+        let mut requests: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
+        for (key, remaining) in &mut self.unasked {
+            let max = if all { remaining.len() } else { usize::from(wanted(*key)).min(remaining.len()) };
+            for node in remaining.drain(..max) {
+                requests.entry(node).or_default().push(*key);
             }
         }
-        questions
+        requests
     }
 }
 

@@ -119,9 +119,9 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Creates an empty directory. `spread` is a random number in `0..1`, so that nodes that start together
+    /// Creates an empty directory. `jitter` is a random number in `0..1`, so that nodes that start together
     /// do not renew together.
-    pub fn new(now: Instant, node: NodeId, zone: &str, cluster: &[u8; 32], spread: f64) -> Self {
+    pub fn new(now: Instant, node: NodeId, zone: &str, cluster: &[u8; 32], jitter: f64) -> Self {
         Self {
             node,
             zone: zone.to_owned(),
@@ -133,7 +133,7 @@ impl Directory {
             pending: BTreeMap::new(),
             in_flight: 0,
             last_ms: 0,
-            renew_at: now + RENEW.mul_f64(0.5 + spread / 2.0),
+            renew_at: now + RENEW.mul_f64(0.5 + jitter / 2.0),
             purge_at: now + PURGE,
             table: Table::new(now),
             received: Vec::new(),
@@ -178,20 +178,20 @@ impl Directory {
         let (new, gone) = (lacks(&self.own, &keys), lacks(&keys, &self.own));
         self.own = keys;
         for (keys, holds) in [(gone, false), (new, true)] {
-            self.tell(now, &keys, holds, |told, range, zone| told.holders(range, zone));
+            self.tell(now, &keys, holds, |placement, range, zone| placement.holders(range, zone));
         }
     }
 
-    /// Queues changes for the index holders that `whom` selects.
+    /// Queues changes for the index holders that `recipients` selects.
     fn tell(
         &mut self,
         now: Instant,
         keys: &[Key],
         holds: bool,
-        whom: impl Fn(&Placement, u16, &str) -> Vec<(NodeId, u64)>,
+        recipients: impl Fn(&Placement, u16, &str) -> Vec<(NodeId, u64)>,
     ) {
         for keys in keys.chunk_by(|a, b| a.range() == b.range()) {
-            for (node, _) in whom(&self.told, keys[0].range(), &self.zone) {
+            for (node, _) in recipients(&self.told, keys[0].range(), &self.zone) {
                 if node == self.node {
                     continue;
                 }
@@ -295,7 +295,7 @@ impl Directory {
         if self.renew_at <= now {
             self.renew_at = now + RENEW;
             let own = std::mem::take(&mut self.own);
-            self.tell(now, &own, true, |told, range, zone| told.holders(range, zone));
+            self.tell(now, &own, true, |placement, range, zone| placement.holders(range, zone));
             self.own = own;
         }
         if self.purge_at <= now {
@@ -320,9 +320,9 @@ impl Directory {
             });
             let verdict = match good {
                 None => Err(Refusal::Signature),
-                Some((_, said)) => {
+                Some((_, verified)) => {
                     self.table.forget_old_order(now, from);
-                    self.table.take(now, from, &said, LEASE, self.placement.members())
+                    self.table.take(now, from, &verified, LEASE, self.placement.members())
                 }
             };
             self.verdicts.push_back((ticket, verdict));
@@ -333,24 +333,24 @@ impl Directory {
     fn hand_over(&mut self, now: Instant) {
         let before = std::mem::replace(&mut self.told, self.placement.clone());
         let own = std::mem::take(&mut self.own);
-        self.tell(now, &own, true, |told, range, zone| {
+        self.tell(now, &own, true, |placement, range, zone| {
             let known = before.holders(range, zone);
-            let mut holders = told.holders(range, zone);
+            let mut holders = placement.holders(range, zone);
             holders.retain(|holder| !known.contains(holder));
             holders
         });
         self.own = own;
-        let told = &self.told;
-        self.pending.retain(|node, pending| !pending.sent.is_empty() || told.is_member(node));
+        let placement = &self.told;
+        self.pending.retain(|node, pending| !pending.sent.is_empty() || placement.is_member(node));
     }
 
     /// Records that a member wants to fetch this content from this node.
-    pub fn note_asker(&mut self, key: Key, asker: NodeId) {
-        let room = self.askers.len() < MAX_COUNTED || self.askers.contains_key(&key);
-        if room && self.own.binary_search(&key).is_ok() {
-            let askers = self.askers.entry(key).or_default();
-            if askers.len() < HOT {
-                askers.insert(asker);
+    pub fn note_asker(&mut self, key: Key, requester: NodeId) {
+        let has_capacity = self.askers.len() < MAX_COUNTED || self.askers.contains_key(&key);
+        if has_capacity && self.own.binary_search(&key).is_ok() {
+            let requesters = self.askers.entry(key).or_default();
+            if requesters.len() < HOT {
+                requesters.insert(requester);
             }
         }
     }
@@ -360,7 +360,7 @@ impl Directory {
         let hot: Vec<Key> = self
             .askers
             .iter()
-            .filter(|(_, askers)| askers.len() >= HOT)
+            .filter(|(_, requesters)| requesters.len() >= HOT)
             .map(|(key, _)| *key)
             .take(MAX_HOT)
             .collect();
@@ -377,9 +377,9 @@ impl Directory {
     }
 
     /// Indexes a gossiped announcement whose signature has been verified.
-    pub fn note_hot_holdings(&mut self, now: Instant, node: NodeId, said: &Announcement) {
-        if said.cluster == self.cluster && said.holds.len() <= MAX_HOT && node != self.node {
-            let _ = self.table.take(now, node, said, HOT_LEASE, self.placement.members());
+    pub fn note_hot_holdings(&mut self, now: Instant, node: NodeId, announcement: &Announcement) {
+        if announcement.cluster == self.cluster && announcement.holds.len() <= MAX_HOT && node != self.node {
+            let _ = self.table.take(now, node, announcement, HOT_LEASE, self.placement.members());
         }
     }
 
@@ -388,23 +388,30 @@ impl Directory {
         self.placement.of(key, &self.zone)
     }
 
-    /// Returns live members that hold or fetch this id: at most `most` plus [`MORE`]. If `pulling`, records
-    /// `asker` as fetching it.
-    pub fn find(&mut self, now: Instant, key: Key, asker: NodeId, pulling: bool, most: usize) -> Vec<NodeId> {
+    /// Returns live members that hold or fetch this id: at most `max` plus [`MORE`]. If `pulling`, records
+    /// `requester` as fetching it.
+    pub fn find(
+        &mut self,
+        now: Instant,
+        key: Key,
+        requester: NodeId,
+        pulling: bool,
+        max: usize,
+    ) -> Vec<NodeId> {
         let (mut found, mut pullers) = self.table.find(now, key);
         if pulling {
-            self.table.pulls(now, asker, key, PULL_LEASE);
+            self.table.pulls(now, requester, key, PULL_LEASE);
         }
         if self.own.binary_search(&key).is_ok() {
             found.push(self.node);
         }
-        let may = |node: &NodeId| *node != asker && self.placement.is_member(node);
-        found.retain(may);
-        pullers.retain(may);
+        let is_eligible = |node: &NodeId| *node != requester && self.placement.is_member(node);
+        found.retain(is_eligible);
+        pullers.retain(is_eligible);
         // The selection varies by requester, except for the nodes that all must know.
-        let (zone, asked_by) = (self.placement.zone(&asker), node_key(&asker));
+        let (zone, requester_key) = (self.placement.zone(&requester), node_key(&requester));
         let is_near = |node: &NodeId| self.placement.zone(node) == zone;
-        let order = |node: &NodeId| (!is_near(node), weight(asked_by, node_key(node)));
+        let order = |node: &NodeId| (!is_near(node), weight(requester_key, node_key(node)));
         found.sort_by_cached_key(order);
         let mut always: Vec<NodeId> = found.iter().copied().take(HOLDERS).collect();
         pullers.sort_by_cached_key(|node| std::cmp::Reverse(weight(key.number(), node_key(node))));
@@ -413,16 +420,16 @@ impl Directory {
         found.extend(pullers);
         found.sort();
         found.dedup();
-        if found.len() <= most {
+        if found.len() <= max {
             return found;
         }
         // Prefer the requester's zone, but take a quarter from other zones.
         found.sort_by_cached_key(order);
         let near = found.partition_point(is_near);
-        let from_near = near.min((most * 3 / 4).max(most.saturating_sub(found.len() - near)));
+        let from_near = near.min((max * 3 / 4).max(max.saturating_sub(found.len() - near)));
         let far = found.split_off(near);
         found.truncate(from_near);
-        found.extend(far.into_iter().take(most - from_near));
+        found.extend(far.into_iter().take(max - from_near));
         found.extend(always);
         found.sort();
         found.dedup();
@@ -484,7 +491,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_full_index_refuses_leaves_the_others_their_turn() {
+    fn refused_keys_do_not_starve_the_others() {
         let (mut now, own, other) =
             (Instant::now(), NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         let mut directory = Directory::new(now, own, "zone", &[7; 32], 0.5);

@@ -43,7 +43,7 @@ impl Placement {
         for Indexer { node, zone, started_ms } in members {
             zones.entry(zone).or_default().push(Holder { node, started_ms, key: node_key(&node) });
         }
-        zones.values_mut().for_each(|places| places.sort_by_key(|place| place.node));
+        zones.values_mut().for_each(|candidates| candidates.sort_by_key(|member| member.node));
         Self { zones }
     }
 
@@ -54,8 +54,9 @@ impl Placement {
 
     /// Returns the zone of a member.
     pub fn zone(&self, node: &NodeId) -> Option<&str> {
-        let holds = |places: &[Holder]| places.binary_search_by_key(node, |place| place.node).is_ok();
-        self.zones.iter().find(|(_, places)| holds(places)).map(|(zone, _)| zone.as_str())
+        let holds =
+            |candidates: &[Holder]| candidates.binary_search_by_key(node, |member| member.node).is_ok();
+        self.zones.iter().find(|(_, candidates)| holds(candidates)).map(|(zone, _)| zone.as_str())
     }
 
     /// Returns whether a node is in this placement.
@@ -65,20 +66,20 @@ impl Placement {
 
     /// Returns the index holders of a range with their start times, those of the zone `near` first.
     pub fn holders(&self, range: u16, near: &str) -> Vec<(NodeId, u64)> {
-        let heaviest = |places: &[Holder]| {
+        let heaviest = |candidates: &[Holder]| {
             let mut best = [(0, None); PER_ZONE];
-            for place in places {
-                let weight = weight(u64::from(range), place.key);
+            for member in candidates {
+                let weight = weight(u64::from(range), member.key);
                 let Some(at) = best.iter().position(|(other, held)| held.is_none() || weight > *other) else {
                     continue;
                 };
                 best[at..].rotate_right(1);
-                best[at] = (weight, Some((place.node, place.started_ms)));
+                best[at] = (weight, Some((member.node, member.started_ms)));
             }
             best
         };
         let mut zones: Vec<_> =
-            self.zones.iter().map(|(zone, places)| (zone != near, heaviest(places))).collect();
+            self.zones.iter().map(|(zone, candidates)| (zone != near, heaviest(candidates))).collect();
         zones.sort_by_key(|(_, best)| std::cmp::Reverse(best[0].0));
         zones.truncate(MAX_ZONES);
         zones.sort_by_key(|(far, _)| *far);
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_began_anew_is_another() {
+    fn a_restarted_member_is_a_new_index_holder() {
         let again = Indexer { started_ms: 1, ..member(0) };
         assert_ne!(Placement::new([member(0)]).holders(7, ""), Placement::new([again]).holders(7, ""));
         assert!(Placement::default().holders(7, "").is_empty());

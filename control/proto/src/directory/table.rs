@@ -75,8 +75,8 @@ pub struct Table {
     pulled: BTreeMap<u64, u32>,
 }
 
-fn word(key: Key, place: u16) -> u64 {
-    key.number() << 16 | u64::from(place)
+fn word(key: Key, slot: u16) -> u64 {
+    key.number() << 16 | u64::from(slot)
 }
 
 impl Table {
@@ -99,24 +99,24 @@ impl Table {
     }
 
     fn place(&mut self, now: Instant, node: NodeId) -> Option<u16> {
-        if let Some(place) = self.places.get(&node) {
-            return Some(*place);
+        if let Some(slot) = self.places.get(&node) {
+            return Some(*slot);
         }
         let sender =
             Sender { node, entries: 0, pulls: 0, last_ms: 0, taken: now, allowance: u64::MAX, refilled: now };
         if self.senders.len() >= MAX_MEMBERS {
             return None;
         }
-        let place = u16::try_from(self.senders.insert(sender)).ok()?;
-        self.places.insert(node, place);
-        Some(place)
+        let slot = u16::try_from(self.senders.insert(sender)).ok()?;
+        self.places.insert(node, slot);
+        Some(slot)
     }
 
     /// Lets the next announcement of a member have any time, if its last one is so old that none before it can still arrive. Call this only
     /// for announcements that the signer itself has sent: its clock may have been set back since.
     pub fn forget_old_order(&mut self, now: Instant, node: NodeId) {
-        let Some(&place) = self.places.get(&node) else { return };
-        let sender = &mut self.senders[usize::from(place)];
+        let Some(&slot) = self.places.get(&node) else { return };
+        let sender = &mut self.senders[usize::from(slot)];
         if now.saturating_duration_since(sender.taken) > DELAYED_AT_MOST {
             sender.last_ms = 0;
         }
@@ -135,36 +135,36 @@ impl Table {
         members: usize,
     ) -> Result<(), Refusal> {
         let share = (MAX_ENTRIES / members.max(4)) as u64;
-        let until = self.seconds(now + lease);
-        let place = self.place(now, node).ok_or(Refusal::Full)?;
-        let sender = &mut self.senders[usize::from(place)];
+        let expiry = self.seconds(now + lease);
+        let slot = self.place(now, node).ok_or(Refusal::Full)?;
+        let sender = &mut self.senders[usize::from(slot)];
         if announcement.sent_ms <= sender.last_ms {
             return Err(Refusal::Replay);
         }
         // The burst is twice the share, so that a change of placement can directly follow a renewal.
-        let most = 2 * share + 64 * ANNOUNCEMENT_COSTS;
+        let burst = 2 * share + 64 * ANNOUNCEMENT_COSTS;
         let passed = now.saturating_duration_since(sender.refilled).as_millis() as u64;
-        let refill = most.saturating_mul(passed) / ALL_AGAIN.as_millis() as u64;
+        let refill = burst.saturating_mul(passed) / ALL_AGAIN.as_millis() as u64;
         if refill > 0 {
-            (sender.allowance, sender.refilled) = (sender.allowance.saturating_add(refill).min(most), now);
+            (sender.allowance, sender.refilled) = (sender.allowance.saturating_add(refill).min(burst), now);
         }
         let cost = ANNOUNCEMENT_COSTS + (announcement.holds.len() + announcement.dropped.len()) as u64;
-        sender.allowance = sender.allowance.min(most);
+        sender.allowance = sender.allowance.min(burst);
         if cost > sender.allowance {
-            let wait = ALL_AGAIN.mul_f64((cost - sender.allowance) as f64 / most as f64);
+            let wait = ALL_AGAIN.mul_f64((cost - sender.allowance) as f64 / burst as f64);
             return Err(Refusal::TooFast(wait + Duration::from_secs(1)));
         }
         sender.allowance -= cost;
         (sender.last_ms, sender.taken) = (announcement.sent_ms, now);
         for key in &announcement.dropped {
-            sender.entries -= u32::from(self.held.remove(&word(*key, place)).is_some());
+            sender.entries -= u32::from(self.held.remove(&word(*key, slot)).is_some());
         }
         let mut refused = false;
         for key in &announcement.holds {
-            if let Some(known) = self.held.get_mut(&word(*key, place)) {
-                *known = until.max(*known);
+            if let Some(known) = self.held.get_mut(&word(*key, slot)) {
+                *known = expiry.max(*known);
             } else if u64::from(sender.entries) < share {
-                self.held.insert(word(*key, place), until);
+                self.held.insert(word(*key, slot), expiry);
                 sender.entries += 1;
             } else {
                 refused = true;
@@ -175,13 +175,13 @@ impl Table {
 
     /// Records that a member is fetching an id.
     pub fn pulls(&mut self, now: Instant, node: NodeId, key: Key, lease: Duration) {
-        let until = self.seconds(now + lease);
-        let Some(place) = self.place(now, node) else { return };
-        let sender = &mut self.senders[usize::from(place)];
-        if let Some(known) = self.pulled.get_mut(&word(key, place)) {
-            *known = until;
+        let expiry = self.seconds(now + lease);
+        let Some(slot) = self.place(now, node) else { return };
+        let sender = &mut self.senders[usize::from(slot)];
+        if let Some(known) = self.pulled.get_mut(&word(key, slot)) {
+            *known = expiry;
         } else if sender.pulls < MAX_PULLS && self.pulled.len() < MAX_ALL_PULLS {
-            self.pulled.insert(word(key, place), until);
+            self.pulled.insert(word(key, slot), expiry);
             sender.pulls += 1;
         }
     }
@@ -190,7 +190,8 @@ impl Table {
     pub fn find(&self, now: Instant, key: Key) -> (Vec<NodeId>, Vec<NodeId>) {
         let now = self.seconds(now);
         let of = |entries: &BTreeMap<u64, u32>| {
-            let found = entries.range(word(key, 0)..=word(key, u16::MAX)).filter(|(_, until)| **until > now);
+            let found =
+                entries.range(word(key, 0)..=word(key, u16::MAX)).filter(|(_, expiry)| **expiry > now);
             found.map(|(word, _)| self.senders[usize::from(*word as u16)].node).collect()
         };
         (of(&self.held), of(&self.pulled))
@@ -200,7 +201,7 @@ impl Table {
     pub fn begin_with(&self, now: Instant, first: u32) -> Vec<NodeId> {
         let now = self.seconds(now);
         let from = u64::from(first) << 32;
-        let found = self.held.range(from..=from | 0xffff_ffff).filter(|(_, until)| **until > now);
+        let found = self.held.range(from..=from | 0xffff_ffff).filter(|(_, expiry)| **expiry > now);
         let mut nodes: Vec<NodeId> =
             found.map(|(word, _)| self.senders[usize::from(*word as u16)].node).collect();
         nodes.sort();
@@ -211,9 +212,9 @@ impl Table {
     /// Removes a holder's entry, and returns whether it existed. Fetch entries stay, because a fetching
     /// member may have no piece yet.
     pub fn disprove(&mut self, node: NodeId, key: Key) -> bool {
-        let Some(&place) = self.places.get(&node) else { return false };
-        let sender = &mut self.senders[usize::from(place)];
-        let held = self.held.remove(&word(key, place)).is_some();
+        let Some(&slot) = self.places.get(&node) else { return false };
+        let sender = &mut self.senders[usize::from(slot)];
+        let held = self.held.remove(&word(key, slot)).is_some();
         sender.entries -= u32::from(held);
         held
     }
@@ -222,25 +223,25 @@ impl Table {
     pub fn purge(&mut self, now: Instant) {
         let seconds = self.seconds(now);
         let senders = &mut self.senders;
-        self.held.retain(|word, until| {
-            let stays = *until > seconds;
+        self.held.retain(|word, expiry| {
+            let stays = *expiry > seconds;
             senders[usize::from(*word as u16)].entries -= u32::from(!stays);
             stays
         });
-        self.pulled.retain(|word, until| {
-            let stays = *until > seconds;
+        self.pulled.retain(|word, expiry| {
+            let stays = *expiry > seconds;
             senders[usize::from(*word as u16)].pulls -= u32::from(!stays);
             stays
         });
-        self.places.retain(|_, place| {
-            let sender = &senders[usize::from(*place)];
+        self.places.retain(|_, slot| {
+            let sender = &senders[usize::from(*slot)];
             // Keep a sender for a while, so that it can neither replay announcements nor reset its rate
             // limit.
             let stays = sender.entries > 0
                 || sender.pulls > 0
                 || now.saturating_duration_since(sender.refilled) < 2 * ALL_AGAIN;
             if !stays {
-                senders.remove(usize::from(*place));
+                senders.remove(usize::from(*slot));
             }
             stays
         });
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_announced_is_found_until_it_is_dropped_disproved_or_expires() {
+    fn entries_last_until_dropped_invalidated_or_expired() {
         let now = Instant::now();
         let mut table = Table::new(now);
         for (number, holds) in [(1, 0..10), (2, 5..15)] {
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_whose_clock_was_set_back_is_heard_again_soon() {
+    fn announcements_resume_after_a_clock_is_set_back() {
         let now = Instant::now();
         let mut table = Table::new(now);
         let mut take = |at, sent_ms| {
@@ -314,13 +315,13 @@ mod tests {
     }
 
     #[test]
-    fn a_member_has_its_share_and_no_more_and_not_too_fast() {
+    fn members_have_a_quota_and_a_rate_limit() {
         let now = Instant::now();
         let mut table = Table::new(now);
         let members = 4096;
         let share = (MAX_ENTRIES / members) as u32;
-        let said = table.take(now, node(1), &says(1, 0..share + 10, 0..0), LEASE, members);
-        assert_eq!((said, table.counts().entries), (Err(Refusal::Full), share as usize));
+        let result = table.take(now, node(1), &says(1, 0..share + 10, 0..0), LEASE, members);
+        assert_eq!((result, table.counts().entries), (Err(Refusal::Full), share as usize));
         let mut sent = 1;
         let refused = loop {
             sent += 1;

@@ -37,14 +37,14 @@ impl Horizon {
     pub fn new<'a>(
         entries: impl Iterator<Item = &'a RosterEntry>,
         now_ms: u64,
-        takes_part: impl Fn(&RosterEntry) -> bool,
+        is_active: impl Fn(&RosterEntry) -> bool,
         signers: &HashSet<NodeId>,
     ) -> Self {
         let old_ms = now_ms.saturating_sub(RECORD_LIFETIME.as_millis() as u64);
         let version_of = |entry: &RosterEntry| entry.member.record.version;
         let (needed, mut absent): (Vec<_>, Vec<_>) =
             entries.filter(|entry| version_of(entry) < old_ms).partition(|entry| {
-                entry.member.record.authority || signers.contains(&entry.member.node()) || takes_part(entry)
+                entry.member.record.authority || signers.contains(&entry.member.node()) || is_active(entry)
             });
         absent.sort_by_key(|entry| std::cmp::Reverse(version_of(entry)));
         let version = absent.get(KEPT_ABSENT - 1).map_or(0, |entry| version_of(entry));

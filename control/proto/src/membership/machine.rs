@@ -146,14 +146,14 @@ impl BroadcastHandler<Peer> for Items {
             }
             Item::Holds(signed) => {
                 let node = signed.signer;
-                let said: Announcement = signed.open().map_err(|error| Refused(error.to_string()))?;
-                let old = newest.holds.get(&node).is_some_and(|&last| last >= said.sent_ms);
+                let announcement: Announcement = signed.open().map_err(|error| Refused(error.to_string()))?;
+                let old = newest.holds.get(&node).is_some_and(|&last| last >= announcement.sent_ms);
                 // Requiring a known record bounds the size of this map.
-                if old || said.holds.len() > MAX_HOT || !newest.versions.contains_key(&node) {
+                if old || announcement.holds.len() > MAX_HOT || !newest.versions.contains_key(&node) {
                     return Ok(None);
                 }
-                newest.holds.insert(node, said.sent_ms);
-                (Key::Holds(node, said.sent_ms), GossipEvent::Holds(node, Box::new(said)))
+                newest.holds.insert(node, announcement.sent_ms);
+                (Key::Holds(node, announcement.sent_ms), GossipEvent::Holds(node, Box::new(announcement)))
             }
             Item::Record(signed) => {
                 let member = CheckedMember::check(signed, &self.cluster).map_err(Refused)?;
@@ -171,9 +171,9 @@ impl BroadcastHandler<Peer> for Items {
         };
         // This node's own broadcasts cause no event.
         if sender.is_some() {
-            let mut heard = lock(&self.heard);
-            if heard.len() < MAX_WAITING {
-                heard.push_back(event);
+            let mut events = lock(&self.heard);
+            if events.len() < MAX_WAITING {
+                events.push_back(event);
             }
         }
         Ok(Some(key))
@@ -232,12 +232,12 @@ impl Machine {
     pub fn new(options: GossipOptions, seed: [u8; 32]) -> Self {
         let me = Peer { node: options.node, generation: options.generation, address: options.advertised };
         let admission = Arc::new(Mutex::new(Admission::new(me.clone())));
-        let (heard, newest) = (Heard::default(), Arc::<Mutex<Newest>>::default());
+        let (events, newest) = (Heard::default(), Arc::<Mutex<Newest>>::default());
         let items = Items {
             cluster: options.cluster,
             newest: Arc::clone(&newest),
             serial: 0,
-            heard: Arc::clone(&heard),
+            heard: Arc::clone(&events),
             admission: Arc::clone(&admission),
         };
         let codec = Admitting::new(Arc::clone(&admission));
@@ -248,7 +248,7 @@ impl Machine {
             keyring: options.keyring,
             admission,
             newest,
-            heard,
+            heard: events,
             events: VecDeque::new(),
             blocked: HashSet::new(),
             timers: BTreeMap::new(),
@@ -398,14 +398,14 @@ impl Machine {
     fn act(
         &mut self,
         now: Instant,
-        what: &str,
+        operation: &str,
         act: impl FnOnce(
             &mut Foca<Peer, Admitting, StdRng, Items>,
             &mut AccumulatingRuntime<Peer>,
         ) -> Result<(), foca::Error>,
     ) {
         if let Err(error) = act(&mut self.foca, &mut self.runtime) {
-            tracing::debug!(%error, "gossip: {what}");
+            tracing::debug!(%error, "gossip: {operation}");
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
             self.next_timer += 1;

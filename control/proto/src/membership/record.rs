@@ -68,11 +68,11 @@ impl MemberRecord {
     pub fn space_differs(&self, newer: &Self, node: &NodeId, members: usize) -> bool {
         let moved = |before: u64, now: u64| before.abs_diff(now) > before / 16;
         let gained = newer.room_bytes.saturating_sub(self.room_bytes) > self.room_bytes / 1024;
-        let turns = (members as u64).max(60).div_ceil(RECORD_LOOK.as_secs());
-        let turn = newer.version / 1000 / RECORD_LOOK.as_secs();
+        let slots = (members as u64).max(60).div_ceil(RECORD_LOOK.as_secs());
+        let slot = newer.version / 1000 / RECORD_LOOK.as_secs();
         moved(self.free_bytes, newer.free_bytes)
             || moved(self.room_bytes, newer.room_bytes)
-            || gained && turn % turns == node_key(node) % turns
+            || gained && slot % slots == node_key(node) % slots
     }
 }
 

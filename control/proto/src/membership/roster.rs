@@ -53,29 +53,29 @@ impl Roster {
 
     /// Returns the inactive members whose certificates must have expired: first those that have left, oldest
     /// first. Excludes holders of the authority, which returning nodes need.
-    pub fn forgettable(&self, now_ms: u64, takes_part: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
-        let gone = |entry: &&RosterEntry| {
-            entry.member.outlived_by_ms() < now_ms && !entry.member.record.authority && !takes_part(entry)
+    pub fn forgettable(&self, now_ms: u64, is_active: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
+        let expired = |entry: &&RosterEntry| {
+            entry.member.outlived_by_ms() < now_ms && !entry.member.record.authority && !is_active(entry)
         };
-        let mut gone: Vec<&RosterEntry> = self.iter().filter(gone).collect();
-        gone.sort_by_key(|entry| (!entry.member.record.left, entry.member.record.version));
-        gone.into_iter().map(|entry| entry.member.node()).collect()
+        let mut expired: Vec<&RosterEntry> = self.iter().filter(expired).collect();
+        expired.sort_by_key(|entry| (!entry.member.record.left, entry.member.record.version));
+        expired.into_iter().map(|entry| entry.member.node()).collect()
     }
 
     /// Removes and returns long absent members (see `absent.rs`). The `signers` of stored records stay.
     pub fn forget_absent(
         &mut self,
         now_ms: u64,
-        takes_part: impl Fn(&RosterEntry) -> bool,
+        is_active: impl Fn(&RosterEntry) -> bool,
         signers: &HashSet<NodeId>,
     ) -> Vec<NodeId> {
-        self.horizon = Horizon::new(self.iter(), now_ms, takes_part, signers);
-        let gone = self.iter().filter(|entry| !self.keeps(entry));
-        let gone: Vec<NodeId> = gone.map(|entry| entry.member.node()).collect();
-        gone.iter().for_each(|node| _ = self.remove(node));
+        self.horizon = Horizon::new(self.iter(), now_ms, is_active, signers);
+        let expired = self.iter().filter(|entry| !self.keeps(entry));
+        let expired: Vec<NodeId> = expired.map(|entry| entry.member.node()).collect();
+        expired.iter().for_each(|node| _ = self.remove(node));
         // Gossip reports a revoked member as down after its record has gone.
         self.early.retain(|_, liveness| *liveness == Liveness::Alive);
-        gone
+        expired
     }
 
     fn keeps(&self, entry: &RosterEntry) -> bool {
@@ -91,9 +91,9 @@ impl Roster {
     pub fn set_liveness(&mut self, node: NodeId, liveness: Liveness) -> bool {
         match self.entries.get_mut(&node) {
             Some(entry) => {
-                let news = std::mem::replace(&mut entry.liveness, liveness) != liveness;
-                self.changes += u64::from(news);
-                news
+                let changed = std::mem::replace(&mut entry.liveness, liveness) != liveness;
+                self.changes += u64::from(changed);
+                changed
             }
             None => {
                 if self.early.len() >= MAX_MEMBERS {
@@ -171,12 +171,12 @@ impl Roster {
         let lacks = |entry: &&RosterEntry| {
             known.get(&entry.member.node()).is_none_or(|&version| version < entry.member.record.version)
         };
-        let give = self.passed_on().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
+        let to_send = self.passed_on().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
         let newer = theirs.iter().any(|(node, version)| {
             self.horizon.keeps(node, *version)
                 && self.get(node).is_none_or(|entry| entry.member.record.version < *version)
         });
-        (give, newer)
+        (to_send, newer)
     }
 
     /// Returns the members that match a name, or an id prefix of at least 8 digits.
@@ -234,18 +234,19 @@ mod tests {
     }
 
     #[test]
-    fn members_take_turns_to_announce_a_small_gain_of_room() {
+    fn small_gains_of_space_are_announced_in_time_slots() {
         let with = |version, room_bytes| MemberRecord { room_bytes, ..record(version, false) };
         // Counts the checks, out of 40, in which a member announces the change.
-        let looks = |room_bytes, members| {
+        let checks = |room_bytes, members| {
             let node = NodeId::from_bytes([1; 32]);
-            let differs =
-                |look: &u64| with(0, 100_000).space_differs(&with(look * 15_000, room_bytes), &node, members);
+            let differs = |check: &u64| {
+                with(0, 100_000).space_differs(&with(check * 15_000, room_bytes), &node, members)
+            };
             (0..40).filter(differs).count()
         };
-        assert_eq!([looks(107_000, 600), looks(93_000, 600)], [40, 40]);
-        assert_eq!([looks(105_000, 3), looks(105_000, 600)], [10, 1]);
-        assert_eq!([looks(100_050, 3), looks(95_000, 3)], [0, 0]);
+        assert_eq!([checks(107_000, 600), checks(93_000, 600)], [40, 40]);
+        assert_eq!([checks(105_000, 3), checks(105_000, 600)], [10, 1]);
+        assert_eq!([checks(100_050, 3), checks(95_000, 3)], [0, 0]);
     }
 
     fn checked(signer: &Signer, record: &MemberRecord) -> Result<CheckedMember, String> {
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_came_and_went_without_a_record_leave_room_for_others() {
+    fn dead_nodes_without_a_record_do_not_fill_the_roster() {
         let (mut roster, last) = (Roster::default(), signer());
         for n in 0..2 * MAX_MEMBERS as u64 {
             let mut node = [0; 32];
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn long_absent_members_are_forgotten_unless_they_are_needed_or_few() {
+    fn long_absent_members_expire_unless_needed_or_few() {
         let (mut roster, members) = crowd(KEPT_ABSENT + 10);
         let mut holder = members[0].clone();
         (holder.record.version, holder.record.authority) = (2, true);
@@ -316,9 +317,9 @@ mod tests {
         let signers = HashSet::from([members[1].node()]);
         let running = |entry: &RosterEntry| entry.member.node() == members[2].node();
         assert_eq!(roster.forget_absent(LIFETIME_MS, running, &signers), [], "none is old");
-        let gone = roster.forget_absent(2 * LIFETIME_MS, running, &signers);
+        let expired = roster.forget_absent(2 * LIFETIME_MS, running, &signers);
         assert_eq!(
-            HashSet::from_iter(gone),
+            HashSet::from_iter(expired),
             members[3..10].iter().map(CheckedMember::node).collect::<HashSet<_>>()
         );
         assert_eq!(roster.forget_absent(100 * LIFETIME_MS, running, &signers), []);
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_record_does_not_circulate_but_its_member_can_return() {
+    fn an_expired_record_does_not_circulate_but_its_member_can_return() {
         let (mut tidy, members) = crowd(KEPT_ABSENT + 1);
         let (untidy, _) = crowd(KEPT_ABSENT + 1);
         let forget = |roster: &mut Roster| roster.forget_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());

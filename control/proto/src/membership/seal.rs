@@ -73,10 +73,10 @@ impl Keyring {
         signed: &Signed,
         cluster: &[u8; 32],
         authority: NodeId,
-        heard: u64,
+        revocation_serial: u64,
         now_ms: u64,
     ) -> bool {
-        let Ok(key) = Self::check(signed, cluster, authority, heard) else { return false };
+        let Ok(key) = Self::check(signed, cluster, authority, revocation_serial) else { return false };
         if self.epoch() >= Some(key.epoch) {
             return false;
         }
@@ -85,7 +85,7 @@ impl Keyring {
         true
     }
 
-    /// Verifies that the authority has signed a key, and that the local revocation list (serial `heard`) is
+    /// Verifies that the authority has signed a key, and that the local revocation list (serial `revocation_serial`) is
     /// recent enough for it.
     ///
     /// # Errors
@@ -94,15 +94,15 @@ impl Keyring {
         signed: &Signed,
         cluster: &[u8; 32],
         authority: NodeId,
-        heard: u64,
+        revocation_serial: u64,
     ) -> Result<GossipKey, String> {
         let key = signed.open_by::<GossipKey>(authority).map_err(|error| error.to_string())?;
         if key.cluster != *cluster {
             return Err("a gossip key of another cluster".to_owned());
         }
-        if key.revoked_serial > heard {
+        if key.revoked_serial > revocation_serial {
             return Err(format!(
-                "a gossip key that goes with list {} of revocations; only list {heard} is known here",
+                "a gossip key that goes with list {} of revocations; only list {revocation_serial} is known here",
                 key.revoked_serial
             ));
         }
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn opens_once_and_only_unchanged() {
+    fn replayed_and_modified_datagrams_are_rejected() {
         let authority = signer();
         let (keyring, _) = keyring(&authority, 1..=1);
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));

@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_may_have_profiles_of_their_own() {
+    fn only_profiles_of_tree_ids_are_internal() {
         let tree = BlobId::of(b"a tree").to_hex();
         for (name, internal) in [
             ("deltas/a/b", true),

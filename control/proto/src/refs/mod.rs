@@ -169,9 +169,10 @@ impl Held {
     /// # Errors
     /// The reason for each invalid value.
     pub fn decode_all(values: &[(&[u8], bool)], cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
-        let (mut signed, mut losts) = (Vec::with_capacity(values.len()), Vec::with_capacity(values.len()));
+        let (mut signed, mut conflicts) =
+            (Vec::with_capacity(values.len()), Vec::with_capacity(values.len()));
         for (bytes, checked) in values {
-            losts.push(postcard::from_bytes::<Stored>(bytes).map_err(|error| error.to_string()).map(
+            conflicts.push(postcard::from_bytes::<Stored>(bytes).map_err(|error| error.to_string()).map(
                 |stored| {
                     signed.push((stored.signed, *checked));
                     stored.lost
@@ -179,13 +180,13 @@ impl Held {
             ));
         }
         let mut records = signed::recall(signed).into_iter();
-        let held = losts.into_iter().map(|lost| {
+        let state = conflicts.into_iter().map(|lost| {
             let lost = lost?;
             let record = records.next().ok_or_else(|| "a record is missing".to_owned())?;
             let (record, signed) = record.map_err(|error| error.to_string())?;
             Ok(Self { current: CheckedRef::of(record, signed, cluster)?, lost })
         });
-        held.collect()
+        state.collect()
     }
 }
 
@@ -250,9 +251,9 @@ impl Refs {
     }
 
     /// Inserts a stored state without merging.
-    pub fn restore(&mut self, held: Held) {
-        self.live += usize::from(held.is_live());
-        let entry = Entry { digest: held.current.signed.digest(), held };
+    pub fn restore(&mut self, state: Held) {
+        self.live += usize::from(state.is_live());
+        let entry = Entry { digest: state.current.signed.digest(), held: state };
         let before = self.held.insert(entry.held.current.record.name.clone(), entry);
         self.live -= before.map_or(0, |before| usize::from(before.held.is_live()));
         self.whole.set(None);
@@ -261,21 +262,20 @@ impl Refs {
     /// Returns the tombstones that this node may remove. Those written by `own` stay, unless there are too
     /// many.
     pub fn forgettable(&self, own: NodeId, now_ms: u64) -> Vec<RefName> {
-        let mut dead: Vec<&Held> = self.all().filter(|held| !held.is_live()).collect();
+        let mut deleted: Vec<&Held> = self.all().filter(|state| !state.is_live()).collect();
         // Tombstones from the future go first. Otherwise they would displace all others for ever.
         let latest_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
-        dead.sort_by_key(|held| (held.latest_ms() <= latest_ms, held.latest_ms()));
-        let beyond = dead.len().saturating_sub(MAX_TOMBSTONES);
-        let forgettable = dead
-            .iter()
-            .enumerate()
-            .filter(|(at, held)| *at < beyond || (held.is_forgotten(now_ms) && held.current.writer() != own));
-        forgettable.map(|(_, held)| held.current.record.name.clone()).collect()
+        deleted.sort_by_key(|state| (state.latest_ms() <= latest_ms, state.latest_ms()));
+        let beyond = deleted.len().saturating_sub(MAX_TOMBSTONES);
+        let expired = deleted.iter().enumerate().filter(|(at, state)| {
+            *at < beyond || (state.is_forgotten(now_ms) && state.current.writer() != own)
+        });
+        expired.map(|(_, state)| state.current.record.name.clone()).collect()
     }
 
     /// Removes a tombstone.
     pub fn forget(&mut self, name: &RefName) {
-        if self.get(name).is_some_and(|held| !held.is_live()) {
+        if self.get(name).is_some_and(|state| !state.is_live()) {
             self.held.remove(name);
             self.whole.set(None);
         }
@@ -288,7 +288,7 @@ impl Refs {
 
     /// Returns the signers of all records, including tombstones.
     pub fn writers(&self) -> impl Iterator<Item = NodeId> {
-        self.all().map(|held| held.current.writer())
+        self.all().map(|state| state.current.writer())
     }
 
     fn all(&self) -> impl Iterator<Item = &Held> {
@@ -307,22 +307,23 @@ impl Refs {
 
     /// Returns the state of a name, unless it is deleted.
     pub fn live(&self, name: &RefName) -> Option<&Held> {
-        self.get(name).filter(|held| held.is_live())
+        self.get(name).filter(|state| state.is_live())
     }
 
     /// Returns all live names, in order.
     pub fn iter_live(&self) -> impl Iterator<Item = &Held> {
-        self.all().filter(|held| held.is_live())
+        self.all().filter(|state| state.is_live())
     }
 
     /// Returns the live names with this prefix, in order.
     pub fn beginning_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Held> {
         // `0` is the first character that a part of a name may begin with.
         let first = format!("{prefix}0").parse::<RefName>().ok();
-        let held = first.map(|first| self.held.range(first..)).into_iter().flatten();
-        let held = held.map(|(_, entry)| &entry.held);
-        held.take_while(move |held| held.current.record.name.as_str().starts_with(prefix))
-            .filter(|held| held.is_live())
+        let state = first.map(|first| self.held.range(first..)).into_iter().flatten();
+        let state = state.map(|(_, entry)| &entry.held);
+        state
+            .take_while(move |state| state.current.record.name.as_str().starts_with(prefix))
+            .filter(|state| state.is_live())
     }
 
     /// Prepares a change. A name can be taken over if `writer_revoked` returns true for its writer.
@@ -338,14 +339,14 @@ impl Refs {
     ) -> Result<Step, RefError> {
         let name = &change.name;
         let known = self.get(name);
-        let live = known.filter(|held| held.is_live());
-        if let Some(held) = live
-            && held.current.writer() != signer.public()
-            && !writer_revoked(&held.current.writer())
+        let live = known.filter(|state| state.is_live());
+        if let Some(state) = live
+            && state.current.writer() != signer.public()
+            && !writer_revoked(&state.current.writer())
         {
-            return Ok(Step::Forward(held.current.writer()));
+            return Ok(Step::Forward(state.current.writer()));
         }
-        let found = live.map_or(0, |held| held.current.value().version);
+        let found = live.map_or(0, |state| state.current.value().version);
         if let Some(expected) = change.expect
             && expected != found
         {
@@ -357,25 +358,25 @@ impl Refs {
         if live.is_none() && self.live >= MAX_REFS {
             return Err(RefError::Full);
         }
-        let mut values = known.map(|held| held.current.record.values.clone()).unwrap_or_default();
-        let spent = || RefError::OutOfVersions(name.to_string());
+        let mut values = known.map(|state| state.current.record.values.clone()).unwrap_or_default();
+        let exhausted = || RefError::OutOfVersions(name.to_string());
         // A takeover from itself also starts a new epoch: this node has lost the name without noticing.
-        let goes_on =
+        let same_epoch =
             |current: &CheckedRef| current.writer() == signer.public() && !writer_revoked(&current.writer());
-        let version = values.first().map_or(0, |value| value.version).checked_add(1).ok_or_else(spent)?;
+        let version = values.first().map_or(0, |value| value.version).checked_add(1).ok_or_else(exhausted)?;
         values.insert(0, Value { id: change.id, version, written_ms: now_ms });
         values.truncate(HISTORY);
-        let (life, created_ms) = match known {
-            Some(held) if live.is_some() && goes_on(&held.current) => {
-                (held.current.record.life, held.current.record.created_ms)
+        let (epoch, created_ms) = match known {
+            Some(state) if live.is_some() && same_epoch(&state.current) => {
+                (state.current.record.life, state.current.record.created_ms)
             }
-            Some(held) => {
-                let next = held.current.record.life.checked_add(1).ok_or_else(spent)?;
+            Some(state) => {
+                let next = state.current.record.life.checked_add(1).ok_or_else(exhausted)?;
                 (next.max(first_life(now_ms)), now_ms)
             }
             None => (first_life(now_ms), now_ms),
         };
-        let record = RefRecord { cluster: self.cluster, name: name.clone(), life, created_ms, values };
+        let record = RefRecord { cluster: self.cluster, name: name.clone(), life: epoch, created_ms, values };
         let signed = signer.sign(&record);
         Ok(Step::Write(Box::new(CheckedRef { record, signed })))
     }
@@ -391,19 +392,19 @@ impl Refs {
         if new.id().is_some() && self.live >= MAX_REFS && !known.is_some_and(Held::is_live) {
             return (Merged::Full, None);
         }
-        let Some(held) = known else {
-            let held = Held { current: new.clone(), lost: None };
-            if held.is_forgotten(now_ms) || (!held.is_live() && self.is_crowded()) {
+        let Some(state) = known else {
+            let state = Held { current: new.clone(), lost: None };
+            if state.is_forgotten(now_ms) || (!state.is_live() && self.is_crowded()) {
                 return (Merged::Known, None);
             }
-            return (Merged::New, Some(held));
+            return (Merged::New, Some(state));
         };
-        let current = &held.current;
+        let current = &state.current;
         if new.wins_against(current) {
             let lost = if new.rivals(current) {
                 Some(lost_of(current))
             } else {
-                held.lost.clone().filter(|_| new.same_creation(current))
+                state.lost.clone().filter(|_| new.same_creation(current))
             };
             let merged = match &lost {
                 Some(lost) if new.rivals(current) => Merged::Lost(lost.clone()),
@@ -412,7 +413,7 @@ impl Refs {
             return (merged, Some(Held { current: new.clone(), lost }));
         }
         let lost = lost_of(new);
-        if new.rivals(current) && held.lost.as_ref() != Some(&lost) {
+        if new.rivals(current) && state.lost.as_ref() != Some(&lost) {
             return (Merged::Lost(lost.clone()), Some(Held { current: current.clone(), lost: Some(lost) }));
         }
         (Merged::Known, None)
@@ -420,27 +421,27 @@ impl Refs {
 
     /// Merges a record. Also returns the new state if it differs.
     pub fn merge(&mut self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<Held>) {
-        let (merged, held) = self.preview(new, now_ms);
-        if let Some(held) = &held {
-            self.restore(held.clone());
+        let (merged, state) = self.preview(new, now_ms);
+        if let Some(state) = &state {
+            self.restore(state.clone());
         }
-        (merged, held)
+        (merged, state)
     }
 
     /// Returns a hash of all records except expired tombstones.
     pub fn digest(&self, now_ms: u64) -> [u8; 32] {
-        if let Some(whole) = self.whole.get()
-            && (whole.from_ms..whole.until_ms).contains(&now_ms)
+        if let Some(cached) = self.whole.get()
+            && (cached.from_ms..cached.until_ms).contains(&now_ms)
         {
-            return whole.digest;
+            return cached.digest;
         }
         let (mut from_ms, mut until_ms) = (0, u64::MAX);
         let mut digests = Vec::with_capacity(self.held.len() * 32);
         for entry in self.held.values() {
             match entry.held.forgotten_at_ms() {
                 Some(at) if at <= now_ms => from_ms = at.max(from_ms),
-                forgotten => {
-                    until_ms = forgotten.unwrap_or(u64::MAX).min(until_ms);
+                expiry => {
+                    until_ms = expiry.unwrap_or(u64::MAX).min(until_ms);
                     digests.extend_from_slice(&entry.digest);
                 }
             }
@@ -457,26 +458,26 @@ impl Refs {
     }
 
     /// Compares a peer's page of digests with the local names. The page covers the names after `after` up to
-    /// its last entry, or to the end if `last`. Returns at most `most` records to send, and the names to
+    /// its last entry, or to the end if `last`. Returns at most `max` records to send, and the names to
     /// request.
     pub fn compare(
         &self,
         after: Option<&RefName>,
         page: &[RefDigest],
         last: bool,
-        most: usize,
+        max: usize,
         now_ms: u64,
     ) -> (Vec<Signed>, Vec<RefName>) {
         let theirs: HashMap<&RefName, &[u8; 16]> = page.iter().map(|d| (&d.name, &d.digest)).collect();
         let until = if last { None } else { page.last().map(|d| &d.name) };
-        let give = self
+        let to_send = self
             .between(after, until)
             .filter(|entry| match theirs.get(&entry.held.current.record.name) {
                 Some(digest) => digest[..] != entry.digest[..16],
                 None => !entry.held.is_forgotten(now_ms),
             })
             .map(|entry| entry.held.current.signed.clone())
-            .take(most)
+            .take(max)
             .collect();
         let want = page
             .iter()
@@ -485,7 +486,7 @@ impl Refs {
             })
             .map(|theirs| theirs.name.clone())
             .collect();
-        (give, want)
+        (to_send, want)
     }
 
     fn between<'a>(

@@ -93,10 +93,10 @@ impl CheckedRef {
     /// # Errors
     /// The reason for rejecting it.
     pub fn check_numbers(&self, now_ms: u64) -> Result<(), String> {
-        let most = super::highest_number(now_ms);
+        let max = super::highest_number(now_ms);
         let (record, value) = (&self.record, self.value());
         let numbers = [record.life, record.created_ms, value.version, value.written_ms];
-        if numbers.into_iter().any(|number| number > most) {
+        if numbers.into_iter().any(|number| number > max) {
             return Err(format!("the record of `{}` has an impossibly high number", record.name));
         }
         Ok(())

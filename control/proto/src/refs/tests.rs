@@ -36,13 +36,13 @@ fn versions_rise_and_the_last_ten_stay() {
         let record = write(&mut refs, &change("x", Some(id(n)), Some(u64::from(n) - 1)), a, u64::from(n));
         assert_eq!(record.value().version, u64::from(n));
     }
-    let held = refs.live(&"x".parse().expect("a name")).expect("there").clone();
-    assert_eq!(held.current.record.values.len(), HISTORY);
-    assert_eq!(held.current.record.values[9].id, Some(id(3)));
-    let kept = held.encode();
+    let state = refs.live(&"x".parse().expect("a name")).expect("there").clone();
+    assert_eq!(state.current.record.values.len(), HISTORY);
+    assert_eq!(state.current.record.values[9].id, Some(id(3)));
+    let kept = state.encode();
     let values = [(&kept[..], false), (&kept[..9], false), (&kept[..], true)];
     let read = Held::decode_all(&values, &[0; 32]);
-    assert_eq!((read[0].as_ref(), read[2].as_ref()), (Ok(&held), Ok(&held)));
+    assert_eq!((read[0].as_ref(), read[2].as_ref()), (Ok(&state), Ok(&state)));
     assert!(read[1].is_err(), "cut");
     assert!(Held::decode_all(&values, &[1; 32]).iter().all(Result::is_err), "another cluster");
     let stale = refs.change(&change("x", Some(id(1)), Some(3)), a, 20, |_| false);
@@ -86,15 +86,15 @@ fn of_two_creations_the_older_wins_and_the_other_is_reported() {
     assert_eq!(two.merge(&older, 0).0, Merged::Lost(lost.clone()));
     assert_eq!(one.merge(&newer, 0).0, Merged::Known, "reported once");
     for refs in [&one, &two] {
-        let held = refs.live(&"x".parse().expect("a name")).expect("there");
-        assert_eq!((held.current.id(), held.lost.clone()), (Some(id(1)), Some(lost.clone())));
+        let state = refs.live(&"x".parse().expect("a name")).expect("there");
+        assert_eq!((state.current.id(), state.lost.clone()), (Some(id(1)), Some(lost.clone())));
     }
     // The loser's writer now hands its changes to the winner's.
     assert_eq!(two.change(&change("x", Some(id(3)), None), b, 9, |_| false), Ok(Step::Forward(a.public())));
 }
 
 #[test]
-fn what_is_not_signed_or_not_well_formed_is_refused() {
+fn malformed_records_are_rejected() {
     let [a, ..] = &*SIGNERS;
     let good = RefRecord {
         cluster: [0; 32],
@@ -113,7 +113,7 @@ fn what_is_not_signed_or_not_well_formed_is_refused() {
 }
 
 #[test]
-fn numbers_that_leave_no_room_above_them_are_refused() {
+fn implausibly_high_numbers_are_rejected() {
     let [a, ..] = &*SIGNERS;
     let now = 1_800_000_000_000;
     let good = RefRecord {
@@ -146,8 +146,8 @@ fn numbers_that_leave_no_room_above_them_are_refused() {
         refs.change(&change("x", None, None), a, now, |_| false),
         Err(RefError::OutOfVersions("x".to_owned()))
     );
-    let dead = vec![Value { id: None, version: 3, written_ms: now }];
-    let last = RefRecord { life: u64::MAX, values: dead, ..good };
+    let deleted = vec![Value { id: None, version: 3, written_ms: now }];
+    let last = RefRecord { life: u64::MAX, values: deleted, ..good };
     refs.restore(Held { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
     let anew = refs.change(&change("x", Some(id(1)), None), a, now, |_| false);
     assert_eq!(anew, Err(RefError::OutOfVersions("x".to_owned())));
@@ -173,7 +173,7 @@ fn crowd(id: Option<ObjectId>, written_ms: u64) -> Refs {
 }
 
 #[test]
-fn only_names_that_mean_something_count_against_the_limit() {
+fn tombstones_do_not_count_against_the_limit() {
     let [a, b, _] = &*SIGNERS;
     let mut full = crowd(Some(id(1)), 1);
     let one_more = change("one-more", Some(id(2)), None);
@@ -185,20 +185,20 @@ fn only_names_that_mean_something_count_against_the_limit() {
     write(&mut full, &one_more, a, 4);
     assert_eq!(full.change(&change("many/7", Some(id(3)), None), a, 5, |_| false), Err(RefError::Full));
 
-    let mut dead = crowd(None, 1);
-    write(&mut dead, &one_more, a, 2);
-    write(&mut dead, &change("one-more", None, None), a, 3);
-    assert!(dead.is_crowded() && dead.forgettable(a.public(), 4).len() == 1, "the oldest goes");
+    let mut deleted = crowd(None, 1);
+    write(&mut deleted, &one_more, a, 2);
+    write(&mut deleted, &change("one-more", None, None), a, 3);
+    assert!(deleted.is_crowded() && deleted.forgettable(a.public(), 4).len() == 1, "the oldest goes");
     let late = TOMBSTONE_LIFE_MS + 2;
-    assert_eq!(dead.forgettable(a.public(), late).len(), 1, "the writer remembers what it deleted");
-    let forgettable = dead.forgettable(b.public(), late);
-    assert_eq!(forgettable.len(), MAX_REFS, "the others do not");
-    forgettable.iter().for_each(|name| dead.forget(name));
-    assert!(!dead.is_crowded() && dead.get(&"one-more".parse().expect("a name")).is_some());
+    assert_eq!(deleted.forgettable(a.public(), late).len(), 1, "the writer remembers what it deleted");
+    let expired = deleted.forgettable(b.public(), late);
+    assert_eq!(expired.len(), MAX_REFS, "the others do not");
+    expired.iter().for_each(|name| deleted.forget(name));
+    assert!(!deleted.is_crowded() && deleted.get(&"one-more".parse().expect("a name")).is_some());
 }
 
 #[test]
-fn a_deletion_that_was_forgotten_brings_nothing_back_and_deletes_nothing_new() {
+fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
     let [a, b, _] = &*SIGNERS;
     let (begin, name) = (1_800_000_000_000, "x".parse::<RefName>().expect("a name"));
     let [mut writer, mut other, mut away] = [0; 3].map(|_| Refs::new([0; 32]));
@@ -206,21 +206,21 @@ fn a_deletion_that_was_forgotten_brings_nothing_back_and_deletes_nothing_new() {
     for refs in [&mut other, &mut away] {
         refs.merge(&live, begin);
     }
-    let dead = write(&mut writer, &change("x", None, None), a, begin + 1);
-    other.merge(&dead, begin + 1);
+    let deleted = write(&mut writer, &change("x", None, None), a, begin + 1);
+    other.merge(&deleted, begin + 1);
     let now = begin + 2 + TOMBSTONE_LIFE_MS;
     assert!(writer.forgettable(a.public(), now).is_empty());
     assert_eq!(other.forgettable(b.public(), now), std::slice::from_ref(&name));
     assert_eq!(other.digest(now), writer.digest(now), "members agree before and after they forget");
     other.forget(&name);
     assert_eq!(other.digest(now), writer.digest(now));
-    assert_eq!(other.merge(&dead, now), (Merged::Known, None), "and do not learn it again");
+    assert_eq!(other.merge(&deleted, now), (Merged::Known, None), "and do not learn it again");
 
     // An absent member reintroduces the name, until the writer responds with its tombstone.
     assert_eq!(other.merge(&live, now).0, Merged::New);
-    let (give, _) = writer.compare(None, &other.page(None, 10, now), true, 10, now);
-    assert_eq!(give, std::slice::from_ref(&dead.signed));
-    assert_eq!(other.merge(&dead, now).0, Merged::New);
+    let (to_send, _) = writer.compare(None, &other.page(None, 10, now), true, 10, now);
+    assert_eq!(to_send, std::slice::from_ref(&deleted.signed));
+    assert_eq!(other.merge(&deleted, now).0, Merged::New);
     assert!(other.live(&name).is_none());
     assert_eq!(writer.compare(None, &other.page(None, 10, now), true, 10, now), (vec![], vec![]));
 
@@ -231,20 +231,21 @@ fn a_deletion_that_was_forgotten_brings_nothing_back_and_deletes_nothing_new() {
         assert_eq!(refs.merge(&anew, now).0, Merged::New);
     }
     assert_eq!(other.merge(&live, now).0, Merged::Known);
-    assert_eq!(other.merge(&dead, now).0, Merged::Known);
+    assert_eq!(other.merge(&deleted, now).0, Merged::Known);
 }
 
 fn exchange(from: &Refs, to: &Refs, page: usize) -> (Vec<Signed>, Vec<Signed>) {
-    let (mut give, mut wanted, mut after) = (Vec::new(), Vec::new(), None);
+    let (mut to_send, mut wanted, mut after) = (Vec::new(), Vec::new(), None);
     loop {
         let digests = from.page(after.as_ref(), page, 0);
         let last = digests.len() < page;
         let (given, want) = to.compare(after.as_ref(), &digests, last, usize::MAX, 0);
-        give.extend(given);
-        wanted.extend(want.iter().filter_map(|name| from.get(name)).map(|held| held.current.signed.clone()));
+        to_send.extend(given);
+        wanted
+            .extend(want.iter().filter_map(|name| from.get(name)).map(|state| state.current.signed.clone()));
         match digests.last() {
             Some(digest) if !last => after = Some(digest.name.clone()),
-            _ => return (give, wanted),
+            _ => return (to_send, wanted),
         }
     }
 }
@@ -299,7 +300,7 @@ fn pass_on(
     writer.merge(&record, writer_ms);
     record.check_numbers(reader_ms).expect("accepted");
     reader.merge(&record, reader_ms);
-    assert_eq!(reader.get(&change.name).map(|held| held.current.id()), Some(id));
+    assert_eq!(reader.get(&change.name).map(|state| state.current.id()), Some(id));
 }
 
 #[test]
@@ -312,9 +313,9 @@ fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
         pass_on((&mut writer, &mut reader), Some(id(3)), (now, wrong_ms));
         pass_on((&mut writer, &mut reader), None, (now, now));
         // The tombstone may expire only when a new name would win against it.
-        let life = reader.all().next().expect("the tombstone").current.record.life;
+        let epoch = reader.all().next().expect("the tombstone").current.record.life;
         let days = (0..).map(|days| now + days * day);
-        let mut forgotten = days.filter(|at| !reader.forgettable(SIGNERS[1].public(), *at).is_empty());
-        assert!(first_life(forgotten.next().expect("some day")) > life, "{wrong_ms}");
+        let mut expiry = days.filter(|at| !reader.forgettable(SIGNERS[1].public(), *at).is_empty());
+        assert!(first_life(expiry.next().expect("some day")) > epoch, "{wrong_ms}");
     }
 }

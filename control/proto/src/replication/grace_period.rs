@@ -35,17 +35,12 @@ impl Calm {
     }
 
     /// Handles a change of the live members.
-    pub(super) fn handle_change(
-        &mut self,
-        now: Instant,
-        before: &BTreeSet<NodeId>,
-        lives: &BTreeSet<NodeId>,
-    ) {
-        if !lives.is_subset(before) {
+    pub(super) fn handle_change(&mut self, now: Instant, before: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) {
+        if !live.is_subset(before) {
             self.arrived_at = self.arrived_at.max(now + ARRIVING.min(self.patience));
         }
-        self.away.extend(before.difference(lives).map(|node| (*node, now + self.patience)));
-        self.away.retain(|node, until| now < *until && !lives.contains(node));
+        self.away.extend(before.difference(live).map(|node| (*node, now + self.patience)));
+        self.away.retain(|node, until| now < *until && !live.contains(node));
         self.at = self.away.values().copied().fold(self.arrived_at, Instant::max);
     }
 
@@ -71,9 +66,9 @@ mod tests {
         let members = |numbers: &[u8]| numbers.iter().map(|n| NodeId::from_bytes([*n; 32])).collect();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut calm = Calm::new(start, Duration::from_secs(300));
+        let mut grace = Calm::new(start, Duration::from_secs(300));
         let mut before = BTreeSet::new();
-        for (now, lives, ends) in [
+        for (now, live, ends) in [
             (0, &[1, 2, 3][..], 90),
             (100, &[1, 2], 400),
             (110, &[1], 410),
@@ -82,10 +77,10 @@ mod tests {
             // One member leaves while another joins.
             (200, &[1, 2, 4], 500),
         ] {
-            let lives = members(lives);
-            calm.handle_change(at(now), &before, &lives);
-            assert!(!calm.has_come(at(ends - 1)) && calm.has_come(at(ends)), "after {now} s");
-            before = lives;
+            let live = members(live);
+            grace.handle_change(at(now), &before, &live);
+            assert!(!grace.has_come(at(ends - 1)) && grace.has_come(at(ends)), "after {now} s");
+            before = live;
         }
     }
 
@@ -93,10 +88,10 @@ mod tests {
     fn a_member_that_went_before_the_start_is_waited_for() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut calm = Calm::new(start, Duration::from_secs(3600));
+        let mut grace = Calm::new(start, Duration::from_secs(3600));
         for (gone_for, ends) in [(Some(610), 3000), (Some(0), 3600), (Some(4000), 90), (None, 90)] {
-            calm.handle_absent(at(10), gone_for.map(Duration::from_secs));
-            assert!(!calm.has_come(at(ends - 1)) && calm.has_come(at(ends)), "{gone_for:?}");
+            grace.handle_absent(at(10), gone_for.map(Duration::from_secs));
+            assert!(!grace.has_come(at(ends - 1)) && grace.has_come(at(ends)), "{gone_for:?}");
         }
     }
 }

@@ -69,9 +69,9 @@ impl Keeper {
     }
 
     /// Remembers the last check of a copy until the copy is released. None: it is incomplete or not pinned.
-    pub fn set_whole(&mut self, id: ObjectId, whole: Option<Whole>) {
-        match whole.filter(|_| self.held.contains_key(&id)) {
-            Some(whole) => self.whole.insert(id, whole),
+    pub fn set_whole(&mut self, id: ObjectId, verified: Option<Whole>) {
+        match verified.filter(|_| self.held.contains_key(&id)) {
+            Some(verified) => self.whole.insert(id, verified),
             None => self.whole.remove(&id),
         };
     }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_are_fetched_at_once_and_what_failed_comes_again() {
+    fn fetches_are_limited_and_retried() {
         let id = |n: u8| ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&[n]) };
         let now = Instant::now();
         let mut keeper = Keeper::default();
@@ -149,15 +149,15 @@ mod tests {
     }
 
     #[test]
-    fn the_check_of_a_copy_goes_with_its_policy() {
+    fn verification_is_dropped_with_the_policy() {
         let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"a") };
-        let (mut keeper, whole) = (Keeper::default(), Some(Whole { losses: 0, bytes: 1 }));
+        let (mut keeper, verified) = (Keeper::default(), Some(Whole { losses: 0, bytes: 1 }));
         keeper.restore(id);
-        keeper.set_whole(id, whole);
-        assert_eq!(keeper.whole(&id), whole);
+        keeper.set_whole(id, verified);
+        assert_eq!(keeper.whole(&id), verified);
         assert_eq!(keeper.release_unwanted(&Policies::default()), [id]);
         assert_eq!(keeper.whole(&id), None);
-        keeper.set_whole(id, whole);
+        keeper.set_whole(id, verified);
         assert_eq!(keeper.whole(&id), None, "the check ended after the release");
     }
 }

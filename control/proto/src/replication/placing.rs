@@ -42,32 +42,34 @@ pub struct Placing {
 /// Chooses the holders. `copies` are those of live members. A new holder needs `size_bytes` of space.
 pub fn place(
     id: &BlobId,
-    wanted: &Wanted,
-    places: &[Candidate],
+    requirement: &Wanted,
+    candidates: &[Candidate],
     copies: &BTreeMap<NodeId, Copy>,
     size_bytes: u64,
 ) -> Placing {
     let [a, b, c, d, e, f, g, h, ..] = *id.as_bytes();
-    let what = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-    let mut left: Vec<&Candidate> = places.iter().collect();
-    left.sort_by_cached_key(|place| std::cmp::Reverse(weight(what, node_key(&place.node))));
+    let seed = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+    let mut remaining: Vec<&Candidate> = candidates.iter().collect();
+    remaining.sort_by_cached_key(|candidate| std::cmp::Reverse(weight(seed, node_key(&candidate.node))));
     let mut placing = Placing::default();
     let mut in_zone: HashMap<&str, u16> = HashMap::new();
     // Prefer existing and complete copies, then the zone with the fewest, then pinned copies, then rendezvous
     // weight.
     let mut choose = |zone: Option<&str>, placing: &mut Placing| {
-        let fits = |place: &Candidate| copies.contains_key(&place.node) || place.free_bytes >= size_bytes;
-        let may = left
+        let fits = |candidate: &Candidate| {
+            copies.contains_key(&candidate.node) || candidate.free_bytes >= size_bytes
+        };
+        let is_eligible = remaining
             .iter()
             .enumerate()
-            .filter(|(_, place)| zone.is_none_or(|zone| place.zone == zone) && fits(place));
-        let best = may.min_by_key(|(_, place)| {
-            let copy = copies.get(&place.node);
-            let crowded = in_zone.get(place.zone.as_str()).copied().unwrap_or_default();
+            .filter(|(_, candidate)| zone.is_none_or(|zone| candidate.zone == zone) && fits(candidate));
+        let best = is_eligible.min_by_key(|(_, candidate)| {
+            let copy = copies.get(&candidate.node);
+            let zone_copies = in_zone.get(candidate.zone.as_str()).copied().unwrap_or_default();
             (
                 copy.is_none(),
                 copy.is_some_and(|copy| *copy < Copy::Complete),
-                crowded,
+                zone_copies,
                 std::cmp::Reverse(copy),
             )
         });
@@ -75,14 +77,14 @@ pub fn place(
             *placing.lacking.entry(zone.map(str::to_owned)).or_default() += 1;
             return;
         };
-        let place = left.remove(at);
-        *in_zone.entry(place.zone.as_str()).or_default() += 1;
-        placing.chosen.push(place.node);
+        let candidate = remaining.remove(at);
+        *in_zone.entry(candidate.zone.as_str()).or_default() += 1;
+        placing.chosen.push(candidate.node);
     };
-    for (zone, count) in &wanted.zones {
+    for (zone, count) in &requirement.zones {
         (0..*count).for_each(|_| choose(Some(zone), &mut placing));
     }
-    let free = wanted.copies - wanted.zones.values().sum::<u16>();
+    let free = requirement.copies - requirement.zones.values().sum::<u16>();
     (0..free).for_each(|_| choose(None, &mut placing));
     placing
 }
@@ -97,12 +99,12 @@ mod tests {
 
     /// Three in each of the zones a, b and c: 0 to 2, 3 to 5, 6 to 8.
     fn places() -> Vec<Candidate> {
-        let place = |n: u8| Candidate {
+        let candidate = |n: u8| Candidate {
             node: node(n),
             zone: ["a", "b", "c"][usize::from(n / 3)].to_owned(),
             free_bytes: 10,
         };
-        (0..9).map(place).collect()
+        (0..9).map(candidate).collect()
     }
 
     fn zones(placing: &Placing) -> Vec<u8> {
@@ -115,9 +117,9 @@ mod tests {
         Wanted::new(copies, zones.iter().map(|(zone, n)| ((*zone).to_owned(), *n)).collect()).expect("good")
     }
 
-    fn of(wanted: &Wanted, places: &[Candidate], copies: &[(u8, Copy)]) -> Placing {
+    fn of(requirement: &Wanted, candidates: &[Candidate], copies: &[(u8, Copy)]) -> Placing {
         let copies = copies.iter().map(|(n, copy)| (node(*n), *copy)).collect();
-        place(&BlobId::of(b"x"), wanted, places, &copies, 5)
+        place(&BlobId::of(b"x"), requirement, candidates, &copies, 5)
     }
 
     #[test]
@@ -127,24 +129,24 @@ mod tests {
             zones(&of(&wanted(4, &[("b", 2)]), &places(), &[])).iter().filter(|zone| **zone == 1).count(),
             2
         );
-        let there = [(0, Copy::Kept), (1, Copy::Kept), (2, Copy::Kept)];
-        let placing = of(&wanted(3, &[]), &places(), &there);
+        let existing = [(0, Copy::Kept), (1, Copy::Kept), (2, Copy::Kept)];
+        let placing = of(&wanted(3, &[]), &places(), &existing);
         assert_eq!(zones(&placing), [0, 0, 0], "nothing is moved for the sake of order");
         // The surplus copy is one that shares its zone.
-        let there = [(0, Copy::Kept), (1, Copy::Kept), (3, Copy::Kept), (8, Copy::Kept)];
-        assert_eq!(zones(&of(&wanted(3, &[]), &places(), &there)), [0, 1, 2]);
+        let existing = [(0, Copy::Kept), (1, Copy::Kept), (3, Copy::Kept), (8, Copy::Kept)];
+        assert_eq!(zones(&of(&wanted(3, &[]), &places(), &existing)), [0, 1, 2]);
         // A complete copy is preferred to one that is being fetched.
-        let there = [(0, Copy::Moving), (1, Copy::Complete)];
-        assert_eq!(of(&wanted(1, &[]), &places(), &there).chosen, [node(1)]);
+        let existing = [(0, Copy::Moving), (1, Copy::Complete)];
+        assert_eq!(of(&wanted(1, &[]), &places(), &existing).chosen, [node(1)]);
     }
 
     #[test]
-    fn what_cannot_be_is_told() {
+    fn unplaced_copies_are_reported() {
         let each = wanted(3, &[("a", 1), ("b", 1), ("c", 1)]);
         let placing = of(&each, &places()[..6], &[]);
         assert_eq!((placing.chosen.len(), placing.lacking), (2, BTreeMap::from([(Some("c".to_owned()), 1)])));
         let mut full = places();
-        full.iter_mut().for_each(|place| place.free_bytes = 4);
+        full.iter_mut().for_each(|candidate| candidate.free_bytes = 4);
         let placing = of(&wanted(3, &[]), &full, &[(4, Copy::Kept)]);
         assert_eq!((placing.chosen, placing.lacking), (vec![node(4)], BTreeMap::from([(None, 2)])));
     }

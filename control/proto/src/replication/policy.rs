@@ -119,10 +119,10 @@ impl Policy {
         if record.cluster != *cluster {
             return Err(format!("the policy for {} belongs to another cluster", record.id));
         }
-        if let Some(wanted) = &record.wanted {
-            let again =
-                Wanted::new(wanted.copies, wanted.zones.clone()).map_err(|error| error.to_string())?;
-            if again != *wanted {
+        if let Some(requirement) = &record.wanted {
+            let again = Wanted::new(requirement.copies, requirement.zones.clone())
+                .map_err(|error| error.to_string())?;
+            if again != *requirement {
                 return Err(format!("the policy for {} asks for fewer copies than its zones", record.id));
             }
         }
@@ -183,8 +183,8 @@ impl Part {
         for policy in self.all.values() {
             match policy.forgotten_at_ms() {
                 Some(at) if at <= now_ms => found.from_ms = at.max(found.from_ms),
-                forgotten => {
-                    found.until_ms = forgotten.unwrap_or(u64::MAX).min(found.until_ms);
+                expiry => {
+                    found.until_ms = expiry.unwrap_or(u64::MAX).min(found.until_ms);
                     found
                         .digest
                         .iter_mut()
@@ -219,7 +219,7 @@ impl Policies {
         &self,
         cluster: [u8; 32],
         id: ObjectId,
-        wanted: Option<Wanted>,
+        requirement: Option<Wanted>,
         signer: &Signer,
         now_ms: u64,
     ) -> Result<Policy, String> {
@@ -228,7 +228,7 @@ impl Policies {
             return Err(format!("the cluster has reached the limit of {MAX_POLICIES} policies: remove some"));
         }
         let known = known.map_or(0, |policy| policy.record.version);
-        let record = PolicyRecord { cluster, id, version: now_ms.max(known + 1), wanted };
+        let record = PolicyRecord { cluster, id, version: now_ms.max(known + 1), wanted: requirement };
         let signed = signer.sign(&record);
         Ok(Policy { record, signed })
     }
@@ -245,8 +245,8 @@ impl Policies {
         let is_needed =
             known.is_some_and(|known| known.record.wanted.is_some()) || !self.can_forget(policy, now_ms);
         let in_time = policy.record.version <= highest_number(now_ms) && is_needed;
-        let room = known.is_some() || self.room() > 0;
-        in_time && room && known.is_none_or(|known| policy.rank() > known.rank())
+        let has_capacity = known.is_some() || self.room() > 0;
+        in_time && has_capacity && known.is_none_or(|known| policy.rank() > known.rank())
     }
 
     /// Whether this is a removal that need not be remembered. Removals from the future are kept only while half of the table is free.
@@ -322,12 +322,12 @@ impl Policies {
         *blake3::hash(self.digests(now_ms).as_flattened()).as_bytes()
     }
 
-    /// Returns at most `most` policies of the partitions whose hashes differ from `theirs`. They are ordered
+    /// Returns at most `max` policies of the partitions whose hashes differ from `theirs`. They are ordered
     /// by partition, newest first, so that partitions converge one after the other.
-    pub fn differing(&self, theirs: &[[u8; 8]], most: usize, now_ms: u64) -> Vec<Signed> {
+    pub fn differing(&self, theirs: &[[u8; 8]], max: usize, now_ms: u64) -> Vec<Signed> {
         let mut found: Vec<Signed> = Vec::new();
         for (number, part) in self.parts.iter().enumerate() {
-            if found.len() >= most {
+            if found.len() >= max {
                 break;
             }
             if theirs.get(number) == Some(&part.digest(now_ms)) {
@@ -336,7 +336,7 @@ impl Policies {
             let mut differing: Vec<&Policy> =
                 part.all.values().filter(|policy| !policy.is_forgotten(now_ms)).collect();
             differing.sort_by_key(|policy| Reverse(policy.record.version));
-            found.extend(differing.into_iter().take(most - found.len()).map(|policy| policy.signed.clone()));
+            found.extend(differing.into_iter().take(max - found.len()).map(|policy| policy.signed.clone()));
         }
         found
     }
@@ -387,15 +387,15 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_wins_everywhere_and_a_removal_is_one() {
+    fn the_newest_policy_or_removal_wins() {
         let (a, b) = (signer(), signer());
         let (mut one, mut two) = (Policies::default(), Policies::default());
         for n in 0..20 {
-            let policy = one.set([0; 32], id(n), wanted(2), &a, 5).expect("room");
+            let policy = one.set([0; 32], id(n), wanted(2), &a, 5).expect("enough space");
             assert!(one.is_news(&policy, 5));
             one.merge(policy);
         }
-        let theirs = two.set([0; 32], id(3), wanted(3), &b, 9).expect("room");
+        let theirs = two.set([0; 32], id(3), wanted(3), &b, 9).expect("enough space");
         two.merge(theirs);
         let exchange = |from: &Policies, to: &mut Policies| {
             for signed in from.differing(&to.digests(9), 1000, 9) {
@@ -409,7 +409,7 @@ mod tests {
         exchange(&two, &mut one);
         assert_eq!((one.digests(9), one.iter().count()), (two.digests(9), 20));
         assert_eq!(one.get(&id(3)).expect("there").writer(), b.public());
-        let removed = one.set([0; 32], id(3), None, &a, 7).expect("room");
+        let removed = one.set([0; 32], id(3), None, &a, 7).expect("enough space");
         assert!(two.is_news(&removed, 9), "later than what it removes, whatever the clock says");
         two.merge(removed.clone());
         assert!(two.get(&id(3)).is_none() && !two.is_news(&removed, 9));
@@ -423,8 +423,8 @@ mod tests {
     #[test]
     fn a_policy_that_was_set_under_a_clock_in_the_future_spreads_and_can_be_removed() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
-        for (wanted, clock_ms) in [(wanted(2), now + 10 * TOMBSTONE_LIFE_MS), (None, now)] {
-            let policy = policies.set([0; 32], id(1), wanted, &writer, clock_ms).expect("room");
+        for (requirement, clock_ms) in [(wanted(2), now + 10 * TOMBSTONE_LIFE_MS), (None, now)] {
+            let policy = policies.set([0; 32], id(1), requirement, &writer, clock_ms).expect("enough space");
             assert!(policies.is_news(&policy, now));
             policies.merge(policy);
         }
@@ -438,8 +438,8 @@ mod tests {
     fn a_removal_by_a_clock_in_the_past_removes_an_old_policy() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
         let set = policies.set([0; 32], id(1), wanted(2), &writer, now - 2 * TOMBSTONE_LIFE_MS);
-        policies.merge(set.expect("room"));
-        let removal = policies.set([0; 32], id(1), None, &writer, 1).expect("room");
+        policies.merge(set.expect("enough space"));
+        let removal = policies.set([0; 32], id(1), None, &writer, 1).expect("enough space");
         assert!(policies.is_news(&removal, now));
     }
 }

@@ -134,8 +134,8 @@ impl FromIterator<NodeId> for Members {
 pub fn named(id: &ObjectId, members: &Members) -> Option<NodeId> {
     let [a, b, c, d, e, f, g, h, ..] = *id.blob.as_bytes();
     // Inverted, so that the ranking differs from the one for placing copies.
-    let what = !u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-    members.0.iter().max_by_key(|(_, key)| weight(what, *key)).map(|(node, _)| *node)
+    let seed = !u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+    members.0.iter().max_by_key(|(_, key)| weight(seed, *key)).map(|(node, _)| *node)
 }
 
 impl Reconciler {
@@ -161,36 +161,40 @@ impl Reconciler {
         &mut self,
         now: Instant,
         wall_ms: u64,
-        places: Vec<Candidate>,
+        candidates: Vec<Candidate>,
         policies: &Policies,
     ) {
-        let lives: BTreeSet<NodeId> = places.iter().map(|place| place.node).collect();
-        let stayed = self.places.iter().filter(|place| lives.contains(&place.node)).count();
-        if stayed < places.len().max(self.places.len()) {
-            self.calm.handle_change(now, &self.places.iter().map(|place| place.node).collect(), &lives);
+        let live: BTreeSet<NodeId> = candidates.iter().map(|candidate| candidate.node).collect();
+        let stayed = self.places.iter().filter(|candidate| live.contains(&candidate.node)).count();
+        if stayed < candidates.len().max(self.places.len()) {
+            self.calm.handle_change(
+                now,
+                &self.places.iter().map(|candidate| candidate.node).collect(),
+                &live,
+            );
             self.last_change_ms = wall_ms;
         }
-        let changed = self.places.len() != places.len()
-            || self.places.iter().zip(&places).any(|(a, b)| a.node != b.node || a.zone != b.zone);
-        if !changed && self.places.iter().zip(&places).any(|(old, new)| self.gained_room(old, new)) {
+        let changed = self.places.len() != candidates.len()
+            || self.places.iter().zip(&candidates).any(|(a, b)| a.node != b.node || a.zone != b.zone);
+        if !changed && self.places.iter().zip(&candidates).any(|(old, new)| self.gained_room(old, new)) {
             // Not sooner: resetting the space that a round has reserved for its orders also looks like a
             // gain.
             self.next_round = self.next_round.min(now + OFTEN);
         }
-        self.places = places;
+        self.places = candidates;
         if self.policies_seen.replace(policies.changes()) == Some(policies.changes()) && !changed {
             return;
         }
-        let members: Members = lives.iter().copied().collect();
+        let members: Members = live.iter().copied().collect();
         let mut old = std::mem::take(&mut self.tasks);
-        let mut news = changed;
-        for (id, wanted, set_ms) in policies.iter() {
+        let mut needs_round = changed;
+        for (id, requirement, set_ms) in policies.iter() {
             let mine = named(&id, &members) == Some(self.node);
-            let known = old.remove(&id).filter(|task| task.wanted == *wanted);
-            news |= known.is_none() && mine;
+            let known = old.remove(&id).filter(|task| task.wanted == *requirement);
+            needs_round |= known.is_none() && mine;
             if mine {
                 let new = || Task {
-                    wanted: wanted.clone(),
+                    wanted: requirement.clone(),
                     // The clock of its writer may have been ahead.
                     set_ms: set_ms.min(wall_ms),
                     postponed: None,
@@ -201,7 +205,7 @@ impl Reconciler {
                 self.tasks.insert(id, known.unwrap_or_else(new));
             }
         }
-        if news {
+        if needs_round {
             self.next_round = self.next_round.min(now + SETTLE);
         }
     }
@@ -244,12 +248,12 @@ impl Reconciler {
     /// Handles the result of [`Step::Find`].
     pub fn handle_found(&mut self, now: Instant, found: &BTreeMap<ObjectId, Vec<NodeId>>) {
         let Some(round) = &mut self.round else { return };
-        let lives: BTreeSet<NodeId> = self.places.iter().map(|place| place.node).collect();
+        let live: BTreeSet<NodeId> = self.places.iter().map(|candidate| candidate.node).collect();
         for id in &round.ids {
             let ordered = self.tasks.get(id).into_iter().flat_map(|task| &task.ordered);
             let nodes: BTreeSet<NodeId> =
                 found.get(id).into_iter().flatten().chain(ordered).copied().collect();
-            for node in nodes.intersection(&lives) {
+            for node in nodes.intersection(&live) {
                 round.asked.entry(*node).or_default().push(*id);
             }
         }
@@ -259,18 +263,19 @@ impl Reconciler {
     }
 
     /// Handles the result of [`Step::Look`], in request order. `None` means no response.
-    pub fn handle_seen(&mut self, now: Instant, node: NodeId, seen: Option<&[Option<Seen>]>) {
+    pub fn handle_seen(&mut self, now: Instant, node: NodeId, state: Option<&[Option<Seen>]>) {
         let Some(round) = &mut self.round else { return };
         let Some(ids) = round.asked.remove(&node) else { return };
-        match seen {
-            Some(seen) if seen.len() == ids.len() => {
-                for (id, seen) in ids.into_iter().zip(seen) {
-                    round.seen.entry(id).or_default().extend(seen.map(|seen| (node, seen)));
+        match state {
+            Some(state) if state.len() == ids.len() => {
+                for (id, state) in ids.into_iter().zip(state) {
+                    round.seen.entry(id).or_default().extend(state.map(|state| (node, state)));
                 }
             }
             _ => {
-                let said = |id: &ObjectId| round.found.get(id).is_some_and(|nodes| nodes.contains(&node));
-                round.unsure.extend(ids.into_iter().filter(said));
+                let is_listed =
+                    |id: &ObjectId| round.found.get(id).is_some_and(|nodes| nodes.contains(&node));
+                round.unsure.extend(ids.into_iter().filter(is_listed));
                 round.silent.insert(node);
             }
         }
@@ -280,13 +285,13 @@ impl Reconciler {
     fn decide_if_all_answered(&mut self, now: Instant) {
         let Some(mut round) = self.round.take_if(|round| round.asked.is_empty()) else { return };
         let mut orders: BTreeMap<NodeId, (Vec<ObjectId>, Vec<ObjectId>)> = BTreeMap::new();
-        let mut restless = false;
+        let mut unsettled = false;
         self.unplaced_bytes.clear();
         for id in std::mem::take(&mut round.ids) {
-            let seen = round.seen.remove(&id).unwrap_or_default();
-            restless |= self.decide(now, id, &seen, &round, &mut orders);
+            let state = round.seen.remove(&id).unwrap_or_default();
+            unsettled |= self.decide(now, id, &state, &round, &mut orders);
         }
-        if restless {
+        if unsettled {
             self.next_round = self.next_round.min(now + OFTEN);
         }
         let orders = orders.into_iter().map(|(node, (keep, release))| Step::Order { node, keep, release });
@@ -298,44 +303,49 @@ impl Reconciler {
         &mut self,
         now: Instant,
         id: ObjectId,
-        seen: &BTreeMap<NodeId, Seen>,
+        state: &BTreeMap<NodeId, Seen>,
         round: &Round,
         orders: &mut BTreeMap<NodeId, (Vec<ObjectId>, Vec<ObjectId>)>,
     ) -> bool {
         let Some(task) = self.tasks.get_mut(&id) else { return false };
-        let copies: BTreeMap<NodeId, Copy> = seen
+        let copies: BTreeMap<NodeId, Copy> = state
             .iter()
-            .filter_map(|(node, seen)| match seen {
+            .filter_map(|(node, state)| match state {
                 Seen { complete: true, kept: true, .. } => Some((*node, Copy::Kept)),
                 Seen { complete: true, .. } => Some((*node, Copy::Complete)),
                 Seen { moving: true, .. } => Some((*node, Copy::Moving)),
                 _ => None,
             })
             .collect();
-        let size_bytes = seen.values().map(|seen| seen.total_bytes).max().unwrap_or_default();
-        let failed: BTreeSet<NodeId> =
-            seen.iter().filter(|(_, seen)| seen.failed && !seen.complete).map(|(node, _)| *node).collect();
-        let may = |place: &&Candidate| !failed.contains(&place.node) && !round.silent.contains(&place.node);
+        let size_bytes = state.values().map(|state| state.total_bytes).max().unwrap_or_default();
+        let failed: BTreeSet<NodeId> = state
+            .iter()
+            .filter(|(_, state)| state.failed && !state.complete)
+            .map(|(node, _)| *node)
+            .collect();
+        let is_eligible = |candidate: &&Candidate| {
+            !failed.contains(&candidate.node) && !round.silent.contains(&candidate.node)
+        };
         let placing = if failed.is_empty() && round.silent.is_empty() {
             place(&id.blob, &task.wanted, &self.places, &copies, size_bytes)
         } else {
-            let places: Vec<Candidate> = self.places.iter().filter(may).cloned().collect();
-            place(&id.blob, &task.wanted, &places, &copies, size_bytes)
+            let candidates: Vec<Candidate> = self.places.iter().filter(is_eligible).cloned().collect();
+            place(&id.blob, &task.wanted, &candidates, &copies, size_bytes)
         };
-        let (there, new): (Vec<NodeId>, Vec<NodeId>) =
+        let (existing, new): (Vec<NodeId>, Vec<NodeId>) =
             placing.chosen.iter().partition(|node| copies.contains_key(node));
 
         let unsure = round.unsure.contains(&id);
         let first = *task.postponed.get_or_insert(now);
         // A policy that was set after the last membership change needs no grace period.
-        let restless = !self.calm.has_come(now) && task.set_ms <= self.last_change_ms;
-        let waits = (unsure || restless) && now.saturating_duration_since(first) < self.patience * POSTPONED;
+        let unsettled = !self.calm.has_come(now) && task.set_ms <= self.last_change_ms;
+        let waits = (unsure || unsettled) && now.saturating_duration_since(first) < self.patience * POSTPONED;
         if new.is_empty() {
             task.postponed = None;
         }
-        let somebody_has_it = copies.values().any(|copy| *copy >= Copy::Complete);
-        let make = !waits && somebody_has_it;
-        for node in &there {
+        let has_source = copies.values().any(|copy| *copy >= Copy::Complete);
+        let make = !waits && has_source;
+        for node in &existing {
             if copies[node] == Copy::Complete {
                 orders.entry(*node).or_default().0.push(id);
             }
@@ -343,12 +353,12 @@ impl Reconciler {
         for node in new.iter().filter(|_| make) {
             orders.entry(*node).or_default().0.push(id);
             // Reserve the space, so that later policies in this round do not count on it.
-            if let Some(place) = self.places.iter_mut().find(|place| place.node == *node) {
-                place.free_bytes = place.free_bytes.saturating_sub(size_bytes);
+            if let Some(candidate) = self.places.iter_mut().find(|candidate| candidate.node == *node) {
+                candidate.free_bytes = candidate.free_bytes.saturating_sub(size_bytes);
             }
         }
         task.ordered = if make { new.clone() } else { Vec::new() };
-        let kept = there.iter().filter(|node| copies[node] == Copy::Kept).count();
+        let kept = existing.iter().filter(|node| copies[node] == Copy::Kept).count();
         if kept == placing.chosen.len() && placing.lacking.is_empty() {
             let spare = copies
                 .iter()
@@ -357,34 +367,35 @@ impl Reconciler {
             spare.for_each(|node| orders.entry(*node).or_default().1.push(id));
         }
 
-        let present = there.iter().filter(|node| copies[node] >= Copy::Complete).count();
+        let present = existing.iter().filter(|node| copies[node] >= Copy::Complete).count();
         let mut deficit = Vec::new();
         for (zone, count) in &placing.lacking {
             let copies = if *count == 1 { "1 copy".to_owned() } else { format!("{count} copies") };
-            let place = match zone {
-                Some(zone) if !self.places.iter().any(|place| place.zone == *zone) => {
+            let reason = match zone {
+                Some(zone) if !self.places.iter().any(|candidate| candidate.zone == *zone) => {
                     format!("no member of zone {zone} is up")
                 }
                 Some(zone) => format!("no other member of zone {zone} has room"),
                 None => "no other member has room".to_owned(),
             };
-            let may_have = |place: &&Candidate| zone.as_ref().is_none_or(|zone| place.zone == *zone);
+            let may_have = |candidate: &&Candidate| zone.as_ref().is_none_or(|zone| candidate.zone == *zone);
             let up: Vec<&Candidate> = self.places.iter().filter(may_have).collect();
             // Each member keeps one copy at most.
-            let place = if !up.is_empty() && up.iter().all(|place| placing.chosen.contains(&place.node)) {
-                let members =
-                    if up.len() == 1 { "1 member is" } else { &format!("{} members are", up.len()) };
-                let of = zone.as_ref().map_or_else(String::new, |zone| format!(" in zone {zone}"));
-                format!("only {members} up{of}, and each keeps one copy")
-            } else {
-                place
-            };
-            deficit.push(format!("{copies} missing: {place}"));
+            let reason =
+                if !up.is_empty() && up.iter().all(|candidate| placing.chosen.contains(&candidate.node)) {
+                    let members =
+                        if up.len() == 1 { "1 member is" } else { &format!("{} members are", up.len()) };
+                    let of = zone.as_ref().map_or_else(String::new, |zone| format!(" in zone {zone}"));
+                    format!("only {members} up{of}, and each keeps one copy")
+                } else {
+                    reason
+                };
+            deficit.push(format!("{copies} missing: {reason}"));
         }
         if !failed.is_empty() && !placing.lacking.is_empty() {
             deficit.push(format!("{} could not store it or is drained: see the log there", failed.len()));
         }
-        if !somebody_has_it {
+        if !has_source {
             deficit.push("no running member has a complete copy".to_owned());
         } else if waits && !new.is_empty() {
             let reason = if unsure {
@@ -394,9 +405,9 @@ impl Reconciler {
             };
             deficit.push(format!("{} missing for the moment: {reason}", new.len()));
         }
-        let on_its_way = there.iter().filter(|node| copies[node] == Copy::Moving);
-        let moving = on_its_way.clone().count() + if make { new.len() } else { 0 };
-        let done: u64 = on_its_way.filter_map(|node| seen.get(node)).map(|seen| seen.done_bytes).sum();
+        let fetching = existing.iter().filter(|node| copies[node] == Copy::Moving);
+        let moving = fetching.clone().count() + if make { new.len() } else { 0 };
+        let done: u64 = fetching.filter_map(|node| state.get(node)).map(|state| state.done_bytes).sum();
         let left_bytes = (size_bytes * moving as u64).saturating_sub(done);
         let rate = task.moved.filter(|(_, before)| done > *before).map(|(at, before)| {
             (done - before) as f64 / now.saturating_duration_since(at).as_secs_f64().max(0.001)
@@ -414,12 +425,12 @@ impl Reconciler {
         }
         self.unplaced_bytes.insert(size_bytes);
         // No event signals that an unresponsive member has recovered, so keep polling.
-        let would_do = |place: &Candidate| {
-            round.silent.contains(&place.node)
-                && place.free_bytes >= size_bytes
-                && placing.lacking.keys().any(|zone| zone.as_ref().is_none_or(|zone| place.zone == *zone))
+        let is_suitable = |candidate: &Candidate| {
+            round.silent.contains(&candidate.node)
+                && candidate.free_bytes >= size_bytes
+                && placing.lacking.keys().any(|zone| zone.as_ref().is_none_or(|zone| candidate.zone == *zone))
         };
-        kept < placing.chosen.len() || self.places.iter().any(would_do)
+        kept < placing.chosen.len() || self.places.iter().any(is_suitable)
     }
 
     /// Returns the status of a policy, if this node has reconciled it.

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_nowhere_else() {
+    fn repository_names_cannot_traverse_paths() {
         for good in ["a", "team/project", "linux-6.1", "a/b/c_d"] {
             assert!(good.parse::<RepositoryName>().is_ok(), "{good}");
         }

@@ -126,7 +126,7 @@ mod tests {
     use super::is_object_file;
 
     #[test]
-    fn files_of_a_snapshot_lead_nowhere_else() {
+    fn snapshot_files_cannot_traverse_paths() {
         let hash = "ab".repeat(20);
         for good in
             [format!("pack/pack-{hash}.pack"), format!("pack/pack-{hash}.idx"), "info/commit-graph".into()]

@@ -45,7 +45,7 @@ fn numbers(chain: &Chain, known: Option<Position>) -> Vec<u64> {
 }
 
 #[test]
-fn a_log_is_followed_back_to_what_is_known() {
+fn a_log_is_walked_back_to_the_local_position() {
     let links = log(&[], 20, 5, ONE);
     for known in [0_usize, 1, 7, 19, 20] {
         let position = known.checked_sub(1).map(|at| links[at].position());
@@ -56,7 +56,7 @@ fn a_log_is_followed_back_to_what_is_known() {
 }
 
 #[test]
-fn what_a_former_primary_wrote_alone_is_taken_back_step_by_step() {
+fn diverged_updates_are_undone_one_by_one() {
     let common = log(&[], 3, 5, ONE);
     let (mine, theirs) = (log(&common, 4, 5, ONE), log(&common, 2, 6, TWO));
     let mut known = mine.last().map(Link::position);
@@ -75,7 +75,7 @@ fn what_a_former_primary_wrote_alone_is_taken_back_step_by_step() {
 }
 
 #[test]
-fn who_may_not_write_and_what_stands_elsewhere_is_refused_by_name() {
+fn wrong_signers_and_foreign_updates_are_rejected() {
     let links = log(&[], 6, 5, ONE);
     let (old, head) = (&links[2], &links[5]);
     let replayed = begin(old, ONE, 5, Some(6)).expect_err("an old update");

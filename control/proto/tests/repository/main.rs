@@ -35,7 +35,7 @@ fn refs() -> impl Strategy<Value = Refs> {
 
 proptest! {
     #[test]
-    fn what_leads_from_one_list_of_refs_to_another_leads_back(old in refs(), new in refs(), sequence in 1..100_u64) {
+    fn updates_round_trip_and_are_reversible(old in refs(), new in refs(), sequence in 1..100_u64) {
         let changes = RefChange::between(&old, &new);
         let update = Update { changes, ..sample::update(sequence) };
         let again = Update::decode(&update.encode()).expect("its own bytes");
@@ -50,7 +50,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_updates_are_refused_or_hold_together(at in 0..500_usize, flip in 1..=255_u8) {
+    fn damaged_updates_are_rejected_or_well_formed(at in 0..500_usize, flip in 1..=255_u8) {
         let mut bytes = sample::update(3).encode();
         let at = at % bytes.len();
         bytes[at] ^= flip;
@@ -62,7 +62,7 @@ proptest! {
 }
 
 #[test]
-fn bad_names_and_shapes_are_refused_by_name() {
+fn invalid_names_and_fields_are_rejected() {
     let with = |name: &str| {
         let mut update = sample::update(1);
         update.changes[0].name = name.to_owned();

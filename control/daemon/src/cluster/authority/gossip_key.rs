@@ -33,9 +33,9 @@ pub(crate) fn is_old(epoch: u32, used: Duration, now_ms: u64) -> bool {
 impl Authority {
     /// Derives the key for an epoch and a revocation list.
     pub(crate) fn gossip_key(&self, epoch: u32, revoked: &[NodeId], revoked_serial: u64) -> GossipKey {
-        let mut out = blake3::Hasher::new();
-        revoked.iter().for_each(|node| _ = out.update(node.as_bytes()));
-        let key = self.signer().secret(&format!("gossip key {epoch} without {}", out.finalize()));
+        let mut hasher = blake3::Hasher::new();
+        revoked.iter().for_each(|node| _ = hasher.update(node.as_bytes()));
+        let key = self.signer().secret(&format!("gossip key {epoch} without {}", hasher.finalize()));
         GossipKey { cluster: self.cluster(), epoch, revoked_serial, key }
     }
 }
@@ -49,14 +49,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         super::super::init(dir.path(), "lab").expect("a cluster");
         let open = || Authority::open(dir.path()).expect("the authority");
-        let (one, other, out) = (open(), open(), NodeId::from_bytes([7; 32]));
+        let (one, other, revoked_nodes) = (open(), open(), NodeId::from_bytes([7; 32]));
         assert!(one.gossip_key(5, &[], 0) == other.gossip_key(5, &[], 0));
-        let keys = [one.gossip_key(5, &[], 0), one.gossip_key(6, &[], 0), one.gossip_key(5, &[out], 0)];
+        let keys =
+            [one.gossip_key(5, &[], 0), one.gossip_key(6, &[], 0), one.gossip_key(5, &[revoked_nodes], 0)];
         assert!(keys[0].key != keys[1].key && keys[0].key != keys[2].key && keys[1].key != keys[2].key);
     }
 
     #[test]
-    fn numbers_rise_whatever_the_clock_says_and_keys_last_a_month() {
+    fn epochs_increase_with_any_clock_and_keys_last_a_month() {
         let now_ms = (SECONDS_TO_2026 + 1000) * 1000;
         assert_eq!([next_epoch(None, 0), next_epoch(None, now_ms)], [1, 1000]);
         assert_eq!([next_epoch(Some(7), now_ms), next_epoch(Some(5000), now_ms)], [1000, 5001]);

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_comes_back_only_with_its_passphrase() {
+    fn restoring_a_backup_requires_its_passphrase() {
         let (dir, other) =
             (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
         let made = init(dir.path(), "lab").expect("a cluster");
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_bear_the_nodes_name_and_nothing_that_the_request_asks_for() {
+    fn certificates_ignore_requested_names() {
         let dir = tempfile::tempdir().expect("a directory");
         init(dir.path(), "lab").expect("a cluster");
         let authority = Authority::open(dir.path()).expect("the authority");

@@ -210,11 +210,11 @@ mod tests {
         let (_dir, files) = files();
         let mut known = Revocations::load(&files, [1; 32], authority.public()).expect("none yet");
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));
-        let first = authority.sign(&known.next(Some(a), 5).expect("room"));
-        let foreign = other.sign(&known.next(Some(a), 5).expect("room"));
+        let first = authority.sign(&known.next(Some(a), 5).expect("enough space"));
+        let foreign = other.sign(&known.next(Some(a), 5).expect("enough space"));
         assert_eq!(known.merge(&foreign), Heard::Foreign, "another signer");
         assert_eq!([known.merge(&first), known.merge(&first)], [Heard::Newer, Heard::Known]);
-        let second = authority.sign(&known.next(Some(b), 5).expect("room"));
+        let second = authority.sign(&known.next(Some(b), 5).expect("enough space"));
         assert_eq!([known.merge(&second), known.merge(&first)], [Heard::Newer, Heard::Known]);
         assert_eq!((known.serial(), known.nodes()), (6, vec![a, b]), "a number more, where the clock stands");
         known.store(&files).expect("written");
@@ -225,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_lists_that_do_not_follow_from_each_other_all_stay_out() {
+    fn the_union_of_diverged_lists_is_revoked() {
         let authority = signer();
         let (_dir, files) = files();
         let none = Revocations::new([1; 32], authority.public());
         let [a, b, c] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 32]));
-        let one = authority.sign(&none.next(Some(a), 5).expect("room"));
-        let other = authority.sign(&none.next(Some(b), 7).expect("room"));
+        let one = authority.sign(&none.next(Some(a), 5).expect("enough space"));
+        let other = authority.sign(&none.next(Some(b), 7).expect("enough space"));
         for lists in [[&one, &other], [&other, &one]] {
             let mut known = none.clone();
             assert_eq!(lists.map(|list| known.merge(list)), [Heard::Newer, Heard::Divided]);
@@ -242,7 +242,7 @@ mod tests {
             let mut known = Revocations::load(&files, [1; 32], authority.public()).expect("read");
             assert_eq!(known.nodes(), [a, b], "after a restart, too");
             // A holder of the authority signs one list.
-            let both = authority.sign(&known.next(Some(c), 0).expect("room"));
+            let both = authority.sign(&known.next(Some(c), 0).expect("enough space"));
             assert_eq!((known.merge(&both), known.serial()), (Heard::Newer, 8));
             assert_eq!((known.nodes(), known.divided()), (vec![a, b, c], None));
         }

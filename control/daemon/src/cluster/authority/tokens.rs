@@ -41,7 +41,7 @@ impl Tokens {
     /// [`AuthorityError::Io`], [`AuthorityError::Malformed`].
     pub fn open(files: &Paths) -> Result<Self, AuthorityError> {
         let path = files.authority_tokens();
-        let kept = if path.exists() {
+        let stored = if path.exists() {
             serde_json::from_slice(&files::read(&path)?).map_err(|error| AuthorityError::Malformed {
                 what: path.display().to_string(),
                 why: error.to_string(),
@@ -49,11 +49,11 @@ impl Tokens {
         } else {
             Vec::new()
         };
-        Ok(Self { path, kept: Mutex::new(kept) })
+        Ok(Self { path, kept: Mutex::new(stored) })
     }
 
-    fn write(&self, kept: &[Kept]) -> Result<(), AuthorityError> {
-        let text = serde_json::to_vec(kept).expect("plain data");
+    fn write(&self, stored: &[Kept]) -> Result<(), AuthorityError> {
+        let text = serde_json::to_vec(stored).expect("plain data");
         if text.len() as u64 > files::MOST_BYTES {
             return Err(AuthorityError::Refused(
                 "too many nodes have joined with tokens that are still valid: wait until some expire"
@@ -74,8 +74,8 @@ impl Tokens {
                 "a token needs at least one use and an expiry time in the future".to_owned(),
             ));
         }
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next: Vec<Kept> = kept.iter().filter(|token| token.expires_ms > now_ms).cloned().collect();
+        let mut stored = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next: Vec<Kept> = stored.iter().filter(|token| token.expires_ms > now_ms).cloned().collect();
         if next.len() >= MOST_TOKENS {
             return Err(AuthorityError::Refused(format!(
                 "the limit of {MOST_TOKENS} valid tokens is reached: wait until some expire"
@@ -83,7 +83,7 @@ impl Tokens {
         }
         next.push(Kept { hash: hash(secret), uses_left: uses, expires_ms, joined: Vec::new() });
         self.write(&next)?;
-        *kept = next;
+        *stored = next;
         Ok(())
     }
 
@@ -98,8 +98,8 @@ impl Tokens {
             )))
         };
         let (hash, node) = (hash(secret), node.to_hex());
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = kept.clone();
+        let mut stored = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = stored.clone();
         // Comparing hashes keeps the timing from revealing a secret.
         let Some(token) = next.iter_mut().find(|token| token.hash == hash) else {
             return refused("does not belong to this cluster, or it has expired");
@@ -116,7 +116,7 @@ impl Tokens {
         token.uses_left -= 1;
         token.joined.push(node);
         self.write(&next)?;
-        *kept = next;
+        *stored = next;
         Ok(())
     }
 }
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn one_use_is_taken_once_by_many() {
+    fn concurrent_joins_redeem_a_single_use_once() {
         let dir = tempfile::tempdir().expect("a directory");
         let files = Paths::new(dir.path().to_owned());
         std::fs::create_dir(files.authority_dir()).expect("a folder");

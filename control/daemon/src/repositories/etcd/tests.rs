@@ -81,7 +81,7 @@ fn entry() -> Entry {
 }
 
 #[tokio::test]
-async fn an_etcd_with_users_and_client_certificates_takes_this_node() {
+async fn authenticates_with_password_and_client_certificate() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut config = certificates(dir.path());
     let file = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
@@ -96,8 +96,8 @@ async fn an_etcd_with_users_and_client_certificates_takes_this_node() {
     };
     config.etcd = vec![server.url.clone()];
     let name: RepositoryName = "project".parse().expect("a name");
-    let stranger = velo_config::Repositories { etcd_identity: Default::default(), ..config.clone() };
-    assert!(open(&stranger).read(&name).await.is_err(), "a certificate is asked for");
+    let outsider = velo_config::Repositories { etcd_identity: Default::default(), ..config.clone() };
+    assert!(open(&outsider).read(&name).await.is_err(), "a certificate is asked for");
     let missing = velo_config::Repositories { etcd_identity: "/none".into(), ..config.clone() };
     let error = open(&missing).read(&name).await.expect_err("there is no such file").to_string();
     assert!(error.contains("repositories.etcd_identity") && error.contains("/none"), "{error}");

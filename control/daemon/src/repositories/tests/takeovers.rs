@@ -19,13 +19,13 @@ async fn push(node: &Arc<Services>, repository: &Path, branch: &str, message: &s
     let tree = git(repository, &["write-tree"]);
     let new = git(repository, &["commit-tree", "-m", message, "-p", &old, &tree]);
     let name = name();
-    let tell = |phase| {
+    let report = |phase| {
         let changes = format!("{old} {new} {reference}\n");
         node.repositories.note_transaction(&name, Transaction { phase, process: std::process::id(), changes })
     };
-    tell(ChangePhase::Prepared).await.expect("taken");
+    report(ChangePhase::Prepared).await.expect("taken");
     git(repository, &["-c", "core.hooksPath=/dev/null", "update-ref", &reference, &new]);
-    tell(ChangePhase::Committed).await.expect("noted");
+    report(ChangePhase::Committed).await.expect("noted");
     new.parse().expect("a commit")
 }
 
@@ -40,12 +40,12 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
     other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
     let pushed = push(other, &pair.copy, "main", "two").await;
     // Replica work that started before the takeover and resumes after it.
-    let hosted = other.repositories.registry.hosted(&name());
+    let repository = other.repositories.registry.hosted(&name());
     assert!(
-        !other.repositories.follower.follow_log(&hosted, true).await.expect("there is nothing to follow")
+        !other.repositories.follower.follow_log(&repository, true).await.expect("there is nothing to follow")
     );
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), pushed.to_string());
-    other.repositories.primary.log_changes(&hosted, false).await.expect("the change is still known");
+    other.repositories.primary.log_changes(&repository, false).await.expect("the change is still known");
     pair.follow_from(1, 0).await.expect("followed");
     assert_eq!(refs(&pair.origin), refs(&pair.copy));
 
@@ -62,12 +62,12 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
 }
 
 #[tokio::test]
-async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
+async fn a_primary_appends_nothing_during_a_handover() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
-    let ask = |from| one.repositories.answer_repository(from, RepositoryRequest::HandOver(name()));
+    let request = |from| one.repositories.answer_repository(from, RepositoryRequest::HandOver(name()));
     let last = one.repositories.heads.repository_head(&name()).expect("there").id;
-    assert!(matches!(ask(other.node).await, RepositoryResponse::Last(id) if id == last));
+    assert!(matches!(request(other.node).await, RepositoryResponse::Last(id) if id == last));
     commit(&pair.origin, "past the hook");
     let refused = one
         .repositories
@@ -76,21 +76,21 @@ async fn who_hands_over_adds_nothing_to_the_log_until_the_other_goes_on() {
         .await
         .expect_err("it would be lost");
     assert!(matches!(refused, RepositoryError::Moving(_)), "{refused}");
-    assert!(matches!(ask(one.node).await, RepositoryResponse::Refused(_)), "one takes over at a time");
+    assert!(matches!(request(one.node).await, RepositoryResponse::Refused(_)), "one takes over at a time");
     // A repeated request includes the changes made since.
-    assert!(matches!(ask(other.node).await, RepositoryResponse::Last(id) if id != last));
+    assert!(matches!(request(other.node).await, RepositoryResponse::Last(id) if id != last));
 }
 
 #[tokio::test]
 async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
-    let hosted = one.repositories.registry.hosted(&name());
+    let repository = one.repositories.registry.hosted(&name());
     for branch in ["a", "b", "c"] {
         git(&pair.origin, &["branch", branch, "main"]);
     }
     git(&pair.origin, &["symbolic-ref", "refs/heads/master", "refs/heads/main"]);
-    one.repositories.primary.log_changes(&hosted, true).await.expect("logged");
+    one.repositories.primary.log_changes(&repository, true).await.expect("logged");
     pair.follow().await.expect("followed");
     let before = refs(&pair.copy);
     assert_eq!(refs(&pair.origin), before);
@@ -98,7 +98,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
 
     // Git reports only the target of the symbolic ref.
     push(one, &pair.origin, "main", "two").await;
-    one.repositories.primary.log_changes(&hosted, false).await.expect("logged");
+    one.repositories.primary.log_changes(&repository, false).await.expect("logged");
     pair.follow().await.expect("followed");
     let before = refs(&pair.copy);
     assert_eq!(refs(&pair.origin), before);
@@ -106,14 +106,17 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     git(&pair.origin, &["pack-refs", "--all"]);
     fs::write(pair.origin.join("packed-refs"), "").expect("emptied");
     assert_eq!(one.repositories.repository_problems().len(), 0);
-    one.repositories.primary.log_changes(&hosted, true).await.expect("there is nothing to log");
+    one.repositories.primary.log_changes(&repository, true).await.expect("there is nothing to log");
     pair.follow().await.expect("followed");
     assert_eq!(refs(&pair.copy), before);
-    let [(severity, said)] = &one.repositories.repository_problems()[..] else { panic!("one problem") };
-    assert!(said.contains("`x` have disappeared") && said.contains("packed-refs"), "{severity:?} {said}");
+    let [(severity, message)] = &one.repositories.repository_problems()[..] else { panic!("one problem") };
+    assert!(
+        message.contains("`x` have disappeared") && message.contains("packed-refs"),
+        "{severity:?} {message}"
+    );
     let copy = one.repositories.status.repository_copy(&name()).expect("it is here");
     assert!(copy.problem.is_some_and(|problem| problem.starts_with("5 of 5 refs have disappeared")));
-    assert!(!one.repositories.verify_repository(&name()).await.expect("looked").is_empty());
+    assert!(!one.repositories.verify_repository(&name()).await.expect("checked").is_empty());
 
     // The suggested remedy works: a new primary restores the refs.
     other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
@@ -123,12 +126,12 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
 
     // The entire repository disappears.
     fs::rename(&pair.copy, pair.copy.with_extension("elsewhere")).expect("moved");
-    let [(_, said)] = &other.repositories.repository_problems()[..] else { panic!("one problem") };
-    assert!(said.contains("`x`") && said.contains("is gone from"), "{said}");
+    let [(_, message)] = &other.repositories.repository_problems()[..] else { panic!("one problem") };
+    assert!(message.contains("`x`") && message.contains("is gone from"), "{message}");
 }
 
 #[tokio::test]
-async fn a_damaged_copy_does_not_become_the_primary_and_a_restart_knows_how_far_it_is() {
+async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
     let mut pair = pair().await;
     let other = Arc::clone(&pair.nodes[1].services);
     let copy =
@@ -148,7 +151,7 @@ async fn a_damaged_copy_does_not_become_the_primary_and_a_restart_knows_how_far_
     assert!(copy(&other).problem.is_some(), "it is still damaged");
     fs::remove_dir(&packs).expect("empty");
     fs::rename(&aside, &packs).expect("moved back");
-    assert_eq!(other.repositories.verify_repository(&name()).await.expect("looked"), Vec::<String>::new());
+    assert_eq!(other.repositories.verify_repository(&name()).await.expect("checked"), Vec::<String>::new());
     assert_eq!((copy(&other).sequence, copy(&other).problem), (1, None));
     other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
 

@@ -39,8 +39,8 @@ pub(super) struct OneHolder(pub(super) NodeId);
 #[async_trait]
 impl Holders for OneHolder {
     fn search(&self, ids: &[BlobId], _: Purpose) -> mpsc::Receiver<Answered> {
-        let (answers, receiver) = mpsc::channel(1);
-        answers.try_send((self.0, Some(vec![Some(WHOLE); ids.len()]))).expect("room");
+        let (responses, receiver) = mpsc::channel(1);
+        responses.try_send((self.0, Some(vec![Some(WHOLE); ids.len()]))).expect("enough space");
         receiver
     }
 

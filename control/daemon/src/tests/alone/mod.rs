@@ -60,22 +60,23 @@ struct Ground {
 }
 
 impl Ground {
-    /// Creates a fixture whose peer responds with `answer`.
-    async fn new(answer: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
-        Self::with(&signer(), answer).await
+    /// Creates a fixture whose peer responds with `respond`.
+    async fn new(respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
+        Self::with(&signer(), respond).await
     }
 
-    async fn with(peer: &Signer, answer: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
+    async fn with(peer: &Signer, respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
         let (dir, net) = (tempfile::tempdir().expect("a directory"), Arc::new(Net::default()));
         let node = authority::init(dir.path(), "test").expect("a cluster").node;
-        let (velod, peer, asked) = (Fake::new(node, &net), peer.public(), Arc::new(Mutex::new(Vec::new())));
+        let (velod, peer, requests) =
+            (Fake::new(node, &net), peer.public(), Arc::new(Mutex::new(Vec::new())));
         let mut calls = Velod::new(Fake::new(peer, &net)).serve().await.expect("it serves");
-        let heard = Arc::clone(&asked);
+        let received = Arc::clone(&requests);
         tokio::spawn(async move {
             while let Some(call) = calls.recv().await {
-                let ask: PeerRequest = messages::decode(&call.payload).expect("a question");
-                let reply = messages::encode(&answer(&ask));
-                lock(&heard).push(ask);
+                let request: PeerRequest = messages::decode(&call.payload).expect("a request");
+                let reply = messages::encode(&respond(&request));
+                lock(&received).push(request);
                 call.answer(Ok(reply)).await;
             }
         });
@@ -93,7 +94,7 @@ impl Ground {
         );
         let (cluster, refs, policies) = opened.await.expect("it opens");
         cluster.publish(false, true).await;
-        Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, asked }
+        Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, asked: requests }
     }
 
     fn admission(&self) -> Arc<Admission> {
@@ -131,8 +132,8 @@ fn blob(content: &[u8]) -> ObjectId {
 }
 
 /// A member that has everything that it is asked for, and knows nobody else.
-fn has_all(ask: &PeerRequest) -> PeerResponse {
-    match ask {
+fn has_all(request: &PeerRequest) -> PeerResponse {
+    match request {
         PeerRequest::Have { ids, .. } => PeerResponse::Have(vec![Some(WHOLE); ids.len()]),
         PeerRequest::Find { .. } | PeerRequest::FindPrefix(_) => PeerResponse::Named(Named::default()),
         _ => PeerResponse::Done,
@@ -140,70 +141,70 @@ fn has_all(ask: &PeerRequest) -> PeerResponse {
 }
 
 #[tokio::test]
-async fn a_member_is_asked_and_told_apart_from_one_that_does_not_answer() {
-    let ground = Ground::new(|ask| match ask {
+async fn peer_requests_distinguish_their_failures() {
+    let fixture = Ground::new(|request| match request {
         PeerRequest::Clock => PeerResponse::Clock(7),
-        ask => has_all(ask),
+        request => has_all(request),
     })
     .await;
-    let peers = ground.cluster.peers();
+    let peers = fixture.cluster.peers();
     assert!(matches!(
-        peers.ask(ground.peer, &PeerRequest::Clock, ASK_TIMEOUT).await,
+        peers.ask(fixture.peer, &PeerRequest::Clock, ASK_TIMEOUT).await,
         Ok(PeerResponse::Clock(7))
     ));
     let nobody = signer().public();
     let silent = peers.ask(nobody, &PeerRequest::Clock, ASK_TIMEOUT).await;
     assert!(matches!(silent, Err(PeerError::Unreachable(node, _)) if node == nobody), "{silent:?}");
     peers.expires_ms.store(1, Ordering::Relaxed);
-    let expired = peers.ask(ground.peer, &PeerRequest::Clock, ASK_TIMEOUT).await;
+    let expired = peers.ask(fixture.peer, &PeerRequest::Clock, ASK_TIMEOUT).await;
     assert!(matches!(expired, Err(PeerError::Expired(_))), "{expired:?}");
 }
 
 #[tokio::test]
-async fn the_cluster_keeps_its_own_record_and_who_has_signed_something() {
-    let ground = Ground::new(has_all).await;
-    let cluster = &ground.cluster;
-    assert_eq!(cluster.reachable(), [ground.peer]);
+async fn the_cluster_stores_its_record_and_reaches_its_seeds() {
+    let fixture = Ground::new(has_all).await;
+    let cluster = &fixture.cluster;
+    assert_eq!(cluster.reachable(), [fixture.peer]);
     assert!(cluster.own_record().is_some());
     let kept = ("members".to_owned(), cluster.node.as_bytes().to_vec());
-    assert!(lock(&ground.velod.state).book.contains_key(&kept));
-    let (told, silent) = cluster.tell_all(Vec::new()).await;
-    assert_eq!((told, silent), (vec![ground.peer], vec![]));
+    assert!(lock(&fixture.velod.state).book.contains_key(&kept));
+    let (confirmed, silent) = cluster.tell_all(Vec::new()).await;
+    assert_eq!((confirmed, silent), (vec![fixture.peer], vec![]));
 }
 
 #[tokio::test]
-async fn admission_gives_tokens_and_tells_of_revocations() {
-    let ground = Ground::new(has_all).await;
-    let admission = ground.admission();
+async fn admission_issues_tokens_and_broadcasts_revocations() {
+    let fixture = Ground::new(has_all).await;
+    let admission = fixture.admission();
     assert!(admission.make_token(1, Duration::from_secs(60)).is_ok());
     let reason = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
     assert!(reason.contains("at most a year"), "{reason}");
-    let out = signer().public();
-    let revoking = admission.revoke(out).await.expect("revoked");
-    assert_eq!(revoking.told, [ground.peer]);
-    assert!(ground.cluster.revoked(&out));
-    let elsewhere = Admission::new(ground.cluster(), None);
+    let revoked = signer().public();
+    let revoking = admission.revoke(revoked).await.expect("revoked");
+    assert_eq!(revoking.told, [fixture.peer]);
+    assert!(fixture.cluster.revoked(&revoked));
+    let elsewhere = Admission::new(fixture.cluster(), None);
     assert!(elsewhere.make_token(1, Duration::from_secs(60)).is_err(), "the authority is not here");
 }
 
 #[tokio::test]
-async fn a_name_that_is_set_is_kept_told_and_announced_to_other_services() {
+async fn name_changes_are_broadcast_and_wake_subscribers() {
     let peer = signer();
-    let mut ground = Ground::with(&peer, has_all).await;
-    let names = ground.names();
+    let mut fixture = Ground::with(&peer, has_all).await;
+    let names = fixture.names();
     let change =
         |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
     let held = names.change_ref(change("models/a:1")).await.expect("set");
     assert_eq!(held.current.id(), Some(blob(b"x")));
-    assert!(
-        ground.was_asked(|ask| matches!(ask, PeerRequest::Push(news) if matches!(news[..], [News::Ref(_)])))
-    );
+    assert!(fixture.was_asked(
+        |request| matches!(request, PeerRequest::Push(news) if matches!(news[..], [News::Ref(_)]))
+    ));
     assert!(names.change_ref(change("models/a:1")).await.is_err(), "it exists now");
 
     // A name from another member wakes the subscribers.
-    let theirs = Refs::new(ground.cluster.id).change(&change("models/b:1"), &peer, now_ms(), |_| false);
+    let theirs = Refs::new(fixture.cluster.id).change(&change("models/b:1"), &peer, now_ms(), |_| false);
     let Ok(Step::Write(theirs)) = theirs else { panic!("nobody else writes it: {theirs:?}") };
-    assert_eq!(names.apply_refs(ground.peer, vec![theirs.signed]).await, [Ok(true)]);
+    assert_eq!(names.apply_refs(fixture.peer, vec![theirs.signed]).await, [Ok(true)]);
     let woken = tokio::time::timeout(Duration::from_secs(10), names.changed.notified());
     woken.await.expect("other services were woken");
     let known = names.resolve_name(&"models/b:1".parse().expect("a name"));
@@ -211,59 +212,59 @@ async fn a_name_that_is_set_is_kept_told_and_announced_to_other_services() {
 }
 
 #[tokio::test]
-async fn the_directory_finds_who_has_something() {
-    let ground = Ground::new(has_all).await;
-    let directory = Arc::new(DirectoryService::new(ground.cluster()).expect("randomness"));
-    let mut answers = directory.search(&[BlobId::of(b"x")], Purpose::Show);
-    let (node, holdings) = answers.recv().await.expect("an answer");
-    assert_eq!(node, ground.peer);
+async fn the_directory_finds_holders() {
+    let fixture = Ground::new(has_all).await;
+    let directory = Arc::new(DirectoryService::new(fixture.cluster()).expect("randomness"));
+    let mut responses = directory.search(&[BlobId::of(b"x")], Purpose::Show);
+    let (node, holdings) = responses.recv().await.expect("an answer");
+    assert_eq!(node, fixture.peer);
     assert!(holdings.expect("it answers")[0].as_ref().is_some_and(|holding| holding.complete));
 }
 
 #[tokio::test]
-async fn a_short_id_is_resolved_by_who_knows_it() {
+async fn an_id_prefix_is_resolved_by_a_peer() {
     let (known, other) = (blob(b"x"), blob(b"y"));
-    let ground = Ground::new(move |ask| match ask {
+    let fixture = Ground::new(move |request| match request {
         PeerRequest::Resolve(_) => PeerResponse::Ids(vec![(known.blob, Some(known)), (other.blob, None)]),
-        ask => has_all(ask),
+        request => has_all(request),
     })
     .await;
-    let names = Arc::new(Mutex::new(Refs::new(ground.cluster.id)));
-    let resolver = Resolver::new(ground.cluster(), names, ground.holder());
+    let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
+    let resolver = Resolver::new(fixture.cluster(), names, fixture.holder());
     let prefix = known.blob.to_hex()[..12].parse().expect("a prefix");
     assert_eq!(resolver.resolve_prefix(&prefix).await.expect("found"), known);
 }
 
 #[tokio::test]
 async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
-    let ground = Ground::new(has_all).await;
-    let transfers = Arc::new(Transfers::new(ground.cluster(), ground.holder(), None, None));
+    let fixture = Ground::new(has_all).await;
+    let transfers = Arc::new(Transfers::new(fixture.cluster(), fixture.holder(), None, None));
     let job = transfers.pull(vec![blob(b"x")], false, Priority::Normal).await.expect("a job");
-    let sources = || lock(&ground.velod.state).sources.get(&job).cloned();
-    until("it is a source", || sources() == Some(BTreeSet::from([ground.peer]))).await;
+    let sources = || lock(&fixture.velod.state).sources.get(&job).cloned();
+    until("it is a source", || sources() == Some(BTreeSet::from([fixture.peer]))).await;
 }
 
 #[tokio::test]
 async fn an_import_brings_a_file_by_its_url() {
     // The peer declines, so this node reads the file.
-    let ground = Ground::new(|_| PeerResponse::Later(0)).await;
-    let url = mock::serve(|asked| mock::file(&asked, b"weights", &[])).await;
+    let fixture = Ground::new(|_| PeerResponse::Later(0)).await;
+    let url = mock::serve(|requests| mock::file(&requests, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
-    let (places, jobs) = (Places::default(), ground.deliveries(&[]));
+    let (places, jobs) = (Places::default(), fixture.deliveries(&[]));
     let imports =
-        Imports::new(ground.cluster(), ground.holder(), jobs, places, String::new(), &Default::default());
+        Imports::new(fixture.cluster(), fixture.holder(), jobs, places, String::new(), &Default::default());
     let import =
         Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
     until("it has ended", || import.ended().is_some()).await;
     assert_eq!(import.ended().expect("it has").expect("it came"), blob(b"weights"));
-    assert!(lock(&ground.velod.state).blobs.contains_key(&BlobId::of(b"weights")));
+    assert!(lock(&fixture.velod.state).blobs.contains_key(&BlobId::of(b"weights")));
 }
 
 #[tokio::test]
 async fn warming_brings_content_and_asks_the_other_member() {
     // The other member says that it has begun.
     let peer = signer();
-    let ground = Ground::with(&peer, |ask| match ask {
+    let fixture = Ground::with(&peer, |request| match request {
         PeerRequest::Warm(_) => PeerResponse::Warm(Some(WarmState {
             number: 7,
             done_bytes: 0,
@@ -274,42 +275,42 @@ async fn warming_brings_content_and_asks_the_other_member() {
         _ => PeerResponse::Later(0),
     })
     .await;
-    let own = ground.cluster.own_record().expect("it is published");
+    let own = fixture.cluster.own_record().expect("it is published");
     let own: MemberRecord = own.open().expect("a record");
     let record = peer.sign(&MemberRecord { name: "other".to_owned(), ..own });
-    assert_eq!(ground.cluster.apply_members(vec![record]).await, [Ok(true)]);
+    assert_eq!(fixture.cluster.apply_members(vec![record]).await, [Ok(true)]);
     let (here, elsewhere) = (blob(b"weights"), OneContent(blob(b"from a URL")));
-    let jobs = ground.deliveries(&[b"weights"]);
-    let warming = Warming::new(ground.cluster(), ground.holder(), jobs, elsewhere);
+    let jobs = fixture.deliveries(&[b"weights"]);
+    let warming = Warming::new(fixture.cluster(), fixture.holder(), jobs, elsewhere);
     let content = WarmContent::Url { url: "http://origin/file".to_owned(), hub: None, token: None };
     for (content, id) in [(WarmContent::Id(here), here), (content.clone(), blob(b"from a URL"))] {
         let state = warming.answer(WarmingRequest::Begin(content)).await.expect("it begins");
         assert_eq!(state.expect("a state").ended, Some(WarmEnd::Complete { id, left_out: 0 }));
     }
-    assert!(lock(&ground.velod.state).blobs.contains_key(&here.blob));
+    assert!(lock(&fixture.velod.state).blobs.contains_key(&here.blob));
 
     let warm = warming.warm("file".to_owned(), content.clone(), "all").await.expect("a node is up");
-    assert!(warm.nodes().iter().any(|chosen| chosen.node == ground.cluster.node));
-    assert!(ground.was_asked(|ask| matches!(ask, PeerRequest::Warm(WarmingRequest::Begin(_)))));
+    assert!(warm.nodes().iter().any(|chosen| chosen.node == fixture.cluster.node));
+    assert!(fixture.was_asked(|request| matches!(request, PeerRequest::Warm(WarmingRequest::Begin(_)))));
     let refused = warming.warm("file".to_owned(), content, "9").await.expect_err("there are not so many");
     assert!(refused.to_string().contains("9 nodes were requested"), "{refused}");
 }
 
 #[tokio::test]
 async fn a_policy_keeps_what_is_here() {
-    let mut ground = Ground::new(has_all).await;
-    let (policies, jobs) = (ground.policies.take().expect("once"), ground.deliveries(&[]));
-    let (holder, second) = (OneHolder(ground.cluster.node), Duration::from_secs(1));
-    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
-    let names = OwnNames { identity: ground.cluster.identity.load_full(), refs };
-    let replication = Arc::new(Replication::new(ground.cluster(), holder, jobs, names, policies, second));
+    let mut fixture = Ground::new(has_all).await;
+    let (policies, jobs) = (fixture.policies.take().expect("once"), fixture.deliveries(&[]));
+    let (holder, second) = (OneHolder(fixture.cluster.node), Duration::from_secs(1));
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
+    let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs };
+    let replication = Arc::new(Replication::new(fixture.cluster(), holder, jobs, names, policies, second));
     let root = blob(b"x");
-    lock(&ground.velod.state).store(b"x");
+    lock(&fixture.velod.state).store(b"x");
     let wanted = Wanted::new(1, Default::default()).expect("good");
     replication.set_policy(root, Some(wanted)).await.expect("set");
-    assert!(ground.was_asked(|ask| matches!(ask, PeerRequest::Push(_))));
+    assert!(fixture.was_asked(|request| matches!(request, PeerRequest::Push(_))));
     tokio::spawn(Arc::clone(&replication).replication_loop());
-    until("it is kept", || lock(&ground.velod.state).kept.contains(&root)).await;
+    until("it is kept", || lock(&fixture.velod.state).kept.contains(&root)).await;
     assert_eq!(replication.replication_status(None).await.len(), 1);
 }
 
@@ -325,7 +326,7 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
     let policy = theirs.set(cluster, blob(b"x"), Some(wanted), &peer, now_ms()).expect("there is room");
     let signed = (name.signed.clone(), policy.signed.clone());
     theirs.merge(policy);
-    let mut ground = Ground::with(&peer, move |ask| match ask {
+    let mut fixture = Ground::with(&peer, move |request| match request {
         PeerRequest::Sync(knowledge) => PeerResponse::Sync {
             news: Vec::new(),
             want_members: true,
@@ -342,27 +343,27 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
             policies: theirs.differing(known, 10, now_ms()),
             digests: theirs.digests(now_ms()),
         },
-        ask => has_all(ask),
+        request => has_all(request),
     })
     .await;
     let (names, policies) = (Drawer::default(), Drawer::default());
-    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
-    let known = Arc::new(Mutex::new(ground.policies.take().expect("once")));
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
+    let known = Arc::new(Mutex::new(fixture.policies.take().expect("once")));
     let (shared, kept) = (Shared::new(refs, names.clone()), Shared::new(known, policies.clone()));
-    let sync = AntiEntropy::new(ground.cluster(), shared, kept);
-    sync.sync_with(ground.peer).await.expect("they compare");
-    let key_and_member = |ask: &PeerRequest| matches!(ask, PeerRequest::Push(news) if matches!(news[..], [News::GossipKey(_), News::Member(_)]));
-    assert!(ground.was_asked(key_and_member));
+    let sync = AntiEntropy::new(fixture.cluster(), shared, kept);
+    sync.sync_with(fixture.peer).await.expect("they compare");
+    let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(news) if matches!(news[..], [News::GossipKey(_), News::Member(_)]));
+    assert!(fixture.was_asked(key_and_member));
     assert_eq!((lock(&names.0).clone(), lock(&policies.0).clone()), (vec![signed.0], vec![signed.1]));
 }
 
 #[tokio::test]
 async fn a_repository_gets_a_log_with_a_name() {
-    let mut ground = Ground::new(has_all).await;
-    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
-    let names = OwnNames { identity: ground.cluster.identity.load_full(), refs: Arc::clone(&refs) };
-    let (settings, jobs) = (velo_config::Repositories::default(), ground.deliveries(&[]));
-    let repositories = Arc::new(Repositories::new(settings, ground.cluster(), jobs, names, Same));
+    let mut fixture = Ground::new(has_all).await;
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
+    let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs: Arc::clone(&refs) };
+    let (settings, jobs) = (velo_config::Repositories::default(), fixture.deliveries(&[]));
+    let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), jobs, names, Same));
     let name = "x".parse().expect("a name");
     let path: PathBuf = repositories.repository_path(&name);
     let made = Command::new("git").args(["init", "-q", "--bare"]).arg(&path).status().expect("git runs");
@@ -374,32 +375,32 @@ async fn a_repository_gets_a_log_with_a_name() {
 
 #[tokio::test]
 async fn the_live_view_shows_members_and_problems() {
-    let mut ground = Ground::new(has_all).await;
-    let refs = Arc::new(Mutex::new(ground.refs.take().expect("once")));
+    let mut fixture = Ground::new(has_all).await;
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
     let live =
-        Live::new(ground.cluster(), refs, Arc::default(), vec![Arc::new(Trouble("a service is tired"))]);
+        Live::new(fixture.cluster(), refs, Arc::default(), vec![Arc::new(Trouble("a service is tired"))]);
     let mut moments = live.follow();
     tokio::spawn(Arc::new(live).live_loop());
     moments.changed().await.expect("a moment");
     let moment = Arc::clone(&moments.borrow());
     assert_eq!((moment.members, moment.members_up, moment.name.as_str()), (1, 1, "alone"));
-    let told = |text: &str| moment.problems.iter().any(|problem| problem.text.contains(text));
-    assert!(told("can be reached"), "no session is open: {:?}", moment.problems);
-    assert!(told("a service is tired"), "{:?}", moment.problems);
+    let confirmed = |text: &str| moment.problems.iter().any(|problem| problem.text.contains(text));
+    assert!(confirmed("can be reached"), "no session is open: {:?}", moment.problems);
+    assert!(confirmed("a service is tired"), "{:?}", moment.problems);
 }
 
 #[tokio::test]
-async fn a_trial_is_made_here_and_asked_for_elsewhere() {
+async fn speed_test_content_is_created_and_requested() {
     let made = BlobId::of(b"made there");
-    let ground = Ground::new(move |ask| match ask {
+    let fixture = Ground::new(move |peer_request| match peer_request {
         PeerRequest::TestContent { .. } => PeerResponse::TestContent(vec![made]),
-        ask => has_all(ask),
+        peer_request => has_all(peer_request),
     })
     .await;
-    let trials = Arc::new(SpeedTests::new(ground.cluster()));
-    let blobs = trials.make_test_content(2, 1000).await.expect("made");
-    assert!(blobs.iter().all(|blob| lock(&ground.velod.state).blobs[blob].len() == 1000));
-    let request = SpeedTestRequest { node: ground.peer.to_hex(), count: 1, size_bytes: 10 };
-    let reply = trials.ask_for_test_content(ground.peer, &request).await.expect("an answer");
+    let speed_tests = Arc::new(SpeedTests::new(fixture.cluster()));
+    let blobs = speed_tests.make_test_content(2, 1000).await.expect("made");
+    assert!(blobs.iter().all(|blob| lock(&fixture.velod.state).blobs[blob].len() == 1000));
+    let request = SpeedTestRequest { node: fixture.peer.to_hex(), count: 1, size_bytes: 10 };
+    let reply = speed_tests.ask_for_test_content(fixture.peer, &request).await.expect("an answer");
     assert_eq!(reply.blobs, [made.to_string()]);
 }
