@@ -2,11 +2,10 @@
 //! work is done.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
-
-use crate::lock;
 
 /// A set of asynchronous locks, created on demand.
 #[derive(Debug, Default)]
@@ -16,7 +15,7 @@ impl KeyedLock {
     /// Locks a key until the guard is dropped.
     pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let mutex = {
-            let mut locks = lock(&self.0);
+            let mut locks = self.0.lock();
             locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
             Arc::clone(locks.entry(name.to_owned()).or_default())
         };
@@ -38,6 +37,6 @@ mod tests {
         assert!(tokio::time::timeout(Duration::from_millis(20), locks.lock("a")).await.is_err());
         drop(first);
         let _second = locks.lock("a").await;
-        assert_eq!(lock(&locks.0).len(), 2);
+        assert_eq!(locks.0.lock().len(), 2);
     }
 }

@@ -1,10 +1,11 @@
 //! The names of the cluster. The writer of a name makes each change, stores it, and sends it to all members.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock};
 use velo_object::{NodeId, ObjectId};
 use velo_proto::messages::{News, PeerRequest, PeerResponse};
@@ -14,9 +15,9 @@ use velo_proto::signed::Signed;
 use crate::cluster::Cluster;
 use crate::metadata::REFS;
 use crate::metrics::Metrics;
+use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
-use crate::{lock, now_ms};
 
 /// Maximum wait for the members to confirm a change.
 const TELL_PATIENCE: Duration = Duration::from_millis(500);
@@ -56,7 +57,7 @@ impl Names {
     pub(crate) fn new(cluster: Arc<Cluster>, refs: Refs) -> Self {
         let (peers, refs) = (cluster.peers(), Arc::new(Mutex::new(refs)));
         let stored = Arc::clone(&refs);
-        cluster.keep_signers(move |signers| signers.extend(lock(&stored).writers()));
+        cluster.keep_signers(move |signers| signers.extend(stored.lock().writers()));
         Self {
             node: cluster.node,
             velod: peers.velod.clone(),
@@ -295,7 +296,7 @@ impl Names {
 
 impl Names {
     pub(crate) fn refs(&self) -> MutexGuard<'_, Refs> {
-        lock(&self.refs)
+        self.refs.lock()
     }
 
     /// Returns the table for reading. Only this service may change it, because each change must be stored

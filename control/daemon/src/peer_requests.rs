@@ -160,7 +160,7 @@ impl Services {
                 Ok(PeerResponse::Done)
             }
             PeerRequest::Policies(theirs) => {
-                let policies = crate::lock(&self.replication.policies);
+                let policies = self.replication.policies.lock();
                 let now_ms = crate::now_ms();
                 let differing = policies.differing(&theirs, messages::MAX_RECORDS, now_ms);
                 Ok(PeerResponse::Policies { policies: differing, digests: policies.digests(now_ms) })

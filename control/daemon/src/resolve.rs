@@ -1,8 +1,9 @@
 //! The beginning of an id, as people type it, and the whole id that it stands for.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind};
 use velo_proto::directory::Key;
 use velo_proto::messages::{PeerRequest, PeerResponse};
@@ -10,7 +11,6 @@ use velo_proto::refs::Refs;
 
 use crate::cluster::Cluster;
 use crate::directory::{EVERYBODY, Holders};
-use crate::lock;
 use crate::peers::{ASK_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
 
@@ -140,7 +140,7 @@ impl Resolver {
     ) -> Result<Vec<(BlobId, Option<ObjectId>)>, VelodError> {
         let mut kinds: HashMap<BlobId, ObjectId> = HashMap::new();
         {
-            let refs = lock(&self.names);
+            let refs = self.names.lock();
             let named = refs.iter_live().filter_map(|held| held.current.id());
             kinds.extend(named.filter(|id| prefix.matches(&id.blob)).map(|id| (id.blob, id)));
         }

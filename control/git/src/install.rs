@@ -6,8 +6,8 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::CWD;
 use tempfile::NamedTempFile;
 use velo_files::link_open_file;
@@ -151,7 +151,7 @@ fn flush(repository: &Path, names: &[&str]) -> Result<(), GitError> {
 }
 
 fn is_lost(file: &Metadata) -> bool {
-    LOST.lock().unwrap_or_else(PoisonError::into_inner).contains(&(file.dev(), file.ino()))
+    LOST.lock().contains(&(file.dev(), file.ino()))
 }
 
 /// Hard-links a source file. Fails if it contains other data, is on another file system, belongs to another
@@ -200,7 +200,7 @@ fn put_file(
         if flush(new.as_file()).is_ok() {
             return Ok(new);
         }
-        LOST.lock().unwrap_or_else(PoisonError::into_inner).insert((found.dev(), found.ino()));
+        LOST.lock().insert((found.dev(), found.ino()));
     }
     let mut new = names.tempfile_in(dir)?;
     copy_part(&source.file, source.offset_bytes, size_bytes, &mut new)?;
@@ -291,7 +291,7 @@ mod tests {
         let source = Source { file: File::open(&path).expect("there"), offset_bytes: 0 };
         // The inode may be reused from another test's file whose flush failed.
         let found = source.file.metadata().expect("open");
-        LOST.lock().unwrap_or_else(PoisonError::into_inner).remove(&(found.dev(), found.ino()));
+        LOST.lock().remove(&(found.dev(), found.ino()));
         (source, Named { blob: BlobId::of(bytes), size_bytes: bytes.len() as u64 })
     }
 

@@ -4,11 +4,12 @@
 //! through the join protocol instead.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
@@ -17,8 +18,8 @@ use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token
 use crate::cluster::Cluster;
 use crate::cluster::authority::{self, Authority, AuthorityError, CERTIFICATE_LIFETIME, Tokens};
 use crate::cluster::identity::{Identity, own_certificate, validity_ms};
+use crate::now_ms;
 use crate::peers::CALL_TIMEOUT;
-use crate::{lock, now_ms};
 
 const MAX_TOKEN_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Interval of the renewal check. One long sleep would miss the weeks for which a machine was suspended.
@@ -205,12 +206,12 @@ impl Admission {
                 .set(i64::try_from(identity.expires_ms / 1000).unwrap_or(i64::MAX));
             let wait = identity.renew_at_ms().saturating_sub(now_ms());
             if wait > 0 && identity.is_valid(now_ms()) {
-                *lock(&self.renewal_failure) = None;
+                *self.renewal_failure.lock() = None;
                 tokio::time::sleep(LOOK_EVERY.min(Duration::from_millis(wait))).await;
                 continue;
             }
             let renewed = self.renew().await;
-            *lock(&self.renewal_failure) = renewed.as_ref().err().cloned();
+            *self.renewal_failure.lock() = renewed.as_ref().err().cloned();
             match renewed {
                 Ok(()) => {
                     tracing::info!("renewed the certificate of this node");

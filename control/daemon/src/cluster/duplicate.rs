@@ -1,17 +1,18 @@
 //! Decides which of two processes with the same identity continues, and informs the user.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use velo_proto::membership::{Duplicate, MemberRecord};
 
 use crate::cluster::finder::Duplicates;
 use crate::cluster::stamp;
 use crate::metadata::CLUSTER;
+use crate::now_ms;
 use crate::velod::Velod;
-use crate::{lock, now_ms};
 
 /// Key in [`CLUSTER`]: the gossip address of the process to which this node yielded.
 const GAVE_WAY: &[u8] = b"gave-way";
@@ -45,7 +46,7 @@ impl Doubles {
 
     /// Returns the message about a recently seen younger duplicate.
     pub(crate) fn problem(&self) -> Option<String> {
-        let (address, _) = lock(&self.seen).filter(|(_, at)| at.elapsed() < TOLD)?;
+        let (address, _) = self.seen.lock().filter(|(_, at)| at.elapsed() < TOLD)?;
         Some(format!(
             "another node was started with the identity of this one (gossip at {address}): its data directory is a copy of this node's. This node continues, and the other must stop. Remove the data directory there and join with a new token (`velo cluster token`)"
         ))
@@ -53,12 +54,12 @@ impl Doubles {
 
     /// Returns whether a foreign record awaits investigation.
     pub(crate) fn is_suspicious(&self) -> bool {
-        lock(&self.strange).is_some()
+        self.strange.lock().is_some()
     }
 
     /// Notes a record of this node that this process has not signed.
     pub(crate) fn suspect(&self, record: &MemberRecord) {
-        *lock(&self.strange) = Some(record.clone());
+        *self.strange.lock() = Some(record.clone());
     }
 
     /// Probes the previously known addresses for an older duplicate. Call it before gossip starts.
@@ -98,7 +99,7 @@ impl Doubles {
     }
 
     fn note_duplicate(&self, gossip: SocketAddr) {
-        let before = lock(&self.seen).replace((gossip, Instant::now()));
+        let before = self.seen.lock().replace((gossip, Instant::now()));
         if before.is_none_or(|(known, at)| known != gossip || at.elapsed() > TOLD) {
             tracing::warn!(
                 %gossip,
@@ -109,7 +110,7 @@ impl Doubles {
 
     /// Checks whether the process that signed a foreign record still runs. Returns the generation with which this node continues, unless it yields.
     pub(super) async fn look_into_strange_record(&self) -> Option<u64> {
-        let record = lock(&self.strange).take()?;
+        let record = self.strange.lock().take()?;
         if self.look_at(record.gossip).await {
             return None;
         }

@@ -8,9 +8,10 @@
 //! them.
 
 use std::net::{SocketAddr, UdpSocket as StdSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
@@ -167,7 +168,7 @@ impl Duplicates {
     /// Returns the response to a probe and its sender, if it comes from a duplicate.
     pub fn answer(&self, probe: &[u8]) -> Option<(Vec<u8>, Duplicate)> {
         {
-            let mut last_probe = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_probe = self.looked.lock();
             if probe.len() > MAX_BYTES || last_probe.is_some_and(|at| at.elapsed() < PAUSE) {
                 return None;
             }

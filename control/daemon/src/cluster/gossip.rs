@@ -189,8 +189,9 @@ impl Task {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
+    use parking_lot::Mutex;
     use velo_proto::membership::{GossipKey, Keyring, Liveness, MemberRecord};
     use velo_proto::signed::Signer;
 

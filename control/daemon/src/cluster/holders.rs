@@ -13,8 +13,8 @@ use velo_proto::messages::{News, PeerRequest, PeerResponse};
 
 use crate::cluster::admission::Admission;
 use crate::cluster::authority::{self, AuthorityError, Tokens};
+use crate::now_ms;
 use crate::peers::CALL_TIMEOUT;
-use crate::{lock, now_ms};
 
 /// Interval of the check for diverged lists and an old gossip key.
 const LOOK_EVERY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
@@ -57,7 +57,7 @@ impl Admission {
         // Hold the lock until the key is installed. Two lists with one serial would never converge.
         let guard = self.cluster.revoking.lock().await;
         let list = self.cluster.revocations().next(more, now_ms())?;
-        let epoch = authority::next_epoch(lock(&self.cluster.keyring).epoch(), now_ms());
+        let epoch = authority::next_epoch(self.cluster.keyring.lock().epoch(), now_ms());
         let revoked_nodes: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
         let key = authority.gossip_key(epoch, &revoked_nodes, list.serial);
         let (list, key) = (authority.signer().sign(&list), authority.signer().sign(&key));
@@ -84,7 +84,7 @@ impl Admission {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
             }
             self.unite_revocations().await;
-            let epoch = lock(&self.cluster.keyring).epoch();
+            let epoch = self.cluster.keyring.lock().epoch();
             if seen.0 != epoch {
                 seen = (epoch, Instant::now());
             }
@@ -122,7 +122,7 @@ impl Admission {
         let Some(local) = self.authority() else { return };
         let key = {
             let guard = self.cluster.revoking.lock().await;
-            let Some(last) = lock(&self.cluster.keyring).epoch() else { return };
+            let Some(last) = self.cluster.keyring.lock().epoch() else { return };
             if !authority::is_old(last, used, now_ms()) {
                 return;
             }

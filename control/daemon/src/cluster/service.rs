@@ -5,11 +5,12 @@
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use futures_util::{StreamExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use velo_config::Paths;
 use velo_object::NodeId;
@@ -32,9 +33,9 @@ use super::stamp;
 use crate::cluster::gossip::Gossip;
 use crate::metadata::{self, CLUSTER, MEMBERS, Recalled, Seal};
 use crate::metrics::Metrics;
+use crate::now_ms;
 use crate::peers::{ASK_TIMEOUT, CALL_TIMEOUT, PeerError, Peers};
 use crate::velod::{self, Velod, VelodError};
-use crate::{lock, now_ms};
 
 /// Key in [`CLUSTER`]: the signed gossip key.
 pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
@@ -219,22 +220,22 @@ impl Cluster {
     /// Registers a source of signers that must stay in the roster. New nodes accept only signatures of known
     /// members.
     pub(crate) fn keep_signers(&self, signers: impl Fn(&mut HashSet<NodeId>) + Send + Sync + 'static) {
-        lock(&self.signers).push(Box::new(signers));
+        self.signers.lock().push(Box::new(signers));
     }
 
     /// Returns the signers of all stored records.
     pub(super) fn signers(&self) -> HashSet<NodeId> {
         let mut nodes = HashSet::new();
-        lock(&self.signers).iter().for_each(|signers| signers(&mut nodes));
+        self.signers.lock().iter().for_each(|signers| signers(&mut nodes));
         nodes
     }
 
     pub(crate) fn roster(&self) -> MutexGuard<'_, Roster> {
-        lock(&self.roster)
+        self.roster.lock()
     }
 
     pub(crate) fn revocations(&self) -> MutexGuard<'_, Revocations> {
-        lock(&self.revocations)
+        self.revocations.lock()
     }
 
     pub(crate) fn revoked(&self, node: &NodeId) -> bool {
@@ -307,7 +308,7 @@ impl Cluster {
         let available_bytes = if drained { 0 } else { velod::store_room_bytes(&status) };
         let members = self.roster().len();
         let member = {
-            let mut own = lock(&self.own);
+            let mut own = self.own.lock();
             let before = own.as_ref().map(|own| &own.record);
             let known = self.roster().get(&self.node).map_or(0, |entry| entry.member.record.version);
             let record = MemberRecord {
@@ -366,7 +367,7 @@ impl Cluster {
 
     /// This node's record.
     pub(crate) fn own_record(&self) -> Option<Signed> {
-        lock(&self.own).as_ref().map(|own| own.signed.clone())
+        self.own.lock().as_ref().map(|own| own.signed.clone())
     }
 
     pub(crate) async fn keep_member(&self, member: &CheckedMember) {
@@ -501,7 +502,7 @@ impl Cluster {
             tokio::time::sleep(velo_proto::membership::RECORD_LOOK).await;
             self.publish(false, false).await;
             // Gossip again, in case there was no key at the first attempt.
-            if lock(&self.keyring).epoch().is_some()
+            if self.keyring.lock().epoch().is_some()
                 && let (Some(gossip), Some(record)) = (self.gossip.get(), self.own_record())
             {
                 gossip.spread(&record).await;

@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::cluster::authority::Heard;
 use crate::cluster::service::{GOSSIP_KEY, Revoking};
 use crate::metadata::{CLUSTER, MEMBERS};
-use crate::{lock, now_ms};
+use crate::now_ms;
 
 /// Maximum number of members that are evicted at once.
 const FORGOTTEN_AT_ONCE: usize = 500;
@@ -57,7 +57,7 @@ impl Cluster {
 
     /// Publishes a higher version if a peer has a newer or conflicting record of this node.
     async fn correct_own_record(&self, member: &CheckedMember) -> bool {
-        let behind = lock(&self.own).as_ref().is_some_and(|own| {
+        let behind = self.own.lock().as_ref().is_some_and(|own| {
             own.record.version < member.record.version
                 || own.record.version == member.record.version && own.record != member.record
         });
@@ -145,14 +145,14 @@ impl Cluster {
         let authority = self.identity.load().authority;
         let serial = self.revocations().serial();
         let key = Keyring::check(signed, &self.id, authority, serial)?;
-        if lock(&self.keyring).epoch() >= Some(key.epoch) {
+        if self.keyring.lock().epoch() >= Some(key.epoch) {
             return Ok(false);
         }
         // Store first: after a failure, the key must still count as new when it arrives again.
         let value = postcard::to_stdvec(signed).map_err(|error| error.to_string())?;
         let stored = self.velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
         stored.map_err(|error| error.to_string())?;
-        let new = lock(&self.keyring).merge(signed, &self.id, authority, serial, now_ms());
+        let new = self.keyring.lock().merge(signed, &self.id, authority, serial, now_ms());
         tracing::info!(epoch = key.epoch, "the gossip key has changed");
         Ok(new)
     }

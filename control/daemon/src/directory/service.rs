@@ -1,9 +1,10 @@
 //! Maintains the directory: reports what this node holds and which members are alive, sends its announcements, and answers other nodes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use velo_object::NodeId;
 use velo_proto::directory::{Delivery, Directory, Indexer, Key, Refusal};
@@ -12,9 +13,9 @@ use velo_proto::signed::Signed;
 
 use crate::cluster::service::{HotHoldings, UNHEARD};
 use crate::cluster::{Cluster, stamp};
+use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
-use crate::{lock, now_ms};
 
 /// Interval of the check for changes of the store and the members.
 const LOOK: Duration = Duration::from_secs(1);
@@ -68,8 +69,8 @@ impl DirectoryService {
     }
 
     /// Locks the state machine, and updates its members from the roster.
-    pub(crate) fn index(&self) -> std::sync::MutexGuard<'_, Directory> {
-        let mut directory = lock(&self.machine);
+    pub(crate) fn index(&self) -> parking_lot::MutexGuard<'_, Directory> {
+        let mut directory = self.machine.lock();
         let roster = self.cluster.roster();
         // The end of the grace period for unknown liveness is a change too.
         let changes = roster.changes() << 1 | u64::from(self.cluster.started.elapsed() >= UNHEARD);
@@ -114,7 +115,7 @@ impl DirectoryService {
     }
 
     fn tell_verdicts(&self, directory: &mut Directory) {
-        let mut tickets = lock(&self.tickets);
+        let mut tickets = self.tickets.lock();
         while let Some((ticket, verdict)) = directory.poll_verdict() {
             if let Some(sender) = tickets.remove(&ticket) {
                 let _ = sender.send(verdict);
@@ -142,7 +143,7 @@ impl DirectoryService {
         let (verdict, receiver) = oneshot::channel();
         let ticket = TICKET.fetch_add(1, Ordering::Relaxed);
         {
-            let mut tickets = lock(&self.tickets);
+            let mut tickets = self.tickets.lock();
             if tickets.len() >= MAX_RECEIVED {
                 return Ok(PeerResponse::Later(1000));
             }

@@ -2,9 +2,10 @@
 //! history.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use velo_object::{NodeId, ObjectId};
@@ -14,11 +15,11 @@ use velo_socket::{JobId, JobState, JobStatus, Moved, Status};
 use crate::cluster::Cluster;
 use crate::imports::Urls;
 use crate::metrics::{Lookups, Metrics};
+use crate::now_ms;
 use crate::observe::problems::{self, Watched};
 use crate::observe::reports::Reports;
 use crate::observe::slow_peers::Paces;
 use crate::velod::{self, Velod, VelodError, gauge};
-use crate::{lock, now_ms};
 use velo_api::{Link, MemberNow, Moment, Problem, Sample, TierNow, Transfer};
 
 const EVERY: Duration = Duration::from_secs(2);
@@ -81,7 +82,7 @@ impl Live {
 
     /// The last hour, oldest first.
     pub(crate) fn history(&self) -> Vec<Sample> {
-        lock(&self.history).iter().cloned().collect()
+        self.history.lock().iter().cloned().collect()
     }
 
     /// Subscribes to the current and future samples.
@@ -91,24 +92,24 @@ impl Live {
 
     /// Returns all current problems, most severe first.
     pub(crate) fn problems(&self, velod: &Result<Status, VelodError>) -> Vec<Problem> {
-        let before = lock(&self.troubles).front().map(|(_, watched)| *watched);
+        let before = self.troubles.lock().front().map(|(_, watched)| *watched);
         problems::find(&self.cluster, &self.services, &self.slow(), velod, before)
     }
 
     /// Returns the ids of the slow peers.
     pub(crate) fn slow(&self) -> Vec<String> {
-        lock(&self.slow).keys().cloned().collect()
+        self.slow.lock().keys().cloned().collect()
     }
 
     fn note_slow(&self, seen: Vec<String>) {
-        let (mut slow, now) = (lock(&self.slow), Instant::now());
+        let (mut slow, now) = (self.slow.lock(), Instant::now());
         slow.extend(seen.into_iter().map(|node| (node, now)));
         slow.retain(|_, seen| now.duration_since(*seen) < TROUBLE);
     }
 
     /// Returns the hits and misses of the last 15 minutes.
     fn tiers(&self, now: Lookups) -> Vec<TierNow> {
-        let mut lookups = lock(&self.lookups);
+        let mut lookups = self.lookups.lock();
         if lookups.len() >= LOOKUPS {
             lookups.pop_front();
         }
@@ -121,13 +122,13 @@ impl Live {
     }
 
     fn remember(&self, sample: Sample, status: Option<&Status>) {
-        let mut history = lock(&self.history);
+        let mut history = self.history.lock();
         if history.len() >= SAMPLES {
             history.pop_front();
         }
         history.push_back(sample);
         if let Some(status) = status {
-            let (mut error_counts, now) = (lock(&self.troubles), Instant::now());
+            let (mut error_counts, now) = (self.troubles.lock(), Instant::now());
             let watched = problems::watched(status);
             // A restart of velod resets its counters.
             if error_counts
@@ -336,7 +337,7 @@ impl Live {
 
     /// Returns a name that refers to one of the roots, or else the URL or id of the first.
     fn called(&self, roots: &[ObjectId]) -> String {
-        let refs = lock(&self.names);
+        let refs = self.names.lock();
         let matches_root = |state: &&Held| state.current.value().id.is_some_and(|id| roots.contains(&id));
         // Prefer users' names to internal ones.
         let internal = |state: &&Held| is_internal(state.current.record.name.as_str());

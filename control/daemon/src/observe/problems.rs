@@ -8,7 +8,6 @@ use velo_proto::membership::{Liveness, Roster, RosterEntry};
 use velo_socket::Status;
 
 use crate::cluster::Cluster;
-use crate::lock;
 use crate::observe::reports::Reports;
 use crate::velod::{VelodError, gauge};
 use velo_api::{Problem, Severity};
@@ -61,7 +60,7 @@ pub(super) fn find(
 ) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut report = |severity, text: String| found.push(Problem { severity, text });
-    if lock(&cluster.keyring).epoch().is_none() {
+    if cluster.keyring.lock().epoch().is_none() {
         report(
             Severity::Warning,
             "this node has no gossip key yet: it has not reached another member since it joined".to_owned(),

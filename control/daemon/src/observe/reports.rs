@@ -1,10 +1,10 @@
 //! The problem reports of individual services.
 
 use crate::cluster::admission::Admission;
+use crate::now_ms;
 use crate::replication::Replication;
 use crate::repositories::Repositories;
 use crate::transfers::cache::Cache;
-use crate::{lock, now_ms};
 use velo_api::Severity;
 
 /// Remaining validity below which automatic renewal has evidently failed.
@@ -20,7 +20,7 @@ impl Reports for Admission {
     fn problems(&self) -> Vec<(Severity, String)> {
         let left_ms = self.cluster.identity.load().expires_ms.saturating_sub(now_ms());
         if left_ms == 0 {
-            let reason = lock(&self.renewal_failure).as_ref().map(|reason| format!(" ({reason})"));
+            let reason = self.renewal_failure.lock().as_ref().map(|reason| format!(" ({reason})"));
             let text = format!(
                 "the certificate of this node has expired, so other members refuse its connections: check that a node that holds the cluster's authority runs and can be reached{}",
                 reason.unwrap_or_default()

@@ -8,8 +8,8 @@ use velo_proto::signed::Signed;
 use super::Replication;
 use super::service::key;
 use crate::metadata::POLICIES;
+use crate::now_ms;
 use crate::velod::VelodError;
-use crate::{lock, now_ms};
 
 impl Replication {
     /// Policies that a member has sent. Whether each was news, or why it is not believed or could not be kept.
@@ -17,7 +17,7 @@ impl Replication {
         let mut heard: Vec<Result<bool, String>> = vec![Ok(false); signed.len()];
         // A member sends all policies of a part in which something differs: most are known.
         let (places, unknown): (Vec<usize>, Vec<Signed>) = {
-            let policies = lock(&self.policies);
+            let policies = self.policies.lock();
             signed.into_iter().enumerate().filter(|(_, signed)| !policies.has(signed)).unzip()
         };
         let (cluster, count) = (self.cluster.id, unknown.len());
@@ -49,7 +49,7 @@ impl Replication {
         // One for each id: of two the other comes again.
         let mut ids = HashSet::new();
         let mut is_news =
-            |policy: &Policy| lock(&self.policies).is_news(policy, now_ms()) && ids.insert(policy.record.id);
+            |policy: &Policy| self.policies.lock().is_news(policy, now_ms()) && ids.insert(policy.record.id);
         let news: Vec<bool> = policies.iter().map(&mut is_news).collect();
         let entry = |(policy, _): (&Policy, _)| {
             let value = postcard::to_stdvec(&policy.signed).unwrap_or_default();
@@ -62,7 +62,7 @@ impl Replication {
                 return Ok(false);
             }
             kept.next().unwrap_or(Err(VelodError::Unexpected("book")))?;
-            lock(&self.policies).merge(policy);
+            self.policies.lock().merge(policy);
             Ok(true)
         };
         let taken = policies.into_iter().zip(news).map(merge).collect();

@@ -60,7 +60,7 @@ pub(crate) struct Replication {
     pub(super) directory: Box<dyn Holders>,
     pub(super) names: Box<dyn WriteNames>,
     transfers: Box<dyn Jobs>,
-    pub(crate) policies: Arc<Mutex<Policies>>,
+    pub(crate) policies: Arc<parking_lot::Mutex<Policies>>,
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
     pub(super) news: Notify,
@@ -78,9 +78,9 @@ impl Replication {
         policies: Policies,
         repair_after: Duration,
     ) -> Self {
-        let (peers, policies) = (cluster.peers(), Arc::new(Mutex::new(policies)));
+        let (peers, policies) = (cluster.peers(), Arc::new(parking_lot::Mutex::new(policies)));
         let kept = Arc::clone(&policies);
-        cluster.keep_signers(move |signers| signers.extend(lock(&kept).writers()));
+        cluster.keep_signers(move |signers| signers.extend(kept.lock().writers()));
         Self {
             node: cluster.node,
             velod: peers.velod.clone(),
@@ -107,7 +107,7 @@ impl Replication {
         wanted: Option<Wanted>,
     ) -> Result<(), PolicyError> {
         let policy = {
-            let policies = lock(&self.policies);
+            let policies = self.policies.lock();
             if wanted.is_none() && policies.get(&id).is_none() {
                 return Err(PolicyError::Absent(id));
             }
@@ -125,7 +125,7 @@ impl Replication {
 
     /// Forgets policies that were removed long ago.
     pub(crate) async fn forget_policies(&self) {
-        let forgotten = lock(&self.policies).forget(now_ms());
+        let forgotten = self.policies.lock().forget(now_ms());
         // What the book still has comes back with a restart and is forgotten then.
         self.velod.metadata_put_all(POLICIES, forgotten.iter().map(|id| (key(id), None)).collect()).await;
     }
@@ -143,7 +143,7 @@ impl Replication {
                 let (places, gone_for) = (this.places(), this.shortest_absence());
                 let mut reconciler = lock(&this.reconciler);
                 reconciler.handle_absent(Instant::now(), gone_for);
-                reconciler.handle_members(Instant::now(), now_ms(), places, &lock(&this.policies));
+                reconciler.handle_members(Instant::now(), now_ms(), places, &this.policies.lock());
                 reconciler.handle_timeout(Instant::now());
                 std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
             });
@@ -272,7 +272,7 @@ impl Replication {
         let members: Members = self.places().into_iter().map(|place| place.node).collect();
         let mut released = Vec::new();
         {
-            let policies = lock(&self.policies);
+            let policies = self.policies.lock();
             let mut keeper = lock(&self.keeper);
             for id in keep.iter().filter(|id| policies.get(id).is_some()) {
                 keeper.keep(Instant::now(), *id);
@@ -309,7 +309,7 @@ impl Replication {
     /// Begins to fetch what is to be kept, and lets go of what no policy asks for any more.
     async fn keep_what_is_due(self: &Arc<Self>) {
         let idle: Vec<ObjectId> = {
-            let policies = lock(&self.policies);
+            let policies = self.policies.lock();
             lock(&self.keeper).release_unwanted(&policies)
         };
         for id in idle {
@@ -383,7 +383,7 @@ impl Replication {
         only: Option<ObjectId>,
     ) -> Vec<(ObjectId, Wanted, Option<Report>)> {
         let wanted: BTreeMap<ObjectId, Wanted> = {
-            let policies = lock(&self.policies);
+            let policies = self.policies.lock();
             let asked = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
             asked.map(|(id, wanted, _)| (id, wanted.clone())).collect()
         };

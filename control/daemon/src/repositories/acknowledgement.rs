@@ -22,7 +22,6 @@ use super::primary::{Next, Primary};
 use super::registry::{Hosted, Registry};
 use super::replica::Follower;
 use crate::cluster::Cluster;
-use crate::lock;
 
 /// Time for which a replica waits for an update before it reports that it lacks it.
 const WAIT: Duration = Duration::from_secs(4);
@@ -75,7 +74,7 @@ impl Acknowledgements {
         if self.heads.etcd().is_some() {
             return Ok(true);
         }
-        let known = lock(&repository.shown).acknowledgement;
+        let known = repository.shown.lock().acknowledgement;
         let level = match known {
             Some(level) => level,
             None => {

@@ -6,19 +6,18 @@
 //! forward names of client certificates. If etcd has users, a certificate opens the connection and the password identifies the user.
 
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use reqwest::header::AUTHORIZATION;
 use reqwest::{Certificate, Client, Identity, StatusCode};
 use serde_json::{Value, json};
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
 
-use crate::lock;
 use crate::remote::{client, provide_tls, redact_urls_in};
 
 /// Timeout of a request to one etcd member.
@@ -152,14 +151,14 @@ impl Etcd {
     /// Returns the authentication token, or `None` if authentication is not in use.
     async fn log_in(&self, url: &str) -> Result<Option<String>, (StatusCode, String)> {
         let Some((name, password)) = &self.user else { return Ok(None) };
-        if let Some(token) = lock(&self.token).clone() {
+        if let Some(token) = self.token.lock().clone() {
             return Ok(Some(token));
         }
         let body = json!({ "name": name, "password": password });
         match self.post(&format!("{url}/v3/auth/authenticate"), &body, None).await {
             Ok(loaded) => {
                 let token = loaded["token"].as_str().map(str::to_owned);
-                lock(&self.token).clone_from(&token);
+                self.token.lock().clone_from(&token);
                 Ok(token)
             }
             Err((_, reason)) if reason.contains("authentication is not enabled") => Ok(None),
@@ -193,7 +192,7 @@ impl Etcd {
                         if !retry {
                             break;
                         }
-                        *lock(&self.token) = None;
+                        *self.token.lock() = None;
                     }
                 }
             }

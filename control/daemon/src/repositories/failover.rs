@@ -14,7 +14,6 @@ use super::registry::Hosted;
 use super::status::StatusReporter;
 use super::takeover::{Manner, Takeovers};
 use crate::cluster::Cluster;
-use crate::lock;
 
 /// Promotes this node when a primary stays down.
 pub(super) struct Failover {
@@ -38,7 +37,7 @@ impl Failover {
             let entry = roster.get(&head.writer);
             entry.is_none_or(|entry| entry.member.record.left || entry.liveness == Liveness::Down)
         };
-        let mut state = lock(&repository.shown);
+        let mut state = repository.shown.lock();
         if !primary_down {
             state.orphaned = None;
             return;
@@ -58,7 +57,7 @@ impl Failover {
             if let Err(error) = this.fail_over(&repository, head.writer).await {
                 tracing::warn!(repository = %repository.name, %error, "the primary is down, and this node does not take over");
             }
-            lock(&repository.shown).taking_over = false;
+            repository.shown.lock().taking_over = false;
         });
     }
 

@@ -10,7 +10,6 @@ use velo_git::{Git, GitError, HookNode, install_hook, remove_hook};
 use super::error::blocking;
 use super::heads::Heads;
 use super::registry::Hosted;
-use crate::lock;
 
 /// Restricts a replica to its owner and group. Version 0.1.0 made it world-readable, even if the original was
 /// private.
@@ -64,7 +63,7 @@ impl Hooks {
             done => done.map(|(changed, _)| changed),
         };
         let failures = {
-            let mut intents = lock(&repository.intents);
+            let mut intents = repository.intents.lock();
             intents.hook_failures = if renewed.is_ok() { 0 } else { intents.hook_failures + 1 };
             intents.hook_failures
         };

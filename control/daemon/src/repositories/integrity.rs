@@ -11,7 +11,6 @@ use velo_git::{GitError, RefChange, Refs, RepositoryName, is_reserved};
 
 use super::error::{RepositoryError, blocking};
 use super::registry::{Hosted, Registry};
-use crate::lock;
 use crate::velod::Velod;
 
 /// Metadata table of copies that have not passed `git fsck`: repository name → damage, or empty if unchecked.
@@ -50,7 +49,7 @@ pub(super) fn keep_lost(
 
 impl Hosted {
     fn show_soundness(&self, found: Option<&str>) {
-        let mut state = lock(&self.shown);
+        let mut state = self.shown.lock();
         state.unchecked = found.is_some_and(str::is_empty);
         state.damage = found.filter(|found| !found.is_empty()).map(str::to_owned);
     }
@@ -131,7 +130,7 @@ impl Integrity {
     /// Fails if the copy is damaged. An unchecked copy is checked first.
     pub(super) async fn make_sure_it_is_sound(&self, repository: &Hosted) -> Result<(), RepositoryError> {
         let (damage, unchecked) = {
-            let state = lock(&repository.shown);
+            let state = repository.shown.lock();
             (state.damage.clone(), state.unchecked)
         };
         let damage = if unchecked { self.check_objects(repository).await? } else { damage };

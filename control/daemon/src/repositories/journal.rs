@@ -10,8 +10,8 @@ use velo_git::{Applied, Oid, RefLocks, Refs, RepositoryName, Wanted};
 use super::error::{RepositoryError, blocking};
 use super::intents::{Intent, Key};
 use super::registry::{Hosted, Registry};
+use crate::now_ms;
 use crate::velod::Velod;
-use crate::{lock, now_ms};
 
 /// Metadata table: repository name and transaction key → [`Intent`].
 const INTENTS: &str = "repository-changes";
@@ -56,7 +56,7 @@ impl Journal {
     ) -> Result<(), RepositoryError> {
         for key in keys {
             self.velod.metadata_put(INTENTS, &book_key(&repository.name, &key), None).await?;
-            lock(&repository.intents).begun.remove(&key);
+            repository.intents.lock().begun.remove(&key);
         }
         Ok(())
     }
@@ -71,7 +71,7 @@ impl Journal {
             let (Some(mut intent), Ok(name), Some(hash)) = (intent, name, hash) else { continue };
             let age = Duration::from_millis(now_ms().saturating_sub(intent.written_ms));
             intent.seen = intent.seen.checked_sub(age).unwrap_or(intent.seen);
-            lock(&registry.hosted(&name).intents).begun.entry(hash).or_insert(intent);
+            registry.hosted(&name).intents.lock().begun.entry(hash).or_insert(intent);
         }
         Ok(())
     }
@@ -80,7 +80,7 @@ impl Journal {
     /// too. Otherwise the transaction may have been refused, and is dropped. Returns whether there were any.
     pub(super) async fn finish_intents(&self, repository: &Arc<Hosted>) -> Result<bool, RepositoryError> {
         let dead: Vec<(Key, Intent)> = {
-            let intents = lock(&repository.intents);
+            let intents = repository.intents.lock();
             let left = intents.begun.iter().filter(|(_, intent)| !intent.committed && intent.is_dead());
             left.map(|(key, intent)| (*key, intent.clone())).collect()
         };
@@ -118,7 +118,7 @@ impl Journal {
                     tracing::warn!(repository = %repository.name, %error, "a change whose process had ended is dropped");
                 }
             }
-            if let Some(intent) = lock(&repository.intents).begun.get_mut(key) {
+            if let Some(intent) = repository.intents.lock().begun.get_mut(key) {
                 intent.committed = true;
             }
         }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use velo_git::{
     EARLIER, Git, LargeFile, LfsStore, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update,
     UpdateError,
@@ -16,7 +17,6 @@ use velo_socket::Priority;
 use super::error::{RepositoryError, blocking};
 use super::heads::blob;
 use crate::cluster::Cluster;
-use crate::lock;
 use crate::transfers::{Jobs, origin};
 use crate::velod::Velod;
 
@@ -91,7 +91,7 @@ impl LogStore {
     pub(super) fn new(cluster: Arc<Cluster>, transfers: impl Jobs + 'static) -> Self {
         let signers: Arc<Mutex<BTreeSet<NodeId>>> = Arc::default();
         let shared = Arc::clone(&signers);
-        cluster.keep_signers(move |signers| signers.extend(lock(&shared).iter()));
+        cluster.keep_signers(move |signers| signers.extend(shared.lock().iter()));
         Self {
             node: cluster.node,
             velod: cluster.peers().velod,
@@ -124,7 +124,7 @@ impl LogStore {
         if !self.cluster.was_member(&signed.signer) {
             return Err(refused(UpdateError::Shape(UNKNOWN_SIGNER)));
         }
-        crate::lock(&self.signers).insert(signed.signer);
+        self.signers.lock().insert(signed.signer);
         Ok((signed.signer, entry))
     }
 

@@ -80,7 +80,6 @@ use self::status::{StatusReporter, Whereabouts};
 use self::takeover::Takeovers;
 use self::transaction::Transactions;
 use crate::cluster::Cluster;
-use crate::lock;
 use crate::names::WriteNames;
 use crate::transfers::Jobs;
 
@@ -354,12 +353,12 @@ impl Repositories {
         let mut log = repository.log.lock().await;
         self.follower.recall(&repository, &mut log, head).await?;
         // Refs with a transaction in progress may differ.
-        let mut changing = lock(&repository.intents).pending();
+        let mut changing = repository.intents.lock().pending();
         let (git, known, own) =
             (repository.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
         let differing = blocking(move || Ok(RefChange::between(&known, &git.refs(None)?))).await?;
         drop(log);
-        changing.extend(lock(&repository.intents).pending());
+        changing.extend(repository.intents.lock().pending());
         let value = |oid: Option<Oid>| oid.map_or("gone".to_owned(), |oid| oid.to_string());
         let differing = differing
             .into_iter()

@@ -22,8 +22,8 @@ use super::log::{Log, LogStore};
 use super::primary::Primary;
 use super::registry::{Hosted, Registry};
 use super::replica::Follower;
+use crate::now_ms;
 use crate::peers::CALL_TIMEOUT;
-use crate::{lock, now_ms};
 
 /// Timeout of a forwarded push, including the transfer of its pack.
 const PUSH: Duration = Duration::from_secs(600);
@@ -37,13 +37,13 @@ struct Hold<'a> {
 
 impl<'a> Hold<'a> {
     fn new(repository: &'a Hosted, key: Key, timeout: Duration) -> Self {
-        lock(&repository.intents).held.insert(key, Instant::now() + timeout);
+        repository.intents.lock().held.insert(key, Instant::now() + timeout);
         Self { repository: repository, key, git_goes_on: false }
     }
 
     /// Keeps the hold until Git reports the end of its transaction, or until the timeout.
     fn leave_to_git(mut self, timeout: Duration) {
-        lock(&self.repository.intents).held.insert(self.key, Instant::now() + timeout);
+        self.repository.intents.lock().held.insert(self.key, Instant::now() + timeout);
         self.git_goes_on = true;
     }
 }
@@ -52,7 +52,7 @@ impl Drop for Hold<'_> {
     /// Releases the hold if the push was refused or cancelled.
     fn drop(&mut self) {
         if !self.git_goes_on {
-            lock(&self.repository.intents).held.remove(&self.key);
+            self.repository.intents.lock().held.remove(&self.key);
         }
     }
 }
@@ -70,7 +70,7 @@ impl<'a> Begun<'a> {
         id: BlobId,
         changes: &[(String, Option<Oid>, Option<Oid>)],
     ) -> Result<Self, RepositoryError> {
-        let mut intents = lock(&repository.intents);
+        let mut intents = repository.intents.lock();
         if intents.is_closed() {
             return Err(RepositoryError::Moving(repository.name.clone()));
         }
@@ -80,7 +80,7 @@ impl<'a> Begun<'a> {
 
 impl Drop for Begun<'_> {
     fn drop(&mut self) {
-        lock(&self.repository.intents).settle(&self.key);
+        self.repository.intents.lock().settle(&self.key);
     }
 }
 
@@ -224,7 +224,7 @@ impl Offers {
         if head.writer != self.node {
             return Err(self.heads.not_primary(name, head.writer));
         }
-        if lock(&repository.intents).is_closed() {
+        if repository.intents.lock().is_closed() {
             return Err(RepositoryError::Moving(name.clone()));
         }
         self.store.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;

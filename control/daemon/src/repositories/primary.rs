@@ -20,7 +20,7 @@ use super::log::{Log, LogStore};
 use super::registry::{Hosted, Registry};
 use super::replica::Follower;
 use crate::metrics::Metrics;
-use crate::{lock, now_ms};
+use crate::now_ms;
 
 /// Number of updates between two snapshots.
 const SNAPSHOT_EVERY: u64 = 200;
@@ -129,7 +129,7 @@ impl Primary {
         head: Option<Head>,
         draft: Next,
     ) -> Result<(), RepositoryError> {
-        if lock(&repository.shown).handed_over.is_some_and(|(_, until)| Instant::now() < until) {
+        if repository.shown.lock().handed_over.is_some_and(|(_, until)| Instant::now() < until) {
             return Err(RepositoryError::Moving(repository.name.clone()));
         }
         // A primary restored from a backup can learn of its later updates at any time. Appending now would
@@ -209,7 +209,7 @@ impl Primary {
             // Take the intents before reading the refs, so that a later change is handled in the next
             // iteration.
             let (reported, pending) = {
-                let intents = lock(&repository.intents);
+                let intents = repository.intents.lock();
                 (intents.committed(), intents.pending())
             };
             let names: BTreeSet<String> =
@@ -218,7 +218,7 @@ impl Primary {
             self.journal
                 .forget_intents(repository, reported.into_iter().map(|(key, _)| key).collect())
                 .await?;
-            if lock(&repository.intents).committed().is_empty() {
+            if repository.intents.lock().committed().is_empty() {
                 break;
             }
         }
@@ -256,7 +256,7 @@ impl Primary {
         changes.retain(|change| reported.contains(&change.name) || !pending.contains(&change.name));
         if all {
             let lost = keep_lost(&log.refs, reported, &mut changes);
-            let before = std::mem::replace(&mut lock(&repository.shown).lost, lost);
+            let before = std::mem::replace(&mut repository.shown.lock().lost, lost);
             if let Some((gone, all)) = lost.filter(|_| before != lost) {
                 tracing::error!(repository = %repository.name, gone, all, "refs have disappeared without a push; the log keeps them");
             }

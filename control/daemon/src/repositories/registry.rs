@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use velo_git::{Acknowledgement, CONFLICTS, Git, Position, RepositoryName};
@@ -14,7 +15,6 @@ use velo_proto::backoff::Backoff;
 use super::error::RepositoryError;
 use super::intents::Intents;
 use super::log::Log;
-use crate::lock;
 use crate::velod::Velod;
 
 /// Metadata table: repository name → [`Standing`].
@@ -45,7 +45,7 @@ impl Hosted {
     pub(super) fn show(&self, log: &Log) {
         let Some(last) = &log.last else { return };
         self.reached.send_replace(Reached::of(log));
-        let mut state = lock(&self.shown);
+        let mut state = self.shown.lock();
         (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
         state.acknowledgement = Some(last.update.acknowledgement);
         let from = log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
@@ -135,7 +135,7 @@ impl Registry {
 
     /// Returns a repository, and registers it if it is new.
     pub(super) fn hosted(&self, name: &RepositoryName) -> Arc<Hosted> {
-        let mut repositories = lock(&self.here);
+        let mut repositories = self.here.lock();
         let new = || {
             let path = self.repository_path(name);
             Arc::new(Hosted {
@@ -152,7 +152,7 @@ impl Registry {
 
     /// Returns a repository if it is registered.
     pub(super) fn find(&self, name: &RepositoryName) -> Option<Arc<Hosted>> {
-        lock(&self.here).get(name).cloned()
+        self.here.lock().get(name).cloned()
     }
 
     /// Delays the cleanup of removed repositories until the guard is dropped.
@@ -170,8 +170,8 @@ impl Registry {
         &self,
         removed_by: impl Fn(&RepositoryName) -> Option<NodeId>,
     ) -> Vec<(NodeId, Arc<Hosted>)> {
-        let mut repositories = lock(&self.here);
-        let idle = |repository: &Hosted| !lock(&repository.shown).busy;
+        let mut repositories = self.here.lock();
+        let idle = |repository: &Hosted| !repository.shown.lock().busy;
         let gone = repositories.iter().filter(|(_, repository)| idle(repository));
         let gone: Vec<_> = gone.filter_map(|(name, _)| Some((removed_by(name)?, name.clone()))).collect();
         gone.into_iter().filter_map(|(writer, name)| Some((writer, repositories.remove(&name)?))).collect()

@@ -12,7 +12,6 @@ use super::hooks::Hooks;
 use super::log::{Log, LogStore};
 use super::registry::{Hosted, Registry};
 use super::status::StatusReporter;
-use crate::lock;
 use crate::velod::Velod;
 
 /// Metadata table of the logs that this node wrote as a former primary. A key is the repository name and the
@@ -99,7 +98,7 @@ impl Cleanup {
             let Some(last) = &log.last else { return Ok(()) };
             (log.since, last.update.snapshot.blob)
         };
-        if lock(&repository.shown).released >= since {
+        if repository.shown.lock().released >= since {
             return Ok(());
         }
         let copies = self.status.repository_status(&repository.name).await?.copies;
@@ -112,7 +111,7 @@ impl Cleanup {
             let kept = snapshot.content().map(|content| content.blob).collect();
             self.release_log(&repository.name, last, &kept).await;
         }
-        lock(&repository.shown).released = since;
+        repository.shown.lock().released = since;
         Ok(())
     }
 

@@ -22,7 +22,6 @@ use super::journal::Journal;
 use super::log::{Log, LogStore, UNKNOWN_SIGNER};
 use super::registry::{Hosted, Registry};
 use super::removal::Cleanup;
-use crate::lock;
 
 /// Prefix of the refs that only nodes write.
 const OWN: &str = "refs/velo/";
@@ -67,7 +66,7 @@ impl Follower {
     ) -> Result<bool, RepositoryError> {
         let mut log = repository.log.lock().await;
         // Take the intents before reading the head: that head includes them, or no head ever will.
-        let committed = lock(&repository.intents).committed();
+        let committed = repository.intents.lock().committed();
         let head = self.heads.repository_head(&repository.name)?;
         // The previous holder of the lock may have made this node the primary.
         if head.writer == self.node {
@@ -77,7 +76,7 @@ impl Follower {
         self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &sources).await?;
         let newest = self.store.read_update(&repository.name, head.id).await?;
         let loaded = self.recall(repository, &mut log, head).await;
-        lock(&repository.shown).newest = newest.update.sequence;
+        repository.shown.lock().newest = newest.update.sequence;
         if loaded.is_err() || log.last.is_none() || !repository.git.dir().exists() {
             if let Err(error) = loaded {
                 tracing::info!(repository = %repository.name, %error, "the last state of this replica is unknown");
@@ -152,7 +151,7 @@ impl Follower {
         *log = next;
         self.registry.remember_standing(repository, log).await?;
         // Refs that this node lost as primary are restored now.
-        lock(&repository.shown).lost = None;
+        repository.shown.lock().lost = None;
         let last = log.last.as_ref().expect("the log has an end");
         if applied.changed > 0 {
             tracing::info!(repository = %repository.name, sequence = last.update.sequence, refs = applied.changed, "the replica is updated");

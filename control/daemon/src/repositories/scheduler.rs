@@ -22,7 +22,6 @@ use super::removal::Cleanup;
 use super::replica::Follower;
 use super::takeover::Takeovers;
 use crate::cluster::Cluster;
-use crate::lock;
 
 /// Interval of the loop in the absence of notifications.
 const LOOK: Duration = Duration::from_secs(1);
@@ -60,7 +59,7 @@ impl Scheduler {
             if let Ok(Some(last)) = self.registry.standing(&name).await
                 && let Ok(last) = self.store.read_update(&name, last).await
             {
-                let mut state = lock(&repository.shown);
+                let mut state = repository.shown.lock();
                 (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
             }
         }
@@ -107,12 +106,12 @@ impl Scheduler {
     fn is_due(&self, repository: &Hosted, head: Head) -> bool {
         let primary = head.writer == self.node;
         let (reported, held) = {
-            let intents = lock(&repository.intents);
+            let intents = repository.intents.lock();
             let reported = !intents.committed().is_empty() || primary && intents.is_abandoned();
             // While another node takes over, nothing is added to the log.
             (reported, intents.is_held() || primary && intents.is_closed())
         };
-        let mut state = lock(&repository.shown);
+        let mut state = repository.shown.lock();
         let now = Instant::now();
         let behind = !primary && state.seen != Some(head.id);
         if behind {
@@ -126,7 +125,7 @@ impl Scheduler {
     }
 
     async fn work_on(self: Arc<Self>, repository: Arc<Hosted>, head: Head) {
-        let scan = lock(&repository.shown).scanned.is_none_or(|at| at.elapsed() >= SCAN);
+        let scan = repository.shown.lock().scanned.is_none_or(|at| at.elapsed() >= SCAN);
         let result = if head.writer == self.node {
             self.serve_primary(&repository, scan).await
         } else {
@@ -135,7 +134,7 @@ impl Scheduler {
         // If the primary has changed meanwhile, the full scan must be repeated.
         let same_primary =
             self.heads.repository_head(&repository.name).is_ok_and(|now| now.writer == head.writer);
-        let mut state = lock(&repository.shown);
+        let mut state = repository.shown.lock();
         state.busy = false;
         match result {
             Ok(()) => {
@@ -226,7 +225,7 @@ impl Scheduler {
     /// Returns whether this node's zone keeps replicas. That needs the newest update, so a negative result is
     /// cached until the next scan.
     async fn is_wanted_here(&self, repository: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
-        if lock(&repository.shown).elsewhere && !scan {
+        if repository.shown.lock().elsewhere && !scan {
             return Ok(false);
         }
         let head = self.heads.repository_head(&repository.name)?;
@@ -234,7 +233,7 @@ impl Scheduler {
         self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &from).await?;
         let zones = self.store.read_update(&repository.name, head.id).await?.update.zones;
         let wanted = zones.is_empty() || zones.contains(&self.cluster.profile.zone);
-        lock(&repository.shown).elsewhere = !wanted;
+        repository.shown.lock().elsewhere = !wanted;
         Ok(wanted)
     }
 }

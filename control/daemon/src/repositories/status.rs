@@ -14,7 +14,6 @@ use super::error::RepositoryError;
 use super::heads::Heads;
 use super::registry::Registry;
 use crate::cluster::Cluster;
-use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 
 /// Maximum number of concurrent status requests.
@@ -44,7 +43,7 @@ impl StatusReporter {
     /// Returns the status of the local copy, if there is one.
     pub(super) fn repository_copy(&self, name: &RepositoryName) -> Option<Copy> {
         let repository = self.registry.find(name)?;
-        let state = lock(&repository.shown);
+        let state = repository.shown.lock();
         if !repository.git.dir().is_dir() && state.problem.is_none() {
             return None;
         }
@@ -115,7 +114,7 @@ impl StatusReporter {
                 ));
                 continue;
             }
-            let state = lock(&repository.shown);
+            let state = repository.shown.lock();
             if let Some((gone, all)) = state.lost.filter(|_| primary) {
                 problems.push((
                     Severity::Error,

@@ -27,7 +27,6 @@ use super::log::LogStore;
 use super::primary::Primary;
 use super::registry::{Hosted, Registry};
 use super::replica::Follower;
-use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 
 /// Time for which a primary refuses pushes after a handover.
@@ -69,15 +68,15 @@ impl Takeovers {
     ) -> Result<BlobId, RepositoryError> {
         let repository = self.registry.hosted(name);
         self.reclaim(&repository).await?;
-        let successor = lock(&repository.shown).handed_over;
+        let successor = repository.shown.lock().handed_over;
         if successor.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
             return Err(RepositoryError::Moving(name.clone()));
         }
         // The same successor may repeat its request.
-        lock(&repository.shown).handed_over = None;
+        repository.shown.lock().handed_over = None;
         let handed_over = self.log_and_close(&repository, to).await;
         if handed_over.is_err() {
-            lock(&repository.intents).closed = None;
+            repository.intents.lock().closed = None;
         }
         handed_over
     }
@@ -86,15 +85,15 @@ impl Takeovers {
         let start = Instant::now();
         while start.elapsed() < HAND_OVER {
             // Logging may take long; the caller waits no longer than this.
-            lock(&repository.intents).closed = Some(Instant::now() + HAND_OVER);
-            while lock(&repository.intents).is_busy() && start.elapsed() < CLOSED / 2 {
+            repository.intents.lock().closed = Some(Instant::now() + HAND_OVER);
+            while repository.intents.lock().is_busy() && start.elapsed() < CLOSED / 2 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            if lock(&repository.intents).is_busy() {
+            if repository.intents.lock().is_busy() {
                 // The process of a pending transaction may be dead.
                 self.journal.finish_intents(repository).await?;
             }
-            if lock(&repository.intents).is_busy() {
+            if repository.intents.lock().is_busy() {
                 break;
             }
             self.primary.log_changes(repository, true).await?;
@@ -103,13 +102,13 @@ impl Takeovers {
             let _log = repository.log.lock().await;
             let last = self.heads.own_head(&repository.name)?.id;
             let all_logged = {
-                let mut intents = lock(&repository.intents);
+                let mut intents = repository.intents.lock();
                 let all = intents.is_closed() && !intents.is_busy() && intents.committed().is_empty();
                 intents.closed = Some(Instant::now() + CLOSED);
                 all
             };
             if all_logged {
-                lock(&repository.shown).handed_over = Some((to, std::time::Instant::now() + CLOSED));
+                repository.shown.lock().handed_over = Some((to, std::time::Instant::now() + CLOSED));
                 return Ok(last);
             }
         }
@@ -148,7 +147,7 @@ impl Takeovers {
         };
         let start = Instant::now();
         // Let Git finish the pushes that this node has forwarded.
-        while lock(&repository.intents).is_held() && start.elapsed() < CLOSED / 4 {
+        while repository.intents.lock().is_held() && start.elapsed() < CLOSED / 4 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let mut handed_over_head = None;
@@ -213,7 +212,7 @@ impl Takeovers {
         // The former primary may be the only holder of the log so far.
         self.primary.renew_snapshot(&repository, &mut log).await?;
         // Force a full scan, which logs local refs that the log lacks.
-        lock(&repository.shown).scanned = None;
+        repository.shown.lock().scanned = None;
         self.wakeup.notify_one();
         Ok(())
     }
@@ -225,8 +224,8 @@ impl Takeovers {
         update: BlobId,
         version: u64,
     ) -> Result<(), RepositoryError> {
-        lock(&repository.intents).closed = None;
-        lock(&repository.shown).handed_over = None;
+        repository.intents.lock().closed = None;
+        repository.shown.lock().handed_over = None;
         self.heads.take_over(&repository.name, update, version).await
     }
 

@@ -16,7 +16,6 @@ use super::intents::{Intent, git_began, key_of};
 use super::journal::Journal;
 use super::offer::Offers;
 use super::registry::Registry;
-use crate::lock;
 
 /// A ref transaction as the hook reports it.
 #[derive(Debug)]
@@ -85,7 +84,7 @@ impl Transactions {
                 let log_ahead = self.acknowledgements.logs_ahead(&repository).await?;
                 let intent = Intent { logged: log_ahead, ..Intent::new(process, changes.clone()) };
                 {
-                    let mut intents = lock(&repository.intents);
+                    let mut intents = repository.intents.lock();
                     if intents.is_closed() {
                         return Err(RepositoryError::Moving(name.clone()));
                     }
@@ -94,12 +93,12 @@ impl Transactions {
                 // The primary may have changed during the wait for the log. From here on, a handover waits
                 // for this transaction.
                 if let Err(error) = self.heads.own_head(name) {
-                    lock(&repository.intents).begun.remove(&key);
+                    repository.intents.lock().begun.remove(&key);
                     return Err(error);
                 }
                 let saved = self.journal.save(name, key, intent).await;
                 if saved.is_err() {
-                    lock(&repository.intents).begun.remove(&key);
+                    repository.intents.lock().begun.remove(&key);
                 }
                 saved?;
                 if log_ahead {
@@ -109,16 +108,16 @@ impl Transactions {
                 }
             }
             ChangePhase::Committed => {
-                lock(&repository.intents).held.remove(&key);
+                repository.intents.lock().held.remove(&key);
                 // An unknown transaction started while the control service was down.
                 let intent = Intent { committed: true, ..Intent::new(None, changes) };
-                lock(&repository.intents).begun.entry(key).or_insert(intent).committed = true;
+                repository.intents.lock().begun.entry(key).or_insert(intent).committed = true;
                 self.wakeup.notify_one();
                 Ok(())
             }
             ChangePhase::Aborted => {
                 let logged = {
-                    let mut intents = lock(&repository.intents);
+                    let mut intents = repository.intents.lock();
                     intents.held.remove(&key);
                     // If it was logged ahead, the next update reverts it.
                     intents.begun.get(&key).is_some_and(|intent| intent.logged) && intents.settle(&key)

@@ -4,12 +4,13 @@
 mod policies;
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_proto::membership::Liveness;
 use velo_proto::messages::{Knowledge, MAX_RECORDS, News, PAGE_NAMES, PeerRequest, PeerResponse};
@@ -20,9 +21,9 @@ use velo_proto::signed::Signed;
 use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::names::Names;
+use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError, Peers};
 use crate::replication::Replication;
-use crate::{lock, now_ms};
 
 /// Number of peers, and the timeout, for catching up after a request for an unknown name.
 const CAUGHT_UP_WITH: usize = 3;
@@ -91,14 +92,14 @@ impl AntiEntropy {
 
     pub(crate) fn knowledge(&self) -> Knowledge {
         let members = self.cluster.roster().versions();
-        let gossip_epoch = lock(&self.cluster.keyring).epoch();
+        let gossip_epoch = self.cluster.keyring.lock().epoch();
         let revoked_serial = self.cluster.revocations().serial();
-        let policies = lock(&self.policies.known).digest(now_ms());
+        let policies = self.policies.known.lock().digest(now_ms());
         Knowledge {
             members,
             revoked_serial,
             gossip_epoch,
-            refs: lock(&self.names.known).digest(now_ms()),
+            refs: self.names.known.lock().digest(now_ms()),
             policies,
         }
     }
@@ -113,15 +114,15 @@ impl AntiEntropy {
             revocations.serial()
         };
         let gossip_epoch = {
-            let keyring = lock(&self.cluster.keyring);
+            let keyring = self.cluster.keyring.lock();
             let newer = keyring.epoch() > theirs.gossip_epoch;
             updates.extend(keyring.signed().filter(|_| newer).cloned().map(News::GossipKey));
             keyring.epoch()
         };
         let (members, want_members) = self.cluster.roster().compare(&theirs.members);
         updates.extend(members.into_iter().take(MAX_RECORDS).map(News::Member));
-        let refs = lock(&self.names.known).digest(now_ms());
-        let policies = lock(&self.policies.known).digest(now_ms());
+        let refs = self.names.known.lock().digest(now_ms());
+        let policies = self.policies.known.lock().digest(now_ms());
         PeerResponse::Sync { news: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
@@ -129,7 +130,7 @@ impl AntiEntropy {
     pub(crate) fn answer_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
         let PeerRequest::Names { after, page, last } = request else { return None };
         let (records, want) =
-            lock(&self.names.known).compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
+            self.names.known.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
         Some(PeerResponse::Names { records, want })
     }
 
@@ -152,7 +153,7 @@ impl AntiEntropy {
             push.extend(self.cluster.revocations().signed().cloned().map(News::Revoked));
         }
         if mine.gossip_epoch > gossip_epoch {
-            push.extend(lock(&self.cluster.keyring).signed().cloned().map(News::GossipKey));
+            push.extend(self.cluster.keyring.lock().signed().cloned().map(News::GossipKey));
         }
         if want_members {
             push.extend(self.cluster.members_in_turn(MAX_RECORDS - 2).into_iter().map(News::Member));
@@ -160,10 +161,10 @@ impl AntiEntropy {
         if !push.is_empty() {
             self.peers.ask(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
         }
-        if refs != lock(&self.names.known).digest(now_ms()) {
+        if refs != self.names.known.lock().digest(now_ms()) {
             self.sync_names(node).await?;
         }
-        if policies != lock(&self.policies.known).digest(now_ms()) {
+        if policies != self.policies.known.lock().digest(now_ms()) {
             self.sync_policies(node).await?;
         }
         self.metrics.syncs.inc();
@@ -216,7 +217,7 @@ impl AntiEntropy {
     async fn sync_names(&self, node: NodeId) -> Result<(), PeerError> {
         let mut after = None;
         loop {
-            let page = lock(&self.names.known).page(after.as_ref(), PAGE_NAMES, now_ms());
+            let page = self.names.known.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
             let last = page.len() < PAGE_NAMES;
             let until = page.last().map(|digest| digest.name.clone());
             let reply = self
@@ -234,7 +235,7 @@ impl AntiEntropy {
             let records = records.into_iter().take(MAX_RECORDS).map(News::Ref).collect();
             note_refused(node, &self.apply_news(node, records).await);
             let wanted: Vec<News> = {
-                let refs = lock(&self.names.known);
+                let refs = self.names.known.lock();
                 let state = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
                 state.map(|state| News::Ref(state.current.signed.clone())).collect()
             };
@@ -254,7 +255,7 @@ impl AntiEntropy {
     pub(crate) async fn sync_loop(self: Arc<Self>) {
         let mut round: usize = 0;
         loop {
-            let keyless = lock(&self.cluster.keyring).epoch().is_none();
+            let keyless = self.cluster.keyring.lock().epoch().is_none();
             let mut nodes = self.cluster.reachable();
             if nodes.is_empty() {
                 // Calls may work although gossip sees no member, for example after a duplicate has displaced

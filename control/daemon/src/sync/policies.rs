@@ -7,8 +7,8 @@ use velo_proto::messages::{MAX_RECORDS, News, PeerRequest, PeerResponse};
 use velo_proto::replication::PARTS;
 
 use super::{AntiEntropy, note_refused};
+use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError};
-use crate::{lock, now_ms};
 
 /// Maximum number of rounds for one partition.
 const MAX_ROUNDS: usize = 100;
@@ -38,7 +38,7 @@ impl AntiEntropy {
     ) -> Result<bool, PeerError> {
         // For other partitions, echo the peer's hashes, so that it does not send them.
         let advertised = |theirs: &[[u8; 8]]| {
-            let mut advertised = lock(&self.policies.known).digests(now_ms());
+            let mut advertised = self.policies.known.lock().digests(now_ms());
             advertised.iter_mut().zip(theirs).enumerate().for_each(|(part, (own, theirs))| {
                 if !parts.contains(&part) {
                     *own = *theirs;
@@ -67,7 +67,7 @@ impl AntiEntropy {
         }
         let push = {
             let mine = advertised(theirs);
-            let policies = lock(&self.policies.known);
+            let policies = self.policies.known.lock();
             // Use the local hash for equal or excluded partitions, so that they are not pushed.
             let theirs: Vec<[u8; 8]> = policies
                 .digests(now_ms())

@@ -29,9 +29,9 @@ fn know(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Opti
     for n in 0..count {
         let wanted = copies.map(|copies| Wanted::new(copies, Default::default()).expect("good"));
         let signer = &by.cluster.identity.load().signer;
-        let policy = lock(&by.replication.policies).set(by.cluster.id, id(kind, n), wanted, signer, now_ms());
+        let policy = by.replication.policies.lock().set(by.cluster.id, id(kind, n), wanted, signer, now_ms());
         let policy = policy.expect("enough space");
-        all.iter().for_each(|node| lock(&node.services.replication.policies).merge(policy.clone()));
+        all.iter().for_each(|node| node.services.replication.policies.lock().merge(policy.clone()));
     }
 }
 
@@ -44,14 +44,14 @@ async fn more_policies_than_fit_into_a_message_converge() {
     know(&first.services, &[first], ObjectKind::Tree, 1200, Some(2));
     know(&first.services, &[first], ObjectKind::Blob, 700, None);
     second.services.sync.sync_with(first.id()).await.expect("synced");
-    let count = |node: &Node| lock(&node.services.replication.policies).iter().count();
+    let count = |node: &Node| node.services.replication.policies.lock().iter().count();
     assert_eq!((count(first), count(second)), (2000, 2000));
     know(&second.services, &[second], ObjectKind::Tree, 1200, None);
     second.services.sync.sync_with(first.id()).await.expect("synced");
     let digest = |policies: &Policies| policies.digest(now_ms());
     assert_eq!(
-        digest(&lock(&first.services.replication.policies)),
-        digest(&lock(&second.services.replication.policies))
+        digest(&first.services.replication.policies.lock()),
+        digest(&second.services.replication.policies.lock())
     );
     assert_eq!(count(first), 800, "those that were removed are removed");
 }
@@ -187,7 +187,7 @@ async fn a_full_roster_evicts_expired_members() {
 #[tokio::test]
 async fn expired_members_are_deleted_and_do_not_return_from_peers() {
     let (mut nodes, _net) = cluster(2, None).await;
-    let own = lock(&nodes[1].services.cluster.own).clone().expect("its record").record;
+    let own = nodes[1].services.cluster.own.lock().clone().expect("its record").record;
     let absent: Vec<_> = (0..KEPT_ABSENT + 3).map(|_| super::signer()).collect();
     let records = absent
         .iter()
@@ -197,7 +197,7 @@ async fn expired_members_are_deleted_and_do_not_return_from_peers() {
     // The oldest has signed a policy.
     let wanted = Some(Wanted::new(1, Default::default()).expect("good"));
     let policy = Policies::default().set(own.cluster, id(ObjectKind::Blob, 1), wanted, &absent[0], 1);
-    lock(&nodes[0].services.replication.policies).merge(policy.expect("enough space"));
+    nodes[0].services.replication.policies.lock().merge(policy.expect("enough space"));
     let known = |node: &Node| node.services.cluster.roster().len() - 2;
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(known(&nodes[1]), KEPT_ABSENT + 3);
@@ -223,7 +223,7 @@ async fn a_member_signs_its_record_again_after_a_week() {
     let cluster = &nodes[0].services.cluster;
     let first = cluster.own_record();
     for (days, again) in [(6, false), (2, true)] {
-        lock(&cluster.own).as_mut().expect("its record").record.version -= days * 24 * 3_600_000;
+        cluster.own.lock().as_mut().expect("its record").record.version -= days * 24 * 3_600_000;
         cluster.publish(false, false).await;
         assert_eq!(cluster.own_record() != first, again);
     }
@@ -238,7 +238,7 @@ async fn a_drained_member_reports_new_copies_as_failed() {
         let copies = Some(Wanted::new(2, Default::default()).expect("good"));
         nodes[0].services.replication.set_policy(id, copies).await.expect("set");
     }
-    until("it knows the policies", || lock(&drained.replication.policies).iter().count() == 2).await;
+    until("it knows the policies", || drained.replication.policies.lock().iter().count() == 2).await;
     drained.cluster.drained.store(true, Ordering::Relaxed);
     tokio::spawn(Arc::clone(&drained.replication).replication_loop());
     drained.replication.take_order(nodes[0].id(), &[wanted, here], &[]).await;
@@ -278,7 +278,7 @@ async fn the_younger_duplicate_yields() {
     let (mut nodes, _net) = cluster(2, None).await;
     // A record of this node that another process has signed, later than its own.
     let foreign_record = |node: &Node, gossip| {
-        let own = lock(&node.services.cluster.own).clone().expect("its record").record;
+        let own = node.services.cluster.own.lock().clone().expect("its record").record;
         let started_ms = own.started_ms + 1;
         let record = MemberRecord { version: own.version + 1000, started_ms, gossip, ..own };
         News::Member(node.services.cluster.identity.load().signer.sign(&record))

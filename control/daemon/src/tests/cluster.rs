@@ -32,7 +32,7 @@ fn read(services: &Services, name: &str) -> Option<(ObjectId, u64)> {
 
 /// The number of the gossip key that a node has.
 fn epoch(node: &Node) -> Option<u32> {
-    lock(&node.services.cluster.keyring).epoch()
+    node.services.cluster.keyring.lock().epoch()
 }
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn newcomers_meet_all_members_and_remember_them() {
     for node in &nodes {
         assert_eq!(node.services.cluster.roster().len(), 3);
         assert!(
-            lock(&node.services.cluster.keyring).epoch() == epoch,
+            node.services.cluster.keyring.lock().epoch() == epoch,
             "the gossip key came with the first exchange"
         );
     }
@@ -56,7 +56,7 @@ async fn newcomers_meet_all_members_and_remember_them() {
     .await;
     nodes[2].restart().await;
     let services = &nodes[2].services;
-    assert_eq!((services.cluster.roster().len(), lock(&services.cluster.keyring).epoch()), (3, epoch));
+    assert_eq!((services.cluster.roster().len(), services.cluster.keyring.lock().epoch()), (3, epoch));
 }
 
 #[tokio::test]
@@ -436,7 +436,7 @@ async fn policies_reach_all_members_also_those_that_were_away() {
     for n in 0..20 {
         nodes[1].services.replication.set_policy(id(n), wanted(2)).await.expect("set");
     }
-    let count = |node: &super::Node| lock(&node.services.replication.policies).iter().count();
+    let count = |node: &super::Node| node.services.replication.policies.lock().iter().count();
     until("the first knows them", || count(&nodes[0]) == 20).await;
     nodes[0].services.replication.set_policy(id(3), None).await.expect("removed, by another");
     assert!(nodes[0].services.replication.set_policy(id(99), None).await.is_err(), "there is none");
@@ -446,7 +446,7 @@ async fn policies_reach_all_members_also_those_that_were_away() {
     nodes[2].restart().await;
     assert_eq!(count(&nodes[2]), 19, "from the metadata database");
     let outsider = crate::tests::signer();
-    let policy = lock(&nodes[0].services.replication.policies).set(
+    let policy = nodes[0].services.replication.policies.lock().set(
         nodes[0].services.cluster.id,
         id(5),
         wanted(9),

@@ -6,7 +6,6 @@ use velo_config::Paths;
 use velo_proto::membership::GossipKey;
 
 use super::{Node, cluster, join};
-use crate::lock;
 
 /// Synchronises all pairs of nodes.
 async fn compare(nodes: &[Node]) {
@@ -92,7 +91,7 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
     let members = [first, second, one, other];
     // Two holders may have signed the same key of gossip, each with the number of its own list.
     let key = |node: &Node| {
-        let signed = lock(&node.services.cluster.keyring).signed().cloned().expect("a key");
+        let signed = node.services.cluster.keyring.lock().signed().cloned().expect("a key");
         let key = signed.open::<GossipKey>().expect("signed");
         (key.epoch, key.key)
     };

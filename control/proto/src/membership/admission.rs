@@ -6,10 +6,11 @@
 //! real members, and memory stays bounded.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Incarnation, Member, PostcardCodec, State};
+use parking_lot::Mutex;
 use velo_object::NodeId;
 
 use super::MAX_MEMBERS;
@@ -155,7 +156,7 @@ impl Codec<Peer> for Admitting {
 
     fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Peer>, Unread> {
         let header: Header<Peer> = self.codec.decode_header(buf)?;
-        let mut admission = self.admission.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut admission = self.admission.lock();
         let node = header.src.node;
         if node != admission.sender {
             return Err(Unread::Sender(node));
@@ -169,7 +170,7 @@ impl Codec<Peer> for Admitting {
 
     fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Peer>, Unread> {
         let member: Member<Peer> = self.codec.decode_member(buf)?;
-        let mut admission = self.admission.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut admission = self.admission.lock();
         if admission.admit(member.id().node) {
             return Ok(member);
         }

@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
 use std::num::{NonZeroU8, NonZeroUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use foca::{
     AccumulatingRuntime, BroadcastHandler, Foca, Invalidates, OwnedNotification, PeriodicParams, Timer,
 };
+use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
@@ -137,7 +138,7 @@ impl BroadcastHandler<Peer> for Items {
 
     fn receive_item(&mut self, data: &[u8], sender: Option<&Peer>) -> Result<Option<Key>, Refused> {
         let item: Item = postcard::from_bytes(data).map_err(|error| Refused(error.to_string()))?;
-        let mut newest = lock(&self.newest);
+        let mut newest = self.newest.lock();
         let (key, event) = match item {
             Item::RevokedSerial(serial) if serial <= self.serial => return Ok(None),
             Item::RevokedSerial(serial) => {
@@ -165,23 +166,19 @@ impl BroadcastHandler<Peer> for Items {
                     return Ok(None);
                 }
                 newest.versions.insert(node, version);
-                lock(&self.admission).prove(node);
+                self.admission.lock().prove(node);
                 (Key::Record(node, version), GossipEvent::Record(Box::new(member)))
             }
         };
         // This node's own broadcasts cause no event.
         if sender.is_some() {
-            let mut events = lock(&self.heard);
+            let mut events = self.heard.lock();
             if events.len() < MAX_WAITING {
                 events.push_back(event);
             }
         }
         Ok(Some(key))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn settings() -> foca::Config {
@@ -260,11 +257,11 @@ impl Machine {
 
     /// Handles a received datagram. `wall_ms` is the Unix time, for the grace period of the previous key.
     pub fn handle_datagram(&mut self, now: Instant, wall_ms: u64, datagram: &[u8]) {
-        let opened = self.sealer.open(&lock(&self.keyring), datagram, wall_ms);
+        let opened = self.sealer.open(&self.keyring.lock(), datagram, wall_ms);
         match opened {
             Ok((sender, _)) if self.blocked.contains(&sender) => {}
             Ok((sender, plain)) => {
-                lock(&self.admission).begin(sender);
+                self.admission.lock().begin(sender);
                 self.act(now, "a datagram", |foca, runtime| foca.handle_data(&plain, runtime));
             }
             Err(OpenError::Epoch(epoch)) => {
@@ -289,7 +286,7 @@ impl Machine {
         }
         if self.counted.is_none_or(|at| now.saturating_duration_since(at) >= RECOUNT) {
             self.counted = Some(now);
-            lock(&self.admission).recount(self.foca.iter_membership_state().map(|member| member.id().node));
+            self.admission.lock().recount(self.foca.iter_membership_state().map(|member| member.id().node));
         }
     }
 
@@ -302,7 +299,7 @@ impl Machine {
     pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         while let Some((to, data)) = self.runtime.to_send() {
             // Datagrams are dropped until there is a key.
-            if let Some(sealed) = self.sealer.seal(&lock(&self.keyring), &data) {
+            if let Some(sealed) = self.sealer.seal(&self.keyring.lock(), &data) {
                 return Some((to.address, sealed));
             }
         }
@@ -311,7 +308,7 @@ impl Machine {
 
     /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<GossipEvent> {
-        self.events.pop_front().or_else(|| lock(&self.heard).pop_front())
+        self.events.pop_front().or_else(|| self.heard.lock().pop_front())
     }
 
     /// Announces this node to members at their last known addresses.
@@ -344,7 +341,7 @@ impl Machine {
 
     /// Notes that the record of `node` has arrived outside of gossip.
     pub fn prove(&mut self, node: NodeId) {
-        lock(&self.admission).prove(node);
+        self.admission.lock().prove(node);
     }
 
     /// Ignores these nodes from now on, and removes their state.
@@ -355,11 +352,11 @@ impl Machine {
 
     /// Removes the state of former members.
     pub fn forget(&mut self, nodes: &[NodeId]) {
-        let mut newest = lock(&self.newest);
+        let mut newest = self.newest.lock();
         for node in nodes {
             newest.versions.remove(node);
             newest.holds.remove(node);
-            lock(&self.admission).forget(node);
+            self.admission.lock().forget(node);
             self.sealer.forget(node);
         }
     }
@@ -373,7 +370,7 @@ impl Machine {
         }
         let me = Peer { generation, ..me.clone() };
         self.sealer.renew(generation);
-        lock(&self.admission).renamed(me.clone());
+        self.admission.lock().renamed(me.clone());
         self.act(now, "a new generation", |foca, runtime| foca.change_identity(me, runtime));
     }
 
@@ -384,7 +381,7 @@ impl Machine {
 
     /// Returns the size of the state.
     pub fn counts(&self) -> GossipCounts {
-        let admission = lock(&self.admission);
+        let admission = self.admission.lock();
         GossipCounts {
             members: self.foca.iter_membership_state().len(),
             unproven: admission.unproven(),
@@ -419,7 +416,7 @@ impl Machine {
                 OwnedNotification::MemberDown(peer) => {
                     self.events.push_back(GossipEvent::Liveness(peer.node, Liveness::Down));
                 }
-                OwnedNotification::Rejoin(me) => lock(&self.admission).renamed(me),
+                OwnedNotification::Rejoin(me) => self.admission.lock().renamed(me),
                 _ => {}
             }
         }

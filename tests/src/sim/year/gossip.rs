@@ -1,8 +1,9 @@
 //! The gossip of the measured observer. Other nodes run gossip only while they send it a record.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, GossipEvent, GossipKey, GossipOptions, Keyring, Machine};
 use velo_proto::signed::Signer;
@@ -50,7 +51,7 @@ impl Gossip {
 
     /// Rotates the gossip key.
     pub fn change_key(&mut self, authority: &Signer, revoked_serial: u64, now_ms: u64) {
-        let mut keyring = self.keyring.lock().expect("no panic");
+        let mut keyring = self.keyring.lock();
         let epoch = keyring.epoch().unwrap_or(0) + 1;
         let key = *blake3::hash(&epoch.to_le_bytes()).as_bytes();
         let signed = authority.sign(&GossipKey { cluster: CLUSTER, epoch, revoked_serial, key });

@@ -4,8 +4,8 @@
 //! certificate is sent. If an answer was lost, the same node can ask again with the same token without a second use.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_config::Paths;
 use velo_object::NodeId;
@@ -74,7 +74,7 @@ impl Tokens {
                 "a token needs at least one use and an expiry time in the future".to_owned(),
             ));
         }
-        let mut stored = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.kept.lock();
         let mut next: Vec<Kept> = stored.iter().filter(|token| token.expires_ms > now_ms).cloned().collect();
         if next.len() >= MOST_TOKENS {
             return Err(AuthorityError::Refused(format!(
@@ -98,7 +98,7 @@ impl Tokens {
             )))
         };
         let (hash, node) = (hash(secret), node.to_hex());
-        let mut stored = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.kept.lock();
         let mut next = stored.clone();
         // Comparing hashes keeps the timing from revealing a secret.
         let Some(token) = next.iter_mut().find(|token| token.hash == hash) else {

@@ -121,6 +121,6 @@ async fn authenticates_with_password_and_client_certificate() {
     let node = open(&config);
     assert_eq!(node.read(&name).await.expect("an answer"), Some(entry()));
     // An expired token is replaced.
-    *lock(&node.token) = Some("ended.1".to_owned());
+    *node.token.lock() = Some("ended.1".to_owned());
     assert_eq!(node.read(&name).await.expect("an answer"), Some(entry()));
 }

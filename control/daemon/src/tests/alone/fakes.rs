@@ -1,10 +1,11 @@
 //! Fakes of the traits through which services use each other.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_proto::directory::Key;
@@ -122,7 +123,7 @@ pub(super) struct OwnNames {
 #[async_trait]
 impl WriteNames for OwnNames {
     fn refs(&self) -> MutexGuard<'_, Refs> {
-        lock(&self.refs)
+        self.refs.lock()
     }
 
     fn changed(&self) -> Arc<Notify> {
@@ -155,7 +156,7 @@ pub(super) struct Drawer(pub(super) Arc<Mutex<Vec<Signed>>>);
 impl TakeRecords for Drawer {
     async fn take(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
         let taken = vec![Ok(true); records.len()];
-        lock(&self.0).extend(records);
+        self.0.lock().extend(records);
         taken
     }
 }

@@ -6,10 +6,11 @@ mod fakes;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use velo_config::Paths;
 use velo_git::Acknowledgement;
@@ -76,7 +77,7 @@ impl Ground {
             while let Some(call) = calls.recv().await {
                 let request: PeerRequest = messages::decode(&call.payload).expect("a request");
                 let reply = messages::encode(&respond(&request));
-                lock(&received).push(request);
+                received.lock().push(request);
                 call.answer(Ok(reply)).await;
             }
         });
@@ -123,7 +124,7 @@ impl Ground {
     }
 
     fn was_asked(&self, what: impl Fn(&PeerRequest) -> bool) -> bool {
-        lock(&self.asked).iter().any(what)
+        self.asked.lock().iter().any(what)
     }
 }
 
@@ -354,7 +355,7 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
     sync.sync_with(fixture.peer).await.expect("they compare");
     let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(news) if matches!(news[..], [News::GossipKey(_), News::Member(_)]));
     assert!(fixture.was_asked(key_and_member));
-    assert_eq!((lock(&names.0).clone(), lock(&policies.0).clone()), (vec![signed.0], vec![signed.1]));
+    assert_eq!((names.0.lock().clone(), policies.0.lock().clone()), (vec![signed.0], vec![signed.1]));
 }
 
 #[tokio::test]
@@ -369,7 +370,7 @@ async fn a_repository_gets_a_log_with_a_name() {
     let made = Command::new("git").args(["init", "-q", "--bare"]).arg(&path).status().expect("git runs");
     assert!(made.success());
     repositories.add_repository(&name, Vec::new(), Acknowledgement::Local).await.expect("added");
-    assert!(lock(&refs).live(&"repositories/x".parse().expect("a name")).is_some());
+    assert!(refs.lock().live(&"repositories/x".parse().expect("a name")).is_some());
     assert!(repositories.add_repository(&name, Vec::new(), Acknowledgement::Local).await.is_err(), "twice");
 }
 
