@@ -1,7 +1,9 @@
-//! The tables that velod stores for the control service: members, names and policies. They are read at the start.
+//! The tables that velod stores for the control service: members, names and policies. They are read at the
+//! start.
 //!
-//! A value that this node has verified ends with a seal of 16 bytes, which readers of the value ignore. Sealed values are not verified again, so a
-//! start with 100,000 names is fast. Values without a valid seal (for example from an earlier release) are verified.
+//! A value that this node has verified ends with a seal of 16 bytes, which readers of the value ignore.
+//! Sealed values are not verified again, so a start with 100,000 names is fast. Values without a valid seal
+//! (for example from an earlier release) are verified.
 //!
 //! Tables that change often are kept by velod so that a node has one database and one way to flush it.
 //! Secrets, and data that must be readable without velod, are files.
@@ -39,7 +41,7 @@ impl Seal {
         Self(signer.secret("seal of checked values in the book"))
     }
 
-    fn of(&self, table: &str, value: &[u8]) -> [u8; SEAL_BYTES] {
+    fn mac(&self, table: &str, value: &[u8]) -> [u8; SEAL_BYTES] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(table.as_bytes()).update(&[0]).update(value);
         let mut seal = [0; SEAL_BYTES];
@@ -49,14 +51,14 @@ impl Seal {
 
     /// Appends the seal to a value.
     pub(crate) fn close(&self, table: &str, mut value: Vec<u8>) -> Vec<u8> {
-        let seal = self.of(table, &value);
+        let seal = self.mac(table, &value);
         value.extend_from_slice(&seal);
         value
     }
 
     /// Returns whether a stored value has a valid seal.
-    fn holds(&self, table: &str, value: &[u8]) -> bool {
-        value.split_last_chunk::<SEAL_BYTES>().is_some_and(|(value, seal)| *seal == self.of(table, value))
+    fn verify(&self, table: &str, value: &[u8]) -> bool {
+        value.split_last_chunk::<SEAL_BYTES>().is_some_and(|(value, seal)| *seal == self.mac(table, value))
     }
 }
 
@@ -77,7 +79,7 @@ pub(crate) async fn recall(
 ) -> Result<Recalled, VelodError> {
     let mut refs = Refs::new(*cluster);
     let entries = velod.metadata_scan(REFS).await?;
-    let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], seal.holds(REFS, value))).collect();
+    let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], seal.verify(REFS, value))).collect();
     for ((key, _), state) in entries.iter().zip(Held::decode_all(&values, cluster)) {
         match state {
             Ok(state) => refs.restore(state),
@@ -117,7 +119,7 @@ async fn statements<T: Statement, C>(
     let (mut signed, mut found) = (Vec::new(), Vec::new());
     for (_, value) in velod.metadata_scan(table).await? {
         match postcard::from_bytes::<Signed>(&value) {
-            Ok(one) => signed.push((one, seal.holds(table, &value))),
+            Ok(one) => signed.push((one, seal.verify(table, &value))),
             Err(error) => found.push(Err(error.to_string())),
         }
     }
@@ -137,13 +139,13 @@ mod tests {
     fn only_this_nodes_seal_on_this_very_value_counts() {
         let (own, other) = (Seal::new(&signer()), Seal::new(&signer()));
         let sealed = own.close(REFS, b"value".to_vec());
-        assert!(own.holds(REFS, &sealed) && sealed.starts_with(b"value"));
-        assert!(!own.holds(MEMBERS, &sealed) && !other.holds(REFS, &sealed));
-        assert!(!own.holds(REFS, b"value") && !own.holds(REFS, b""));
+        assert!(own.verify(REFS, &sealed) && sealed.starts_with(b"value"));
+        assert!(!own.verify(MEMBERS, &sealed) && !other.verify(REFS, &sealed));
+        assert!(!own.verify(REFS, b"value") && !own.verify(REFS, b""));
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            assert!(!own.holds(REFS, &changed), "byte {at}");
+            assert!(!own.verify(REFS, &changed), "byte {at}");
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
 
 /// Maximum wait for the members to confirm a change.
-const TELL_PATIENCE: Duration = Duration::from_millis(500);
+const BROADCAST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A failed change of a name.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,8 @@ impl Names {
         }
     }
 
-    /// Holds back the changes that this node writes until the guard is dropped. Records of other nodes are still merged.
+    /// Holds back the changes that this node writes until the guard is dropped. Records of other nodes are
+    /// still merged.
     pub(crate) async fn hold_changes(&self) -> OwnedRwLockWriteGuard<()> {
         Arc::clone(&self.open).write_owned().await
     }
@@ -99,7 +100,7 @@ impl Names {
                         "node {writer} wrote a record that does not match the request"
                     )));
                 }
-                self.take_refs(std::slice::from_ref(&record)).await.pop().transpose()?;
+                self.merge_in_batches(std::slice::from_ref(&record)).await.pop().transpose()?;
                 Ok(Held { current: record, lost: None })
             }
             PeerResponse::Changed(Err(error)) => Err(error.into()),
@@ -151,7 +152,7 @@ impl Names {
         });
         // Wait briefly, so that a following read on another member sees the change, but an unresponsive
         // member does not block it.
-        let _ = tokio::time::timeout(TELL_PATIENCE, broadcast).await;
+        let _ = tokio::time::timeout(BROADCAST_TIMEOUT, broadcast).await;
         Ok(Ok(state))
     }
 
@@ -163,7 +164,7 @@ impl Names {
         let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
         let (mut results, mut accepted, mut indexes) = (Vec::with_capacity(count), Vec::new(), Vec::new());
         for record in checked {
-            match record.and_then(|record| self.believe_ref(from, record)) {
+            match record.and_then(|record| self.check_signer(from, record)) {
                 Ok(record) => {
                     indexes.push(results.len());
                     accepted.push(record);
@@ -172,13 +173,13 @@ impl Names {
                 Err(error) => results.push(Err(error)),
             }
         }
-        for (index, result) in indexes.into_iter().zip(self.take_refs(&accepted).await) {
+        for (index, result) in indexes.into_iter().zip(self.merge_in_batches(&accepted).await) {
             results[index] = result.map_err(|error| error.to_string());
         }
         results
     }
 
-    fn believe_ref(&self, from: NodeId, record: CheckedRef) -> Result<CheckedRef, String> {
+    fn check_signer(&self, from: NodeId, record: CheckedRef) -> Result<CheckedRef, String> {
         let writer = record.writer();
         // A node with a session is a member, even if its record has not arrived yet.
         if writer != from && !self.cluster.was_member(&writer) {
@@ -192,7 +193,7 @@ impl Names {
     }
 
     /// Merges verified records, and returns whether each was new. Each is stored before it becomes visible.
-    async fn take_refs(&self, records: &[CheckedRef]) -> Vec<Result<bool, ChangeError>> {
+    async fn merge_in_batches(&self, records: &[CheckedRef]) -> Vec<Result<bool, ChangeError>> {
         let _guard = self.writes.lock().await;
         let (mut results, mut rest) = (Vec::with_capacity(records.len()), records);
         while !rest.is_empty() {
@@ -236,14 +237,14 @@ impl Names {
         let show = |(record, merged): (&CheckedRef, Result<(Merged, Option<Held>), ChangeError>)| {
             let (merged, Some(state)) = merged? else { return Ok(false) };
             stored.next().unwrap_or(Err(VelodError::Unexpected("metadata")))?;
-            self.show_ref(record, merged, state);
+            self.make_visible(record, merged, state);
             Ok(true)
         };
         records.iter().zip(merges).map(show).collect()
     }
 
     /// Makes the stored result of merging `record` visible, and reports conflicts.
-    fn show_ref(&self, record: &CheckedRef, merged: Merged, state: Held) {
+    fn make_visible(&self, record: &CheckedRef, merged: Merged, state: Held) {
         let displaced = {
             let mut refs = self.refs();
             let own = refs.live(&record.record.name).filter(|known| known.current.writer() == self.node);

@@ -17,17 +17,17 @@ use crate::services::Services;
 use crate::velod::{Incoming, VelodError};
 
 /// Maximum number of concurrent requests from members.
-const MEMBERS_AT_ONCE: usize = 64;
+const MAX_MEMBER_REQUESTS: usize = 64;
 /// Maximum number of concurrent requests from unauthenticated peers.
-const STRANGERS_AT_ONCE: usize = 4;
+const MAX_UNAUTHENTICATED_REQUESTS: usize = 4;
 
 impl Services {
     /// Serves the calls that velod delivers, and sends it the members and revocations after each reconnect.
     /// Signals `ready` after the first connection. Never returns.
     pub(crate) async fn serve_loop(self: Arc<Self>, ready: tokio::sync::oneshot::Sender<()>) {
         let mut ready = Some(ready);
-        let members = Arc::new(Semaphore::new(MEMBERS_AT_ONCE));
-        let unauthenticated = Arc::new(Semaphore::new(STRANGERS_AT_ONCE));
+        let members = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
+        let unauthenticated = Arc::new(Semaphore::new(MAX_UNAUTHENTICATED_REQUESTS));
         loop {
             match self.attach().await {
                 Ok(mut calls) => {
@@ -45,7 +45,7 @@ impl Services {
                         };
                         let this = Arc::clone(&self);
                         tokio::spawn(async move {
-                            this.answer(call).await;
+                            this.handle_call(call).await;
                             drop(permit);
                         });
                     }
@@ -63,19 +63,19 @@ impl Services {
         self.velod.revoked(revoked).await?;
         self.velod.members(self.cluster.members()).await?;
         let calls = self.velod.serve().await?;
-        self.cluster.look_for_velod().await;
+        self.cluster.refresh_addresses().await;
         // Jobs of a previous control service still need sources.
         tokio::spawn(Arc::clone(&self.transfers).feed_all());
         Ok(calls)
     }
 
-    async fn answer(self: &Arc<Self>, mut call: Incoming) {
+    async fn handle_call(self: &Arc<Self>, mut call: Incoming) {
         let payload = std::mem::take(&mut call.payload);
         let result = match call.from {
             Caller::Member(node) => {
                 self.answer_member(node, &payload).await.map(|reply| messages::encode(&reply))
             }
-            Caller::Stranger(address) => self.admission.answer_stranger(address, &payload).await,
+            Caller::Stranger(address) => self.admission.handle_unauthenticated(address, &payload).await,
         };
         match &result {
             Ok(_) => self.metrics.calls_answered.inc(),
@@ -193,7 +193,7 @@ impl Services {
             }
             PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.answer_hub(inner).await)),
             PeerRequest::Repository(inner) => {
-                Ok(PeerResponse::Repository(self.repositories.answer_repository(node, inner).await))
+                Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))
             }
             PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
             PeerRequest::Resolve(prefix) => self

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::flush::flush_refs;
 use crate::git::Input;
-use crate::refs::{Found, real_name, symbolic_names};
+use crate::refs::{StoredRefs, decode_name, symbolic_names};
 use crate::{Git, GitError, Oid, RefChange, RefLocks, Refs};
 
 /// Prefix of the refs that preserve diverging changes: those that bypassed the log, or that a replaced
@@ -16,7 +16,7 @@ const MAX_LOCKS: u32 = 1000;
 
 /// The desired state of some refs.
 #[derive(Debug)]
-pub struct Wanted<'a> {
+pub struct DesiredRefs<'a> {
     /// Their values when they last matched the log.
     pub known: &'a Refs,
     /// The desired values. `None` deletes the ref.
@@ -26,7 +26,7 @@ pub struct Wanted<'a> {
     /// This node's directory below [`CONFLICTS`].
     pub node: &'a str,
     /// Age at which a lock counts as stale.
-    pub stale: Duration,
+    pub stale_lock_age: Duration,
 }
 
 /// The result of [`Git::apply`].
@@ -45,10 +45,10 @@ struct Commands(Vec<u8>);
 impl Commands {
     /// Creates, updates or deletes a ref, given its name in the log.
     fn set(&mut self, name: &str, new: Option<Oid>, old: Option<Oid>) {
-        self.set_real(&real_name(name), new, old);
+        self.set_raw(&decode_name(name), new, old);
     }
 
-    fn set_real(&mut self, name: &[u8], new: Option<Oid>, old: Option<Oid>) {
+    fn set_raw(&mut self, name: &[u8], new: Option<Oid>, old: Option<Oid>) {
         let (command, values) = match (new, old) {
             (Some(new), Some(old)) => ("update", format!("{new} {old}")),
             (Some(new), None) => ("create", new.to_string()),
@@ -60,18 +60,18 @@ impl Commands {
 
     /// Sets a ref regardless of its old value.
     fn put(&mut self, name: &str, new: Oid) {
-        self.0.extend([b"update ", &*real_name(name), b" ", new.to_string().as_bytes(), b"\n"].concat());
+        self.0.extend([b"update ", &*decode_name(name), b" ", new.to_string().as_bytes(), b"\n"].concat());
     }
 }
 
 /// Returns whether a deletion and a creation conflict. Git cannot delete `a` and create `a/b` in one
 /// transaction.
-fn gives_way(desired: &Wanted<'_>, found: &Found) -> bool {
+fn has_path_conflict(desired: &DesiredRefs<'_>, found: &StoredRefs) -> bool {
     let (mut created, mut deleted) = (BTreeSet::new(), Vec::new());
     for (name, target) in &desired.refs {
         match (target, found.refs.contains_key(name)) {
-            (Some(_), false) => _ = created.insert(real_name(name)),
-            (None, true) => deleted.push(real_name(name)),
+            (Some(_), false) => _ = created.insert(decode_name(name)),
+            (None, true) => deleted.push(decode_name(name)),
             _ => {}
         }
     }
@@ -88,7 +88,7 @@ impl Git {
     ///
     /// # Errors
     /// [`GitError`]; nothing was changed then.
-    pub fn apply(&self, desired: &Wanted<'_>) -> Result<Applied, GitError> {
+    pub fn apply(&self, desired: &DesiredRefs<'_>) -> Result<Applied, GitError> {
         let names: Vec<&str> = desired.refs.keys().map(String::as_str).collect();
         let found = self.find_refs(Some(&names))?;
         let mut applied = Applied::default();
@@ -143,21 +143,21 @@ impl Git {
         }
         for (entry, oid) in found.entries.iter().filter(|(entry, _)| desired.refs.contains_key(*entry)) {
             applied.changed += 1;
-            deletions.set_real(entry.as_bytes(), None, Some(*oid));
+            deletions.set_raw(entry.as_bytes(), None, Some(*oid));
         }
-        if gives_way(desired, &found) {
-            self.update_refs(&[conflicts.0, deletions.0].concat(), desired.stale, true)?;
+        if has_path_conflict(desired, &found) {
+            self.update_refs(&[conflicts.0, deletions.0].concat(), desired.stale_lock_age, true)?;
             (conflicts, deletions) = (Commands::default(), Commands::default());
         }
         if applied.changed > 0 {
-            self.update_refs(&[conflicts.0, deletions.0, updates.0].concat(), desired.stale, true)?;
+            self.update_refs(&[conflicts.0, deletions.0, updates.0].concat(), desired.stale_lock_age, true)?;
         }
         for (name, to) in &links {
             applied.changed += 1;
-            self.link(name, to)?;
+            self.set_symbolic(name, to)?;
         }
         if !desired.head.is_empty() && self.head() != desired.head {
-            self.link("HEAD", desired.head)?;
+            self.set_symbolic("HEAD", desired.head)?;
         }
         Ok(applied)
     }
@@ -179,7 +179,7 @@ impl Git {
     }
 
     /// Makes a ref symbolic, durably.
-    fn link(&self, name: &str, to: &str) -> Result<(), GitError> {
+    fn set_symbolic(&self, name: &str, to: &str) -> Result<(), GitError> {
         self.run(&["symbolic-ref", name, to], Input::Nothing)?;
         flush_refs(self.dir(), [name.as_bytes()])
     }
@@ -207,7 +207,7 @@ impl Git {
                 done => return done.map(drop),
             }
         }
-        Err(self.unfit("its refs are locked by many processes that have exited"))
+        Err(self.unusable("its refs are locked by many processes that have exited"))
     }
 }
 

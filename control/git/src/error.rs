@@ -28,12 +28,12 @@ pub enum GitError {
         source: io::Error,
     },
     /// The repository cannot be replicated, or Git's output is unexpected.
-    #[error("{dir}: {why}", dir = dir.display())]
-    Unfit {
+    #[error("{dir}: {reason}", dir = dir.display())]
+    Unusable {
         /// The repository.
         dir: PathBuf,
         /// The reason.
-        why: String,
+        reason: String,
     },
 }
 

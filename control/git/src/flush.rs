@@ -1,7 +1,8 @@
 //! Makes changes of refs survive a power loss.
 //!
-//! By default Git flushes neither refs nor loose objects. With [`FSYNC`], Git 2.36 and later flushes each file before it renames it. It never
-//! flushes the folder, so the rename can still be lost. This module flushes the folders.
+//! By default Git flushes neither refs nor loose objects. With [`FSYNC`], Git 2.36 and later flushes each
+//! file before it renames it. It never flushes the folder, so the rename can still be lost. This module
+//! flushes the folders.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,7 +17,8 @@ use crate::error::io_error;
 /// The value of Git's setting `core.fsync`.
 pub(crate) const FSYNC: &str = "all";
 
-/// The folders that a change of these refs can modify, relative to the repository. The empty path has `packed-refs` and `HEAD`.
+/// The folders that a change of these refs can modify, relative to the repository. The empty path has
+/// `packed-refs` and `HEAD`.
 fn folders<'a>(refs: impl IntoIterator<Item = &'a [u8]>) -> BTreeSet<&'a Path> {
     let above = refs.into_iter().flat_map(|name| Path::new(OsStr::from_bytes(name)).ancestors().skip(1));
     above.chain(["", "reftable"].map(Path::new)).collect()

@@ -3,11 +3,11 @@
 use std::io::{Read as _, Seek as _};
 
 use crate::error::io_error;
-use crate::git::{COMPLAINTS, Input};
+use crate::git::{Input, MAX_STDERR_LINES};
 use crate::{Git, GitError};
 
 /// Checks that are ignored. Old tools wrote such objects and Git hosts accept them; they are not damaged.
-const OLD_FORMS: [&str; 24] = [
+const IGNORED_CHECKS: [&str; 24] = [
     "badDate",
     "badDateOverflow",
     "badEmail",
@@ -42,7 +42,7 @@ fn is_harmless(message: &str) -> bool {
         |line: &str| line.starts_with("error: refs/") && line.contains(": invalid sha1 pointer 0000000000");
     let lines: Vec<&str> = message.split("; ").collect();
     // If the output was truncated, the dropped lines may report damage.
-    lines.len() < COMPLAINTS && lines.iter().all(|line| dangles(line) || line.starts_with("notice: "))
+    lines.len() < MAX_STDERR_LINES && lines.iter().all(|line| dangles(line) || line.starts_with("notice: "))
 }
 
 impl Git {
@@ -50,8 +50,8 @@ impl Git {
     ///
     /// # Errors
     /// [`GitError::Refused`] describes the damage.
-    pub fn check(&self) -> Result<(), GitError> {
-        let settings: Vec<String> = OLD_FORMS.iter().map(|form| format!("fsck.{form}=ignore")).collect();
+    pub fn fsck(&self) -> Result<(), GitError> {
+        let settings: Vec<String> = IGNORED_CHECKS.iter().map(|form| format!("fsck.{form}=ignore")).collect();
         let settings = settings.iter().flat_map(|setting| ["-c", setting.as_str()]);
         let command = ["fsck", "--full", "--no-dangling", "--no-progress"];
         let arguments: Vec<&str> = settings.chain(command).collect();

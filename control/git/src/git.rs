@@ -13,20 +13,20 @@ use crate::flush::FSYNC;
 use crate::{GitError, ObjectFormat};
 
 /// Used if `PATH` is not set.
-const USUAL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// Maximum size of a command's stdout, enough for a million refs.
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
 /// Maximum size of the tail of stderr that is kept.
-const MAX_COMPLAINT_BYTES: usize = 4 << 10;
+const MAX_STDERR_BYTES: usize = 4 << 10;
 /// Maximum number of lines in that tail.
-pub(crate) const COMPLAINTS: usize = 6;
+pub(crate) const MAX_STDERR_LINES: usize = 6;
 /// Settings for every command: no hooks and no automatic maintenance.
 const SETTINGS: [&str; 4] =
     ["core.hooksPath=/dev/null", "gc.auto=0", "maintenance.auto=false", "advice.graftFileDeprecated=false"];
 
 /// Content of Velo's `.keep` files, which protect new packs from repacking until refs point into them.
-pub(crate) const KEEP: &[u8] = b"velo\n";
-const KEPT_FOR: Duration = Duration::from_secs(3600);
+pub(crate) const KEEP_MARKER: &[u8] = b"velo\n";
+const KEEP_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Returns the path of `git`. With a full path, spawning avoids copying the page tables, which takes longer
 /// than most commands here.
@@ -35,7 +35,7 @@ pub fn git_program() -> PathBuf {
     if let Some(found) = FOUND.get() {
         return found.clone();
     }
-    let path = std::env::var_os("PATH").unwrap_or_else(|| USUAL_PATH.into());
+    let path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
     let found = std::env::split_paths(&path).map(|dir| dir.join("git")).find(|git| git.is_file());
     // A failure is not cached, because Git may be installed later.
     found.map_or_else(|| "git".into(), |found| FOUND.get_or_init(|| found).clone())
@@ -46,11 +46,11 @@ pub(crate) enum Input<'a> {
     Nothing,
     Bytes(&'a [u8]),
     /// A range of a file: offset and size.
-    Part(&'a File, u64, u64),
+    Range(&'a File, u64, u64),
 }
 
 /// Copies a range of a file without using the descriptor's position, which may be shared.
-pub(crate) fn copy_part(
+pub(crate) fn copy_range(
     file: &File,
     mut offset: u64,
     size_bytes: u64,
@@ -90,14 +90,14 @@ impl Git {
         &self.dir
     }
 
-    pub(crate) fn unfit(&self, reason: impl Into<String>) -> GitError {
-        GitError::Unfit { dir: self.dir.clone(), why: reason.into() }
+    pub(crate) fn unusable(&self, reason: impl Into<String>) -> GitError {
+        GitError::Unusable { dir: self.dir.clone(), reason: reason.into() }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(git_program());
         command.env_clear().current_dir(&self.dir).env("GIT_DIR", &self.dir);
-        command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| USUAL_PATH.into()));
+        command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into()));
         let plain = [
             ("LC_ALL", "C"),
             ("HOME", "/nonexistent"),
@@ -147,10 +147,12 @@ impl Git {
                 let _ = match input {
                     Input::Nothing => Ok(()),
                     Input::Bytes(bytes) => stdin.write_all(bytes),
-                    Input::Part(file, offset, size_bytes) => copy_part(file, offset, size_bytes, &mut stdin),
+                    Input::Range(file, offset, size_bytes) => {
+                        copy_range(file, offset, size_bytes, &mut stdin)
+                    }
                 };
             });
-            let message = scope.spawn(move || stderr.map(last_words).unwrap_or_default());
+            let message = scope.spawn(move || stderr.map(stderr_tail).unwrap_or_default());
             let mut captured = Vec::new();
             let read =
                 stdout.map_or(Ok(0), |stdout| stdout.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut captured));
@@ -190,13 +192,13 @@ impl Git {
             "--show-object-format",
         ])?;
         if self.line(&["config", "--local", "--get-regexp", r"^remote\..*\.promisor$"]).is_ok() {
-            return Err(self.unfit("it is a partial clone: some of its objects are stored elsewhere"));
+            return Err(self.unusable("it is a partial clone: some of its objects are stored elsewhere"));
         }
         match output.lines().collect::<Vec<_>>()[..] {
-            ["true", "false", format] => format.parse().map_err(|_| self.unfit(format!("the object format {format} is not known"))),
-            ["false", ..] => Err(self.unfit("it has a working tree: only bare repositories are replicated (`git clone --mirror` makes one)")),
-            ["true", "true", ..] => Err(self.unfit("it is shallow: `git fetch --unshallow` fetches the rest of its history")),
-            _ => Err(self.unfit("this version of git does not say which object format it has")),
+            ["true", "false", format] => format.parse().map_err(|_| self.unusable(format!("the object format {format} is not known"))),
+            ["false", ..] => Err(self.unusable("it has a working tree: only bare repositories are replicated (`git clone --mirror` makes one)")),
+            ["true", "true", ..] => Err(self.unusable("it is shallow: `git fetch --unshallow` fetches the rest of its history")),
+            _ => Err(self.unusable("this version of git does not say which object format it has")),
         }
     }
 
@@ -220,8 +222,8 @@ impl Git {
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn tidy(&self) -> Result<(), GitError> {
-        const MANY: usize = 50;
+    pub fn repack_if_needed(&self) -> Result<(), GitError> {
+        const MAX_PACKS: usize = 50;
         let dir = self.dir.join("objects/pack");
         let files = std::fs::read_dir(&dir).map_err(io_error(&dir))?;
         let files: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
@@ -229,17 +231,17 @@ impl Git {
             files.iter().filter(move |path| path.extension().is_some_and(|of| of == kind))
         };
         // A `.keep` file left by a crash would exclude its pack from repacking forever.
-        for keep in of_kind("keep").filter(|keep| std::fs::read(keep).is_ok_and(|text| text == KEEP)) {
+        for keep in of_kind("keep").filter(|keep| std::fs::read(keep).is_ok_and(|text| text == KEEP_MARKER)) {
             let age = std::fs::metadata(keep)
                 .and_then(|file| file.modified())
                 .ok()
                 .and_then(|modified| modified.elapsed().ok());
-            if age.is_some_and(|age| age > KEPT_FOR) {
+            if age.is_some_and(|age| age > KEEP_LIFETIME) {
                 let _ = std::fs::remove_file(keep);
             }
         }
-        if of_kind("pack").count() > MANY {
-            self.run(joining(&self.line(&["version"])?), Input::Nothing)?;
+        if of_kind("pack").count() > MAX_PACKS {
+            self.run(repack_command(&self.line(&["version"])?), Input::Nothing)?;
             self.run(&["pack-refs", "--all"], Input::Nothing)?;
         }
         Ok(())
@@ -248,7 +250,7 @@ impl Git {
 
 /// Returns the repack command for this output of `git version`. It keeps unreachable objects, whose refs may
 /// be about to arrive.
-fn joining(version: &str) -> &'static [&'static str] {
+fn repack_command(version: &str) -> &'static [&'static str] {
     let number = version.trim_start_matches("git version ");
     let mut parts = number.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
     match (parts.next(), parts.next()) {
@@ -261,11 +263,11 @@ fn joining(version: &str) -> &'static [&'static str] {
 }
 
 /// Returns the last lines of a stream, using bounded memory.
-pub(crate) fn last_words(mut from: impl Read) -> String {
+pub(crate) fn stderr_tail(mut from: impl Read) -> String {
     let (mut tail, mut buffer) = (Vec::new(), [0; 4096]);
     while let Ok(read @ 1..) = from.read(&mut buffer) {
         tail.extend_from_slice(&buffer[..read]);
-        let excess = tail.len().saturating_sub(MAX_COMPLAINT_BYTES);
+        let excess = tail.len().saturating_sub(MAX_STDERR_BYTES);
         tail.drain(..excess);
     }
     let message = String::from_utf8_lossy(&tail);
@@ -273,7 +275,7 @@ pub(crate) fn last_words(mut from: impl Read) -> String {
     let dangles = |line: &str| line.starts_with("warning: ignoring dangling symref ");
     let lines = message.lines().map(str::trim).filter(|line| !line.is_empty() && !dangles(line));
     let lines: Vec<&str> = lines.collect();
-    lines[lines.len().saturating_sub(COMPLAINTS)..].join("; ")
+    lines[lines.len().saturating_sub(MAX_STDERR_LINES)..].join("; ")
 }
 
 #[cfg(test)]
@@ -283,7 +285,7 @@ mod tests {
     #[test]
     fn repack_command_depends_on_the_git_version() {
         for old in ["git version 2.31.8", "git version 2.25.1", "git version 1.8.3.1"] {
-            assert!(joining(old).contains(&"-a"), "{old}");
+            assert!(repack_command(old).contains(&"-a"), "{old}");
         }
         for new in [
             "git version 2.32.0",
@@ -291,7 +293,7 @@ mod tests {
             "git version 3.0.0-rc1",
             "git version 2.39.5 (Apple Git-154)",
         ] {
-            assert!(joining(new).contains(&"--geometric=2"), "{new}");
+            assert!(repack_command(new).contains(&"--geometric=2"), "{new}");
         }
     }
 }

@@ -53,16 +53,16 @@ const NAMES: [&str; 21] = [
     "update",
 ];
 /// Hooks whose mere presence changes Git's behaviour. They are installed only if the owner has them.
-const MEANINGFUL: [&str; 2] = ["push-to-checkout", "post-index-change"];
+const OPTIONAL_HOOKS: [&str; 2] = ["push-to-checkout", "post-index-change"];
 
 /// The hook that version 0.1.0 installed among the owner's hooks, and the line that identifies it.
 const OLD_HOOK: &str = "reference-transaction";
 const OLD_MARK: &str = "# velo: every change of a ref is logged before it is made";
 /// The suffix with which version 0.1.0 renamed the owner's hook.
-const SET_ASIDE: &str = ".before-velo";
+const BACKUP_SUFFIX: &str = ".before-velo";
 
 /// Maximum wait for the lock of the configuration.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The paths through which hooks reach a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,7 +149,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
 
 /// Returns whether the hooks should keep their path of `velo`. A symbolic link to the new executable is
 /// preferred, because it survives upgrades.
-fn is_better(existing: &Path, new: &Path) -> bool {
+fn keeps_program(existing: &Path, new: &Path) -> bool {
     let is_link = fs::canonicalize(existing).is_ok_and(|file| file != existing);
     existing.is_file() && (!new.is_file() || is_link && is_same(existing, new))
 }
@@ -165,7 +165,7 @@ impl Watcher {
 }
 
 /// Exclusive access to the hooks of a repository.
-struct Hooked<'a> {
+struct Installer<'a> {
     git: &'a Git,
     /// The canonical path.
     dir: PathBuf,
@@ -174,7 +174,7 @@ struct Hooked<'a> {
     _lock: File,
 }
 
-impl<'a> Hooked<'a> {
+impl<'a> Installer<'a> {
     fn new(git: &'a Git) -> Result<Self, GitError> {
         let dir = fs::canonicalize(git.dir()).map_err(io_error(git.dir()))?;
         let locked = || {
@@ -186,7 +186,7 @@ impl<'a> Hooked<'a> {
         Ok(Self { git, dir, owner, _lock: lock })
     }
 
-    fn give(&self, path: &Path) {
+    fn set_owner(&self, path: &Path) {
         // Without the right to chown, this user or its group already owns the repository.
         let _ = lchown(path, Some(self.owner.uid()), Some(self.owner.gid()));
     }
@@ -201,7 +201,7 @@ impl<'a> Hooked<'a> {
             return Ok(false);
         }
         write(&path, content, mode, File::sync_all).map_err(io_error(&path))?;
-        self.give(&path);
+        self.set_owner(&path);
         flush_parent(&path).map_err(io_error(&path))?;
         Ok(true)
     }
@@ -236,7 +236,9 @@ impl<'a> Hooked<'a> {
         let start = std::time::Instant::now();
         let mut new = loop {
             match OpenOptions::new().write(true).create_new(true).open(&lock) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && start.elapsed() < PATIENCE => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::AlreadyExists && start.elapsed() < LOCK_TIMEOUT =>
+                {
                     std::thread::sleep(Duration::from_millis(10));
                 }
                 opened => break opened?,
@@ -251,7 +253,7 @@ impl<'a> Hooked<'a> {
             new.write_all(&text)?;
             new.set_permissions(fs::metadata(&config)?.permissions())?;
             new.sync_all()?;
-            self.give(Path::new(&lock));
+            self.set_owner(Path::new(&lock));
             fs::rename(&lock, &config)
         })();
         written.inspect_err(|_| _ = fs::remove_file(&lock))?;
@@ -268,7 +270,7 @@ impl<'a> Hooked<'a> {
     /// Returns whether it did.
     fn remove_old(&self, applies: impl Fn(&str) -> bool) -> Result<bool, GitError> {
         let dir = self.owners_hooks();
-        let (hook, before) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{SET_ASIDE}")));
+        let (hook, before) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{BACKUP_SUFFIX}")));
         let text =
             fs::read(&hook).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
         if !text.contains(OLD_MARK) || !applies(&text) {
@@ -299,7 +301,7 @@ fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<
 /// # Errors
 /// [`GitError`].
 pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result<bool, GitError> {
-    let installer = Hooked::new(git)?;
+    let installer = Installer::new(git)?;
     let (dir, hooks) = (&installer.dir, installer.dir.join(HOOKS));
     let own = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
     let mut all = watchers(dir)?;
@@ -314,15 +316,15 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         fs::create_dir_all(&hooks).map_err(io_error(&hooks))?;
         for made in [&dir.join(FOLDER), &hooks] {
             fs::set_permissions(made, fs::Permissions::from_mode(0o755)).map_err(io_error(made))?;
-            installer.give(made);
+            installer.set_owner(made);
         }
     }
     changed |= installer.put("velo/nodes", &list(&all), 0o644)?;
     let existing = fs::read(hooks.join(SCRIPT)).ok().and_then(|text| program_in(&text));
-    let kept = existing.filter(|existing| is_better(existing, &node.program));
+    let kept = existing.filter(|existing| keeps_program(existing, &node.program));
     changed |= installer.put("velo/hooks/run", &script(kept.as_ref().unwrap_or(&node.program)), 0o755)?;
     let owners = installer.owners_hooks();
-    let names = NAMES.into_iter().chain(MEANINGFUL.into_iter().filter(|name| owners.join(name).exists()));
+    let names = NAMES.into_iter().chain(OPTIONAL_HOOKS.into_iter().filter(|name| owners.join(name).exists()));
     for name in names {
         let hook = hooks.join(name);
         if fs::read_link(&hook).is_ok_and(|to| to == Path::new(SCRIPT)) {
@@ -330,7 +332,7 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         }
         let _ = fs::remove_file(&hook);
         symlink(SCRIPT, &hook).map_err(io_error(&hook))?;
-        installer.give(&hook);
+        installer.set_owner(&hook);
         changed = true;
     }
     changed |= installer.put("velo/config", &settings(dir), 0o644)?;
@@ -367,7 +369,7 @@ pub(crate) fn put_hooks(
 /// # Errors
 /// [`GitError`].
 pub fn remove_hook(git: &Git, data_dir: &Path, name: &RepositoryName) -> Result<(), GitError> {
-    let installer = Hooked::new(git)?;
+    let installer = Installer::new(git)?;
     // The hook of version 0.1.0 has the repository name at the end of its command.
     installer.remove_old(|text| text.contains(&format!(" {name} \"$1\"")))?;
     let mut left = watchers(&installer.dir)?;
@@ -392,7 +394,7 @@ pub(crate) fn owners_hook(folder: &Path, name: &str) -> Option<PathBuf> {
     };
     let is_program =
         |path: &PathBuf| rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok() && !is_old(path);
-    [folder.join(format!("{name}{SET_ASIDE}")), folder.join(name)].into_iter().find(is_program)
+    [folder.join(format!("{name}{BACKUP_SUFFIX}")), folder.join(name)].into_iter().find(is_program)
 }
 
 #[cfg(test)]

@@ -41,10 +41,10 @@ struct PackIndex {
     format: ObjectFormat,
     packs: Vec<String>,
     /// File offsets of the chunks: fanout table, object ids, offsets, and 64-bit offsets.
-    fan: u64,
+    fanout: u64,
     ids: u64,
     offsets: u64,
-    far: Option<u64>,
+    large_offsets: Option<u64>,
 }
 
 fn damaged(what: &'static str) -> io::Error {
@@ -89,22 +89,22 @@ impl PackIndex {
         Ok(Self {
             packs,
             format,
-            fan: position(b"OIDF")?,
+            fanout: position(b"OIDF")?,
             ids: position(b"OIDL")?,
             offsets: position(b"OOFF")?,
-            far: position(b"LOFF").ok(),
+            large_offsets: position(b"LOFF").ok(),
             file,
         })
     }
 
-    fn number(&self, position: u64) -> io::Result<u32> {
+    fn read_u32(&self, position: u64) -> io::Result<u32> {
         let mut bytes = [0; 4];
         self.file.read_exact_at(&mut bytes, position).map(|()| u32::from_be_bytes(bytes))
     }
 
     /// Returns the number of objects.
     fn count(&self) -> io::Result<u64> {
-        self.number(self.fan + 255 * 4).map(u64::from)
+        self.read_u32(self.fanout + 255 * 4).map(u64::from)
     }
 
     fn find(&self, oid: &Oid) -> io::Result<Option<ObjectLocation>> {
@@ -113,8 +113,8 @@ impl PackIndex {
         }
         let wanted = oid.as_bytes();
         let first = u64::from(wanted[0]);
-        let mut low = if first == 0 { 0 } else { self.number(self.fan + (first - 1) * 4)? };
-        let mut high = self.number(self.fan + first * 4)?;
+        let mut low = if first == 0 { 0 } else { self.read_u32(self.fanout + (first - 1) * 4)? };
+        let mut high = self.read_u32(self.fanout + first * 4)?;
         let mut id = vec![0; wanted.len()];
         while low < high {
             let middle = low + (high - low) / 2;
@@ -129,13 +129,13 @@ impl PackIndex {
     }
 
     fn location(&self, position: u32) -> io::Result<ObjectLocation> {
-        const FAR: u32 = 1 << 31;
+        const LARGE_OFFSET: u32 = 1 << 31;
         let entry = self.offsets + u64::from(position) * 8;
-        let (pack, offset) = (self.number(entry)?, self.number(entry + 4)?);
-        let offset_bytes = match self.far {
-            Some(far) if offset & FAR != 0 => {
+        let (pack, offset) = (self.read_u32(entry)?, self.read_u32(entry + 4)?);
+        let offset_bytes = match self.large_offsets {
+            Some(far) if offset & LARGE_OFFSET != 0 => {
                 let mut bytes = [0; 8];
-                self.file.read_exact_at(&mut bytes, far + u64::from(offset & !FAR) * 8)?;
+                self.file.read_exact_at(&mut bytes, far + u64::from(offset & !LARGE_OFFSET) * 8)?;
                 u64::from_be_bytes(bytes)
             }
             _ => offset.into(),
@@ -168,7 +168,7 @@ impl<'a> ObjectIndex<'a> {
     /// [`GitError`].
     pub fn index(&self) -> Result<u64, GitError> {
         self.git.run(&["config", SETTING, "true"], Input::Nothing)?;
-        self.renew_index()?;
+        self.refresh()?;
         self.pack_index().map_or(Ok(0), |index| index.count().map_err(io_error(&self.path)))
     }
 
@@ -176,7 +176,7 @@ impl<'a> ObjectIndex<'a> {
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn renew_index(&self) -> Result<bool, GitError> {
+    pub fn refresh(&self) -> Result<bool, GitError> {
         if self.git.line(&["config", "--local", "--get", SETTING]).map_or(true, |set| set != "true") {
             return Ok(false);
         }

@@ -14,14 +14,14 @@ use velo_files::link_open_file;
 use velo_object::{BlobId, Named, OutboardBuilder, PIECE_BYTES, chaining_value};
 
 use crate::error::io_error;
-use crate::git::copy_part;
+use crate::git::copy_range;
 use crate::hook::{INCLUDE, put_hooks};
 use crate::{
     FileBlob, Git, GitError, HookNode, LfsStore, ObjectFormat, ObjectStore, Oid, PACK_FILES, Snapshot,
 };
 
 /// Maximum number of files that are written and flushed concurrently.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_FILES: usize = 32;
 /// The paths of a new repository that must be flushed, apart from its object files.
 const SKELETON: [&str; 13] = [
     "HEAD",
@@ -41,10 +41,10 @@ const SKELETON: [&str; 13] = [
 /// A replica is readable by the node's user and group.
 const MODE: u32 = 0o750;
 /// Prefix of staging directories.
-const UNFINISHED: &str = ".incoming-";
-/// Device and inode of linked files whose flush has failed. Linux reports a lost write once: a second flush of the same file
-/// would succeed although the disk does not have it.
-static LOST: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
+const STAGING_PREFIX: &str = ".incoming-";
+/// Device and inode of linked files whose flush has failed. Linux reports a lost write once: a second flush
+/// of the same file would succeed although the disk does not have it.
+static FAILED_FLUSHES: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 const LOST_BYTES: &str = "the disk has lost bytes of a stored pack: `velo verify` finds the damaged content";
 
 /// Removes the staging directories that an interrupted [`install`] has left below `dir`.
@@ -54,7 +54,7 @@ pub fn remove_unfinished(dir: &Path) {
         if !entry.file_type().is_ok_and(|kind| kind.is_dir()) || name.ends_with(".git") {
             continue;
         }
-        if name.starts_with(UNFINISHED) {
+        if name.starts_with(STAGING_PREFIX) {
             // A failure only wastes space.
             let _ = fs::remove_dir_all(entry.path());
         } else {
@@ -88,16 +88,11 @@ pub fn install(
     check: bool,
 ) -> Result<(), GitError> {
     let files: Vec<(&FileBlob, &Source)> = snapshot.files.iter().zip(sources).collect();
-    let large = snapshot.large.iter().zip(sources.iter().skip(files.len()));
+    let large = snapshot.lfs_files.iter().zip(sources.iter().skip(files.len()));
     let put_large = |git: &Git| {
         let mut large = large;
         large.try_for_each(|(large, source)| {
-            LfsStore::new(git).take_large_file(
-                large.oid,
-                &source.file,
-                source.offset_bytes,
-                large.content.size_bytes,
-            )
+            LfsStore::new(git).insert(large.oid, &source.file, source.offset_bytes, large.content.size_bytes)
         })
     };
     if destination.exists() {
@@ -109,7 +104,8 @@ pub fn install(
     fs::create_dir_all(parent).map_err(io_error(parent))?;
     let dir =
         fs::canonicalize(parent).map_err(io_error(parent))?.join(destination.file_name().unwrap_or_default());
-    let staging = tempfile::Builder::new().prefix(UNFINISHED).tempdir_in(parent).map_err(io_error(parent))?;
+    let staging =
+        tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir_in(parent).map_err(io_error(parent))?;
     let git = Git::new(staging.path());
     put_objects(staging.path(), &files)?;
     put_skeleton(staging.path(), snapshot)?;
@@ -122,7 +118,7 @@ pub fn install(
         refs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
     if check {
-        git.check()?;
+        git.fsck()?;
     }
     // The original may be private, so restrict access regardless of the umask.
     fs::set_permissions(staging.path(), fs::Permissions::from_mode(MODE)).map_err(io_error(destination))?;
@@ -132,7 +128,10 @@ pub fn install(
 }
 
 /// Runs `work` for each item on its own thread. Concurrent flushes take about as long as one.
-fn together<T: Sync, R: Send>(batch: &[T], work: impl Fn(&T) -> io::Result<R> + Sync) -> io::Result<Vec<R>> {
+fn in_parallel<T: Sync, R: Send>(
+    batch: &[T],
+    work: impl Fn(&T) -> io::Result<R> + Sync,
+) -> io::Result<Vec<R>> {
     std::thread::scope(|scope| {
         let working: Vec<_> = batch.iter().map(|item| scope.spawn(|| work(item))).collect();
         let done =
@@ -147,11 +146,11 @@ fn flush(repository: &Path, names: &[&str]) -> Result<(), GitError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         opened => opened?.sync_all(),
     };
-    together(names, flush_one).map(drop).map_err(io_error(repository))
+    in_parallel(names, flush_one).map(drop).map_err(io_error(repository))
 }
 
-fn is_lost(file: &Metadata) -> bool {
-    LOST.lock().contains(&(file.dev(), file.ino()))
+fn has_failed_flush(file: &Metadata) -> bool {
+    FAILED_FLUSHES.lock().contains(&(file.dev(), file.ino()))
 }
 
 /// Hard-links a source file. Fails if it contains other data, is on another file system, belongs to another
@@ -159,7 +158,7 @@ fn is_lost(file: &Metadata) -> bool {
 fn link(source: &Source, size_bytes: u64, to: &Path) -> io::Result<File> {
     let found = source.file.metadata()?;
     let complete = source.offset_bytes == 0 && found.len() == size_bytes;
-    if !complete || found.permissions().mode() & 0o777 != 0o444 || is_lost(&found) {
+    if !complete || found.permissions().mode() & 0o777 != 0o444 || has_failed_flush(&found) {
         return Err(io::ErrorKind::Unsupported.into());
     }
     link_open_file(&source.file, CWD, to)?;
@@ -170,20 +169,21 @@ fn link(source: &Source, size_bytes: u64, to: &Path) -> io::Result<File> {
 fn id_of(file: &File, size_bytes: u64) -> io::Result<BlobId> {
     let mut piece = Vec::new();
     if size_bytes <= PIECE_BYTES {
-        copy_part(file, 0, size_bytes, &mut piece)?;
+        copy_range(file, 0, size_bytes, &mut piece)?;
         return Ok(BlobId::of(&piece));
     }
     let mut builder = OutboardBuilder::new(size_bytes);
     for index in 0..size_bytes.div_ceil(PIECE_BYTES) {
         let at = index * PIECE_BYTES;
         piece.clear();
-        copy_part(file, at, PIECE_BYTES.min(size_bytes - at), &mut piece)?;
+        copy_range(file, at, PIECE_BYTES.min(size_bytes - at), &mut piece)?;
         builder.set(index, chaining_value(index, &piece));
     }
     Ok(builder.finish().id())
 }
 
-/// Puts the content of a source into a folder and flushes it. A linked file that cannot be flushed is copied instead.
+/// Puts the content of a source into a folder and flushes it. A linked file that cannot be flushed is copied
+/// instead.
 fn put_file(
     dir: &Path,
     source: &Source,
@@ -200,12 +200,12 @@ fn put_file(
         if flush(new.as_file()).is_ok() {
             return Ok(new);
         }
-        LOST.lock().insert((found.dev(), found.ino()));
+        FAILED_FLUSHES.lock().insert((found.dev(), found.ino()));
     }
     let mut new = names.tempfile_in(dir)?;
-    copy_part(&source.file, source.offset_bytes, size_bytes, &mut new)?;
+    copy_range(&source.file, source.offset_bytes, size_bytes, &mut new)?;
     // Some file systems also drop pages that they could not write.
-    if is_lost(&source.file.metadata()?) && id_of(new.as_file(), size_bytes)? != content.blob {
+    if has_failed_flush(&source.file.metadata()?) && id_of(new.as_file(), size_bytes)? != content.blob {
         return Err(io::Error::new(io::ErrorKind::InvalidData, LOST_BYTES));
     }
     new.as_file().set_permissions(fs::Permissions::from_mode(0o444))?;
@@ -231,8 +231,8 @@ fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), 
         let dir = path.parent().unwrap_or(&objects);
         Ok((put_file(dir, source, &file.content, File::sync_data)?, path))
     };
-    for batch in files.chunks(AT_ONCE) {
-        for (new, path) in together(batch, write).map_err(io_error(&objects))? {
+    for batch in files.chunks(MAX_CONCURRENT_FILES) {
+        for (new, path) in in_parallel(batch, write).map_err(io_error(&objects))? {
             new.persist(&path).map_err(|error| io_error(&path)(error.error))?;
         }
     }
@@ -245,7 +245,7 @@ fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
     tips.sort();
     tips.dedup();
     if !tips.is_empty() && ObjectStore::new(git).existing(&tips)?.len() != tips.len() {
-        return Err(git.unfit("the snapshot has refs whose objects it lacks"));
+        return Err(git.unusable("the snapshot has refs whose objects it lacks"));
     }
     Ok(())
 }
@@ -291,7 +291,7 @@ mod tests {
         let source = Source { file: File::open(&path).expect("there"), offset_bytes: 0 };
         // The inode may be reused from another test's file whose flush failed.
         let found = source.file.metadata().expect("open");
-        LOST.lock().remove(&(found.dev(), found.ino()));
+        FAILED_FLUSHES.lock().remove(&(found.dev(), found.ino()));
         (source, Named { blob: BlobId::of(bytes), size_bytes: bytes.len() as u64 })
     }
 

@@ -8,22 +8,22 @@ use std::path::{Path, PathBuf};
 use aws_lc_rs::digest::{Context, SHA256};
 
 use crate::error::io_error;
-use crate::git::{Input, copy_part};
-use crate::pack::lines;
-use crate::{Git, GitError, LargeOid, ObjectStore, Oid};
+use crate::git::{Input, copy_range};
+use crate::pack::revision_input;
+use crate::{Git, GitError, LfsOid, ObjectStore, Oid};
 
 /// The LFS directory, relative to the repository.
 const DIR: &str = "lfs/objects";
 /// Maximum size of a pointer according to the LFS specification.
 const MAX_POINTER_BYTES: usize = 1024;
 /// Number of objects for each `git cat-file` call.
-const AT_ONCE: usize = 10_000;
+const BATCH_SIZE: usize = 10_000;
 
 /// An open Git LFS file of a repository.
 #[derive(Debug)]
 pub struct StoredFile {
     /// The LFS id.
-    pub oid: LargeOid,
+    pub oid: LfsOid,
     /// Its content.
     pub file: File,
     /// Its size.
@@ -31,14 +31,14 @@ pub struct StoredFile {
 }
 
 /// Parses an LFS pointer.
-fn pointer(text: &[u8]) -> Option<LargeOid> {
+fn pointer(text: &[u8]) -> Option<LfsOid> {
     let text = std::str::from_utf8(text).ok()?;
     let mut lines = text.lines();
     let version = lines.next()?.strip_prefix("version ")?;
     if !version.contains("git-lfs") && !version.contains("hawser") {
         return None;
     }
-    LargeOid::parse(lines.find_map(|line| line.strip_prefix("oid sha256:"))?)
+    LfsOid::parse(lines.find_map(|line| line.strip_prefix("oid sha256:"))?)
 }
 
 /// Splits the output of `git cat-file --batch` into object contents.
@@ -71,7 +71,7 @@ impl<'a> LfsStore<'a> {
         Self { git, dir: git.dir().join(DIR) }
     }
 
-    fn path(&self, oid: LargeOid) -> PathBuf {
+    fn path(&self, oid: LfsOid) -> PathBuf {
         let name = oid.to_string();
         self.dir.join(&name[..2]).join(&name[2..4]).join(name)
     }
@@ -80,7 +80,7 @@ impl<'a> LfsStore<'a> {
     ///
     /// # Errors
     /// [`GitError::Io`].
-    pub fn large_file(&self, oid: LargeOid) -> Result<Option<StoredFile>, GitError> {
+    pub fn open(&self, oid: LfsOid) -> Result<Option<StoredFile>, GitError> {
         let path = self.path(oid);
         match File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file))) {
             Ok((size_bytes, file)) => Ok(Some(StoredFile { oid, file, size_bytes })),
@@ -93,7 +93,7 @@ impl<'a> LfsStore<'a> {
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn large_files_between(&self, wanted: &[Oid], excluded: &[Oid]) -> Result<Vec<StoredFile>, GitError> {
+    pub fn open_between(&self, wanted: &[Oid], excluded: &[Oid]) -> Result<Vec<StoredFile>, GitError> {
         if wanted.is_empty() || !self.dir.is_dir() {
             return Ok(Vec::new());
         }
@@ -101,24 +101,24 @@ impl<'a> LfsStore<'a> {
         let filter = format!("--filter=combine:object:type=blob+blob:limit={}", MAX_POINTER_BYTES + 1);
         let command =
             ["rev-list", "--objects", "--no-object-names", "--stdin", &filter, "--filter-provided-objects"];
-        let listed = self.git.run(&command, Input::Bytes(&lines(wanted, &excluded)))?;
+        let listed = self.git.run(&command, Input::Bytes(&revision_input(wanted, &excluded)))?;
         let listed = String::from_utf8_lossy(&listed).into_owned();
         let (mut oids, small) = (Vec::new(), listed.lines().collect::<Vec<_>>());
-        for batch in small.chunks(AT_ONCE) {
+        for batch in small.chunks(BATCH_SIZE) {
             let input = batch.join("\n") + "\n";
             let output = self.git.run(&["cat-file", "--batch"], Input::Bytes(input.as_bytes()))?;
             oids.extend(contents(&output).into_iter().filter_map(pointer));
         }
         oids.sort();
         oids.dedup();
-        oids.into_iter().filter_map(|oid| self.large_file(oid).transpose()).collect()
+        oids.into_iter().filter_map(|oid| self.open(oid).transpose()).collect()
     }
 
     /// Lists all files.
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn large_files(&self) -> Result<Vec<LargeOid>, GitError> {
+    pub fn list(&self) -> Result<Vec<LfsOid>, GitError> {
         let mut found = Vec::new();
         let inside = |dir: &Path| match fs::read_dir(dir) {
             Ok(entries) => Ok(entries.flatten().map(|entry| entry.path()).collect::<Vec<PathBuf>>()),
@@ -133,7 +133,7 @@ impl<'a> LfsStore<'a> {
                     .into_iter()
                     .filter_map(|path| path.file_name()?.to_str().map(str::to_owned));
                 // Temporary files have other names.
-                found.extend(names.filter_map(|name| LargeOid::parse(&name)));
+                found.extend(names.filter_map(|name| LfsOid::parse(&name)));
             }
         }
         found.sort();
@@ -143,10 +143,10 @@ impl<'a> LfsStore<'a> {
     /// Stores a range of `from` as an LFS file, after verifying its hash.
     ///
     /// # Errors
-    /// [`GitError::Unfit`] if the hash does not match.
-    pub fn take_large_file(
+    /// [`GitError::Unusable`] if the hash does not match.
+    pub fn insert(
         &self,
-        oid: LargeOid,
+        oid: LfsOid,
         from: &File,
         offset_bytes: u64,
         size_bytes: u64,
@@ -169,9 +169,9 @@ impl<'a> LfsStore<'a> {
         };
         match put().map_err(io_error(&path))? {
             true => Ok(()),
-            false => {
-                Err(self.git.unfit(format!("the content of Git LFS object {oid} does not match its SHA-256")))
-            }
+            false => Err(self
+                .git
+                .unusable(format!("the content of Git LFS object {oid} does not match its SHA-256"))),
         }
     }
 }
@@ -181,7 +181,7 @@ impl StoredFile {
     ///
     /// # Errors
     /// The I/O error of the read.
-    pub fn is_whole(&self) -> io::Result<bool> {
+    pub fn is_intact(&self) -> io::Result<bool> {
         Ok(copy_hashed(&self.file, 0, self.size_bytes, &mut io::sink())? == self.oid)
     }
 }
@@ -204,10 +204,10 @@ impl<W: Write> Write for Hashing<'_, W> {
     }
 }
 
-fn copy_hashed(from: &File, offset_bytes: u64, size_bytes: u64, to: &mut impl Write) -> io::Result<LargeOid> {
+fn copy_hashed(from: &File, offset_bytes: u64, size_bytes: u64, to: &mut impl Write) -> io::Result<LfsOid> {
     let mut hashing = Hashing { to, context: Context::new(&SHA256) };
-    copy_part(from, offset_bytes, size_bytes, &mut hashing)?;
-    Ok(LargeOid(hashing.context.finish().as_ref().try_into().expect("32 bytes")))
+    copy_range(from, offset_bytes, size_bytes, &mut hashing)?;
+    Ok(LfsOid(hashing.context.finish().as_ref().try_into().expect("32 bytes")))
 }
 
 #[cfg(test)]

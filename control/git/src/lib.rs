@@ -23,7 +23,7 @@ mod refs;
 mod relay;
 mod transaction;
 
-pub use apply::{Applied, CONFLICTS, Wanted};
+pub use apply::{Applied, CONFLICTS, DesiredRefs};
 pub use error::GitError;
 pub use flush::flush_changes;
 pub use git::{Git, git_program};

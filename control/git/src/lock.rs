@@ -11,18 +11,18 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 
 use crate::Git;
-use crate::refs::real_name;
+use crate::refs::decode_name;
 
 /// Age at which a lock may be stale. Git holds locks only briefly.
-const OLD: Duration = Duration::from_secs(10);
+const STALE_AGE: Duration = Duration::from_secs(10);
 /// The same age if Git processes may be invisible: in another container, or on another host.
-const OLD_UNSEEN: Duration = Duration::from_secs(3600);
+const STALE_AGE_IF_HIDDEN: Duration = Duration::from_secs(3600);
 /// Maximum difference between file timestamps and the clock of process start times.
 const INACCURACY: Duration = Duration::from_millis(100);
 /// Polling interval for a possibly stale lock.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The initial PID namespace, in which all processes are visible (`PROC_PID_INIT_INO` in the kernel).
-const ALL_PROCESSES: &str = "pid:[4026531836]";
+const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// Maximum nesting depth of refs.
 const MAX_DEPTH: u32 = 64;
 
@@ -33,7 +33,7 @@ fn age(lock: &Path) -> Option<Duration> {
 /// Whether a lock was made before the clock of this machine was set back. Its age is unknown.
 fn is_from_the_future(lock: &Path) -> bool {
     let made = fs::metadata(lock).and_then(|file| file.modified());
-    made.is_ok_and(|made| made.elapsed().is_err_and(|ahead| ahead.duration() >= OLD))
+    made.is_ok_and(|made| made.elapsed().is_err_and(|ahead| ahead.duration() >= STALE_AGE))
 }
 
 /// Collects the lock files below a directory.
@@ -50,10 +50,10 @@ fn find(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
 }
 
 /// Returns whether all processes that may use this directory are visible.
-pub(crate) fn sees_all(dir: &Path) -> bool {
+pub(crate) fn all_processes_visible(dir: &Path) -> bool {
     // If other users' processes are hidden, so is process 1.
     let here = Path::new("/proc/1").exists()
-        && fs::read_link("/proc/self/ns/pid").is_ok_and(|space| space == Path::new(ALL_PROCESSES));
+        && fs::read_link("/proc/self/ns/pid").is_ok_and(|space| space == Path::new(INITIAL_PID_NAMESPACE));
     here && velo_files::disk::is_shared(dir).is_ok_and(|shared| !shared)
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn sees_all(dir: &Path) -> bool {
 const READERS: [&str; 3] = ["upload-pack", "git-upload-pack", "pack-objects"];
 
 /// Returns the age of a process.
-fn running(process: &Path) -> Option<Duration> {
+fn process_age(process: &Path) -> Option<Duration> {
     let stat = fs::read_to_string(process.join("stat")).ok()?;
     // The program name in parentheses may contain any character.
     let start: f64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
@@ -72,7 +72,7 @@ fn running(process: &Path) -> Option<Duration> {
 
 /// Returns the age of the oldest Git process that may be changing refs in a repository. It cannot hold a lock
 /// older than itself.
-fn at_work(dir: &Path) -> Option<Duration> {
+fn oldest_git_age(dir: &Path) -> Option<Duration> {
     let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     let own = inode(dir).ok();
     let may_hold_locks = |process: &Path| {
@@ -104,35 +104,35 @@ fn at_work(dir: &Path) -> Option<Duration> {
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
     let working = processes.filter(|process| may_hold_locks(process));
-    working.map(|process| running(&process).unwrap_or(Duration::MAX)).max()
+    working.map(|process| process_age(&process).unwrap_or(Duration::MAX)).max()
 }
 
 /// The state of a lock file.
 #[derive(Debug, PartialEq, Eq)]
-enum Lock {
+enum LockState {
     /// It is gone, or a process may hold it.
-    Left,
+    PossiblyHeld,
     /// No visible process can hold it, but it is too recent to remove.
-    Young,
+    Recent,
     /// It is stale.
     Abandoned,
 }
 
 /// Classifies a lock, given the age of the oldest Git process in the repository.
-fn judge(lock: &Path, oldest_process: Option<Duration>, min_age: Duration) -> Lock {
+fn classify(lock: &Path, oldest_process: Option<Duration>, min_age: Duration) -> LockState {
     match age(lock) {
         Some(age) if oldest_process.is_some_and(|running| age <= running.saturating_add(INACCURACY)) => {
-            Lock::Left
+            LockState::PossiblyHeld
         }
-        Some(age) if age >= min_age => Lock::Abandoned,
-        Some(_) => Lock::Young,
+        Some(age) if age >= min_age => LockState::Abandoned,
+        Some(_) => LockState::Recent,
         None if oldest_process.is_none()
             && is_from_the_future(lock)
-            && lock.parent().is_some_and(sees_all) =>
+            && lock.parent().is_some_and(all_processes_visible) =>
         {
-            Lock::Abandoned
+            LockState::Abandoned
         }
-        None => Lock::Left,
+        None => LockState::PossiblyHeld,
     }
 }
 
@@ -143,28 +143,28 @@ fn unlock_older(dir: &Path, min_age: Duration) -> usize {
     if locks.is_empty() {
         return 0;
     }
-    let oldest_process = at_work(dir);
-    locks.retain(|lock| judge(lock, oldest_process, min_age) == Lock::Abandoned);
+    let oldest_process = oldest_git_age(dir);
+    locks.retain(|lock| classify(lock, oldest_process, min_age) == LockState::Abandoned);
     locks.iter().filter(|lock| fs::remove_file(lock).is_ok()).count()
 }
 
 fn free_locks(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
     let (start, mut wait) = (Instant::now(), Some(wait));
     loop {
-        let oldest_process = at_work(dir);
-        locks.retain(|lock| match judge(lock, oldest_process, OLD) {
-            Lock::Left => false,
-            Lock::Young => true,
-            Lock::Abandoned => {
+        let oldest_process = oldest_git_age(dir);
+        locks.retain(|lock| match classify(lock, oldest_process, STALE_AGE) {
+            LockState::PossiblyHeld => false,
+            LockState::Recent => true,
+            LockState::Abandoned => {
                 let _ = fs::remove_file(lock);
                 false
             }
         });
-        if locks.is_empty() || start.elapsed() > OLD {
+        if locks.is_empty() || start.elapsed() > STALE_AGE {
             return;
         }
         wait.take().into_iter().for_each(|wait| wait());
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -183,7 +183,7 @@ impl<'a> RefLocks<'a> {
     /// Removes old locks that no running Git process can hold. Returns their number.
     pub fn unlock_abandoned(&self) -> usize {
         let Ok(dir) = fs::canonicalize(self.git.dir()) else { return 0 };
-        let min_age = if sees_all(&dir) { OLD } else { OLD_UNSEEN };
+        let min_age = if all_processes_visible(&dir) { STALE_AGE } else { STALE_AGE_IF_HIDDEN };
         unlock_older(&dir, min_age)
     }
 
@@ -196,14 +196,14 @@ impl<'a> RefLocks<'a> {
             dir.join(OsString::from_vec(lock))
         });
         let locks: Vec<PathBuf> = locks.filter(|lock| lock.exists()).collect();
-        if !locks.is_empty() && sees_all(&dir) {
+        if !locks.is_empty() && all_processes_visible(&dir) {
             free_locks(&dir, locks, wait);
         }
     }
 
     /// Removes the locks of a dead process: those of these refs that are at least as old as its transaction.
     pub fn unlock_after(&self, refs: &[&str], age_of_change: Duration) {
-        let mut names: Vec<Vec<u8>> = refs.iter().map(|name| real_name(name)).collect();
+        let mut names: Vec<Vec<u8>> = refs.iter().map(|name| decode_name(name)).collect();
         // Git locks HEAD only where it points to one of them. Otherwise that lock belongs to another process.
         if names.contains(&self.git.head().into_bytes()) {
             names.push(b"HEAD".to_vec());
@@ -211,8 +211,9 @@ impl<'a> RefLocks<'a> {
         names.into_iter().for_each(|name| self.unlock_old(OsString::from_vec(name), age_of_change));
     }
 
-    /// Does the same for the lock of `packed-refs`. Only to be called for a change that deletes a ref: Git holds that lock
-    /// for such a change alone, and an old one may otherwise belong to a running `git pack-refs`.
+    /// Does the same for the lock of `packed-refs`. Only to be called for a change that deletes a ref: Git
+    /// holds that lock for such a change alone, and an old one may otherwise belong to a running
+    /// `git pack-refs`.
     pub fn unlock_packed_after(&self, age_of_change: Duration) {
         self.unlock_old("packed-refs".into(), age_of_change);
     }
@@ -260,15 +261,21 @@ mod tests {
     fn a_lock_from_the_future_is_abandoned_only_if_no_git_can_hold_it() {
         let (dir, _) = locked(&[], 0);
         let lock = dir.path().join("HEAD.lock");
-        File::create(&lock).expect("made").set_modified(SystemTime::now() + OLD_UNSEEN).expect("ours");
-        assert_eq!(judge(&lock, Some(OLD), OLD), Lock::Left);
-        assert_eq!(judge(&lock, None, OLD) == Lock::Abandoned, sees_all(dir.path()));
+        File::create(&lock)
+            .expect("made")
+            .set_modified(SystemTime::now() + STALE_AGE_IF_HIDDEN)
+            .expect("ours");
+        assert_eq!(classify(&lock, Some(STALE_AGE), STALE_AGE), LockState::PossiblyHeld);
+        assert_eq!(
+            classify(&lock, None, STALE_AGE) == LockState::Abandoned,
+            all_processes_visible(dir.path())
+        );
     }
 
     /// A process with a Git-like name that runs in a directory.
-    struct AtWork(Child);
+    struct FakeGit(Child);
 
-    impl AtWork {
+    impl FakeGit {
         fn new(dir: &Path, arguments: &[&str]) -> Self {
             let program = dir.join("git-held");
             fs::copy("/bin/sleep", &program).expect("a program");
@@ -283,7 +290,7 @@ mod tests {
         }
     }
 
-    impl Drop for AtWork {
+    impl Drop for FakeGit {
         fn drop(&mut self) {
             self.0.kill().and_then(|()| self.0.wait()).expect("ours");
         }
@@ -292,8 +299,8 @@ mod tests {
     #[test]
     fn a_lock_stays_while_a_process_runs_that_may_have_taken_it() {
         let (dir, _) = locked(&["refs/heads/main", "packed-refs"], 60);
-        assert_eq!(unlock_older(dir.path(), OLD_UNSEEN), 0, "in another container it may be held");
-        let oldest_process = AtWork::new(dir.path(), &["600"]);
+        assert_eq!(unlock_older(dir.path(), STALE_AGE_IF_HIDDEN), 0, "in another container it may be held");
+        let oldest_process = FakeGit::new(dir.path(), &["600"]);
         fs::write(dir.path().join("refs/heads/new.lock"), "").expect("a lock that it may have taken");
         assert_eq!(unlock_older(dir.path(), Duration::ZERO), 2, "these are older than the process");
         assert!(dir.path().join("refs/heads/new.lock").exists());
@@ -306,11 +313,11 @@ mod tests {
         let (dir, _) = locked(&["refs/heads/old"], 60);
         let lock = |name: &str| dir.path().join(format!("refs/heads/{name}.lock"));
         let young = File::create(lock("young")).expect("made");
-        young.set_modified(SystemTime::now() - (OLD - Duration::from_secs(1))).expect("ours");
+        young.set_modified(SystemTime::now() - (STALE_AGE - Duration::from_secs(1))).expect("ours");
         let mut waited = false;
         free_locks(dir.path(), vec![lock("old"), lock("young")], || waited = true);
         assert!(waited && !lock("old").exists() && !lock("young").exists());
-        let _at_work = AtWork::new(dir.path(), &["600"]);
+        let _at_work = FakeGit::new(dir.path(), &["600"]);
         File::create(lock("held")).expect("made");
         free_locks(dir.path(), vec![lock("held")], || panic!("Git is to say that it is held"));
         assert!(lock("held").exists());

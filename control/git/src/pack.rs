@@ -12,7 +12,7 @@ use crate::refs::is_empty_tree;
 use crate::{COMMIT_GRAPH, Git, GitError, Oid, PACK_FILES, is_object_file};
 
 /// Maximum number of attempts to list the packs during a concurrent repack.
-const TRIES: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 
 /// An open file of Git's object store. It may have been unlinked since.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct ObjectFile {
     pub size_bytes: u64,
 }
 
-pub(crate) fn lines(wanted: &[Oid], excluded: &[Oid]) -> Vec<u8> {
+pub(crate) fn revision_input(wanted: &[Oid], excluded: &[Oid]) -> Vec<u8> {
     let wanted = wanted.iter().map(|oid| format!("{oid}\n"));
     wanted.chain(excluded.iter().map(|oid| format!("^{oid}\n"))).collect::<String>().into_bytes()
 }
@@ -51,13 +51,17 @@ impl<'a> ObjectStore<'a> {
     pub fn pack(&self, wanted: &[Oid], excluded: &[Oid], to: &File) -> Result<bool, GitError> {
         const COMMAND: [&str; 6] =
             ["pack-objects", "--revs", "--thin", "--stdout", "--delta-base-offset", "-q"];
-        let first = self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, excluded)), Some(to));
+        let first = self.git.run_into(&COMMAND, Input::Bytes(&revision_input(wanted, excluded)), Some(to));
         if let Err(error) = first {
             // After a forced push, an excluded object may have been pruned here.
             let excluded = self.existing(excluded)?;
             let to_error = |source| GitError::Io { path: self.git.dir().to_owned(), source };
             to.set_len(0).and_then(|()| std::io::Seek::rewind(&mut &*to)).map_err(to_error)?;
-            if self.git.run_into(&COMMAND, Input::Bytes(&lines(wanted, &excluded)), Some(to)).is_err() {
+            if self
+                .git
+                .run_into(&COMMAND, Input::Bytes(&revision_input(wanted, &excluded)), Some(to))
+                .is_err()
+            {
                 return Err(error);
             }
         }
@@ -111,7 +115,7 @@ impl<'a> ObjectStore<'a> {
         let base = scratch.path().join("pack");
         let base = base
             .to_str()
-            .ok_or_else(|| self.git.unfit("the path of the temporary directory is not UTF-8"))?;
+            .ok_or_else(|| self.git.unusable("the path of the temporary directory is not UTF-8"))?;
         // Git writes a pack in its object directory and renames it, which works only within one file system.
         // The repository may be on another one, or read-only.
         let new = scratch.path().join("objects");
@@ -127,7 +131,7 @@ impl<'a> ObjectStore<'a> {
         };
         // Slower, but unaffected by unreachable objects that are damaged or were just pruned.
         if packed.is_none() {
-            scratch_git.run(&needed, Input::Bytes(&lines(tips, &[])))?;
+            scratch_git.run(&needed, Input::Bytes(&revision_input(tips, &[])))?;
         }
         let (mut found, _) = open_packs(scratch.path())?;
         if has_alternates {
@@ -137,7 +141,7 @@ impl<'a> ObjectStore<'a> {
         let dir = objects.join("pack");
         let mut known: BTreeSet<String> = found.iter().map(|file| file.path.clone()).collect();
         let (mut gone, mut settled) = (BTreeSet::new(), false);
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             let (packs, missing) = open_packs(&dir)?;
             found.extend(packs.into_iter().filter(|file| known.insert(file.path.clone())));
             // A newly missing pack indicates a repack. An index whose pack stays missing is ignored, as Git
@@ -149,7 +153,9 @@ impl<'a> ObjectStore<'a> {
             gone = missing;
         }
         if !settled {
-            return Err(self.git.unfit("its packs keep changing: Velo reads it when repacking has finished"));
+            return Err(self
+                .git
+                .unusable("its packs keep changing: Velo reads it when repacking has finished"));
         }
         let graph = objects.join(COMMIT_GRAPH);
         if let Ok(file) = File::open(&graph) {

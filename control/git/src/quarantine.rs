@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use crate::error::io_error;
-use crate::git::{Input, KEEP};
+use crate::git::{Input, KEEP_MARKER};
 use crate::{Git, GitError, Oid, PACK_FILES};
 
 /// Uses Git's prefix for such directories, so that `git gc` removes them after a crash.
@@ -23,9 +23,9 @@ pub struct Quarantine {
 
 /// Keeps new packs from being repacked before refs point into them.
 #[derive(Debug)]
-pub struct Kept(Vec<PathBuf>);
+pub struct KeepGuard(Vec<PathBuf>);
 
-impl Drop for Kept {
+impl Drop for KeepGuard {
     fn drop(&mut self) {
         self.0.iter().for_each(|path| _ = fs::remove_file(path));
     }
@@ -53,7 +53,7 @@ impl Quarantine {
     pub fn take(&self, pack: &File, offset_bytes: u64, size_bytes: u64) -> Result<(), GitError> {
         // Not `--strict`: it rejects objects from old tools that the primary has already accepted.
         let command = ["index-pack", "--stdin", "--fix-thin"];
-        self.git.run(&command, Input::Part(pack, offset_bytes, size_bytes)).map(drop)
+        self.git.run(&command, Input::Range(pack, offset_bytes, size_bytes)).map(drop)
     }
 
     /// Checks that all objects reachable from `tips` are in the quarantine or the repository.
@@ -73,9 +73,9 @@ impl Quarantine {
     ///
     /// # Errors
     /// [`GitError::Io`].
-    pub fn admit(self) -> Result<Kept, GitError> {
+    pub fn migrate(self) -> Result<KeepGuard, GitError> {
         let (from, to) = (self.dir.path().join("pack"), self.objects.join("pack"));
-        let mut kept = Kept(Vec::new());
+        let mut kept = KeepGuard(Vec::new());
         let files = fs::read_dir(&from).map_err(io_error(&from))?;
         for pack in files
             .flatten()
@@ -84,7 +84,7 @@ impl Quarantine {
         {
             let Some(stem) = pack.file_stem().map(Path::new) else { continue };
             let keep = to.join(stem).with_extension("keep");
-            fs::write(&keep, KEEP).map_err(io_error(&keep))?;
+            fs::write(&keep, KEEP_MARKER).map_err(io_error(&keep))?;
             kept.0.push(keep);
             for kind in PACK_FILES {
                 let (from, to) = (pack.with_extension(kind), to.join(stem).with_extension(kind));

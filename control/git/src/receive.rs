@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
 use crate::hook::owners_hook;
-use crate::ref_update::{Outcome, Wish};
+use crate::ref_update::{Outcome, RefUpdate};
 use crate::relay::{self, Pattern};
 use crate::transaction::Transaction;
 use crate::{Git, RefLocks, check_ref_name, flush_changes, pkt_line};
@@ -23,7 +23,7 @@ use crate::{Git, RefLocks, check_ref_name, flush_changes, pkt_line};
 /// Maximum depth of symbolic refs, as in Git.
 const MAX_LINKS: usize = 5;
 /// The placeholder in the file HEAD if refs are not stored as files.
-const ELSEWHERE: &[u8] = b"refs/heads/.invalid";
+const PLACEHOLDER_HEAD: &[u8] = b"refs/heads/.invalid";
 
 /// An observer of ref transactions. It gets the process id, and the changes as lines of `OLD NEW REF`.
 pub trait Witness {
@@ -75,7 +75,7 @@ impl Rules {
         rules
     }
 
-    fn leave(&self, update: &Wish, is_ancestor: impl Fn(&str, &str) -> bool) -> bool {
+    fn leaves_to_git(&self, update: &RefUpdate, is_ancestor: impl Fn(&str, &str) -> bool) -> bool {
         // Git reports the errors for `refs/x` and for deleting a missing ref.
         let has_folder = update.name.strip_prefix(b"refs/").is_some_and(|rest| rest.contains(&b'/'));
         if self.all || !has_folder || update.creates() && update.deletes() {
@@ -84,7 +84,7 @@ impl Rules {
         if !update.name.starts_with(b"refs/heads/") {
             return false;
         }
-        let may_be_head = update.name == self.head || self.head == ELSEWHERE;
+        let may_be_head = update.name == self.head || self.head == PLACEHOLDER_HEAD;
         self.branches
             || update.deletes() && (self.deny_deletes || may_be_head)
             || self.deny_non_fast_forwards
@@ -107,71 +107,72 @@ struct Push<'a> {
     repository: &'a Path,
     /// The folder with the hooks of the repository's owner.
     hooks: &'a Path,
-    witness: &'a mut dyn Witness,
+    observer: &'a mut dyn Witness,
     /// The last printed message.
-    said: String,
+    last_message: String,
 }
 
 impl Push<'_> {
     /// Prints a message for the user, unless it repeats the previous one.
-    fn say(&mut self, message: &str) {
-        if self.said != message {
+    fn print(&mut self, message: &str) {
+        if self.last_message != message {
             eprintln!("{message}");
-            message.clone_into(&mut self.said);
+            message.clone_into(&mut self.last_message);
         }
     }
 
     /// Runs the owner's hook `reference-transaction`, if any. Returns whether it accepts.
-    fn ask_owner(&self, phase: &str, changes: &[u8]) -> bool {
+    fn run_owner_hook(&self, phase: &str, changes: &[u8]) -> bool {
         let Some(hook) = owners_hook(self.hooks, "reference-transaction") else { return true };
         run(Command::new(hook).arg(phase), changes).is_ok_and(|status| status.success())
     }
 
     /// Changes all these refs, or none.
-    fn change(&mut self, updates: &[Wish]) -> Result<(), Refusal> {
-        let transaction = Transaction::prepare(git(self.repository), updates.iter().map(Wish::command));
+    fn change(&mut self, updates: &[RefUpdate]) -> Result<(), Refusal> {
+        let transaction = Transaction::prepare(git(self.repository), updates.iter().map(RefUpdate::command));
         let transaction = transaction.map_err(Refusal::Some)?;
-        let line =
-            |update: &Wish| [update.line(&target(self.repository, &update.name)).as_slice(), b"\n"].concat();
+        let line = |update: &RefUpdate| {
+            [update.line(&target(self.repository, &update.name)).as_slice(), b"\n"].concat()
+        };
         let (process, changes): (u32, Vec<u8>) =
             (transaction.process(), updates.iter().flat_map(line).collect());
-        let refusal = if !self.ask_owner("prepared", &changes) {
+        let refusal = if !self.run_owner_hook("prepared", &changes) {
             Some(Refusal::Some("error: the hook `reference-transaction` refuses the change".to_owned()))
-        } else if let Err(reason) = self.witness.prepared(process, &changes) {
-            self.witness.aborted(process, &changes);
+        } else if let Err(reason) = self.observer.prepared(process, &changes) {
+            self.observer.aborted(process, &changes);
             Some(Refusal::All(reason))
         } else {
             None
         };
         if let Some(refusal) = refusal {
             transaction.abort();
-            self.ask_owner("aborted", &changes);
+            self.run_owner_hook("aborted", &changes);
             return Err(refusal);
         }
         let done = transaction.commit();
-        self.ask_owner(if done.is_ok() { "committed" } else { "aborted" }, &changes);
+        self.run_owner_hook(if done.is_ok() { "committed" } else { "aborted" }, &changes);
         // Flush before notifying the nodes: after a power loss, the refs must not be behind the log.
         let flushed = flush_changes(self.repository, &changes).map_err(|error| format!("error: {error}"));
         // Even a failed commit may have changed some refs, so the nodes must check.
-        self.witness.committed(process, &changes);
+        self.observer.committed(process, &changes);
         done.and(flushed).map_err(Refusal::All)
     }
 
     /// Applies as many updates as possible. A failed transaction is split in half and retried.
-    fn change_most(&mut self, updates: &mut [Wish]) {
+    fn change_bisecting(&mut self, updates: &mut [RefUpdate]) {
         let outcome = match self.change(updates) {
             Ok(()) => Outcome::Changed,
             Err(Refusal::Some(_)) if updates.len() > 1 => {
                 let (some, others) = updates.split_at_mut(updates.len() / 2);
-                self.change_most(some);
-                return self.change_most(others);
+                self.change_bisecting(some);
+                return self.change_bisecting(others);
             }
             Err(Refusal::Some(reason)) => {
-                self.say(&reason);
+                self.print(&reason);
                 Outcome::Refused("failed to update ref".to_owned())
             }
             Err(Refusal::All(reason)) => {
-                self.say(&reason);
+                self.print(&reason);
                 Outcome::Refused("refused by Velo".to_owned())
             }
         };
@@ -179,7 +180,7 @@ impl Push<'_> {
     }
 
     /// Checks the ref name and runs the owner's hook `hook`. Returns the reason for a refusal.
-    fn refuse(&mut self, update: &Wish) -> Option<String> {
+    fn refusal_reason(&mut self, update: &RefUpdate) -> Option<String> {
         let name = String::from_utf8_lossy(&update.name);
         if let Err(reason) = check_ref_name(&name)
             && !update.deletes()
@@ -193,7 +194,7 @@ impl Push<'_> {
     }
 
     /// Decides on all refs of the push.
-    fn take(&mut self, rules: &Rules, updates: &mut [Wish]) {
+    fn process(&mut self, rules: &Rules, updates: &mut [RefUpdate]) {
         let is_ancestor = |old: &str, new: &str| {
             let mut command = git(self.repository);
             command
@@ -202,17 +203,18 @@ impl Push<'_> {
                 .stderr(Stdio::null());
             command.status().is_ok_and(|status| status.success())
         };
-        let left_to_git: Vec<bool> = updates.iter().map(|update| rules.leave(update, is_ancestor)).collect();
+        let left_to_git: Vec<bool> =
+            updates.iter().map(|update| rules.leaves_to_git(update, is_ancestor)).collect();
         let mut accepted = Vec::with_capacity(updates.len());
         for (at, update) in updates.iter_mut().enumerate().filter(|(at, _)| !left_to_git[*at]) {
-            match self.refuse(update) {
+            match self.refusal_reason(update) {
                 Some(reason) => update.outcome = Outcome::Refused(reason),
                 None => accepted.push((at, update.clone())),
             }
         }
-        let (indexes, mut accepted): (Vec<usize>, Vec<Wish>) = accepted.into_iter().unzip();
+        let (indexes, mut accepted): (Vec<usize>, Vec<RefUpdate>) = accepted.into_iter().unzip();
         if !accepted.is_empty() {
-            self.change_most(&mut accepted);
+            self.change_bisecting(&mut accepted);
         }
         indexes.into_iter().zip(accepted).for_each(|(at, update)| updates[at] = update);
     }
@@ -249,13 +251,13 @@ fn target(repository: &Path, name: &[u8]) -> Vec<u8> {
 }
 
 /// Removes the locks that a killed push has left on these refs.
-fn free(repository: &Path, rules: &Rules, updates: &[Wish]) {
+fn remove_stale_locks(repository: &Path, rules: &Rules, updates: &[RefUpdate]) {
     let mut refs: BTreeSet<Vec<u8>> = updates.iter().map(|update| target(repository, &update.name)).collect();
     refs.extend(updates.iter().map(|update| update.name.clone()));
     if refs.contains(&rules.head) {
         refs.insert(b"HEAD".to_vec());
     }
-    if updates.iter().any(Wish::deletes) {
+    if updates.iter().any(RefUpdate::deletes) {
         refs.insert(b"packed-refs".to_vec());
     }
     RefLocks::new(&Git::new(repository)).free(&refs, || {
@@ -278,11 +280,12 @@ pub fn receive(
     let version_line = pkt_line::read_list(input)?.into_iter().next().unwrap_or_default();
     let owners = owners_hook(hooks, "proc-receive");
     // Only the owner's hook needs push options.
-    let with_options = owners.is_some() && pkt_line::has_word(&version_line, b"push-options");
+    let with_options = owners.is_some() && pkt_line::has_capability(&version_line, b"push-options");
     let response = if with_options { &b"version=1\0push-options"[..] } else { b"version=1" };
     pkt_line::write_list(output, [response])?;
     let updates = pkt_line::read_list(input)?;
-    let mut updates: Vec<Wish> = updates.iter().map(|line| Wish::parse(line)).collect::<io::Result<_>>()?;
+    let mut updates: Vec<RefUpdate> =
+        updates.iter().map(|line| RefUpdate::parse(line)).collect::<io::Result<_>>()?;
     let options = if with_options { pkt_line::read_list(input)? } else { Vec::new() };
 
     let mut settings = git(repository);
@@ -293,21 +296,21 @@ pub fn receive(
     rules.branches = fs::read_dir(repository.join("worktrees")).is_ok_and(|mut some| some.next().is_some());
     rules.head = target(repository, b"HEAD");
 
-    free(repository, &rules, &updates);
+    remove_stale_locks(repository, &rules, &updates);
 
     let mut reports = Vec::new();
     if let Some(hook) = owners {
         let patterns: Vec<Pattern> = rules.relayed.iter().map(|text| Pattern::parse(text)).collect();
-        let is_theirs = |update: &Wish| patterns.iter().any(|pattern| pattern.matches(update));
-        let (theirs, others): (Vec<Wish>, Vec<Wish>) = updates.into_iter().partition(is_theirs);
-        reports = relay::ask(&hook, &version_line, &theirs, &options)?;
+        let is_theirs = |update: &RefUpdate| patterns.iter().any(|pattern| pattern.matches(update));
+        let (theirs, others): (Vec<RefUpdate>, Vec<RefUpdate>) = updates.into_iter().partition(is_theirs);
+        reports = relay::run(&hook, &version_line, &theirs, &options)?;
         updates = others;
     }
     // Git applies an atomic push in one transaction, so the nodes are notified only once anyway.
-    if let Some(observer) = observer.filter(|_| !pkt_line::has_word(&version_line, b"atomic")) {
-        Push { repository, hooks, witness: observer, said: String::new() }.take(&rules, &mut updates);
+    if let Some(observer) = observer.filter(|_| !pkt_line::has_capability(&version_line, b"atomic")) {
+        Push { repository, hooks, observer, last_message: String::new() }.process(&rules, &mut updates);
     }
-    for Wish { name, outcome, .. } in &updates {
+    for RefUpdate { name, outcome, .. } in &updates {
         match outcome {
             Outcome::Refused(reason) => {
                 reports.push([b"ng ", name.as_slice(), b" ", reason.as_bytes()].concat())

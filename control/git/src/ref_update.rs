@@ -13,14 +13,14 @@ pub(crate) enum Outcome {
 
 /// One requested ref update of a push.
 #[derive(Debug, Clone)]
-pub(crate) struct Wish {
+pub(crate) struct RefUpdate {
     pub(crate) old: String,
     pub(crate) new: String,
     pub(crate) name: Vec<u8>,
     pub(crate) outcome: Outcome,
 }
 
-impl Wish {
+impl RefUpdate {
     pub(crate) fn parse(line: &[u8]) -> io::Result<Self> {
         let mut words = line.splitn(3, |byte| *byte == b' ');
         let oid = |word: Option<&[u8]>| String::from_utf8(word?.to_vec()).ok().filter(|oid| oid.len() >= 40);

@@ -1,11 +1,13 @@
 //! Reads refs, and converts them to and from their encoding in the log.
 //!
-//! The log maps names, which are UTF-8, to objects. Two kinds of refs do not fit, and are written there as ordinary refs below `refs/velo/`. A node that
-//! does not know these forms keeps them like any other ref.
+//! The log maps names, which are UTF-8, to objects. Two kinds of refs do not fit, and are written there as
+//! ordinary refs below `refs/velo/`. A node that does not know these forms keeps them like any other ref.
 //!
-//! - A name that is not UTF-8 becomes `refs/velo/bytes/` and the name, with `%xx` for `%` and for each byte that is not ASCII.
-//! - A symbolic ref has the object of its target under its own name. In addition, `refs/velo/symbolic/NAME/=/TARGET` points to the empty tree, which
-//!   every repository has. Both names lack their `refs/`.
+//! - A name that is not UTF-8 becomes `refs/velo/bytes/` and the name, with `%xx` for `%` and for each byte
+//!   that is not ASCII.
+//! - A symbolic ref has the object of its target under its own name. In addition,
+//!   `refs/velo/symbolic/NAME/=/TARGET` points to the empty tree, which every repository has. Both names lack
+//!   their `refs/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +17,7 @@ use crate::{Git, GitError, ObjectFormat, Oid, RefChange, Refs, check_ref_name};
 const BYTES: &str = "refs/velo/bytes/";
 const SYMBOLIC: &str = "refs/velo/symbolic/";
 /// Separates a symbolic ref from its target.
-const TO: &str = "/=/";
+const TARGET_SEPARATOR: &str = "/=/";
 /// The empty tree, in both formats of objects.
 const EMPTY_TREE: [&str; 2] = [
     "4b825dc642cb6eb9a060e54bf8d69288fbee4904",
@@ -26,7 +28,7 @@ const EMPTY_TREE: [&str; 2] = [
 const MAX_PATTERNS: usize = 100;
 
 /// Encodes a ref name for the log.
-fn logged_name(name: &[u8]) -> String {
+fn encode_name(name: &[u8]) -> String {
     if let Ok(name) = std::str::from_utf8(name) {
         return name.to_owned();
     }
@@ -41,7 +43,7 @@ fn logged_name(name: &[u8]) -> String {
 }
 
 /// Decodes a ref name of the log.
-pub(crate) fn real_name(logged: &str) -> Vec<u8> {
+pub(crate) fn decode_name(logged: &str) -> Vec<u8> {
     let decoded = logged.strip_prefix(BYTES).and_then(|rest| {
         let mut parts = rest.split('%');
         let mut name = [b"refs/", parts.next()?.as_bytes()].concat();
@@ -52,33 +54,38 @@ pub(crate) fn real_name(logged: &str) -> Vec<u8> {
         Some(name)
     });
     // A non-canonical encoding is taken literally, so that no two names decode to the same ref.
-    decoded.filter(|name| logged_name(name) == logged).unwrap_or_else(|| logged.as_bytes().to_vec())
+    decoded.filter(|name| encode_name(name) == logged).unwrap_or_else(|| logged.as_bytes().to_vec())
 }
 
 /// Returns whether this is the encoding of a name that is not UTF-8.
-fn stands_for_bytes(name: &str) -> bool {
-    name.starts_with(BYTES) && real_name(name) != name.as_bytes()
+fn is_byte_encoded(name: &str) -> bool {
+    name.starts_with(BYTES) && decode_name(name) != name.as_bytes()
 }
 
 /// Returns the entry that marks a ref as symbolic. If it cannot be encoded, the log has only the ref's value.
 fn symbolic_entry(name: &str, target: &str) -> Option<String> {
-    let entry = format!("{SYMBOLIC}{}{TO}{}", name.strip_prefix("refs/")?, target.strip_prefix("refs/")?);
+    let entry = format!(
+        "{SYMBOLIC}{}{TARGET_SEPARATOR}{}",
+        name.strip_prefix("refs/")?,
+        target.strip_prefix("refs/")?
+    );
     let read = symbolic_names(&entry).is_some_and(|read| read == (name.to_owned(), target.to_owned()));
     (read && check_ref_name(&entry).is_ok()).then_some(entry)
 }
 
 /// Decodes such an entry into the symbolic ref and its target.
 pub(crate) fn symbolic_names(entry: &str) -> Option<(String, String)> {
-    let (name, target) = entry.strip_prefix(SYMBOLIC)?.split_once(TO)?;
+    let (name, target) = entry.strip_prefix(SYMBOLIC)?.split_once(TARGET_SEPARATOR)?;
     let (name, target) = (format!("refs/{name}"), format!("refs/{target}"));
     let plain = |name: &str| check_ref_name(name).is_ok() && !name.starts_with("refs/velo/");
-    (!target.contains(TO) && name != target && plain(&name) && plain(&target)).then_some((name, target))
+    (!target.contains(TARGET_SEPARATOR) && name != target && plain(&name) && plain(&target))
+        .then_some((name, target))
 }
 
 /// Returns whether only nodes may write this ref: all below `refs/velo/`, except encoded names that are not
 /// UTF-8.
 pub fn is_reserved(name: &str) -> bool {
-    name.starts_with("refs/velo/") && !stands_for_bytes(name)
+    name.starts_with("refs/velo/") && !is_byte_encoded(name)
 }
 
 /// The symbolic refs that a log has, with their targets.
@@ -113,7 +120,7 @@ pub fn changes_in_text(lines: &[u8]) -> String {
         let (old, new, name) = (words.next(), words.next(), words.next());
         let values = [old, new].map(|value| String::from_utf8_lossy(value.unwrap_or_default()).into_owned());
         match name {
-            Some(name) => format!("{} {} {}\n", values[0], values[1], logged_name(name)),
+            Some(name) => format!("{} {} {}\n", values[0], values[1], encode_name(name)),
             None => String::new(),
         }
     };
@@ -122,7 +129,7 @@ pub fn changes_in_text(lines: &[u8]) -> String {
 
 /// The refs as stored in a repository.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct StoredRefs {
     /// Their values, by encoded name.
     pub(crate) refs: Refs,
     /// Those that are symbolic, and their targets.
@@ -131,7 +138,7 @@ pub(crate) struct Found {
     pub(crate) entries: Refs,
 }
 
-impl Found {
+impl StoredRefs {
     fn parse(output: &[u8]) -> Result<Self, String> {
         let mut found = Self::default();
         for line in output.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
@@ -140,8 +147,8 @@ impl Found {
             let oid = words.next().and_then(|oid| std::str::from_utf8(oid).ok()?.parse::<Oid>().ok());
             let (oid, name) = oid.zip(words.next()).ok_or_else(wrong)?;
             let utf8 = std::str::from_utf8(name).is_ok();
-            let name = logged_name(name);
-            if utf8 && (stands_for_bytes(&name) || symbolic_names(&name).is_some()) {
+            let name = encode_name(name);
+            if utf8 && (is_byte_encoded(&name) || symbolic_names(&name).is_some()) {
                 found.entries.insert(name, oid);
                 continue;
             }
@@ -163,7 +170,7 @@ impl Found {
                 refs.insert(entry, empty_tree(format));
             }
         }
-        let values = self.entries.into_iter().filter(|(name, _)| stands_for_bytes(name));
+        let values = self.entries.into_iter().filter(|(name, _)| is_byte_encoded(name));
         values.into_iter().for_each(|(name, oid)| _ = refs.entry(name).or_insert(oid));
         refs
     }
@@ -196,19 +203,20 @@ impl Git {
     }
 
     /// Looks refs up: at least those with these names.
-    pub(crate) fn find_refs(&self, names: Option<&[&str]>) -> Result<Found, GitError> {
+    pub(crate) fn find_refs(&self, names: Option<&[&str]>) -> Result<StoredRefs, GitError> {
         if names.is_some_and(<[&str]>::is_empty) {
-            return Ok(Found::default());
+            return Ok(StoredRefs::default());
         }
         let mut arguments = vec!["for-each-ref", "--format=%(objectname) %(refname) %(symref)"];
         // Encoded names cannot be used as patterns, so all refs are listed.
         let patterns = names.filter(|names| names.len() <= MAX_PATTERNS);
         let patterns = patterns.filter(|names| {
-            names.iter().all(|name| !stands_for_bytes(name) && symbolic_names(name).is_none())
+            names.iter().all(|name| !is_byte_encoded(name) && symbolic_names(name).is_none())
         });
         arguments.extend(patterns.unwrap_or_default());
         let output = self.run(&arguments, Input::Nothing)?;
-        Found::parse(&output).map_err(|line| self.unfit(format!("`git for-each-ref` printed {line:?}")))
+        StoredRefs::parse(&output)
+            .map_err(|line| self.unusable(format!("`git for-each-ref` printed {line:?}")))
     }
 }
 
@@ -219,12 +227,12 @@ mod tests {
     #[test]
     fn names_that_are_not_utf8_have_one_form_in_the_log() {
         for name in [&b"refs/heads/caf\xe9"[..], b"refs/heads/100%\xff/x", b"refs/tags/\x80"] {
-            let logged = logged_name(name);
+            let logged = encode_name(name);
             assert_eq!(check_ref_name(&logged), Ok(()), "{logged}");
-            assert_eq!(real_name(&logged), name);
+            assert_eq!(decode_name(&logged), name);
             assert!(!is_reserved(&logged));
         }
-        assert_eq!(logged_name(b"refs/heads/caf\xe9"), "refs/velo/bytes/heads/caf%e9");
+        assert_eq!(encode_name(b"refs/heads/caf\xe9"), "refs/velo/bytes/heads/caf%e9");
         // These are taken literally: UTF-8 names, non-canonical encodings, and path traversal.
         for name in [
             "refs/heads/café",
@@ -236,7 +244,7 @@ mod tests {
             "refs/velo/bytes/heads/a%é",
             "refs/velo/bytes/heads/a%",
         ] {
-            assert_eq!(real_name(name), name.as_bytes());
+            assert_eq!(decode_name(name), name.as_bytes());
         }
         assert!(is_reserved("refs/velo/conflict/x") && is_reserved("refs/velo/bytes/x"));
     }

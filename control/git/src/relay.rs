@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::pkt_line;
-use crate::ref_update::Wish;
+use crate::ref_update::RefUpdate;
 
 /// A value of `receive.procReceiveRefs`.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl Pattern {
         Self { prefix, created: has('a'), deleted: has('d'), modified: has('m'), negative: has('!') }
     }
 
-    pub(crate) fn matches(&self, update: &Wish) -> bool {
+    pub(crate) fn matches(&self, update: &RefUpdate) -> bool {
         let applies = match (update.creates(), update.deletes()) {
             (true, _) => self.created,
             (_, true) => self.deleted,
@@ -38,10 +38,10 @@ impl Pattern {
 }
 
 /// Runs the owner's hook, and returns its report.
-pub(crate) fn ask(
+pub(crate) fn run(
     hook: &Path,
     version_line: &[u8],
-    updates: &[Wish],
+    updates: &[RefUpdate],
     options: &[Vec<u8>],
 ) -> io::Result<Vec<Vec<u8>>> {
     if updates.is_empty() {
@@ -51,7 +51,7 @@ pub(crate) fn ask(
     let (mut stdin, mut stdout) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
     pkt_line::write_list(&mut stdin, [version_line])?;
     let response = pkt_line::read_list(&mut stdout)?;
-    let wants_options = response.iter().any(|line| pkt_line::has_word(line, b"push-options"));
+    let wants_options = response.iter().any(|line| pkt_line::has_capability(line, b"push-options"));
     let lines: Vec<Vec<u8>> = updates.iter().map(|update| update.line(update.name())).collect();
     pkt_line::write_list(&mut stdin, lines.iter().map(Vec::as_slice))?;
     if wants_options {

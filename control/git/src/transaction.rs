@@ -4,14 +4,15 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::thread::JoinHandle;
 
-use crate::git::last_words;
+use crate::git::stderr_tail;
 
-/// A process of Git that holds the locks of all refs that it is to change. If it is dropped, or this process ends, nothing is changed.
+/// A process of Git that holds the locks of all refs that it is to change. If it is dropped, or this process
+/// ends, nothing is changed.
 pub(crate) struct Transaction {
     child: Child,
-    words: BufWriter<ChildStdin>,
-    answers: BufReader<ChildStdout>,
-    said: JoinHandle<String>,
+    stdin: BufWriter<ChildStdin>,
+    stdout: BufReader<ChildStdout>,
+    stderr: JoinHandle<String>,
 }
 
 impl Transaction {
@@ -26,14 +27,14 @@ impl Transaction {
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (stdin, stdout, stderr) =
             (stdin.expect("a pipe"), stdout.expect("a pipe"), stderr.expect("a pipe"));
-        let message = std::thread::spawn(move || last_words(stderr));
+        let message = std::thread::spawn(move || stderr_tail(stderr));
         let mut transaction =
-            Self { child, words: BufWriter::new(stdin), answers: BufReader::new(stdout), said: message };
+            Self { child, stdin: BufWriter::new(stdin), stdout: BufReader::new(stdout), stderr: message };
         let written: io::Result<()> = std::iter::once(b"start\n".to_vec())
             .chain(commands)
-            .try_for_each(|command| transaction.words.write_all(&command));
+            .try_for_each(|command| transaction.stdin.write_all(&command));
         // If Git has stopped reading, its stderr has the reason.
-        if written.is_ok() && transaction.ask("prepare") { Ok(transaction) } else { Err(transaction.end()) }
+        if written.is_ok() && transaction.send("prepare") { Ok(transaction) } else { Err(transaction.end()) }
     }
 
     /// The process that holds the locks.
@@ -46,22 +47,22 @@ impl Transaction {
     /// # Errors
     /// Git's message. Some refs may have been changed.
     pub(crate) fn commit(mut self) -> Result<(), String> {
-        let done = self.ask("commit");
+        let done = self.send("commit");
         let message = self.end();
         if done { Ok(()) } else { Err(message) }
     }
 
     /// Changes nothing, and releases the locks.
     pub(crate) fn abort(mut self) {
-        self.ask("abort");
+        self.send("abort");
         self.end();
     }
 
     /// Sends a command, and returns whether Git confirms it.
-    fn ask(&mut self, command: &str) -> bool {
-        let written = writeln!(self.words, "{command}").and_then(|()| self.words.flush());
+    fn send(&mut self, command: &str) -> bool {
+        let written = writeln!(self.stdin, "{command}").and_then(|()| self.stdin.flush());
         let (done, mut line) = (format!("{command}: ok\n"), String::new());
-        while written.is_ok() && self.answers.read_line(&mut line).is_ok_and(|read| read > 0) {
+        while written.is_ok() && self.stdout.read_line(&mut line).is_ok_and(|read| read > 0) {
             if line == done {
                 return true;
             }
@@ -72,7 +73,7 @@ impl Transaction {
 
     /// Ends the process, and returns its error message.
     fn end(self) -> String {
-        let Self { mut child, words: stdin, said: message, .. } = self;
+        let Self { mut child, stdin, stderr: message, .. } = self;
         // Do not flush: Git could mistake a partial command for a complete one.
         drop(stdin.into_parts());
         let status = child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());

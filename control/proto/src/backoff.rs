@@ -5,20 +5,20 @@ use std::time::Duration;
 /// A delay that doubles with each attempt, up to a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    first: Duration,
+    initial: Duration,
     next: Duration,
-    longest: Duration,
+    max: Duration,
 }
 
 impl Backoff {
     /// Creates a backoff with an initial and a maximum delay.
     pub const fn new(initial: Duration, max: Duration) -> Self {
-        Self { first: initial, next: initial, longest: max }
+        Self { initial, next: initial, max }
     }
 
     /// Returns to the initial delay.
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.next = self.initial;
     }
 
     /// Returns the next delay without advancing.
@@ -28,13 +28,13 @@ impl Backoff {
 
     /// Returns the next delay and advances.
     pub fn pause(&mut self) -> Duration {
-        self.pause_within(self.longest)
+        self.pause_within(self.max)
     }
 
     /// Like [`Backoff::pause`], but limits this delay to `limit`.
     pub fn pause_within(&mut self, limit: Duration) -> Duration {
         let pause = self.next.min(limit);
-        self.next = (pause * 2).min(self.longest);
+        self.next = (pause * 2).min(self.max);
         pause
     }
 }

@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use crate::readers::Key;
 
 /// Time for which a redirect URL is shared. The hub signs them for an hour.
-const ADDRESS_LASTS: Duration = Duration::from_secs(15 * 60);
+const URL_LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// Time for which other members wait for one member's request to the hub.
-const ANSWER_TAKES: Duration = Duration::from_secs(10);
+const HUB_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Their polling interval.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of tracked files, and of accounts.
-const MOST: usize = 4096;
+const MAX_ENTRIES: usize = 4096;
 
 /// A request to the member that tracks an account.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,24 +79,24 @@ pub enum HubResponse {
 
 #[derive(Debug, Clone, Copy)]
 struct Account {
-    left: u64,
+    remaining: u64,
     until: Instant,
 }
 
 #[derive(Debug, Clone)]
 enum File {
     /// A member is querying the hub.
-    Asked(Instant),
+    Requested(Instant),
     /// The hub sends it itself.
     Hub(Instant),
-    At(Instant, String),
+    Redirect(Instant, String),
 }
 
 impl File {
     fn is_current(&self, now: Instant) -> bool {
         let (since, lifetime) = match self {
-            Self::Asked(since) => (since, ANSWER_TAKES),
-            Self::Hub(since) | Self::At(since, _) => (since, ADDRESS_LASTS),
+            Self::Requested(since) => (since, HUB_RESPONSE_TIMEOUT),
+            Self::Hub(since) | Self::Redirect(since, _) => (since, URL_LIFETIME),
         };
         now.duration_since(*since) < lifetime
     }
@@ -112,30 +112,31 @@ pub struct Budget {
 impl Budget {
     /// Handles a member's request.
     pub fn answer(&mut self, now: Instant, request: HubRequest) -> HubResponse {
-        if self.files.len() >= MOST {
+        if self.files.len() >= MAX_ENTRIES {
             self.files.retain(|_, file| file.is_current(now));
         }
-        if self.accounts.len() >= MOST {
+        if self.accounts.len() >= MAX_ENTRIES {
             self.accounts.retain(|_, account| account.until > now);
         }
         match request {
-            HubRequest::Turn { account, file, refused } => self.turn(now, account, file, refused),
+            HubRequest::Turn { account, file, refused } => self.permit(now, account, file, refused),
             HubRequest::Heard { account, file, place: location, allows: rate_limit } => {
                 let state = match location {
                     HubLocation::Unknown => None,
                     HubLocation::Hub => Some(File::Hub(now)),
-                    HubLocation::Elsewhere(address) => Some(File::At(now, address)),
+                    HubLocation::Elsewhere(address) => Some(File::Redirect(now, address)),
                 };
-                match state.filter(|_| self.files.len() < MOST) {
+                match state.filter(|_| self.files.len() < MAX_ENTRIES) {
                     Some(state) => _ = self.files.insert((account, file), state),
                     None => _ = self.files.remove(&(account, file)),
                 }
-                if let Some((left, ms)) = rate_limit.filter(|_| self.accounts.len() < MOST) {
+                if let Some((left, ms)) = rate_limit.filter(|_| self.accounts.len() < MAX_ENTRIES) {
                     let until = now + Duration::from_millis(ms.min(3_600_000));
-                    let known = self.accounts.entry(account).or_insert(Account { left, until });
+                    let known = self.accounts.entry(account).or_insert(Account { remaining: left, until });
                     // Reports may be reordered, so the budget only decreases within a period.
                     let is_same = known.until > now && known.until + Duration::from_secs(2) > until;
-                    *known = Account { left: if is_same { left.min(known.left) } else { left }, until };
+                    *known =
+                        Account { remaining: if is_same { left.min(known.remaining) } else { left }, until };
                 }
                 HubResponse::Noted
             }
@@ -145,25 +146,27 @@ impl Budget {
         }
     }
 
-    fn turn(&mut self, now: Instant, account: Key, file: Key, refused: Option<Key>) -> HubResponse {
+    fn permit(&mut self, now: Instant, account: Key, file: Key, refused: Option<Key>) -> HubResponse {
         match self.files.get(&(account, file)).filter(|file| file.is_current(now)) {
-            Some(File::At(_, address)) if refused != Some(*blake3::hash(address.as_bytes()).as_bytes()) => {
+            Some(File::Redirect(_, address))
+                if refused != Some(*blake3::hash(address.as_bytes()).as_bytes()) =>
+            {
                 return HubResponse::At(address.clone());
             }
-            Some(File::Asked(_)) => return HubResponse::Soon(ASK_AGAIN.as_millis() as u64),
+            Some(File::Requested(_)) => return HubResponse::Soon(POLL_INTERVAL.as_millis() as u64),
             _ => {}
         }
         if let Some(known) = self.accounts.get_mut(&account).filter(|known| known.until > now) {
-            match known.left.checked_sub(1) {
-                Some(left) => known.left = left,
+            match known.remaining.checked_sub(1) {
+                Some(left) => known.remaining = left,
                 None => {
                     return HubResponse::Later((known.until.duration_since(now).as_millis() as u64).max(1));
                 }
             }
         }
         let is_at_hub = matches!(self.files.get(&(account, file)), Some(File::Hub(_)));
-        if !is_at_hub && self.files.len() < MOST {
-            self.files.insert((account, file), File::Asked(now));
+        if !is_at_hub && self.files.len() < MAX_ENTRIES {
+            self.files.insert((account, file), File::Requested(now));
         }
         HubResponse::Go
     }
@@ -175,30 +178,34 @@ mod tests {
 
     const ACCOUNT: Key = [1; 32];
 
-    fn turn(file: u8) -> HubRequest {
+    fn permit(file: u8) -> HubRequest {
         HubRequest::Turn { account: ACCOUNT, file: [file; 32], refused: None }
     }
 
-    fn heard(file: u8, location: HubLocation, rate_limit: Option<(u64, u64)>) -> HubRequest {
+    fn report(file: u8, location: HubLocation, rate_limit: Option<(u64, u64)>) -> HubRequest {
         HubRequest::Heard { account: ACCOUNT, file: [file; 32], place: location, allows: rate_limit }
     }
 
     #[test]
     fn one_member_asks_for_a_file_and_the_others_get_its_address() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.answer(now, turn(1)), HubResponse::Go);
-        assert_eq!(budget.answer(now, turn(1)), HubResponse::Soon(100));
-        assert_eq!(budget.answer(now + ANSWER_TAKES, turn(1)), HubResponse::Go, "the first has died");
+        assert_eq!(budget.answer(now, permit(1)), HubResponse::Go);
+        assert_eq!(budget.answer(now, permit(1)), HubResponse::Soon(100));
+        assert_eq!(
+            budget.answer(now + HUB_RESPONSE_TIMEOUT, permit(1)),
+            HubResponse::Go,
+            "the first has died"
+        );
         let at = |url: &str| HubLocation::Elsewhere(url.to_owned());
-        budget.answer(now, heard(1, at("a"), None));
-        assert_eq!(budget.answer(now, turn(1)), HubResponse::At("a".to_owned()));
+        budget.answer(now, report(1, at("a"), None));
+        assert_eq!(budget.answer(now, permit(1)), HubResponse::At("a".to_owned()));
         // The URL has expired. The first member to notice gets a new one, which the others reuse.
         let refused = Some(*blake3::hash(b"a").as_bytes());
         let again = HubRequest::Turn { account: ACCOUNT, file: [1; 32], refused };
         assert_eq!(budget.answer(now, again.clone()), HubResponse::Go);
-        budget.answer(now, heard(1, at("b"), None));
+        budget.answer(now, report(1, at("b"), None));
         assert_eq!(budget.answer(now, again), HubResponse::At("b".to_owned()));
-        assert_eq!(budget.answer(now + ADDRESS_LASTS, turn(1)), HubResponse::Go);
+        assert_eq!(budget.answer(now + URL_LIFETIME, permit(1)), HubResponse::Go);
         // URLs are not shared between tokens.
         let other = HubRequest::Turn { account: [2; 32], file: [1; 32], refused: None };
         assert_eq!(budget.answer(now, other), HubResponse::Go);
@@ -207,23 +214,23 @@ mod tests {
     #[test]
     fn a_hub_that_sends_files_itself_is_asked_by_all_at_once() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.answer(now, turn(1)), HubResponse::Go);
-        budget.answer(now, heard(1, HubLocation::Hub, None));
-        assert_eq!([(); 3].map(|()| budget.answer(now, turn(1))), [(); 3].map(|()| HubResponse::Go));
+        assert_eq!(budget.answer(now, permit(1)), HubResponse::Go);
+        budget.answer(now, report(1, HubLocation::Hub, None));
+        assert_eq!([(); 3].map(|()| budget.answer(now, permit(1))), [(); 3].map(|()| HubResponse::Go));
     }
 
     #[test]
     fn requests_stay_within_the_rate_limit() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        budget.answer(now, heard(0, HubLocation::Unknown, Some((2, 5000))));
-        budget.answer(now, heard(0, HubLocation::Unknown, Some((9, 5000))));
-        let responses = [1, 2, 3].map(|file| budget.answer(now, turn(file)));
+        budget.answer(now, report(0, HubLocation::Unknown, Some((2, 5000))));
+        budget.answer(now, report(0, HubLocation::Unknown, Some((9, 5000))));
+        let responses = [1, 2, 3].map(|file| budget.answer(now, permit(file)));
         assert_eq!(responses, [HubResponse::Go, HubResponse::Go, HubResponse::Later(5000)]);
-        assert_eq!(budget.answer(now + Duration::from_secs(5), turn(3)), HubResponse::Go);
+        assert_eq!(budget.answer(now + Duration::from_secs(5), permit(3)), HubResponse::Go);
         let later = now + Duration::from_secs(9);
-        budget.answer(later, heard(0, HubLocation::Unknown, Some((0, 2000))));
-        assert_eq!(budget.answer(later, turn(4)), HubResponse::Later(2000));
-        budget.answer(later + Duration::from_secs(3), heard(0, HubLocation::Unknown, Some((100, 300_000))));
-        assert_eq!(budget.answer(later + Duration::from_secs(3), turn(4)), HubResponse::Go);
+        budget.answer(later, report(0, HubLocation::Unknown, Some((0, 2000))));
+        assert_eq!(budget.answer(later, permit(4)), HubResponse::Later(2000));
+        budget.answer(later + Duration::from_secs(3), report(0, HubLocation::Unknown, Some((100, 300_000))));
+        assert_eq!(budget.answer(later + Duration::from_secs(3), permit(4)), HubResponse::Go);
     }
 }

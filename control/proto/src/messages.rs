@@ -1,4 +1,5 @@
-//! The messages between control services: one [`PeerRequest`] is answered by one [`PeerResponse`]. The sessions of velod carry them as calls.
+//! The messages between control services: one [`PeerRequest`] is answered by one [`PeerResponse`]. The
+//! sessions of velod carry them as calls.
 //!
 //! A message is a version byte followed by `postcard`. velod limits it to 4 MiB. The session's certificate
 //! identifies the sender. Data that nodes forward (records, names, keys, lists) has its own signature.
@@ -48,7 +49,8 @@ pub const MAX_URL_BYTES: usize = 16 << 10;
 pub enum PeerRequest {
     /// Starts anti-entropy with a summary of the caller's state. [`PeerResponse::Sync`].
     Sync(Box<Knowledge>),
-    /// One page of the names that the caller knows, after `after` (all to the end, if `last`). [`PeerResponse::Names`].
+    /// One page of the names that the caller knows, after `after` (all to the end, if `last`).
+    /// [`PeerResponse::Names`].
     Names {
         /// Begin after this name.
         after: Option<RefName>,
@@ -86,7 +88,8 @@ pub enum PeerRequest {
         /// The size of each.
         size_bytes: u64,
     },
-    /// An [`Announcement`](crate::directory::Announcement) of what the caller holds. [`PeerResponse::Done`], or [`PeerResponse::Later`].
+    /// An [`Announcement`](crate::directory::Announcement) of what the caller holds. [`PeerResponse::Done`],
+    /// or [`PeerResponse::Later`].
     Announce(Signed),
     /// Looks up keys in the callee's index. [`PeerResponse::Named`].
     Find {
@@ -201,7 +204,7 @@ pub struct Holding {
 pub struct Named {
     nodes: Vec<NodeId>,
     /// For each key, indexes into `nodes`.
-    of: Vec<Vec<u16>>,
+    lists: Vec<Vec<u16>>,
 }
 
 impl Named {
@@ -216,7 +219,7 @@ impl Named {
             u16::try_from(index).ok()
         };
         let indexes = nodes.iter().filter_map(index).collect();
-        self.of.push(indexes);
+        self.lists.push(indexes);
     }
 
     /// Returns the distinct members of all lists.
@@ -229,7 +232,7 @@ impl Named {
         let named = move |indexes: &'a Vec<u16>| {
             indexes.iter().take(max).filter_map(|index| self.nodes.get(usize::from(*index)))
         };
-        keys.iter().zip(&self.of).flat_map(move |(key, indexes)| named(indexes).map(|node| (*key, *node)))
+        keys.iter().zip(&self.lists).flat_map(move |(key, indexes)| named(indexes).map(|node| (*key, *node)))
     }
 }
 

@@ -33,18 +33,18 @@ pub const LOOK_AGAIN: Duration = Duration::from_secs(3);
 /// Time without progress after which the next reader takes over. It exceeds an origin's time to first byte.
 pub const TAKE_OVER: Duration = Duration::from_secs(75);
 /// Number of consecutive missing responses after which the next reader takes over.
-const SILENCES: u32 = 2;
+const MAX_TIMEOUTS: u32 = 2;
 /// Maximum number of readers to try.
-const MOST_READERS: usize = 8;
+const MAX_READERS: usize = 8;
 /// Number of failed readers after which the read fails. Others would hardly do better.
-const MOST_FAILURES: usize = 2;
+const MAX_FAILURES: usize = 2;
 /// Number of readers without access after which the requester tries itself. If it has no access either, the
 /// read fails.
-const MOST_REFUSALS: usize = 3;
+const MAX_REFUSALS: usize = 3;
 /// Minimum and maximum polling interval. It doubles until the reader's rate gives an estimate.
-const PAUSES: [Duration; 2] = [Duration::from_millis(15), Duration::from_millis(500)];
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(15), Duration::from_millis(500)];
 /// A second node checks one in this many ranges.
-const SECOND_LOOK: u64 = 100;
+const SPOT_CHECK_RATIO: u64 = 100;
 
 /// Returns the segment size for a file. It affects the keys of segments, so all nodes must agree on it.
 pub fn segment_bytes(size_bytes: u64) -> u64 {
@@ -92,17 +92,17 @@ pub enum Step {
 #[derive(Debug)]
 pub struct Following {
     order: Vec<NodeId>,
-    at: usize,
+    current: usize,
     size_bytes: u64,
     /// The requester, if it can read the file itself.
-    own: Option<NodeId>,
+    requester: Option<NodeId>,
     failures: usize,
     refusals: usize,
-    silences: u32,
-    pauses: Backoff,
+    timeouts: u32,
+    backoff: Backoff,
     /// The current reader's progress: whether it has started, and its byte count. `since` is the time of its
     /// last progress.
-    came: Option<(bool, u64)>,
+    progress: Option<(bool, u64)>,
     since: Instant,
     /// Time and byte count of its first report of reading.
     first: Option<(Instant, u64)>,
@@ -114,14 +114,14 @@ impl Following {
     pub fn new(now: Instant, key: &Key, size_bytes: u64, nodes: Vec<NodeId>) -> Self {
         Self {
             order: in_order(key, nodes),
-            at: 0,
+            current: 0,
             size_bytes,
-            own: None,
+            requester: None,
             failures: 0,
             refusals: 0,
-            silences: 0,
-            pauses: Backoff::new(PAUSES[0], PAUSES[1]),
-            came: None,
+            timeouts: 0,
+            backoff: Backoff::new(POLL_INTERVALS[0], POLL_INTERVALS[1]),
+            progress: None,
             since: now,
             first: None,
         }
@@ -129,17 +129,17 @@ impl Following {
 
     /// Declares that the requester has access, so that it takes over early if others have none.
     pub fn asked_by(self, own: NodeId) -> Self {
-        Self { own: Some(own), ..self }
+        Self { requester: Some(own), ..self }
     }
 
     /// Returns the current reader.
     pub fn reader(&self) -> NodeId {
-        self.order[self.at]
+        self.order[self.current]
     }
 
     /// Handles the result of a poll.
     pub fn heard(&mut self, now: Instant, state: Said) -> Step {
-        self.silences = if state == Said::Nothing { self.silences + 1 } else { 0 };
+        self.timeouts = if state == Said::Nothing { self.timeouts + 1 } else { 0 };
         let progress = match state {
             Said::Reading(bytes) => Some((true, bytes)),
             Said::Queued(bytes) => Some((false, bytes)),
@@ -150,7 +150,7 @@ impl Following {
             }
             Said::Refused => {
                 self.refusals += 1;
-                if self.refusals >= MOST_REFUSALS {
+                if self.refusals >= MAX_REFUSALS {
                     self.put_own_next();
                 }
                 return self.next(now);
@@ -160,20 +160,20 @@ impl Following {
                 return self.next(now);
             }
         };
-        if progress > self.came {
-            (self.came, self.since) = (progress, now);
+        if progress > self.progress {
+            (self.progress, self.since) = (progress, now);
         }
-        if self.silences >= SILENCES || now.duration_since(self.since) >= TAKE_OVER {
+        if self.timeouts >= MAX_TIMEOUTS || now.duration_since(self.since) >= TAKE_OVER {
             return self.next(now);
         }
-        if let Some(left) = self.left(now, state) {
-            return Step::PeerRequest((left / 2).clamp(PAUSES[0], PAUSES[1]));
+        if let Some(left) = self.time_remaining(now, state) {
+            return Step::PeerRequest((left / 2).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]));
         }
-        Step::PeerRequest(self.pauses.pause())
+        Step::PeerRequest(self.backoff.pause())
     }
 
     /// Estimates the remaining time from the reader's rate.
-    fn left(&mut self, now: Instant, state: Said) -> Option<Duration> {
+    fn time_remaining(&mut self, now: Instant, state: Said) -> Option<Duration> {
         let Said::Reading(bytes) = state else { return None };
         let (at, before) = *self.first.get_or_insert((now, bytes));
         let rate = bytes.checked_sub(before).filter(|progress| *progress > 0)? as f64
@@ -183,20 +183,20 @@ impl Following {
     }
 
     fn put_own_next(&mut self) {
-        let after = &mut self.order[self.at + 1..];
-        if let Some(index) = after.iter().position(|node| Some(*node) == self.own) {
+        let after = &mut self.order[self.current + 1..];
+        if let Some(index) = after.iter().position(|node| Some(*node) == self.requester) {
             after[..=index].rotate_right(1);
         }
     }
 
     fn next(&mut self, now: Instant) -> Step {
-        let max = self.order.len().min(MOST_READERS + self.refusals);
-        if self.failures >= MOST_FAILURES || self.refusals > MOST_REFUSALS || self.at + 1 >= max {
+        let max = self.order.len().min(MAX_READERS + self.refusals);
+        if self.failures >= MAX_FAILURES || self.refusals > MAX_REFUSALS || self.current + 1 >= max {
             return Step::GiveUp;
         }
-        self.at += 1;
-        (self.silences, self.came, self.since, self.first) = (0, None, now, None);
-        self.pauses.reset();
+        self.current += 1;
+        (self.timeouts, self.progress, self.since, self.first) = (0, None, now, None);
+        self.backoff.reset();
         Step::PeerRequest(Duration::ZERO)
     }
 }
@@ -214,7 +214,7 @@ impl SecondLook {
         let (mut at, mut chosen) = (0, Vec::new());
         loop {
             if self.until == 0 {
-                self.until = 1 + random() % (2 * SECOND_LOOK - 1);
+                self.until = 1 + random() % (2 * SPOT_CHECK_RATIO - 1);
             }
             if at + self.until > ranges {
                 self.until -= ranges - at;
@@ -258,7 +258,7 @@ mod tests {
             now += Duration::from_secs(seconds);
             (tracker.heard(now, state), tracker.reader())
         };
-        assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(PAUSES[0]), order[0]));
+        assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(POLL_INTERVALS[0]), order[0]));
         assert_eq!(after(0, Said::Busy).1, order[0]);
         assert_eq!(after(0, Said::Nothing).1, order[0], "not one after the other");
         assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(Duration::ZERO), order[1]));
@@ -312,9 +312,9 @@ mod tests {
         let now = Instant::now();
         let mut tracker = Following::new(now, &[7; 32], 1000, nodes());
         let mut after = |ms, bytes| tracker.heard(now + Duration::from_millis(ms), Said::Reading(bytes));
-        assert_eq!(after(0, 0), Step::PeerRequest(PAUSES[0]));
+        assert_eq!(after(0, 0), Step::PeerRequest(POLL_INTERVALS[0]));
         assert_eq!(after(100, 200), Step::PeerRequest(Duration::from_millis(200)), "it needs 400 more");
-        assert_eq!(after(490, 980), Step::PeerRequest(PAUSES[0]));
+        assert_eq!(after(490, 980), Step::PeerRequest(POLL_INTERVALS[0]));
     }
 
     #[test]

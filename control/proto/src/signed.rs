@@ -1,7 +1,7 @@
 //! Statements with the signature of the node (or the authority) that made them.
 //!
-//! The signature covers `DOMAIN ‖ 0 ‖ body`, so a statement of one kind cannot pass for another. The body is stored as received, so a node
-//! forwards it byte for byte.
+//! The signature covers `DOMAIN ‖ 0 ‖ body`, so a statement of one kind cannot pass for another. The body is
+//! stored as received, so a node forwards it byte for byte.
 
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -65,7 +65,8 @@ impl Signer {
 
     /// Derives a deterministic secret for `purpose` from the private key.
     pub fn secret(&self, purpose: &str) -> [u8; 32] {
-        // A signature of ed25519 depends on nothing but the key and the message; this one never leaves the process.
+        // A signature of ed25519 depends on nothing but the key and the message; this one never leaves the
+        // process.
         let signature = self.0.sign(&message("velo/secret/1", purpose.as_bytes()));
         blake3::derive_key("velo 2026-12 secret of a node", signature.as_ref())
     }

@@ -33,7 +33,7 @@ impl Reach {
         let peer = peer.copied().unwrap_or_else(|| SocketAddr::from(([192, 0, 2, 1], 9)));
         let routes = || std::fs::read_to_string("/proc/net/route").unwrap_or_default();
         // An isolated network has no default route.
-        let found = own_address(peer).or_else(|| own_address((a_neighbour(&routes())?, 9).into()));
+        let found = own_address(peer).or_else(|| own_address((local_network_address(&routes())?, 9).into()));
         Self { configured: configured.to_vec(), outward: found.unwrap_or(Ipv4Addr::LOCALHOST.into()) }
     }
 
@@ -63,7 +63,7 @@ fn own_address(peer: SocketAddr) -> Option<IpAddr> {
 }
 
 /// An address in the first network that this host is in, from the text of `/proc/net/route`.
-fn a_neighbour(routes: &str) -> Option<Ipv4Addr> {
+fn local_network_address(routes: &str) -> Option<Ipv4Addr> {
     let networks = routes.lines().skip(1).filter_map(|line| {
         let number = |field: &str| u32::from_str_radix(field, 16).ok().map(u32::from_be);
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -92,8 +92,8 @@ mod tests {
     fn an_address_is_found_without_a_default_route() {
         let head = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
         let routes = format!("{head}eth0\t00000000\t0100000A\t0003\nhost0\t00004F0A\t00000000\t0001\n");
-        assert_eq!(a_neighbour(&routes), Some([10, 79, 0, 1].into()));
-        assert_eq!(a_neighbour(head), None);
+        assert_eq!(local_network_address(&routes), Some([10, 79, 0, 1].into()));
+        assert_eq!(local_network_address(head), None);
     }
 
     #[test]

@@ -21,17 +21,18 @@ use crate::cluster::identity::{Identity, own_certificate, validity_ms};
 use crate::now_ms;
 use crate::peers::CALL_TIMEOUT;
 
-const MAX_TOKEN_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
+const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Interval of the renewal check. One long sleep would miss the weeks for which a machine was suspended.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a failed renewal, and the shorter delay without a valid certificate.
-const RENEW_AGAIN: Duration = Duration::from_secs(60);
-const RENEW_EXPIRED: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Remaining validity below which a node accepts a certificate that is not valid yet: 5 days.
 const LAST_RESORT_MS: u64 = 5 * 24 * 3600 * 1000;
 /// Timeout for renewing an expired certificate.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// In place of [`JOIN_VERSION`] in a request whose body is a [`Renewal`]. Releases that do not know it refuse it by its number.
+/// In place of [`JOIN_VERSION`] in a request whose body is a [`Renewal`]. Releases that do not know it refuse
+/// it by its number.
 const RENEWAL_VERSION: u32 = 2;
 
 /// The request to renew an expired certificate.
@@ -44,7 +45,7 @@ struct Renewal {
 }
 
 /// Maximum number of members in a join response.
-const MOST_SEEDS: usize = 16;
+const MAX_SEEDS: usize = 16;
 
 /// Admits and revokes nodes, and renews this node's certificate.
 pub(crate) struct Admission {
@@ -99,7 +100,7 @@ impl Admission {
     pub(crate) fn make_token(&self, uses: u32, lifetime: Duration) -> Result<Token, AuthorityError> {
         let local = self.own_authority()?;
         let (authority, tokens) = &*local;
-        if lifetime > MAX_TOKEN_LIFE {
+        if lifetime > MAX_TOKEN_LIFETIME {
             return Err(AuthorityError::Refused("a token can be valid for at most a year".to_owned()));
         }
         let mut secret = [0; 16];
@@ -114,7 +115,7 @@ impl Admission {
     }
 
     /// Handles a request of an unauthenticated peer: a join, or the renewal of an expired certificate.
-    pub(crate) async fn answer_stranger(
+    pub(crate) async fn handle_unauthenticated(
         self: &Arc<Self>,
         address: SocketAddr,
         payload: &[u8],
@@ -167,7 +168,7 @@ impl Admission {
         members.retain(|member| member.node != node);
         // This node comes first, because the new node is known to reach it.
         members.sort_by_key(|member| member.node != self.node);
-        members.truncate(MOST_SEEDS);
+        members.truncate(MAX_SEEDS);
         let authority = authority.certificate().to_vec();
         Ok((node, Joined { certificate: certificate.to_vec(), authority, members }))
     }
@@ -207,7 +208,7 @@ impl Admission {
             let wait = identity.renew_at_ms().saturating_sub(now_ms());
             if wait > 0 && identity.is_valid(now_ms()) {
                 *self.renewal_failure.lock() = None;
-                tokio::time::sleep(LOOK_EVERY.min(Duration::from_millis(wait))).await;
+                tokio::time::sleep(CHECK_INTERVAL.min(Duration::from_millis(wait))).await;
                 continue;
             }
             let renewed = self.renew().await;
@@ -221,14 +222,14 @@ impl Admission {
                         tracing::warn!(
                             "the new certificate must already be renewed: the clock of a node is wrong"
                         );
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(CHECK_INTERVAL).await;
                     }
                 }
                 Err(error) => {
                     let left_s = identity.expires_ms.saturating_sub(now_ms()) / 1000;
                     tracing::warn!(error, left_s, "the certificate was not renewed; retrying soon");
                     // Without a certificate the node is of no use.
-                    let pause = if identity.is_valid(now_ms()) { RENEW_AGAIN } else { RENEW_EXPIRED };
+                    let pause = if identity.is_valid(now_ms()) { RETRY_DELAY } else { EXPIRED_RETRY_DELAY };
                     tokio::time::sleep(pause).await;
                 }
             }
@@ -245,18 +246,18 @@ impl Admission {
                 let issued = authority.issue(&request, CERTIFICATE_LIFETIME);
                 issued.map_err(|error| error.to_string())?.1.to_vec()
             }
-            None => self.ask_for_certificate(request).await?,
+            None => self.request_certificate(request).await?,
         };
         let path = self.cluster.files.node_certificate();
         authority::replace(&path, authority::pem(&certificate).as_bytes(), 0o644)
             .map_err(|error| error.to_string())?;
         let identity = Identity::load(self.cluster.files.data_dir()).map_err(|error| error.to_string())?;
-        self.cluster.take_identity(identity);
+        self.cluster.set_identity(identity);
         self.cluster.velod.reload_identity().await.map_err(|error| error.to_string())
     }
 
     /// Asks one holder of the authority after the other, until one issues a certificate that is valid now.
-    async fn ask_for_certificate(&self, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    async fn request_certificate(&self, request: Vec<u8>) -> Result<Vec<u8>, String> {
         let nodes: Vec<NodeId> = {
             let roster = self.cluster.roster();
             roster.holders().map(|entry| entry.member.node()).collect()
@@ -264,7 +265,7 @@ impl Admission {
         let mut last = "no known member holds the cluster's authority".to_owned();
         let mut not_yet_valid = None;
         for node in nodes {
-            let checked = self.ask_holder(node, &request).await.and_then(|certificate| {
+            let checked = self.request_from_holder(node, &request).await.and_then(|certificate| {
                 let begins_ms = self.check_certificate(&certificate).map_err(|error| error.to_string())?;
                 Ok((certificate, begins_ms))
             });
@@ -285,20 +286,20 @@ impl Admission {
         not_yet_valid.filter(|_| ends_soon).ok_or(last)
     }
 
-    async fn ask_holder(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
+    async fn request_from_holder(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
         let peer_request = PeerRequest::Renew { request: request.to_vec() };
         match self.cluster.peers.ask(node, &peer_request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Certificate(certificate)) => Ok(certificate),
             Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
             Err(_) if !self.cluster.identity.load().is_valid(now_ms()) => {
-                self.ask_as_stranger(node, request.to_vec()).await
+                self.request_unauthenticated(node, request.to_vec()).await
             }
             Err(error) => Err(error.to_string()),
         }
     }
 
     /// Renews an expired certificate. velod sends the request through the join protocol.
-    async fn ask_as_stranger(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    async fn request_unauthenticated(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, String> {
         let text = |error: AuthorityError| error.to_string();
         let renewal = Renewal { request, certificate: own_certificate(&self.cluster.files).map_err(text)? };
         let request = postcard::to_stdvec(&renewal).map_err(|error| error.to_string())?;

@@ -15,18 +15,18 @@ use crate::now_ms;
 use crate::velod::Velod;
 
 /// Key in [`CLUSTER`]: the gossip address of the process to which this node yielded.
-const GAVE_WAY: &[u8] = b"gave-way";
+const YIELDED_TO: &[u8] = b"gave-way";
 /// Time for which a duplicate is reported after it was last seen.
-const TOLD: Duration = Duration::from_secs(900);
+const REPORT_DURATION: Duration = Duration::from_secs(900);
 
 /// The known processes that share this node's identity.
-pub(crate) struct Doubles {
+pub(crate) struct DuplicateMonitor {
     velod: Velod,
-    finder: OnceLock<Arc<Duplicates>>,
+    prober: OnceLock<Arc<Duplicates>>,
     /// A record of this node that another process has signed, and that is not investigated yet.
-    strange: Mutex<Option<MemberRecord>>,
+    foreign_record: Mutex<Option<MemberRecord>>,
     /// Address and last sighting of a younger duplicate.
-    seen: Mutex<Option<(SocketAddr, Instant)>>,
+    younger: Mutex<Option<(SocketAddr, Instant)>>,
     /// Address of an older duplicate.
     older: watch::Sender<Option<SocketAddr>>,
 }
@@ -36,17 +36,23 @@ pub(crate) struct Doubles {
 #[error(
     "another node runs with the identity of this one (gossip at {0}): this data directory is a copy of that node's. Identities must be unique, so this node stops. To run it as a separate node, remove its data directory and join with a new token (`velo cluster token`); to replace the other node by this one, stop that one first"
 )]
-pub(crate) struct Doubled(SocketAddr);
+pub(crate) struct DuplicateIdentity(SocketAddr);
 
-impl Doubles {
+impl DuplicateMonitor {
     pub(super) fn new(velod: Velod) -> Self {
         let older = watch::Sender::new(None);
-        Self { velod, finder: OnceLock::new(), strange: Mutex::default(), seen: Mutex::default(), older }
+        Self {
+            velod,
+            prober: OnceLock::new(),
+            foreign_record: Mutex::default(),
+            younger: Mutex::default(),
+            older,
+        }
     }
 
     /// Returns the message about a recently seen younger duplicate.
     pub(crate) fn problem(&self) -> Option<String> {
-        let (address, _) = self.seen.lock().filter(|(_, at)| at.elapsed() < TOLD)?;
+        let (address, _) = self.younger.lock().filter(|(_, at)| at.elapsed() < REPORT_DURATION)?;
         Some(format!(
             "another node was started with the identity of this one (gossip at {address}): its data directory is a copy of this node's. This node continues, and the other must stop. Remove the data directory there and join with a new token (`velo cluster token`)"
         ))
@@ -54,53 +60,53 @@ impl Doubles {
 
     /// Returns whether a foreign record awaits investigation.
     pub(crate) fn is_suspicious(&self) -> bool {
-        self.strange.lock().is_some()
+        self.foreign_record.lock().is_some()
     }
 
     /// Notes a record of this node that this process has not signed.
     pub(crate) fn suspect(&self, record: &MemberRecord) {
-        *self.strange.lock() = Some(record.clone());
+        *self.foreign_record.lock() = Some(record.clone());
     }
 
     /// Probes the previously known addresses for an older duplicate. Call it before gossip starts.
     ///
     /// # Errors
-    /// [`Doubled`].
-    pub(super) async fn look_for_older(
+    /// [`DuplicateIdentity`].
+    pub(super) async fn check_for_older(
         &self,
         prober: Arc<Duplicates>,
         recorded: Option<SocketAddr>,
-    ) -> Result<(), Doubled> {
-        let stored = self.velod.metadata_get(CLUSTER, GAVE_WAY).await.ok().flatten();
+    ) -> Result<(), DuplicateIdentity> {
+        let stored = self.velod.metadata_get(CLUSTER, YIELDED_TO).await.ok().flatten();
         let yielded_to = stored.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
         let mut addresses: Vec<SocketAddr> = yielded_to.into_iter().chain(recorded).collect();
         addresses.dedup();
         addresses.retain(|address| !prober.is_here(*address));
         for address in addresses {
             if let Some(Duplicate { older: true, .. }) = prober.look(address).await {
-                return Err(Doubled(address));
+                return Err(DuplicateIdentity(address));
             }
         }
         if stored.is_some() {
-            let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, None).await;
+            let _ = self.velod.metadata_put(CLUSTER, YIELDED_TO, None).await;
         }
-        let _ = self.finder.set(prober);
+        let _ = self.prober.set(prober);
         Ok(())
     }
 
     /// Handles a probe from a duplicate.
-    pub(super) async fn meet_duplicate(&self, found: Duplicate) {
+    pub(super) async fn handle_probe(&self, found: Duplicate) {
         if found.older {
             // A probe may be replayed, so confirm it with a fresh nonce.
-            self.look_at(found.gossip).await;
+            self.yield_if_older(found.gossip).await;
         } else {
             self.note_duplicate(found.gossip);
         }
     }
 
     fn note_duplicate(&self, gossip: SocketAddr) {
-        let before = self.seen.lock().replace((gossip, Instant::now()));
-        if before.is_none_or(|(known, at)| known != gossip || at.elapsed() > TOLD) {
+        let before = self.younger.lock().replace((gossip, Instant::now()));
+        if before.is_none_or(|(known, at)| known != gossip || at.elapsed() > REPORT_DURATION) {
             tracing::warn!(
                 %gossip,
                 "another node was started with the identity of this one, from a copy of its data directory; that one has to stop"
@@ -108,10 +114,11 @@ impl Doubles {
         }
     }
 
-    /// Checks whether the process that signed a foreign record still runs. Returns the generation with which this node continues, unless it yields.
-    pub(super) async fn look_into_strange_record(&self) -> Option<u64> {
-        let record = self.strange.lock().take()?;
-        if self.look_at(record.gossip).await {
+    /// Checks whether the process that signed a foreign record still runs. Returns the generation with which
+    /// this node continues, unless it yields.
+    pub(super) async fn investigate_foreign_record(&self) -> Option<u64> {
+        let record = self.foreign_record.lock().take()?;
+        if self.yield_if_older(record.gossip).await {
             return None;
         }
         // Peers accept only a node's highest generation, which was that of the other process.
@@ -123,8 +130,8 @@ impl Doubles {
     }
 
     /// Probes an address. If an older duplicate runs there, yields to it and returns true.
-    async fn look_at(&self, gossip: SocketAddr) -> bool {
-        let prober = self.finder.get().filter(|prober| !prober.is_here(gossip));
+    async fn yield_if_older(&self, gossip: SocketAddr) -> bool {
+        let prober = self.prober.get().filter(|prober| !prober.is_here(gossip));
         let found = match prober {
             Some(prober) => prober.look(gossip).await,
             None => None,
@@ -132,7 +139,7 @@ impl Doubles {
         match found {
             Some(Duplicate { older: true, .. }) => {
                 let address = gossip.to_string().into_bytes();
-                let _ = self.velod.metadata_put(CLUSTER, GAVE_WAY, Some(address)).await;
+                let _ = self.velod.metadata_put(CLUSTER, YIELDED_TO, Some(address)).await;
                 self.older.send_replace(Some(gossip));
                 true
             }
@@ -145,13 +152,13 @@ impl Doubles {
     }
 
     /// Waits until an older duplicate is found.
-    pub(super) async fn displaced(&self) -> Doubled {
+    pub(super) async fn displaced(&self) -> DuplicateIdentity {
         let mut older = self.older.subscribe();
         let address = match older.wait_for(Option::is_some).await {
             Ok(found) => *found,
             Err(_) => None,
         };
         let Some(address) = address else { return std::future::pending().await };
-        Doubled(address)
+        DuplicateIdentity(address)
     }
 }

@@ -24,15 +24,15 @@ const MAGIC: &[u8; 8] = b"VELODUP1";
 /// The largest datagram, in bytes.
 const MAX_BYTES: usize = 512;
 /// Timeout of each attempt. In tests a response always comes, but it may be late.
-const PATIENCE_MS: [u64; 3] = if cfg!(test) { [100, 1000, 60_000] } else { [100, 200, 500] };
+const TIMEOUTS_MS: [u64; 3] = if cfg!(test) { [100, 1000, 60_000] } else { [100, 200, 500] };
 /// If the uptimes differ by less than this, the random instance ids break the tie.
-const TOGETHER_MS: u64 = 2000;
+const TIE_MS: u64 = 2000;
 /// Minimum interval between two verified probes, which limits the cost of forged ones.
-const PAUSE: Duration = Duration::from_millis(20);
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// "Does anybody run here with my identity?"
 #[derive(Debug, Serialize, Deserialize)]
-struct Question {
+struct Probe {
     cluster: [u8; 32],
     /// Random for each probe.
     nonce: [u8; 16],
@@ -41,18 +41,18 @@ struct Question {
     gossip: SocketAddr,
 }
 
-impl Statement for Question {
+impl Statement for Probe {
     const DOMAIN: &'static str = "velo/duplicate-question/1";
 }
 
 /// "I do."
 #[derive(Debug, Serialize, Deserialize)]
-struct Answer {
+struct ProbeResponse {
     nonce: [u8; 16],
     process: Process,
 }
 
-impl Statement for Answer {
+impl Statement for ProbeResponse {
     const DOMAIN: &'static str = "velo/duplicate-answer/1";
 }
 
@@ -72,7 +72,7 @@ pub struct Duplicates {
     gossip: SocketAddr,
     instance: [u8; 16],
     started: Instant,
-    looked: Mutex<Option<Instant>>,
+    last_probe: Mutex<Option<Instant>>,
 }
 
 fn random() -> Result<[u8; 16], getrandom::Error> {
@@ -94,7 +94,7 @@ impl Duplicates {
         gossip: SocketAddr,
         started: Instant,
     ) -> Result<Self, getrandom::Error> {
-        Ok(Self { identity, gossip, instance: random()?, started, looked: Mutex::default() })
+        Ok(Self { identity, gossip, instance: random()?, started, last_probe: Mutex::default() })
     }
 
     #[cfg(test)]
@@ -111,7 +111,7 @@ impl Duplicates {
     fn compare(&self, other: Process, gossip: SocketAddr) -> Option<Duplicate> {
         let own = self.process();
         // Both sides must agree, although each sees the other's uptime with a delay.
-        let together = other.up_ms.abs_diff(own.up_ms) < TOGETHER_MS;
+        let together = other.up_ms.abs_diff(own.up_ms) < TIE_MS;
         let older = if together { other.instance > own.instance } else { other.up_ms > own.up_ms };
         (other.instance != self.instance).then_some(Duplicate { gossip, older })
     }
@@ -133,27 +133,27 @@ impl Duplicates {
         let socket = UdpSocket::bind(any).await.ok()?;
         socket.connect(address).await.ok()?;
         let nonce = random().ok()?;
-        for timeout_ms in PATIENCE_MS {
+        for timeout_ms in TIMEOUTS_MS {
             // An error means that the port is closed.
-            socket.send(&self.question(nonce)).await.ok()?;
+            socket.send(&self.encode_probe(nonce)).await.ok()?;
             let timeout = Duration::from_millis(timeout_ms);
-            if let Ok(result) = tokio::time::timeout(timeout, self.answered(&socket, nonce)).await {
+            if let Ok(result) = tokio::time::timeout(timeout, self.receive_response(&socket, nonce)).await {
                 return self.compare(result?, address);
             }
         }
         None
     }
 
-    fn question(&self, nonce: [u8; 16]) -> Vec<u8> {
+    fn encode_probe(&self, nonce: [u8; 16]) -> Vec<u8> {
         let (cluster, process, gossip) = (self.identity.cluster, self.process(), self.gossip);
-        datagram(&self.identity.signer.sign(&Question { cluster, nonce, process, gossip }))
+        datagram(&self.identity.signer.sign(&Probe { cluster, nonce, process, gossip }))
     }
 
-    async fn answered(&self, socket: &UdpSocket, nonce: [u8; 16]) -> Option<Process> {
+    async fn receive_response(&self, socket: &UdpSocket, nonce: [u8; 16]) -> Option<Process> {
         let mut buffer = [0; MAX_BYTES];
         loop {
             let len = socket.recv(&mut buffer).await.ok()?;
-            match self.read::<Answer>(&buffer[..len]) {
+            match self.read::<ProbeResponse>(&buffer[..len]) {
                 Some(response) if response.nonce == nonce => return Some(response.process),
                 _ => {}
             }
@@ -161,22 +161,22 @@ impl Duplicates {
     }
 
     /// Whether a datagram is for [`Duplicates::answer`].
-    pub fn is_question(datagram: &[u8]) -> bool {
+    pub fn is_probe(datagram: &[u8]) -> bool {
         datagram.starts_with(MAGIC)
     }
 
     /// Returns the response to a probe and its sender, if it comes from a duplicate.
     pub fn answer(&self, probe: &[u8]) -> Option<(Vec<u8>, Duplicate)> {
         {
-            let mut last_probe = self.looked.lock();
-            if probe.len() > MAX_BYTES || last_probe.is_some_and(|at| at.elapsed() < PAUSE) {
+            let mut last_probe = self.last_probe.lock();
+            if probe.len() > MAX_BYTES || last_probe.is_some_and(|at| at.elapsed() < MIN_PROBE_INTERVAL) {
                 return None;
             }
             *last_probe = Some(Instant::now());
         }
-        let probe: Question = self.read(probe)?;
+        let probe: Probe = self.read(probe)?;
         let sender = self.compare(probe.process, probe.gossip)?;
-        let response = Answer { nonce: probe.nonce, process: self.process() };
+        let response = ProbeResponse { nonce: probe.nonce, process: self.process() };
         (probe.cluster == self.identity.cluster)
             .then(|| (datagram(&self.identity.signer.sign(&response)), sender))
     }
@@ -215,7 +215,7 @@ mod tests {
         let start = Instant::now() - Duration::from_secs(60);
         let original = process(&identity, start).await;
         let copy = process(&identity, Instant::now()).await;
-        assert!(original.answer(&original.question([1; 16])).is_none(), "it is no duplicate of itself");
+        assert!(original.answer(&original.encode_probe([1; 16])).is_none(), "it is no duplicate of itself");
         assert_eq!(
             copy.look(original.gossip).await,
             Some(Duplicate { gossip: original.gossip, older: true })
@@ -232,9 +232,9 @@ mod tests {
         let (own, other) = (identity(), identity());
         let copy = process(&own, Instant::now()).await;
         let outsider = process(&other, Instant::now()).await;
-        assert!(outsider.answer(&copy.question([1; 16])).is_none(), "another node listens there now");
+        assert!(outsider.answer(&copy.encode_probe([1; 16])).is_none(), "another node listens there now");
         let nobody = StdSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
         assert_eq!(copy.look(nobody).await, None);
-        assert!(copy.answer(b"VELODUP1").is_none() && !Duplicates::is_question(b"VG\x01\x00"));
+        assert!(copy.answer(b"VELODUP1").is_none() && !Duplicates::is_probe(b"VG\x01\x00"));
     }
 }

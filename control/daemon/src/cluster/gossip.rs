@@ -25,7 +25,7 @@ enum Command {
     SpreadHolds(Signed),
     Prove(Vec<NodeId>),
     Block(Vec<NodeId>),
-    Forget(Vec<NodeId>),
+    Remove(Vec<NodeId>),
     Renew(u64),
     Leave(oneshot::Sender<()>),
 }
@@ -89,7 +89,7 @@ impl Gossip {
 
     /// Removes the state of former members.
     pub async fn forget(&self, nodes: Vec<NodeId>) {
-        let _ = self.commands.send(Command::Forget(nodes)).await;
+        let _ = self.commands.send(Command::Remove(nodes)).await;
     }
 
     /// Raises the generation, so that peers accept this node again after another process has used its
@@ -123,8 +123,8 @@ impl Task {
                 tokio::time::sleep_until(due.unwrap_or(Instant::now() + Duration::from_secs(60)).into());
             tokio::select! {
                 received = self.socket.recv_from(&mut buffer) => match received {
-                    Ok((len, from)) if Duplicates::is_question(&buffer[..len]) => {
-                        self.answer_duplicate(from, &buffer[..len]).await;
+                    Ok((len, from)) if Duplicates::is_probe(&buffer[..len]) => {
+                        self.handle_probe(from, &buffer[..len]).await;
                     }
                     Ok((len, _)) => self.machine.handle_datagram(Instant::now(), now_ms(), &buffer[..len]),
                     // An ICMP error of an earlier send; the next probe finds out.
@@ -146,7 +146,7 @@ impl Task {
         }
     }
 
-    async fn answer_duplicate(&self, from: SocketAddr, request: &[u8]) {
+    async fn handle_probe(&self, from: SocketAddr, request: &[u8]) {
         let response = self.duplicates.as_ref().and_then(|duplicates| duplicates.answer(request));
         let Some((response, requester)) = response else { return };
         if let Err(error) = self.socket.send_to(&response, from).await {
@@ -164,7 +164,7 @@ impl Task {
             Command::SpreadRevoked(serial) => self.machine.spread_revoked(now, serial),
             Command::Prove(nodes) => nodes.into_iter().for_each(|node| self.machine.prove(node)),
             Command::Block(nodes) => self.machine.block(nodes),
-            Command::Forget(nodes) => self.machine.forget(&nodes),
+            Command::Remove(nodes) => self.machine.forget(&nodes),
             Command::Renew(generation) => self.machine.renew(now, generation),
             Command::Leave(_) => {}
         }

@@ -1,7 +1,8 @@
 //! Operations of the holders of the authority: revoking nodes, rotating the gossip key, and copying the
 //! authority to another member.
 //!
-//! Every holder has the same key, so that the cluster depends on no single machine. `docs/operation.md` gives the reason against a threshold scheme.
+//! Every holder has the same key, so that the cluster depends on no single machine. `docs/operation.md` gives
+//! the reason against a threshold scheme.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,14 +18,14 @@ use crate::now_ms;
 use crate::peers::CALL_TIMEOUT;
 
 /// Interval of the check for diverged lists and an old gossip key.
-const LOOK_EVERY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
+const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
 /// Maximum wait for gossip to deliver a new holder's record.
-const HEARD_WITHIN: Duration = Duration::from_secs(5);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Revoking {
+pub struct RevocationOutcome {
     /// Number of the list.
     pub serial: u64,
     /// Members that have confirmed it.
@@ -38,7 +39,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`AuthorityError`].
-    pub(crate) async fn revoke(&self, node: NodeId) -> Result<Revoking, AuthorityError> {
+    pub(crate) async fn revoke(&self, node: NodeId) -> Result<RevocationOutcome, AuthorityError> {
         self.own_authority()?;
         if node == self.node {
             return Err(AuthorityError::Refused(
@@ -49,30 +50,30 @@ impl Admission {
     }
 
     /// Signs and broadcasts a list of all revoked nodes plus `more`, with its gossip key.
-    async fn sign_revocations(&self, more: Option<NodeId>) -> Result<Revoking, AuthorityError> {
+    async fn sign_revocations(&self, more: Option<NodeId>) -> Result<RevocationOutcome, AuthorityError> {
         let local = self.own_authority()?;
         let (authority, _) = &*local;
         let failed =
             |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), why: reason };
         // Hold the lock until the key is installed. Two lists with one serial would never converge.
-        let guard = self.cluster.revoking.lock().await;
+        let guard = self.cluster.revocation_lock.lock().await;
         let list = self.cluster.revocations().next(more, now_ms())?;
         let epoch = authority::next_epoch(self.cluster.keyring.lock().epoch(), now_ms());
         let revoked_nodes: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
         let key = authority.gossip_key(epoch, &revoked_nodes, list.serial);
         let (list, key) = (authority.signer().sign(&list), authority.signer().sign(&key));
         // The list precedes the key everywhere, so that no member passes the new key to the revoked node.
-        if !self.cluster.take_revoked(&guard, &list).await.map_err(failed)? {
+        if !self.cluster.apply_revocations_locked(&guard, &list).await.map_err(failed)? {
             return Err(failed("this node already has a newer revocation list; try again".to_owned()));
         }
-        if !self.cluster.take_key(&guard, &key).await.map_err(failed)? {
+        if !self.cluster.apply_gossip_key_locked(&guard, &key).await.map_err(failed)? {
             return Err(failed("this node already has a newer gossip key; try again".to_owned()));
         }
         let serial = self.cluster.revocations().serial();
         drop(guard);
         let (confirmed, unconfirmed) =
             self.cluster.tell_all(vec![News::Revoked(list), News::GossipKey(key)]).await;
-        Ok(Revoking { serial, told: confirmed, silent: unconfirmed })
+        Ok(RevocationOutcome { serial, told: confirmed, silent: unconfirmed })
     }
 
     /// Merges diverged revocation lists, and rotates the gossip key monthly. Never returns.
@@ -80,21 +81,21 @@ impl Admission {
         let mut seen = (None, Instant::now());
         loop {
             tokio::select! {
-                () = self.cluster.revocations_divided.notified() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = self.cluster.revocations_diverged.notified() => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
-            self.unite_revocations().await;
+            self.merge_revocations().await;
             let epoch = self.cluster.keyring.lock().epoch();
             if seen.0 != epoch {
                 seen = (epoch, Instant::now());
             }
-            self.change_old_gossip_key(seen.1.elapsed()).await;
+            self.rotate_gossip_key(seen.1.elapsed()).await;
         }
     }
 
     /// Merges diverged lists if this node holds the authority, and otherwise sends them to a holder.
-    pub(crate) async fn unite_revocations(&self) {
-        let Some(lists) = self.cluster.revocations().divided() else { return };
+    pub(crate) async fn merge_revocations(&self) {
+        let Some(lists) = self.cluster.revocations().diverged() else { return };
         if self.authority().is_some() {
             match self.sign_revocations(None).await {
                 Ok(done) => tracing::warn!(serial = done.serial, "merged the revocation lists"),
@@ -118,10 +119,10 @@ impl Admission {
         }
     }
 
-    async fn change_old_gossip_key(&self, used: Duration) {
+    async fn rotate_gossip_key(&self, used: Duration) {
         let Some(local) = self.authority() else { return };
         let key = {
-            let guard = self.cluster.revoking.lock().await;
+            let guard = self.cluster.revocation_lock.lock().await;
             let Some(last) = self.cluster.keyring.lock().epoch() else { return };
             if !authority::is_old(last, used, now_ms()) {
                 return;
@@ -132,7 +133,7 @@ impl Admission {
             };
             let epoch = authority::next_epoch(Some(last), now_ms());
             let key = local.0.signer().sign(&local.0.gossip_key(epoch, &revoked_nodes, serial));
-            if let Err(error) = self.cluster.take_key(&guard, &key).await {
+            if let Err(error) = self.cluster.apply_gossip_key_locked(&guard, &key).await {
                 tracing::warn!(error, "the gossip key cannot be changed");
                 return;
             }
@@ -173,7 +174,7 @@ impl Admission {
     async fn wait_for_record(&self, node: NodeId) {
         let start = tokio::time::Instant::now();
         while !self.cluster.roster().holders().any(|entry| entry.member.node() == node) {
-            if start.elapsed() > HEARD_WITHIN {
+            if start.elapsed() > RECORD_TIMEOUT {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -26,7 +26,7 @@ use velo_socket::Member;
 
 use super::address::{self, Reach};
 use super::authority::{self, Authority, AuthorityError, Revocations};
-use super::duplicate::{Doubled, Doubles};
+use super::duplicate::{DuplicateIdentity, DuplicateMonitor};
 use super::finder::Duplicates;
 use super::identity::Identity;
 use super::stamp;
@@ -45,7 +45,7 @@ pub(crate) const UNHEARD: Duration = Duration::from_secs(60);
 // Otherwise a starting node would replace the copies of members whose liveness is still unknown.
 const _: () = assert!(UNHEARD.as_secs() < velo_proto::replication::STARTING.as_secs());
 /// Maximum number of concurrent requests in a broadcast.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// A member's gossiped announcement of hot content.
 pub(crate) type HotHoldings = (NodeId, Box<Announcement>);
@@ -108,15 +108,15 @@ pub(crate) struct Cluster {
     pub(crate) started_ms: u64,
     /// Whether this node begins no transfers and is no source for new ones, because it is to be stopped.
     pub(crate) drained: AtomicBool,
-    pub(crate) doubles: Doubles,
+    pub(crate) duplicates: DuplicateMonitor,
     /// Cursor for sending member records in rotation.
-    members_told: AtomicUsize,
+    member_cursor: AtomicUsize,
     pub(crate) gossip: OnceLock<Gossip>,
     pub(crate) keyring: Arc<Mutex<Keyring>>,
     /// Serialises changes of the revocation list and the gossip key.
-    pub(super) revoking: tokio::sync::Mutex<()>,
+    pub(super) revocation_lock: tokio::sync::Mutex<()>,
     /// Notified when revocation lists have diverged.
-    pub(super) revocations_divided: Notify,
+    pub(super) revocations_diverged: Notify,
     /// Notified when velod needs a new member list.
     pub(crate) members_changed: Notify,
     /// Notified when a peer has newer state.
@@ -129,7 +129,7 @@ pub(crate) struct Cluster {
 }
 
 /// The right to change the revocation list and the gossip key.
-pub(crate) type Revoking<'a> = tokio::sync::MutexGuard<'a, ()>;
+pub(crate) type RevocationGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 impl Cluster {
     /// Loads the identity and the stored state. Also returns the names and policies, which the same pass
@@ -175,7 +175,7 @@ impl Cluster {
         let identity = ArcSwap::from_pointee(identity);
         let expires_ms = Arc::new(AtomicU64::new(identity.load().expires_ms));
         let peers = Peers { node, expires_ms, velod: velod.clone(), metrics };
-        let doubles = Doubles::new(velod.clone());
+        let doubles = DuplicateMonitor::new(velod.clone());
         let cluster = Self {
             node,
             id,
@@ -190,12 +190,12 @@ impl Cluster {
             started: Instant::now(),
             started_ms,
             drained: AtomicBool::new(false),
-            doubles,
-            members_told: AtomicUsize::new(0),
+            duplicates: doubles,
+            member_cursor: AtomicUsize::new(0),
             gossip: OnceLock::new(),
             keyring: Arc::new(Mutex::new(keyring)),
-            revoking: tokio::sync::Mutex::new(()),
-            revocations_divided: Notify::new(),
+            revocation_lock: tokio::sync::Mutex::new(()),
+            revocations_diverged: Notify::new(),
             members_changed: Notify::new(),
             sync_wanted: Notify::new(),
             signers: Mutex::default(),
@@ -207,7 +207,7 @@ impl Cluster {
     }
 
     /// Switches to a renewed certificate.
-    pub(super) fn take_identity(&self, identity: Identity) {
+    pub(super) fn set_identity(&self, identity: Identity) {
         self.peers.expires_ms.store(identity.expires_ms, Ordering::Relaxed);
         self.identity.store(Arc::new(identity));
     }
@@ -342,7 +342,7 @@ impl Cluster {
         self.roster().set_liveness(self.node, velo_proto::membership::Liveness::Alive);
         self.roster().merge(&member);
         self.roster().set_liveness(self.node, velo_proto::membership::Liveness::Alive);
-        self.keep_member(&member).await;
+        self.store_member(&member).await;
         if let Some(gossip) = self.gossip.get() {
             gossip.spread(&member.signed).await;
         }
@@ -355,7 +355,7 @@ impl Cluster {
     }
 
     /// Publishes new addresses if velod has restarted on another port.
-    pub(crate) async fn look_for_velod(&self) {
+    pub(crate) async fn refresh_addresses(&self) {
         let Some(reach) = &self.profile.reach else { return };
         let Some(listens) = address::listens(&self.files.velod_ready(), self.node) else { return };
         let addresses = reach.advertised(&listens);
@@ -370,7 +370,7 @@ impl Cluster {
         self.own.lock().as_ref().map(|own| own.signed.clone())
     }
 
-    pub(crate) async fn keep_member(&self, member: &CheckedMember) {
+    pub(crate) async fn store_member(&self, member: &CheckedMember) {
         let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
         // A failure is harmless: stored records only seed the next start.
         if let Err(error) = self.velod.metadata_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
@@ -399,7 +399,7 @@ impl Cluster {
         let requests = members
             .into_iter()
             .map(|node| async move { (node, self.peers.ask(node, request, ASK_TIMEOUT).await) });
-        stream::iter(requests).buffer_unordered(AT_ONCE).collect().await
+        stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await
     }
 
     /// Handles gossip events, and reconnects to lost members.
@@ -417,8 +417,8 @@ impl Cluster {
                     None => return,
                 },
                 _ = ticker.tick() => {
-                    if self.doubles.is_suspicious() {
-                        tokio::spawn(Arc::clone(&self).look_into_strange_record());
+                    if self.duplicates.is_suspicious() {
+                        tokio::spawn(Arc::clone(&self).investigate_foreign_record());
                     }
                     let lost = reconnector.tick(&self.roster(), self.node);
                     if !lost.is_empty() && let Some(gossip) = self.gossip.get() {
@@ -459,7 +459,7 @@ impl Cluster {
             }
             GossipEvent::Duplicate(found) => {
                 let this = Arc::clone(self);
-                tokio::spawn(async move { this.doubles.meet_duplicate(found).await });
+                tokio::spawn(async move { this.duplicates.handle_probe(found).await });
             }
             GossipEvent::UnknownEpoch => self.sync_wanted.notify_one(),
             GossipEvent::RevokedSerial(serial) => {
@@ -471,23 +471,24 @@ impl Cluster {
     }
 
     /// Fails if an older process runs with this node's identity. Call it before gossip starts.
-    pub(crate) async fn look_for_older(&self, prober: Arc<Duplicates>) -> Result<(), Doubled> {
+    pub(crate) async fn look_for_older(&self, prober: Arc<Duplicates>) -> Result<(), DuplicateIdentity> {
         let recorded = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
-        self.doubles.look_for_older(prober, recorded).await
+        self.duplicates.check_for_older(prober, recorded).await
     }
 
     /// Reacts to a record of this node that another process has signed: yields, or raises the generation.
-    pub(crate) async fn look_into_strange_record(self: Arc<Self>) {
-        if let Some(generation) = self.doubles.look_into_strange_record().await
+    pub(crate) async fn investigate_foreign_record(self: Arc<Self>) {
+        if let Some(generation) = self.duplicates.investigate_foreign_record().await
             && let Some(gossip) = self.gossip.get()
         {
             gossip.renew(generation).await;
         }
     }
 
-    /// Waits until an older duplicate is found. Then closes this node's sessions, which would displace the duplicate's.
-    pub(crate) async fn displaced(&self) -> Doubled {
-        let error = self.doubles.displaced().await;
+    /// Waits until an older duplicate is found. Then closes this node's sessions, which would displace the
+    /// duplicate's.
+    pub(crate) async fn displaced(&self) -> DuplicateIdentity {
+        let error = self.duplicates.displaced().await;
         let members = self.members().into_iter().map(|member| member.node);
         let everybody = members.filter(|node| *node != self.node).collect();
         if let Err(error) = self.velod.revoked(everybody).await {
@@ -511,15 +512,15 @@ impl Cluster {
     }
 
     /// Returns at most `max` member records, in rotation, because a peer does not report which it lacks.
-    pub(crate) fn members_in_turn(&self, max: usize) -> Vec<Signed> {
+    pub(crate) fn next_member_records(&self, max: usize) -> Vec<Signed> {
         let roster = self.roster();
-        let first = self.members_told.fetch_add(max, Ordering::Relaxed) % roster.passed_on().count().max(1);
+        let first = self.member_cursor.fetch_add(max, Ordering::Relaxed) % roster.passed_on().count().max(1);
         let rotated = roster.passed_on().skip(first).chain(roster.passed_on().take(first));
         rotated.take(max).map(|entry| entry.member.signed.clone()).collect()
     }
 
     /// Returns all other members that have not left, regardless of liveness.
-    pub(crate) fn members_but_this_one(&self) -> Vec<NodeId> {
+    pub(crate) fn other_members(&self) -> Vec<NodeId> {
         let roster = self.roster();
         let others =
             roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
@@ -539,7 +540,8 @@ impl Cluster {
                 (node, matches!(reply, Ok(PeerResponse::Done)))
             }
         });
-        let confirmed: Vec<_> = stream::iter(confirmed).buffer_unordered(AT_ONCE).collect().await;
+        let confirmed: Vec<_> =
+            stream::iter(confirmed).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
         let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
             confirmed.into_iter().partition(|(_, confirmed)| *confirmed);
         let nodes = |list: Vec<(NodeId, bool)>| list.into_iter().map(|(node, _)| node).collect();

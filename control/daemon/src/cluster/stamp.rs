@@ -1,4 +1,5 @@
-//! A number for each start of this node that always increases, even if the clock was set back. Other members ignore records with a lower number.
+//! A number for each start of this node that always increases, even if the clock was set back. Other members
+//! ignore records with a lower number.
 
 use std::time::Duration;
 
@@ -8,10 +9,11 @@ use crate::metadata::CLUSTER;
 use crate::now_ms;
 use crate::velod::{Velod, VelodError};
 
-/// In [`CLUSTER`]: the latest time with which this node has signed or sealed something, in ms since the Unix epoch (little-endian).
+/// In [`CLUSTER`]: the latest time with which this node has signed or sealed something, in ms since the Unix
+/// epoch (little-endian).
 const STAMP: &[u8] = b"stamp";
 /// Interval at which the timestamp is saved.
-pub(crate) const KEEP_EVERY: Duration = Duration::from_secs(600);
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Returns and stores the number of this start. It also exceeds `known_ms`.
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
@@ -33,7 +35,7 @@ fn after(kept_ms: u64, now_ms: u64) -> u64 {
     if now_ms > kept_ms {
         return now_ms;
     }
-    let beyond = kept_ms.saturating_add(KEEP_EVERY.as_millis() as u64);
+    let beyond = kept_ms.saturating_add(SAVE_INTERVAL.as_millis() as u64);
     beyond.min(now_ms.saturating_add(CLOCK_SKEW_MS / 2)).max(kept_ms.saturating_add(1))
 }
 

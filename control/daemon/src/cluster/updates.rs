@@ -1,4 +1,5 @@
-//! Applies records, revocations and keys that other members send. Records that arrive together are verified and stored together.
+//! Applies records, revocations and keys that other members send. Records that arrive together are verified
+//! and stored together.
 
 use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, Keyring};
@@ -6,12 +7,12 @@ use velo_proto::signed::Signed;
 
 use crate::cluster::Cluster;
 use crate::cluster::authority::Heard;
-use crate::cluster::service::{GOSSIP_KEY, Revoking};
+use crate::cluster::service::{GOSSIP_KEY, RevocationGuard};
 use crate::metadata::{CLUSTER, MEMBERS};
 use crate::now_ms;
 
 /// Maximum number of members that are evicted at once.
-const FORGOTTEN_AT_ONCE: usize = 500;
+const MAX_EVICTIONS: usize = 500;
 
 impl Cluster {
     /// Verifies and merges member records. Returns whether each was new.
@@ -27,14 +28,14 @@ impl Cluster {
                 Err(error) => Err(error),
             });
         }
-        self.keep_members(&new).await;
+        self.store_members(&new).await;
         results
     }
 
     pub(crate) async fn apply_member(&self, member: &CheckedMember) -> bool {
         let new = self.merge_member(member).await;
         if new {
-            self.keep_members(std::slice::from_ref(member)).await;
+            self.store_members(std::slice::from_ref(member)).await;
         }
         new
     }
@@ -50,7 +51,7 @@ impl Cluster {
             if member.has_ended(now_ms()) {
                 return false;
             }
-            self.forget_members().await;
+            self.evict_members().await;
         }
         self.roster().merge(member)
     }
@@ -63,7 +64,7 @@ impl Cluster {
         });
         if behind {
             if member.record.started_ms != self.started_ms {
-                self.doubles.suspect(&member.record);
+                self.duplicates.suspect(&member.record);
             }
             self.roster().merge(member);
             self.publish(false, true).await;
@@ -72,7 +73,7 @@ impl Cluster {
     }
 
     /// Stores new records of other members.
-    async fn keep_members(&self, members: &[CheckedMember]) {
+    async fn store_members(&self, members: &[CheckedMember]) {
         let others: Vec<&CheckedMember> =
             members.iter().filter(|member| member.node() != self.node).collect();
         if others.is_empty() {
@@ -97,14 +98,14 @@ impl Cluster {
 
     /// Evicts inactive members with expired certificates from a full roster. Signers of stored records stay,
     /// because new nodes accept only signatures of known members.
-    async fn forget_members(&self) {
+    async fn evict_members(&self) {
         let mut expired = self.roster().forgettable(now_ms(), |entry| self.takes_part(entry));
         if expired.is_empty() {
             return;
         }
         let signers = self.signers();
         expired.retain(|node| !signers.contains(node));
-        expired.truncate(FORGOTTEN_AT_ONCE);
+        expired.truncate(MAX_EVICTIONS);
         for node in &expired {
             self.roster().remove(node);
         }
@@ -136,12 +137,16 @@ impl Cluster {
     }
 
     pub(crate) async fn apply_gossip_key(&self, signed: &Signed) -> Result<bool, String> {
-        let guard = self.revoking.lock().await;
-        self.take_key(&guard, signed).await
+        let guard = self.revocation_lock.lock().await;
+        self.apply_gossip_key_locked(&guard, signed).await
     }
 
     /// Like [`Self::apply_gossip_key`], for a caller that holds the lock.
-    pub(crate) async fn take_key(&self, _guard: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
+    pub(crate) async fn apply_gossip_key_locked(
+        &self,
+        _guard: &RevocationGuard<'_>,
+        signed: &Signed,
+    ) -> Result<bool, String> {
         let authority = self.identity.load().authority;
         let serial = self.revocations().serial();
         let key = Keyring::check(signed, &self.id, authority, serial)?;
@@ -158,12 +163,16 @@ impl Cluster {
     }
 
     pub(crate) async fn apply_revocations(&self, signed: &Signed) -> Result<bool, String> {
-        let guard = self.revoking.lock().await;
-        self.take_revoked(&guard, signed).await
+        let guard = self.revocation_lock.lock().await;
+        self.apply_revocations_locked(&guard, signed).await
     }
 
     /// Like [`Self::apply_revocations`], for a caller that holds the lock.
-    pub(crate) async fn take_revoked(&self, _guard: &Revoking<'_>, signed: &Signed) -> Result<bool, String> {
+    pub(crate) async fn apply_revocations_locked(
+        &self,
+        _guard: &RevocationGuard<'_>,
+        signed: &Signed,
+    ) -> Result<bool, String> {
         let mut next = self.revocations().clone();
         let outcome = next.merge(signed);
         match outcome {
@@ -173,7 +182,7 @@ impl Cluster {
                     "rejected a revocation list that the cluster's authority has not signed".to_owned()
                 );
             }
-            Heard::Newer | Heard::Divided => {}
+            Heard::Newer | Heard::Diverged => {}
         }
         next.store(&self.files).map_err(|error| error.to_string())?;
         let (serial, nodes) = (next.serial(), next.nodes());
@@ -192,8 +201,8 @@ impl Cluster {
             tracing::warn!(%error, "velod does not know of the revocation yet");
         }
         self.members_changed.notify_one();
-        if outcome == Heard::Divided {
-            self.revocations_divided.notify_one();
+        if outcome == Heard::Diverged {
+            self.revocations_diverged.notify_one();
         }
         Ok(true)
     }

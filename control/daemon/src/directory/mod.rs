@@ -1,6 +1,7 @@
 //! The directory service: carries out what [`velo_proto::directory`] decides.
 //!
-//! `service.rs` maintains the index and answers other nodes. `search.rs` searches for content. `holders.rs` is what other services use.
+//! `service.rs` maintains the index and answers other nodes. `search.rs` searches for content. `holders.rs`
+//! is what other services use.
 
 mod holders;
 mod search;

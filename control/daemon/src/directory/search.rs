@@ -19,11 +19,11 @@ use super::DirectoryService;
 use crate::peers::ASK_TIMEOUT;
 
 /// Maximum number of concurrent requests.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// Number of members requested from an index for a fetch.
 const SOURCES: usize = 32;
 /// Maximum number of members that one search asks.
-const MAX_ASKED: usize = 2048;
+const MAX_QUERIED: usize = 2048;
 /// Number of members requested from an index for a complete listing.
 pub(crate) const EVERYBODY: usize = 1024;
 
@@ -42,9 +42,9 @@ pub(crate) enum Purpose {
 pub(crate) type Answered = (NodeId, Option<Vec<Option<Holding>>>);
 
 /// The result of one request.
-enum Heard {
+enum Outcome {
     /// An index holder's lists for these keys.
-    Named(Vec<Key>, Named),
+    Listed(Vec<Key>, Named),
     /// A member's holdings.
     Has(Answered),
     /// The member is drained, so its index entries may still be correct.
@@ -56,16 +56,16 @@ impl DirectoryService {
     /// members; for a continued fetch, that is rate-limited.
     pub(crate) fn search(self: &Arc<Self>, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered> {
         let ids = ids[..ids.len().min(MAX_IDS)].to_vec();
-        let (responses, receiver) = mpsc::channel(AT_ONCE);
+        let (responses, receiver) = mpsc::channel(MAX_CONCURRENT_REQUESTS);
         let search = Search {
             directory: Arc::clone(self),
             ids: ids.into(),
             purpose,
-            asked: HashSet::new(),
-            turns: Arc::new(Semaphore::new(AT_ONCE)),
+            queried: HashSet::new(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
             claims: HashSet::new(),
             lacking: HashSet::new(),
-            answers: responses,
+            responses,
         };
         tokio::spawn(search.run());
         receiver
@@ -90,7 +90,7 @@ impl DirectoryService {
             let request = PeerRequest::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
             (keys, self.peers.ask(node, &request, ASK_TIMEOUT).await)
         });
-        let mut replies = futures_util::stream::iter(calls).buffer_unordered(AT_ONCE);
+        let mut replies = futures_util::stream::iter(calls).buffer_unordered(MAX_CONCURRENT_REQUESTS);
         while let Some((keys, reply)) = replies.next().await {
             if let Ok(PeerResponse::Named(found)) = reply {
                 note(&keys, &found);
@@ -123,43 +123,43 @@ struct Search {
     ids: Arc<[BlobId]>,
     purpose: Purpose,
     /// The members queried so far.
-    asked: HashSet<NodeId>,
-    turns: Arc<Semaphore>,
+    queried: HashSet<NodeId>,
+    permits: Arc<Semaphore>,
     /// The entries that indexes have returned.
     claims: HashSet<(NodeId, Key)>,
     /// The content that members have reported as missing.
     lacking: HashSet<(NodeId, Key)>,
-    answers: mpsc::Sender<Answered>,
+    responses: mpsc::Sender<Answered>,
 }
 
-type Questions = FuturesUnordered<BoxFuture<'static, Heard>>;
+type Requests = FuturesUnordered<BoxFuture<'static, Outcome>>;
 
 impl Search {
     fn pulling(&self) -> bool {
         self.purpose != Purpose::Show
     }
 
-    fn most(&self) -> usize {
+    fn limit(&self) -> usize {
         if self.pulling() { SOURCES } else { EVERYBODY }
     }
 
     async fn run(mut self) {
         let directory = Arc::clone(&self.directory);
         let keys: Vec<Key> = self.ids.iter().map(Key::of).collect();
-        let here = directory.named(directory.node, &keys, self.pulling(), self.most());
+        let here = directory.named(directory.node, &keys, self.pulling(), self.limit());
         let mut lookup = directory.lookup(&keys);
-        let (mut requests, mut held, mut everybody) = (Questions::new(), HashSet::new(), false);
-        self.ask_named(&mut requests, &keys, &here);
+        let (mut requests, mut held, mut everybody) = (Requests::new(), HashSet::new(), false);
+        self.query_listed(&mut requests, &keys, &here);
         loop {
             if requests.is_empty() || self.pulling() {
                 // A fetch registers with all index holders, even if the content is already found.
                 for (node, keys) in lookup.next(|key| !held.contains(&key), self.pulling()) {
-                    requests.push(self.ask_index(node, keys));
+                    requests.push(self.query_index(node, keys));
                 }
             }
             match requests.next().await {
-                Some(Heard::Named(keys, listed)) => self.ask_named(&mut requests, &keys, &listed),
-                Some(Heard::Has((node, holdings))) => {
+                Some(Outcome::Listed(keys, listed)) => self.query_listed(&mut requests, &keys, &listed),
+                Some(Outcome::Has((node, holdings))) => {
                     for (key, holding) in keys.iter().zip(holdings.iter().flatten()) {
                         match holding {
                             Some(holding) if holding.complete || holding.pieces > 0 => _ = held.insert(*key),
@@ -167,12 +167,12 @@ impl Search {
                             None => _ = self.lacking.insert((node, *key)),
                         }
                     }
-                    if self.answers.send((node, holdings)).await.is_err() {
+                    if self.responses.send((node, holdings)).await.is_err() {
                         break;
                     }
                 }
-                Some(Heard::Drained(node)) => {
-                    if self.answers.send((node, Some(vec![None; keys.len()]))).await.is_err() {
+                Some(Outcome::Drained(node)) => {
+                    if self.responses.send((node, Some(vec![None; keys.len()]))).await.is_err() {
                         break;
                     }
                 }
@@ -190,7 +190,7 @@ impl Search {
                         .cluster
                         .reachable()
                         .into_iter()
-                        .for_each(|node| self.ask_member(&mut requests, node));
+                        .for_each(|node| self.query_member(&mut requests, node));
                 }
             }
         }
@@ -199,9 +199,9 @@ impl Search {
         }
     }
 
-    fn ask_index(&self, node: NodeId, keys: Vec<Key>) -> BoxFuture<'static, Heard> {
+    fn query_index(&self, node: NodeId, keys: Vec<Key>) -> BoxFuture<'static, Outcome> {
         let (directory, pulling) = (Arc::clone(&self.directory), self.pulling());
-        let max = u16::try_from(self.most()).unwrap_or(u16::MAX);
+        let max = u16::try_from(self.limit()).unwrap_or(u16::MAX);
         Box::pin(async move {
             let request = PeerRequest::Find { keys: keys.clone(), pulling, most: max };
             let reply = directory.peers.ask(node, &request, ASK_TIMEOUT).await;
@@ -209,29 +209,29 @@ impl Search {
                 Ok(PeerResponse::Named(listed)) => listed,
                 _ => Named::default(),
             };
-            Heard::Named(keys, listed)
+            Outcome::Listed(keys, listed)
         })
     }
 
-    fn ask_named(&mut self, requests: &mut Questions, keys: &[Key], listed: &Named) {
+    fn query_listed(&mut self, requests: &mut Requests, keys: &[Key], listed: &Named) {
         let directory = Arc::clone(&self.directory);
         for (key, node) in
-            listed.iter(keys, self.most() + MORE).filter(|(_, node)| directory.cluster.was_member(node))
+            listed.iter(keys, self.limit() + MORE).filter(|(_, node)| directory.cluster.was_member(node))
         {
             self.claims.insert((node, key));
-            self.ask_member(requests, node);
+            self.query_member(requests, node);
         }
     }
 
-    fn ask_member(&mut self, requests: &mut Questions, node: NodeId) {
+    fn query_member(&mut self, requests: &mut Requests, node: NodeId) {
         let is_eligible = node != self.directory.node
             && !self.directory.cluster.revoked(&node)
-            && self.asked.len() < MAX_ASKED;
-        if !is_eligible || !self.asked.insert(node) {
+            && self.queried.len() < MAX_QUERIED;
+        if !is_eligible || !self.queried.insert(node) {
             return;
         }
         let (directory, ids, pulling) = (Arc::clone(&self.directory), Arc::clone(&self.ids), self.pulling());
-        let permits = Arc::clone(&self.turns);
+        let permits = Arc::clone(&self.permits);
         requests.push(Box::pin(async move {
             let _permit = permits.acquire().await;
             let count = ids.len();
@@ -239,14 +239,14 @@ impl Search {
             let reply = directory.peers.ask(node, &request, ASK_TIMEOUT).await;
             let holdings = match reply {
                 Ok(PeerResponse::Have(holdings)) if holdings.len() == count => Some(holdings),
-                Ok(PeerResponse::Drained) => return Heard::Drained(node),
+                Ok(PeerResponse::Drained) => return Outcome::Drained(node),
                 Ok(_) => None,
                 Err(error) => {
                     tracing::debug!(%error, "directory");
                     None
                 }
             };
-            Heard::Has((node, holdings))
+            Outcome::Has((node, holdings))
         }));
     }
 }

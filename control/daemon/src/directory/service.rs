@@ -1,4 +1,5 @@
-//! Maintains the directory: reports what this node holds and which members are alive, sends its announcements, and answers other nodes.
+//! Maintains the directory: reports what this node holds and which members are alive, sends its
+//! announcements, and answers other nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,9 +19,9 @@ use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
 
 /// Interval of the check for changes of the store and the members.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after listing the store is at least this multiple of the listing's duration.
-const LISTING: u32 = 20;
+const LISTING_PAUSE_FACTOR: u32 = 20;
 /// Maximum number of announcements that await verification.
 const MAX_RECEIVED: usize = 4096;
 
@@ -39,7 +40,7 @@ pub(crate) struct DirectoryService {
     machine: Mutex<Directory>,
     /// The roster version that the state machine has seen.
     indexed_changes: AtomicU64,
-    news: Notify,
+    wakeup: Notify,
     tickets: Mutex<Tickets>,
 }
 
@@ -63,7 +64,7 @@ impl DirectoryService {
             cluster,
             machine: Mutex::new(machine),
             indexed_changes: AtomicU64::new(u64::MAX),
-            news: Notify::new(),
+            wakeup: Notify::new(),
             tickets: Mutex::default(),
         })
     }
@@ -93,7 +94,7 @@ impl DirectoryService {
             let due = {
                 let mut directory = self.index();
                 directory.handle_timeout(Instant::now());
-                self.tell_verdicts(&mut directory);
+                self.send_verdicts(&mut directory);
                 while let Some((node, announcement)) = directory.poll_transmit(Instant::now(), now_ms()) {
                     let signed = self.cluster.identity.load().signer.sign(&announcement);
                     tokio::spawn(Arc::clone(&self).deliver(node, signed));
@@ -106,15 +107,15 @@ impl DirectoryService {
                 directory.poll_timeout()
             };
             // Wake up regularly to notice membership changes.
-            let due = due.min(Instant::now() + LOOK).max(Instant::now() + Duration::from_millis(5));
+            let due = due.min(Instant::now() + POLL_INTERVAL).max(Instant::now() + Duration::from_millis(5));
             tokio::select! {
                 () = tokio::time::sleep_until(due.into()) => {}
-                () = self.news.notified() => {}
+                () = self.wakeup.notified() => {}
             }
         }
     }
 
-    fn tell_verdicts(&self, directory: &mut Directory) {
+    fn send_verdicts(&self, directory: &mut Directory) {
         let mut tickets = self.tickets.lock();
         while let Some((ticket, verdict)) = directory.poll_verdict() {
             if let Some(sender) = tickets.remove(&ticket) {
@@ -131,7 +132,7 @@ impl DirectoryService {
             Ok(_) | Err(_) => Delivery::Later(Duration::ZERO),
         };
         self.index().handle_delivery(Instant::now(), node, delivery);
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Verifies and indexes another node's announcement.
@@ -150,7 +151,7 @@ impl DirectoryService {
             tickets.insert(ticket, verdict);
         }
         self.index().receive(Instant::now(), ticket, from, signed);
-        self.news.notify_one();
+        self.wakeup.notify_one();
         match receiver.await {
             Ok(Ok(())) => Ok(PeerResponse::Done),
             Ok(Err(Refusal::TooFast(pause))) => {
@@ -174,7 +175,7 @@ impl DirectoryService {
                     Ok(held) => {
                         let keys = held.iter().map(Key::of).collect();
                         self.index().handle_holdings(Instant::now(), keys);
-                        self.news.notify_one();
+                        self.wakeup.notify_one();
                         seen = Some(changes);
                     }
                     Err(error) => tracing::debug!(%error, "cannot list the store"),
@@ -182,13 +183,13 @@ impl DirectoryService {
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "cannot query the store"),
             }
-            tokio::time::sleep(LOOK.max(start.elapsed() * LISTING)).await;
+            tokio::time::sleep(POLL_INTERVAL.max(start.elapsed() * LISTING_PAUSE_FACTOR)).await;
         }
     }
 
     /// Returns counters that change whenever the content of the store does.
     async fn store_changes(&self) -> Result<Vec<u64>, VelodError> {
-        const OF: [&str; 7] = [
+        const COUNTERS: [&str; 7] = [
             "store_committed_total",
             "store_evicted_total",
             "store_quarantined_total",
@@ -199,7 +200,7 @@ impl DirectoryService {
         ];
         let status = self.velod.status().await?;
         let values = status.counters.iter().chain(&status.gauges);
-        Ok(values.filter(|(name, _)| OF.contains(&name.as_str())).map(|(_, value)| *value).collect())
+        Ok(values.filter(|(name, _)| COUNTERS.contains(&name.as_str())).map(|(_, value)| *value).collect())
     }
 
     /// Looks up keys in the local index.
@@ -236,7 +237,7 @@ impl DirectoryService {
 
     /// Indexes gossiped announcements, and periodically saves the latest timestamp.
     pub(crate) async fn hot_loop(self: Arc<Self>, mut holdings: mpsc::Receiver<HotHoldings>) {
-        let mut keep = tokio::time::interval(stamp::KEEP_EVERY);
+        let mut keep = tokio::time::interval(stamp::SAVE_INTERVAL);
         keep.tick().await;
         loop {
             tokio::select! {

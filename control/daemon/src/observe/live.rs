@@ -16,26 +16,26 @@ use crate::cluster::Cluster;
 use crate::imports::Urls;
 use crate::metrics::{Lookups, Metrics};
 use crate::now_ms;
-use crate::observe::problems::{self, Watched};
+use crate::observe::problems::{self, ErrorCounts};
 use crate::observe::reports::Reports;
 use crate::observe::slow_peers::Paces;
 use crate::velod::{self, Velod, VelodError, gauge};
 use velo_api::{Link, MemberNow, Moment, Problem, Sample, TierNow, Transfer};
 
-const EVERY: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Samples of an hour.
-const SAMPLES: usize = 60 * 60 / EVERY.as_secs() as usize;
+const SAMPLES: usize = 60 * 60 / SAMPLE_INTERVAL.as_secs() as usize;
 /// Samples of 15 minutes, over which lookups are counted.
 const LOOKUPS: usize = SAMPLES / 4;
 /// Time for which a problem is reported after it was last seen.
-const TROUBLE: Duration = Duration::from_secs(120);
+const PROBLEM_WINDOW: Duration = Duration::from_secs(120);
 /// Number of finished transfers of each size class that are displayed, and their retention.
-const ENDED: usize = 50;
-const ENDED_FOR: Duration = Duration::from_secs(300);
+const MAX_FINISHED: usize = 50;
+const FINISHED_RETENTION: Duration = Duration::from_secs(300);
 /// Maximum number of sources listed for a transfer.
-const NAMED: usize = 8;
+const MAX_LISTED: usize = 8;
 /// Weight of the newest sample in a transfer's moving average, which spans about ten seconds.
-const NEWEST: f64 = 0.25;
+const EWMA_WEIGHT: f64 = 0.25;
 
 /// The sampler and its history.
 pub(crate) struct Live {
@@ -49,7 +49,7 @@ pub(crate) struct Live {
     history: Mutex<VecDeque<Sample>>,
     /// The tier counters at each recent sample.
     lookups: Mutex<VecDeque<Lookups>>,
-    troubles: Mutex<VecDeque<(Instant, Watched)>>,
+    error_counts: Mutex<VecDeque<(Instant, ErrorCounts)>>,
     /// Slow peers, with the time of the last detection. They can be detected only under load.
     slow: Mutex<BTreeMap<String, Instant>>,
     now: watch::Sender<Arc<Moment>>,
@@ -74,7 +74,7 @@ impl Live {
             services,
             history: Mutex::default(),
             lookups: Mutex::default(),
-            troubles: Mutex::default(),
+            error_counts: Mutex::default(),
             slow: Mutex::default(),
             now: watch::channel(Arc::default()).0,
         }
@@ -92,7 +92,7 @@ impl Live {
 
     /// Returns all current problems, most severe first.
     pub(crate) fn problems(&self, velod: &Result<Status, VelodError>) -> Vec<Problem> {
-        let before = self.troubles.lock().front().map(|(_, watched)| *watched);
+        let before = self.error_counts.lock().front().map(|(_, watched)| *watched);
         problems::find(&self.cluster, &self.services, &self.slow(), velod, before)
     }
 
@@ -104,7 +104,7 @@ impl Live {
     fn note_slow(&self, seen: Vec<String>) {
         let (mut slow, now) = (self.slow.lock(), Instant::now());
         slow.extend(seen.into_iter().map(|node| (node, now)));
-        slow.retain(|_, seen| now.duration_since(*seen) < TROUBLE);
+        slow.retain(|_, seen| now.duration_since(*seen) < PROBLEM_WINDOW);
     }
 
     /// Returns the hits and misses of the last 15 minutes.
@@ -121,15 +121,15 @@ impl Live {
         tiers.collect()
     }
 
-    fn remember(&self, sample: Sample, status: Option<&Status>) {
+    fn record(&self, sample: Sample, status: Option<&Status>) {
         let mut history = self.history.lock();
         if history.len() >= SAMPLES {
             history.pop_front();
         }
         history.push_back(sample);
         if let Some(status) = status {
-            let (mut error_counts, now) = (self.troubles.lock(), Instant::now());
-            let watched = problems::watched(status);
+            let (mut error_counts, now) = (self.error_counts.lock(), Instant::now());
+            let watched = problems::error_counts_of(status);
             // A restart of velod resets its counters.
             if error_counts
                 .back()
@@ -137,7 +137,7 @@ impl Live {
             {
                 error_counts.clear();
             }
-            while error_counts.front().is_some_and(|(at, _)| now.duration_since(*at) > TROUBLE) {
+            while error_counts.front().is_some_and(|(at, _)| now.duration_since(*at) > PROBLEM_WINDOW) {
                 error_counts.pop_front();
             }
             error_counts.push_back((now, watched));
@@ -147,7 +147,7 @@ impl Live {
 
 /// The previous sample, from which rates are computed.
 #[derive(Default)]
-struct Before {
+struct PreviousSample {
     counters: HashMap<String, u64>,
     peers: HashMap<NodeId, (u64, u64)>,
     /// Progress, and rate in bytes per second.
@@ -161,7 +161,7 @@ struct Before {
 impl Live {
     /// Samples for as long as the node runs.
     pub(crate) async fn live_loop(self: Arc<Self>) {
-        let mut every = tokio::time::interval(EVERY);
+        let mut every = tokio::time::interval(SAMPLE_INTERVAL);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut before, mut paces, mut last) = (None, Paces::default(), Instant::now());
         loop {
@@ -177,7 +177,7 @@ impl Live {
             self.metrics.slow_sources.set(self.slow().len() as i64);
             let problems = self.problems(&status);
             let status = status.ok();
-            self.remember(moment.rates.clone(), status.as_ref());
+            self.record(moment.rates.clone(), status.as_ref());
             self.now.send_replace(Arc::new(Moment { problems, ..moment }));
         }
     }
@@ -199,19 +199,19 @@ impl Live {
         &self,
         velod: Option<&Status>,
         jobs: Vec<JobStatus>,
-        before: &mut Option<Before>,
+        before: &mut Option<PreviousSample>,
         elapsed_s: f64,
     ) -> Moment {
         let none = Status::default();
         let status = velod.unwrap_or(&none);
         let (cache, origin) = (self.metrics.cache_bytes(), self.metrics.origin_read_bytes.get());
-        let mut next = Before { cache, origin, ..Before::default() };
+        let mut next = PreviousSample { cache, origin, ..PreviousSample::default() };
         let known = before.take();
         // A rate needs a previous value.
         let rate = |new: u64, old: Option<u64>| {
             old.filter(|old| *old <= new).map_or(0, |old| ((new - old) as f64 / elapsed_s) as u64)
         };
-        let by_fabric = |name: &str, next: &mut Before| {
+        let by_fabric = |name: &str, next: &mut PreviousSample| {
             let mut rates = BTreeMap::new();
             for (key, value) in &status.counters {
                 let Some(fabric) = key.strip_prefix(name).and_then(|rest| rest.strip_prefix("{fabric=\""))
@@ -281,14 +281,14 @@ impl Live {
     fn transfers(
         &self,
         jobs: Vec<JobStatus>,
-        known: Option<&Before>,
-        next: &mut Before,
+        known: Option<&PreviousSample>,
+        next: &mut PreviousSample,
         elapsed_s: f64,
     ) -> Vec<Transfer> {
         let is_active = |job: &JobStatus| matches!(job.state, JobState::Running | JobState::Waiting);
         let (mut listed, mut ended): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_active);
         // Job ids are based on the start time.
-        let since = now_ms().saturating_sub(ENDED_FOR.as_millis() as u64);
+        let since = now_ms().saturating_sub(FINISHED_RETENTION.as_millis() as u64);
         ended.retain(|job| job.job + job.elapsed_ms >= since);
         listed.extend(last_ended(ended, |job| job.total_bytes));
         listed.reverse();
@@ -300,13 +300,13 @@ impl Live {
             moved.update(&job);
             let newest = moved.done_bytes().saturating_sub(before) as f64;
             let pace = match old {
-                Some((_, pace)) if pace > 0.0 => pace + NEWEST * (newest / elapsed_s - pace),
+                Some((_, pace)) if pace > 0.0 => pace + EWMA_WEIGHT * (newest / elapsed_s - pace),
                 Some(_) => newest / elapsed_s,
-                None => first_pace(newest, job.elapsed_ms),
+                None => initial_rate(newest, job.elapsed_ms),
             };
             next.jobs.insert(job.job, (moved, pace));
             let name = known.and_then(|known| known.names.get(&job.job).cloned());
-            let title = name.unwrap_or_else(|| self.called(&job.roots));
+            let title = name.unwrap_or_else(|| self.display_name(&job.roots));
             next.names.insert(job.job, title.clone());
             let rest = job.total_bytes.saturating_sub(job.done_bytes) as f64;
             let running = job.state == JobState::Running;
@@ -329,14 +329,14 @@ impl Live {
                 elapsed_ms: job.elapsed_ms,
                 sources: job.sources.len() as u64,
                 received_bytes: job.received_bytes,
-                from: given.take(NAMED).map(|(node, _)| self.cluster.name_of(node)).collect(),
+                from: given.take(MAX_LISTED).map(|(node, _)| self.cluster.name_of(node)).collect(),
             }
         };
         listed.into_iter().map(transfer).collect()
     }
 
     /// Returns a name that refers to one of the roots, or else the URL or id of the first.
-    fn called(&self, roots: &[ObjectId]) -> String {
+    fn display_name(&self, roots: &[ObjectId]) -> String {
         let refs = self.names.lock();
         let matches_root = |state: &&Held| state.current.value().id.is_some_and(|id| roots.contains(&id));
         // Prefer users' names to internal ones.
@@ -350,7 +350,8 @@ impl Live {
     }
 }
 
-/// The last small transfers and the last large ones, in their order. Many small ones must not displace a model that has just arrived.
+/// The last small transfers and the last large ones, in their order. Many small ones must not displace a
+/// model that has just arrived.
 fn last_ended<T>(mut ended: Vec<T>, bytes: impl Fn(&T) -> u64) -> Vec<T> {
     const LARGE_BYTES: u64 = 1_000_000;
     let (mut small, mut large) = (0, 0);
@@ -358,15 +359,16 @@ fn last_ended<T>(mut ended: Vec<T>, bytes: impl Fn(&T) -> u64) -> Vec<T> {
     ended.retain(|job| {
         let seen = if bytes(job) < LARGE_BYTES { &mut small } else { &mut large };
         *seen += 1;
-        *seen <= ENDED
+        *seen <= MAX_FINISHED
     });
     ended.reverse();
     ended
 }
 
-/// The first estimate of a transfer's bytes per second. A burst in its first milliseconds would distort the average for a long time.
-fn first_pace(bytes: f64, elapsed_ms: u64) -> f64 {
-    bytes / Duration::from_millis(elapsed_ms).max(EVERY).as_secs_f64()
+/// The first estimate of a transfer's bytes per second. A burst in its first milliseconds would distort the
+/// average for a long time.
+fn initial_rate(bytes: f64, elapsed_ms: u64) -> f64 {
+    bytes / Duration::from_millis(elapsed_ms).max(SAMPLE_INTERVAL).as_secs_f64()
 }
 
 #[cfg(test)]
@@ -377,12 +379,12 @@ mod tests {
     fn small_transfers_do_not_displace_a_large_one() {
         let sizes: Vec<u64> = [126_000_000].into_iter().chain(1..=200).collect();
         let kept = last_ended(sizes, |bytes| *bytes);
-        assert_eq!((kept.len(), kept[0], kept[ENDED]), (ENDED + 1, 126_000_000, 200));
+        assert_eq!((kept.len(), kept[0], kept[MAX_FINISHED]), (MAX_FINISHED + 1, 126_000_000, 200));
     }
 
     #[test]
     fn an_initial_burst_does_not_inflate_the_rate() {
-        assert!(first_pace(2e6, 10) <= 1e6);
-        assert!((first_pace(8e6, 4_000) - 2e6).abs() < 1.0);
+        assert!(initial_rate(2e6, 10) <= 1e6);
+        assert!((initial_rate(8e6, 4_000) - 2e6).abs() < 1.0);
     }
 }

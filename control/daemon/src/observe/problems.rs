@@ -13,12 +13,12 @@ use crate::velod::{VelodError, gauge};
 use velo_api::{Problem, Severity};
 
 /// Free space below which the disk counts as full.
-const ROOM_BYTES: u64 = 64 << 20;
+const MIN_FREE_BYTES: u64 = 64 << 20;
 /// Maximum number of members listed in a message.
-const NAMED: usize = 5;
+const MAX_LISTED: usize = 5;
 
 /// velod's error counters, with the problem that an increase indicates.
-const GROWING: [(&str, Severity, &str); 4] = [
+const ERROR_COUNTERS: [(&str, Severity, &str); 4] = [
     (
         "store_full_total",
         Severity::Error,
@@ -41,22 +41,22 @@ const GROWING: [(&str, Severity, &str); 4] = [
     ),
 ];
 
-/// The values of the counters in [`GROWING`].
-pub(super) type Watched = [u64; GROWING.len()];
+/// The values of the counters in [`ERROR_COUNTERS`].
+pub(super) type ErrorCounts = [u64; ERROR_COUNTERS.len()];
 
 /// Extracts the error counters.
-pub(super) fn watched(status: &Status) -> Watched {
-    GROWING
+pub(super) fn error_counts_of(status: &Status) -> ErrorCounts {
+    ERROR_COUNTERS
         .map(|(name, ..)| status.counters.iter().find(|(own, _)| own == name).map_or(0, |(_, value)| *value))
 }
 
-/// Returns all current problems, most severe first. `before` is an earlier result of [`watched`].
+/// Returns all current problems, most severe first. `before` is an earlier result of [`error_counts_of`].
 pub(super) fn find(
     cluster: &Cluster,
     services: &[Arc<dyn Reports>],
     slow: &[String],
     velod: &Result<Status, VelodError>,
-    before: Option<Watched>,
+    before: Option<ErrorCounts>,
 ) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut report = |severity, text: String| found.push(Problem { severity, text });
@@ -66,7 +66,7 @@ pub(super) fn find(
             "this node has no gossip key yet: it has not reached another member since it joined".to_owned(),
         );
     }
-    if let Some(text) = cluster.doubles.problem() {
+    if let Some(text) = cluster.duplicates.problem() {
         report(Severity::Error, text);
     }
     if cluster.drained.load(Ordering::Relaxed) {
@@ -76,7 +76,7 @@ pub(super) fn find(
                 .to_owned(),
         );
     }
-    if let Some(text) = silent_members(&cluster.roster()) {
+    if let Some(text) = down_members(&cluster.roster()) {
         report(Severity::Warning, text);
     }
     if let Some(text) = lost_authority(&cluster.roster()) {
@@ -130,7 +130,7 @@ pub(super) fn find(
                 );
             }
             let free = gauge(status, "store_disk_free_bytes");
-            if free < ROOM_BYTES
+            if free < MIN_FREE_BYTES
                 && (failed == 0 || failed < all)
                 && gauge(status, "store_blobs") + gauge(status, "store_partial") > 0
             {
@@ -142,8 +142,8 @@ pub(super) fn find(
                     ),
                 );
             }
-            let now = watched(status);
-            for (at, (_, severity, text)) in GROWING.iter().enumerate() {
+            let now = error_counts_of(status);
+            for (at, (_, severity, text)) in ERROR_COUNTERS.iter().enumerate() {
                 if before.is_some_and(|before| now[at] > before[at]) {
                     report(*severity, (*text).to_owned());
                 }
@@ -174,17 +174,17 @@ fn lost_authority(roster: &Roster) -> Option<String> {
 }
 
 /// Describes the members that are down.
-fn silent_members(roster: &Roster) -> Option<String> {
+fn down_members(roster: &Roster) -> Option<String> {
     let down = roster.iter().filter(|entry| entry.liveness == Liveness::Down && !entry.member.record.left);
     let names: Vec<&str> = down.map(|entry| entry.member.record.name.as_str()).collect();
-    let listed = names[..names.len().min(NAMED)].join(", ");
+    let listed = names[..names.len().min(MAX_LISTED)].join(", ");
     match names.len() {
         0 => None,
         1 => Some(format!(
             "{listed} does not answer: its host or the network to it is down; `velo cluster revoke` removes a member that is gone for good"
         )),
         count => {
-            let more = if count > NAMED { " and others" } else { "" };
+            let more = if count > MAX_LISTED { " and others" } else { "" };
             Some(format!("{count} members do not answer: {listed}{more}; `velo peers` shows them"))
         }
     }

@@ -1,15 +1,16 @@
-//! Finds peers that send much more slowly than the others. This module has no clock; the caller passes in one sample at a time.
+//! Finds peers that send much more slowly than the others. This module has no clock; the caller passes in one
+//! sample at a time.
 
 use std::collections::HashMap;
 
 /// Minimum total rate, in bytes per second, at which peers are compared.
-const BUSY: u64 = 5_000_000;
+const MIN_TOTAL_RATE: u64 = 5_000_000;
 /// The weight of the newest sample.
-const NEWEST: f64 = 0.2;
+const EWMA_WEIGHT: f64 = 0.2;
 /// Minimum number of samples before a peer can count as slow.
 const SAMPLES: u32 = 5;
 /// A peer is slow if the fastest one exceeds its rate by this factor.
-const FAR: f64 = 5.0;
+const SLOW_FACTOR: f64 = 5.0;
 
 /// The moving average of each peer's rate under load, and its number of samples.
 #[derive(Debug, Default)]
@@ -18,7 +19,7 @@ pub(crate) struct Paces(HashMap<String, (f64, u32)>);
 impl Paces {
     /// Adds a sample of rates in bytes per second, and returns the slow peers. Returns none under light load.
     pub(crate) fn sample(&mut self, received: &[(String, u64)]) -> Vec<String> {
-        if received.iter().map(|(_, rate)| rate).sum::<u64>() < BUSY {
+        if received.iter().map(|(_, rate)| rate).sum::<u64>() < MIN_TOTAL_RATE {
             return Vec::new();
         }
         self.0.retain(|node, _| received.iter().any(|(other, _)| other == node));
@@ -26,7 +27,7 @@ impl Paces {
             // A peer that was never used is not slow.
             if *rate > 0 || self.0.contains_key(node) {
                 let (pace, samples) = self.0.entry(node.clone()).or_insert((*rate as f64, 0));
-                *pace += NEWEST * (*rate as f64 - *pace);
+                *pace += EWMA_WEIGHT * (*rate as f64 - *pace);
                 *samples += 1;
             }
         }
@@ -34,7 +35,7 @@ impl Paces {
         // Nor is a peer that has stopped sending: it has nothing more, or is down.
         let slow = |node: &String, pace: f64, samples: u32| {
             let gives = received.iter().any(|(other, rate)| other == node && *rate > 0);
-            gives && samples >= SAMPLES && pace * FAR < best
+            gives && samples >= SAMPLES && pace * SLOW_FACTOR < best
         };
         let slow = self.0.iter().filter(|(node, (pace, samples))| slow(node, *pace, *samples));
         slow.map(|(node, _)| node.clone()).collect()

@@ -1,4 +1,5 @@
-//! Speed tests: a member creates content that nobody else has, so that the caller can measure how fast it arrives.
+//! Speed tests: a member creates content that nobody else has, so that the caller can measure how fast it
+//! arrives.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -17,9 +18,9 @@ use crate::velod::Velod;
 use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 
 /// Timeout for creating the test content.
-const MAKING: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lifetime of the test content. It is not pinned, so it may be evicted earlier.
-const KEPT: Duration = Duration::from_secs(120);
+const CONTENT_LIFETIME: Duration = Duration::from_secs(120);
 const CHUNK: usize = 1 << 20;
 
 /// Generates incompressible bytes from a seed.
@@ -80,7 +81,7 @@ impl SpeedTests {
         }
         let (this, made) = (Arc::clone(self), blobs.clone());
         tokio::spawn(async move {
-            tokio::time::sleep(KEPT).await;
+            tokio::time::sleep(CONTENT_LIFETIME).await;
             let _ = this.velod.forget(made).await;
         });
         Ok(blobs)
@@ -93,7 +94,7 @@ impl SpeedTests {
         request: &SpeedTestRequest,
     ) -> Result<SpeedTestReply, PeerError> {
         let peer_request = PeerRequest::TestContent { count: request.count, size_bytes: request.size_bytes };
-        match self.peers.ask(node, &peer_request, MAKING).await? {
+        match self.peers.ask(node, &peer_request, CREATE_TIMEOUT).await? {
             PeerResponse::TestContent(blobs) => Ok(SpeedTestReply {
                 node: node.to_hex(),
                 blobs: blobs.iter().map(ToString::to_string).collect(),

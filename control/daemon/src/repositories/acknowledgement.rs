@@ -11,32 +11,32 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use velo_git::{Acknowledgement, Link, Oid, Position, RefChange, RepositoryName, Update};
+use velo_git::{Acknowledgement, Oid, Position, RefChange, RepositoryName, Update, VerifiedUpdate};
 use velo_object::{BlobId, NodeId};
 use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
-use super::client::{Client, HAND_OVER};
+use super::client::{Client, LOG_WRITE_TIMEOUT};
 use super::error::RepositoryError;
 use super::heads::Heads;
-use super::primary::{Next, Primary};
-use super::registry::{Hosted, Registry};
+use super::primary::{Primary, UpdateDraft};
+use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 use crate::cluster::Cluster;
 
 /// Time for which a replica waits for an update before it reports that it lacks it.
-const WAIT: Duration = Duration::from_secs(4);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay before a failed request is repeated.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The other nodes that may acknowledge an update, and the number of zones in which one must.
 #[derive(Debug, PartialEq, Eq)]
-struct Electorate {
+struct AckQuorum {
     /// By zone.
     groups: BTreeMap<String, Vec<NodeId>>,
     needed: usize,
 }
 
-impl Electorate {
+impl AckQuorum {
     /// `members` are the other nodes with their zones, reachable or not.
     fn of(update: &Update, own_zone: &str, members: impl Iterator<Item = (NodeId, String)>) -> Self {
         let mut groups: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
@@ -70,17 +70,17 @@ pub(super) struct Acknowledgements {
 
 impl Acknowledgements {
     /// Returns whether pushes are logged before Git applies them.
-    pub(super) async fn logs_ahead(&self, repository: &Hosted) -> Result<bool, RepositoryError> {
+    pub(super) async fn logs_ahead(&self, repository: &LocalRepository) -> Result<bool, RepositoryError> {
         if self.heads.etcd().is_some() {
             return Ok(true);
         }
-        let known = repository.shown.lock().acknowledgement;
+        let known = repository.state.lock().acknowledgement;
         let level = match known {
             Some(level) => level,
             None => {
                 let head = self.heads.own_head(&repository.name)?;
                 let mut log = repository.log.lock().await;
-                self.follower.recall(repository, &mut log, head).await?;
+                self.follower.ensure_loaded(repository, &mut log, head).await?;
                 log.last.as_ref().expect("recalled").update.acknowledgement
             }
         };
@@ -91,14 +91,14 @@ impl Acknowledgements {
     /// replica that forwarded the push.
     pub(super) async fn log_ahead(
         &self,
-        repository: &Arc<Hosted>,
+        repository: &Arc<LocalRepository>,
         changes: &[(String, Option<Oid>, Option<Oid>)],
         from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
         let link = {
             let mut log = repository.log.lock().await;
             let head = self.heads.own_head(&repository.name)?;
-            self.follower.recall(repository, &mut log, head).await?;
+            self.follower.ensure_loaded(repository, &mut log, head).await?;
             let change = |(name, _, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
                 name: name.clone(),
                 old: log.refs.get(name).copied(),
@@ -109,7 +109,7 @@ impl Acknowledgements {
             changes.sort_by(|one, other| one.name.cmp(&other.name));
             if !changes.is_empty() {
                 let head_target = log.last.as_ref().expect("recalled").update.head.clone();
-                self.primary.log_these(repository, &mut log, changes, head_target).await?;
+                self.primary.append_changes(repository, &mut log, changes, head_target).await?;
             }
             log.last.clone().expect("recalled")
         };
@@ -119,7 +119,7 @@ impl Acknowledgements {
     async fn wait_for_acknowledgement(
         &self,
         name: &RepositoryName,
-        link: &Link,
+        link: &VerifiedUpdate,
         from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
         let quorum = {
@@ -127,7 +127,7 @@ impl Acknowledgements {
             let others =
                 roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
             let others = others.map(|entry| (entry.member.node(), entry.member.record.zone.clone()));
-            Electorate::of(&link.update, &self.cluster.profile.zone, others)
+            AckQuorum::of(&link.update, &self.cluster.profile.zone, others)
         };
         let timeout = self.timeout;
         let deadline = Instant::now() + timeout;
@@ -138,7 +138,7 @@ impl Acknowledgements {
             quorum.groups.iter().flat_map(|(zone, nodes)| nodes.iter().map(move |node| (zone, *node)));
         let mut requests: FuturesUnordered<_> = requests
             .map(|(zone, node)| async move {
-                self.until_reached(node, name, link.position()).await;
+                self.poll_node(node, name, link.position()).await;
                 zone
             })
             .collect();
@@ -159,26 +159,26 @@ impl Acknowledgements {
     }
 
     /// Polls a node until it has an update.
-    async fn until_reached(&self, node: NodeId, name: &RepositoryName, update: Position) {
+    async fn poll_node(&self, node: NodeId, name: &RepositoryName, update: Position) {
         loop {
             let request = RepositoryRequest::Reached(name.clone(), update);
-            match self.client.ask_repository(node, request, WAIT * 2).await {
+            match self.client.request(node, request, LONG_POLL_TIMEOUT * 2).await {
                 Ok(RepositoryResponse::Last(_)) => return,
                 // The node is behind or restarting.
-                _ => sleep(AGAIN).await,
+                _ => sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    /// Waits until this node has an update, for at most [`WAIT`].
-    pub(super) async fn reach(
+    /// Waits until this node has an update, for at most [`LONG_POLL_TIMEOUT`].
+    pub(super) async fn wait_for_update(
         &self,
         name: &RepositoryName,
         update: Position,
     ) -> Result<BlobId, RepositoryError> {
-        self.heads.repository_head(name)?;
-        let mut reached = self.registry.hosted(name).reached.subscribe();
-        let result = timeout(WAIT, reached.wait_for(|reached| reached.has(update))).await;
+        self.heads.get(name)?;
+        let mut reached = self.registry.get_or_insert(name).recent.subscribe();
+        let result = timeout(LONG_POLL_TIMEOUT, reached.wait_for(|reached| reached.contains(update))).await;
         match result {
             Ok(Ok(_)) => Ok(update.id),
             _ => Err(RepositoryError::Refused(format!("update {} has not arrived yet", update.sequence))),
@@ -191,10 +191,10 @@ impl Acknowledgements {
         name: &RepositoryName,
         level: Acknowledgement,
     ) -> Result<(), RepositoryError> {
-        let head = self.heads.repository_head(name)?;
-        if head.writer != self.node {
+        let head = self.heads.get(name)?;
+        if head.primary != self.node {
             let request = RepositoryRequest::Acknowledge(name.clone(), level);
-            let response = self.client.ask_repository(head.writer, request, HAND_OVER).await;
+            let response = self.client.request(head.primary, request, LOG_WRITE_TIMEOUT).await;
             let missing = |reason| RepositoryError::Missing {
                 name: name.clone(),
                 what: "the confirmation of the primary".to_owned(),
@@ -202,15 +202,15 @@ impl Acknowledgements {
             };
             return response.map(drop).map_err(missing);
         }
-        let repository = self.registry.hosted(name);
+        let repository = self.registry.get_or_insert(name);
         let mut log = repository.log.lock().await;
-        self.follower.recall(&repository, &mut log, head).await?;
+        self.follower.ensure_loaded(&repository, &mut log, head).await?;
         let last = &log.last.as_ref().expect("recalled").update;
         if last.acknowledgement == level {
             return Ok(());
         }
         let (head, draft) =
-            (self.heads.own_head(name)?, Next { acknowledgement: level, ..Next::after(last) });
+            (self.heads.own_head(name)?, UpdateDraft { acknowledgement: level, ..UpdateDraft::after(last) });
         self.primary.append(&repository, &mut log, Some(head), draft).await
     }
 }
@@ -233,7 +233,7 @@ mod tests {
             acknowledgement,
             head: String::new(),
             pack: None,
-            large: Vec::new(),
+            lfs_files: Vec::new(),
             changes: Vec::new(),
             snapshot: velo_object::Named { blob: BlobId::of(b""), size_bytes: 0 },
         }
@@ -247,7 +247,7 @@ mod tests {
             zones.iter().enumerate().map(node).collect::<Vec<_>>()
         };
         let needs = |level, keep: &[&str], others: &[&str]| {
-            let quorum = Electorate::of(&update(level, keep), "eu", members(others).into_iter());
+            let quorum = AckQuorum::of(&update(level, keep), "eu", members(others).into_iter());
             (quorum.needed, quorum.groups.into_keys().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(needs(Local, &[], &["eu", "us"]).0, 0);

@@ -9,7 +9,7 @@ use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 use crate::peers::Peers;
 
 /// Timeout of requests that make the primary write to its log.
-pub(super) const HAND_OVER: Duration = Duration::from_secs(30);
+pub(super) const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client of the repository service of other nodes.
 pub(super) struct Client {
@@ -21,7 +21,7 @@ impl Client {
         Self { peers }
     }
 
-    pub(super) async fn ask_repository(
+    pub(super) async fn request(
         &self,
         node: NodeId,
         request: RepositoryRequest,

@@ -2,8 +2,9 @@
 //! Each update replaces the previous one in a transaction before it is published, which fences a primary that
 //! was replaced while it was disconnected.
 //!
-//! Requests use the JSON gateway of etcd (`/v3/kv/txn` and others), where keys and values are Base64 and numbers are text. The gateway does not
-//! forward names of client certificates. If etcd has users, a certificate opens the connection and the password identifies the user.
+//! Requests use the JSON gateway of etcd (`/v3/kv/txn` and others), where keys and values are Base64 and
+//! numbers are text. The gateway does not forward names of client certificates. If etcd has users, a
+//! certificate opens the connection and the password identifies the user.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,7 +22,7 @@ use velo_object::{BlobId, NodeId};
 use crate::remote::{client, provide_tls, redact_urls_in};
 
 /// Timeout of a request to one etcd member.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Lifetime of the lease that marks a node as alive.
 const LEASE_S: u64 = 15;
 
@@ -64,7 +65,7 @@ pub(crate) struct Etcd {
     /// Prefix of all keys.
     prefix: String,
     /// Index of the member that responded last.
-    answers: AtomicUsize,
+    preferred: AtomicUsize,
 }
 
 /// Builds the HTTP client with the configured certificates, if any.
@@ -116,7 +117,7 @@ impl Etcd {
         let user =
             (!config.etcd_user.is_empty()).then(|| (config.etcd_user.clone(), config.etcd_password.clone()));
         let prefix = format!("velo/{}/", hex::encode(cluster));
-        Some(Self { urls, client, user, token: Mutex::default(), prefix, answers: AtomicUsize::new(0) })
+        Some(Self { urls, client, user, token: Mutex::default(), prefix, preferred: AtomicUsize::new(0) })
     }
 
     /// Sends one request to one member.
@@ -128,7 +129,7 @@ impl Etcd {
     ) -> Result<Value, (StatusCode, String)> {
         let failed = |reason: String| (StatusCode::SERVICE_UNAVAILABLE, reason);
         let client = self.client.as_ref().map_err(|EtcdError(reason)| failed(reason.clone()))?;
-        let mut request = client.post(url).timeout(PATIENCE).body(body.to_string());
+        let mut request = client.post(url).timeout(REQUEST_TIMEOUT).body(body.to_string());
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, token);
         }
@@ -169,7 +170,7 @@ impl Etcd {
     }
 
     async fn call(&self, path: &str, body: &Value) -> Result<Value, EtcdError> {
-        let (first, mut reason) = (self.answers.load(Ordering::Relaxed), String::new());
+        let (first, mut reason) = (self.preferred.load(Ordering::Relaxed), String::new());
         for index in (0..self.urls.len()).map(|offset| (first + offset) % self.urls.len()) {
             let url = &self.urls[index];
             // An expired token is replaced once.
@@ -183,7 +184,7 @@ impl Etcd {
                 };
                 match self.post(&format!("{url}/v3/{path}"), body, token.as_deref()).await {
                     Ok(response) => {
-                        self.answers.store(index, Ordering::Relaxed);
+                        self.preferred.store(index, Ordering::Relaxed);
                         return Ok(response);
                     }
                     Err((status, message)) => {
@@ -216,7 +217,7 @@ impl Etcd {
 
     /// Atomically replaces `from` by `to`, provided that the node `absent` is not alive. The inner error is
     /// the entry that was found instead.
-    pub(super) async fn change(
+    pub(super) async fn compare_and_swap(
         &self,
         name: &RepositoryName,
         from: Option<Entry>,
@@ -245,12 +246,12 @@ impl Etcd {
     }
 
     /// Deletes the entry of a repository.
-    pub(super) async fn forget(&self, name: &RepositoryName) -> Result<(), EtcdError> {
+    pub(super) async fn delete(&self, name: &RepositoryName) -> Result<(), EtcdError> {
         self.call("kv/deleterange", &json!({ "key": self.key(name) })).await.map(drop)
     }
 
     /// Keeps the lease of a node alive. Never returns.
-    pub(super) async fn stay_alive(&self, node: NodeId) {
+    pub(super) async fn keep_alive(&self, node: NodeId) {
         let mut lease: Option<String> = None;
         loop {
             if let Some(id) = &lease {
@@ -261,7 +262,7 @@ impl Etcd {
                 }
             }
             if lease.is_none() {
-                match self.begin_lease(&node).await {
+                match self.grant_lease(&node).await {
                     Ok(id) => lease = Some(id),
                     Err(error) => {
                         tracing::warn!(%error, "cannot get the etcd lease that marks this node as alive")
@@ -272,7 +273,7 @@ impl Etcd {
         }
     }
 
-    async fn begin_lease(&self, node: &NodeId) -> Result<String, EtcdError> {
+    async fn grant_lease(&self, node: &NodeId) -> Result<String, EtcdError> {
         let granted = self.call("lease/grant", &json!({ "TTL": LEASE_S.to_string() })).await?;
         let id = granted["ID"].as_str().ok_or_else(|| EtcdError("it granted no lease".to_owned()))?;
         let put = json!({ "key": self.node_key(node), "value": "", "lease": id });

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use velo_git::{
-    FileBlob, LargeFile, LargeOid, LfsStore, ObjectFile, ObjectFormat, ObjectStore, Oid, Position, RefChange,
+    FileBlob, LfsFile, LfsOid, LfsStore, ObjectFile, ObjectFormat, ObjectStore, Oid, Position, RefChange,
     Refs, RepositoryName, Snapshot, StoredFile,
 };
 use velo_object::Named;
@@ -17,12 +17,12 @@ use velo_object::Named;
 use super::error::{RepositoryError, blocking};
 use super::heads::blob;
 use super::log::{Log, LogStore};
-use super::registry::Hosted;
+use super::registry::LocalRepository;
 use crate::cluster::Cluster;
 use crate::velod::Velod;
 
 /// Maximum number of files that are stored concurrently.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_FILES: usize = 8;
 
 /// Copies packs and Git LFS files from repositories into the store.
 pub(super) struct Exporter {
@@ -39,7 +39,7 @@ impl Exporter {
     /// Stores and pins a snapshot. Files of the `known` previous snapshot are reused.
     pub(super) async fn write_snapshot(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         last: Option<Position>,
         format: ObjectFormat,
         head: &str,
@@ -50,7 +50,7 @@ impl Exporter {
         let found = move || {
             Ok((
                 ObjectStore::new(&git).object_files(&tips.into_iter().collect::<Vec<_>>())?,
-                LfsStore::new(&git).large_files()?,
+                LfsStore::new(&git).list()?,
             ))
         };
         let (found, large) = blocking(found).await?;
@@ -59,9 +59,9 @@ impl Exporter {
         let packs: HashMap<&str, Named> =
             named.iter().map(|file| (file.path.as_str(), file.content)).collect();
         // Concurrency lets small files finish during the large pack, and lets the disk combine flushes.
-        let files = futures_util::stream::iter(found).map(|file| self.keep_file(file, &packs));
-        let files: Vec<FileBlob> = files.buffered(AT_ONCE).try_collect().await?;
-        let large = self.snapshot_large(repository, large, known).await?;
+        let files = futures_util::stream::iter(found).map(|file| self.store_file(file, &packs));
+        let files: Vec<FileBlob> = files.buffered(MAX_CONCURRENT_FILES).try_collect().await?;
+        let large = self.snapshot_lfs_files(repository, large, known).await?;
         let snapshot = Snapshot {
             version: velo_git::SNAPSHOT_VERSION,
             cluster: self.cluster.id,
@@ -72,7 +72,7 @@ impl Exporter {
             head: head.to_owned(),
             refs: refs.clone().into_iter().collect(),
             files,
-            large,
+            lfs_files: large,
         };
         snapshot.check().map_err(|error| {
             RepositoryError::Refused(format!("`{}` cannot be replicated: {error}", repository.name))
@@ -83,7 +83,7 @@ impl Exporter {
     }
 
     /// Stores and pins a file of Git's object store.
-    async fn keep_file(
+    async fn store_file(
         &self,
         file: ObjectFile,
         known: &HashMap<&str, Named>,
@@ -91,7 +91,7 @@ impl Exporter {
         let same = known
             .get(file.path.as_str())
             .filter(|known| known.size_bytes == file.size_bytes && file.path.starts_with("pack/"));
-        let content = match self.still_there(same).await? {
+        let content = match self.if_stored(same).await? {
             Some(content) => content,
             None => {
                 let ingested = self.velod.adopt(file.size_bytes, file.file.into()).await?;
@@ -103,29 +103,29 @@ impl Exporter {
     }
 
     /// Returns a blob of the previous snapshot if it is stored here. A new primary may never have had it.
-    async fn still_there(&self, known: Option<&Named>) -> Result<Option<Named>, RepositoryError> {
+    async fn if_stored(&self, known: Option<&Named>) -> Result<Option<Named>, RepositoryError> {
         let Some(known) = known else { return Ok(None) };
         let stats = self.velod.stat(vec![known.blob]).await?;
         Ok(stats.iter().flatten().any(|stat| stat.complete).then_some(*known))
     }
 
-    async fn snapshot_large(
+    async fn snapshot_lfs_files(
         &self,
-        repository: &Hosted,
-        existing: Vec<LargeOid>,
+        repository: &LocalRepository,
+        existing: Vec<LfsOid>,
         known: Option<&Snapshot>,
-    ) -> Result<Vec<LargeFile>, RepositoryError> {
-        let named = known.map(|known| known.large.as_slice()).unwrap_or_default();
-        let named: HashMap<LargeOid, Named> = named.iter().map(|large| (large.oid, large.content)).collect();
+    ) -> Result<Vec<LfsFile>, RepositoryError> {
+        let named = known.map(|known| known.lfs_files.as_slice()).unwrap_or_default();
+        let named: HashMap<LfsOid, Named> = named.iter().map(|large| (large.oid, large.content)).collect();
         let mut all = Vec::with_capacity(existing.len());
         for oid in existing {
-            if let Some(content) = self.still_there(named.get(&oid)).await? {
-                all.push(LargeFile { oid, content });
+            if let Some(content) = self.if_stored(named.get(&oid)).await? {
+                all.push(LfsFile { oid, content });
                 continue;
             }
             let git = repository.git.clone();
-            let found = blocking(move || LfsStore::new(&git).large_file(oid)).await?;
-            all.extend(self.take_in_large(&repository.name, found.into_iter().collect()).await?);
+            let found = blocking(move || LfsStore::new(&git).open(oid)).await?;
+            all.extend(self.store_lfs_files(&repository.name, found.into_iter().collect()).await?);
         }
         for large in &all {
             self.velod.pin(blob(large.content.blob), true).await?;
@@ -134,15 +134,15 @@ impl Exporter {
     }
 
     /// Stores Git LFS files. Damaged files are skipped, because replicas would reject them.
-    async fn take_in_large(
+    async fn store_lfs_files(
         &self,
         name: &RepositoryName,
         found: Vec<StoredFile>,
-    ) -> Result<Vec<LargeFile>, RepositoryError> {
+    ) -> Result<Vec<LfsFile>, RepositoryError> {
         let mut large = Vec::with_capacity(found.len());
         for stored in found {
             let (stored, is_intact) = blocking(move || {
-                let is_intact = stored.is_whole().unwrap_or(false);
+                let is_intact = stored.is_intact().unwrap_or(false);
                 Ok((stored, is_intact))
             })
             .await?;
@@ -152,7 +152,7 @@ impl Exporter {
             }
             let ingested = self.velod.adopt(stored.size_bytes, stored.file.into()).await?;
             let content = Named { blob: ingested.blob, size_bytes: ingested.size_bytes };
-            large.push(LargeFile { oid: stored.oid, content });
+            large.push(LfsFile { oid: stored.oid, content });
         }
         Ok(large)
     }
@@ -160,10 +160,10 @@ impl Exporter {
     /// Stores the pack and the Git LFS files that replicas need for these changes.
     pub(super) async fn pack_changes(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         log: &Log,
         changes: &[RefChange],
-    ) -> Result<(Option<Named>, Vec<LargeFile>), RepositoryError> {
+    ) -> Result<(Option<Named>, Vec<LfsFile>), RepositoryError> {
         let existing = log.tips();
         let mut wanted: Vec<Oid> = changes.iter().filter_map(|change| change.new).collect();
         wanted.retain(|oid| existing.binary_search(oid).is_err());
@@ -175,7 +175,7 @@ impl Exporter {
             let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
             let file = tempfile::tempfile_in(&dir).map_err(io)?;
             let has_objects = ObjectStore::new(&git).pack(&wanted, &existing, &file)?;
-            let large = LfsStore::new(&git).large_files_between(&wanted, &existing)?;
+            let large = LfsStore::new(&git).open_between(&wanted, &existing)?;
             let size_bytes = file.metadata().map_err(io)?.len();
             std::io::Seek::rewind(&mut &file).map_err(io)?;
             Ok((has_objects.then_some((file, size_bytes)), large))
@@ -188,6 +188,6 @@ impl Exporter {
             }
             None => None,
         };
-        Ok((pack, self.take_in_large(&repository.name, large).await?))
+        Ok((pack, self.store_lfs_files(&repository.name, large).await?))
     }
 }

@@ -1,5 +1,6 @@
-//! Automatic failover (`repositories.failover_after_s`). The node with the newest copy among those that answer becomes the primary. It must reach
-//! more than half of all members, so that after a network partition at most one side continues. A damaged copy counts as empty.
+//! Automatic failover (`repositories.failover_after_s`). The node with the newest copy among those that
+//! answer becomes the primary. It must reach more than half of all members, so that after a network partition
+//! at most one side continues. A damaged copy counts as empty.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use velo_proto::membership::Liveness;
 
 use super::error::RepositoryError;
 use super::heads::Head;
-use super::registry::Hosted;
+use super::registry::LocalRepository;
 use super::status::StatusReporter;
 use super::takeover::{Manner, Takeovers};
 use crate::cluster::Cluster;
@@ -27,22 +28,22 @@ pub(super) struct Failover {
 
 impl Failover {
     /// Tracks how long the primary has been down, and starts a failover after the configured delay.
-    pub(super) fn look_after_primary(self: &Arc<Self>, repository: &Arc<Hosted>, head: Head) {
+    pub(super) fn monitor_primary(self: &Arc<Self>, repository: &Arc<LocalRepository>, head: Head) {
         let delay = self.delay;
-        if delay.is_zero() || head.writer == self.node {
+        if delay.is_zero() || head.primary == self.node {
             return;
         }
         let primary_down = {
             let roster = self.cluster.roster();
-            let entry = roster.get(&head.writer);
+            let entry = roster.get(&head.primary);
             entry.is_none_or(|entry| entry.member.record.left || entry.liveness == Liveness::Down)
         };
-        let mut state = repository.shown.lock();
+        let mut state = repository.state.lock();
         if !primary_down {
-            state.orphaned = None;
+            state.primary_down_since = None;
             return;
         }
-        if state.orphaned.get_or_insert_with(Instant::now).elapsed() < delay {
+        if state.primary_down_since.get_or_insert_with(Instant::now).elapsed() < delay {
             return;
         }
         // An earlier attempt may still be running `git fsck`.
@@ -50,18 +51,22 @@ impl Failover {
             return;
         }
         // A failed attempt is repeated after the same delay.
-        state.orphaned = Some(Instant::now());
+        state.primary_down_since = Some(Instant::now());
         drop(state);
         let (this, repository) = (Arc::clone(self), Arc::clone(repository));
         tokio::spawn(async move {
-            if let Err(error) = this.fail_over(&repository, head.writer).await {
+            if let Err(error) = this.fail_over(&repository, head.primary).await {
                 tracing::warn!(repository = %repository.name, %error, "the primary is down, and this node does not take over");
             }
-            repository.shown.lock().taking_over = false;
+            repository.state.lock().taking_over = false;
         });
     }
 
-    async fn fail_over(&self, repository: &Hosted, old_primary: NodeId) -> Result<(), RepositoryError> {
+    async fn fail_over(
+        &self,
+        repository: &LocalRepository,
+        old_primary: NodeId,
+    ) -> Result<(), RepositoryError> {
         let (active, members) = {
             let roster = self.cluster.roster();
             let members = || roster.iter().filter(|entry| !entry.member.record.left);
@@ -77,7 +82,7 @@ impl Failover {
         let copies = copies.filter_map(|(node, copy)| Some((copy.ok()?.sequence, Reverse(node))));
         match copies.max() {
             Some((sequence, Reverse(node))) if node == self.node && sequence > 0 => {
-                self.takeovers.promote_repository(&repository.name, Manner::Alone).await
+                self.takeovers.promote_repository(&repository.name, Manner::Failover).await
             }
             // Another node has a better copy, or none has a usable one.
             _ => Ok(()),

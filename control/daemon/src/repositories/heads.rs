@@ -1,4 +1,5 @@
-//! The heads of the logs: the newest update and the primary of each repository, as recorded in the names and, if configured, in etcd.
+//! The heads of the logs: the newest update and the primary of each repository, as recorded in the names and,
+//! if configured, in etcd.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +18,17 @@ use crate::peers::PeerError;
 use crate::sync::AntiEntropy;
 
 /// Time to wait for a pushed name update before synchronising with the primary.
-const NEWS: Duration = Duration::from_millis(300);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Runs anti-entropy with one member.
 #[async_trait]
-pub(crate) trait Compare: Send + Sync {
+pub(crate) trait SyncPeer: Send + Sync {
     /// [`AntiEntropy::sync_with`].
     async fn sync_with(&self, node: NodeId) -> Result<(), PeerError>;
 }
 
 #[async_trait]
-impl Compare for Arc<AntiEntropy> {
+impl SyncPeer for Arc<AntiEntropy> {
     async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
         AntiEntropy::sync_with(self, node).await
     }
@@ -41,7 +42,7 @@ pub(super) struct Head {
     /// The version of the name.
     pub(super) version: u64,
     /// The primary.
-    pub(super) writer: NodeId,
+    pub(super) primary: NodeId,
     /// Increases with each takeover.
     pub(super) epoch: u64,
 }
@@ -49,7 +50,12 @@ pub(super) struct Head {
 impl Head {
     fn of(record: &CheckedRef) -> Option<Self> {
         let id = record.id().filter(|id| id.kind == ObjectKind::Blob)?.blob;
-        Some(Self { id, version: record.value().version, writer: record.writer(), epoch: record.record.life })
+        Some(Self {
+            id,
+            version: record.value().version,
+            primary: record.writer(),
+            epoch: record.record.life,
+        })
     }
 }
 
@@ -67,7 +73,7 @@ pub(super) struct Heads {
     node: NodeId,
     cluster: Arc<Cluster>,
     names: Box<dyn WriteNames>,
-    sync: Box<dyn Compare>,
+    sync: Box<dyn SyncPeer>,
     etcd: Option<Etcd>,
 }
 
@@ -75,28 +81,28 @@ impl Heads {
     pub(super) fn new(
         cluster: Arc<Cluster>,
         names: impl WriteNames + 'static,
-        sync: impl Compare + 'static,
+        sync: impl SyncPeer + 'static,
         etcd: Option<Etcd>,
     ) -> Self {
         Self { node: cluster.node, cluster, names: Box::new(names), sync: Box::new(sync), etcd }
     }
 
     /// Returns the current head of a repository's log.
-    pub(super) fn repository_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
+    pub(super) fn get(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let refs = self.names.refs();
         let states = refs.live(&ref_name(name)).and_then(|states| Head::of(&states.current));
         states.ok_or_else(|| RepositoryError::Absent(name.clone()))
     }
 
     pub(super) fn own_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
-        let head = self.repository_head(name)?;
-        if head.writer != self.node {
-            return Err(self.not_primary(name, head.writer));
+        let head = self.get(name)?;
+        if head.primary != self.node {
+            return Err(self.not_primary(name, head.primary));
         }
         Ok(head)
     }
 
-    pub(super) fn repository_heads(&self) -> Vec<(RepositoryName, Head)> {
+    pub(super) fn all(&self) -> Vec<(RepositoryName, Head)> {
         let refs = self.names.refs();
         let states = refs.beginning_with(REPOSITORIES).filter_map(|states| {
             let name = states.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
@@ -107,17 +113,20 @@ impl Heads {
 
     /// Returns the head and the primary. They disagree if etcd records a takeover that this node has not
     /// seen.
-    pub(super) async fn primary_now(&self, name: &RepositoryName) -> Result<(Head, NodeId), RepositoryError> {
-        let head = self.repository_head(name)?;
-        let Some(etcd) = &self.etcd else { return Ok((head, head.writer)) };
-        let primary = etcd.read(name).await?.map_or(head.writer, |found| found.primary);
-        if primary == head.writer || primary == self.node {
+    pub(super) async fn current_primary(
+        &self,
+        name: &RepositoryName,
+    ) -> Result<(Head, NodeId), RepositoryError> {
+        let head = self.get(name)?;
+        let Some(etcd) = &self.etcd else { return Ok((head, head.primary)) };
+        let primary = etcd.read(name).await?.map_or(head.primary, |found| found.primary);
+        if primary == head.primary || primary == self.node {
             return Ok((head, primary));
         }
         if let Err(error) = self.sync.sync_with(primary).await {
             tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
         }
-        Ok((self.repository_head(name)?, primary))
+        Ok((self.get(name)?, primary))
     }
 
     /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
@@ -128,15 +137,15 @@ impl Heads {
     }
 
     /// Waits until the head is `last`. After a timeout, synchronises with the primary instead.
-    pub(super) async fn wait_for_name(
+    pub(super) async fn wait_for(
         &self,
         name: &RepositoryName,
         last: BlobId,
         primary: NodeId,
     ) -> Result<(), RepositoryError> {
         let start = Instant::now();
-        while start.elapsed() < NEWS {
-            if self.repository_head(name)?.id == last {
+        while start.elapsed() < PROPAGATION_TIMEOUT {
+            if self.get(name)?.id == last {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -172,14 +181,14 @@ impl Heads {
 
     /// Ends a log. The repository stays where it is on the primary; replicas are deleted.
     pub(super) async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
-        self.repository_head(name)?;
+        self.get(name)?;
         // A leftover entry in etcd would prevent reuse of the name.
         if let Some(etcd) = self.etcd() {
-            etcd.forget(name).await?;
+            etcd.delete(name).await?;
         }
         self.names.change_ref(Change { name: ref_name(name), id: None, expect: None }).await?;
         if let Some(etcd) = self.etcd() {
-            etcd.forget(name).await?;
+            etcd.delete(name).await?;
         }
         self.names.changed().notify_one();
         Ok(())
@@ -190,7 +199,7 @@ impl Heads {
     }
 
     /// Describes a node for messages.
-    pub(super) fn node_called(&self, node: &NodeId) -> String {
+    pub(super) fn describe_node(&self, node: &NodeId) -> String {
         match self.cluster.name_of(node) {
             name if name.is_empty() => format!("node {}", node.short()),
             name => format!("node {name} ({})", node.short()),
@@ -199,6 +208,6 @@ impl Heads {
 
     /// Returns the error for a write that only `primary` may make.
     pub(super) fn not_primary(&self, name: &RepositoryName, primary: NodeId) -> RepositoryError {
-        RepositoryError::Elsewhere { name: name.clone(), primary: self.node_called(&primary) }
+        RepositoryError::Elsewhere { name: name.clone(), primary: self.describe_node(&primary) }
     }
 }

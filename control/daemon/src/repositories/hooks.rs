@@ -9,11 +9,11 @@ use velo_git::{Git, GitError, HookNode, install_hook, remove_hook};
 
 use super::error::blocking;
 use super::heads::Heads;
-use super::registry::Hosted;
+use super::registry::LocalRepository;
 
 /// Restricts a replica to its owner and group. Version 0.1.0 made it world-readable, even if the original was
 /// private.
-fn close(replica: &Path) -> Result<(), GitError> {
+fn restrict_access(replica: &Path) -> Result<(), GitError> {
     let closed = || {
         let mode = std::fs::metadata(replica)?.permissions().mode();
         std::fs::set_permissions(replica, Permissions::from_mode(mode & 0o7750))
@@ -33,7 +33,7 @@ impl Hooks {
     }
 
     /// Returns the executable and data directory that hooks use to reach this node.
-    pub(super) fn hook_command(&self) -> HookNode {
+    pub(super) fn hook_node(&self) -> HookNode {
         let own = std::env::current_exe().unwrap_or_default();
         // After an upgrade the running executable is unlinked, and the new one has its path.
         let own = PathBuf::from(own.to_string_lossy().trim_end_matches(" (deleted)"));
@@ -44,20 +44,20 @@ impl Hooks {
 
     /// Reinstalls the hooks after an upgrade, a move of the repository or data directory, or a change of the
     /// Git configuration. Cheap if nothing has changed.
-    pub(super) async fn renew_hooks(&self, repository: &Hosted) {
+    pub(super) async fn refresh(&self, repository: &LocalRepository) {
         let Ok(path) = std::fs::canonicalize(repository.git.dir()) else { return };
         let is_replica = !repository.git.dir().is_symlink();
-        let (git, node, name) = (Git::new(path), self.hook_command(), repository.name.clone());
+        let (git, node, name) = (Git::new(path), self.hook_node(), repository.name.clone());
         let renewed = blocking(move || {
             if is_replica && !git.dir().join("velo").exists() {
-                close(git.dir())?;
+                restrict_access(git.dir())?;
             }
             install_hook(&git, &node, &name).map(|changed| (changed, git))
         });
         let renewed = match renewed.await {
             // The repository was removed concurrently, so the installation is undone.
-            Ok((_, git)) if self.heads.repository_head(&repository.name).is_err() => {
-                let (data_dir, name) = (self.hook_command().data_dir, repository.name.clone());
+            Ok((_, git)) if self.heads.get(&repository.name).is_err() => {
+                let (data_dir, name) = (self.hook_node().data_dir, repository.name.clone());
                 blocking(move || remove_hook(&git, &data_dir, &name)).await.map(|()| false)
             }
             done => done.map(|(changed, _)| changed),

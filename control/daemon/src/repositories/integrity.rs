@@ -1,7 +1,8 @@
-//! Checks the repositories of this node. `git fsck` reads every object of a first copy, and refs that disappear without a push are not deleted on
-//! replicas.
+//! Checks the repositories of this node. `git fsck` reads every object of a first copy, and refs that
+//! disappear without a push are not deleted on replicas.
 //!
-//! A copy that has not passed `git fsck` does not become the primary. The result is stored, so that it survives a restart.
+//! A copy that has not passed `git fsck` does not become the primary. The result is stored, so that it
+//! survives a restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,29 +11,29 @@ use std::time::Duration;
 use velo_git::{GitError, RefChange, Refs, RepositoryName, is_reserved};
 
 use super::error::{RepositoryError, blocking};
-use super::registry::{Hosted, Registry};
+use super::registry::{LocalRepository, Registry};
 use crate::velod::Velod;
 
 /// Metadata table of copies that have not passed `git fsck`: repository name → damage, or empty if unchecked.
-const UNSOUND: &str = "repositories-unsound";
+const FSCK_RESULTS: &str = "repositories-unsound";
 /// Delay before a new replica is checked.
-const SETTLED: Duration = Duration::from_secs(10);
+const CHECK_DELAY: Duration = Duration::from_secs(10);
 /// Delay before a failed check is repeated. Only two failures mean damage, because Git may be killed or race
 /// with a repack.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Number of unreported deletions that always counts as a loss.
-const MANY: usize = 10;
+const LOSS_THRESHOLD: usize = 10;
 
 /// Returns whether the missing refs were more likely lost than deleted. Tools that bypass hooks delete single
 /// refs.
 fn is_loss(gone: usize, all: usize) -> bool {
-    gone == all || gone >= MANY || gone > 1 && gone * 4 >= all
+    gone == all || gone >= LOSS_THRESHOLD || gone > 1 && gone * 4 >= all
 }
 
 /// Drops unreported deletions from `changes` if there are many, because a damaged `packed-refs` looks the
 /// same. In that case, returns the number of missing refs and of all refs.
-pub(super) fn keep_lost(
+pub(super) fn suppress_mass_deletion(
     known: &Refs,
     reported: &BTreeSet<String>,
     changes: &mut Vec<RefChange>,
@@ -47,9 +48,9 @@ pub(super) fn keep_lost(
     Some((gone, all))
 }
 
-impl Hosted {
-    fn show_soundness(&self, found: Option<&str>) {
-        let mut state = self.shown.lock();
+impl LocalRepository {
+    fn set_integrity(&self, found: Option<&str>) {
+        let mut state = self.state.lock();
         state.unchecked = found.is_some_and(str::is_empty);
         state.damage = found.filter(|found| !found.is_empty()).map(str::to_owned);
     }
@@ -66,52 +67,52 @@ impl Integrity {
     }
 
     /// Records the state of a copy: `None` if intact, an empty string if unchecked, otherwise the damage.
-    pub(super) async fn note_soundness(
+    pub(super) async fn record(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         found: Option<&str>,
     ) -> Result<(), RepositoryError> {
         let value = found.map(|found| found.as_bytes().to_vec());
-        self.velod.metadata_put(UNSOUND, repository.name.as_str().as_bytes(), value).await?;
-        repository.show_soundness(found);
+        self.velod.metadata_put(FSCK_RESULTS, repository.name.as_str().as_bytes(), value).await?;
+        repository.set_integrity(found);
         Ok(())
     }
 
     /// Loads the stored results, and schedules the outstanding checks.
-    pub(super) async fn recall_soundness(
-        self: &Arc<Self>,
-        registry: &Registry,
-    ) -> Result<(), RepositoryError> {
-        for (name, found) in self.velod.metadata_scan(UNSOUND).await? {
+    pub(super) async fn load(self: &Arc<Self>, registry: &Registry) -> Result<(), RepositoryError> {
+        for (name, found) in self.velod.metadata_scan(FSCK_RESULTS).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse::<RepositoryName>() else { continue };
-            let repository = registry.hosted(&name);
+            let repository = registry.get_or_insert(&name);
             let found = String::from_utf8_lossy(&found).into_owned();
-            repository.show_soundness(Some(&found));
+            repository.set_integrity(Some(&found));
             if found.is_empty() {
-                tokio::spawn(Arc::clone(self).check_behind(repository));
+                tokio::spawn(Arc::clone(self).check_in_background(repository));
             }
         }
         Ok(())
     }
 
     /// Checks a new replica in the background. It serves meanwhile, because the primary has signed its packs.
-    pub(super) async fn check_behind(self: Arc<Self>, repository: Arc<Hosted>) {
+    pub(super) async fn check_in_background(self: Arc<Self>, repository: Arc<LocalRepository>) {
         // Other nodes may be fetching their initial copy from this one.
-        tokio::time::sleep(SETTLED).await;
+        tokio::time::sleep(CHECK_DELAY).await;
         if !repository.git.dir().is_dir() {
             return;
         }
-        if let Err(error) = self.make_sure_it_is_sound(&repository).await {
+        if let Err(error) = self.ensure_intact(&repository).await {
             tracing::error!(repository = %repository.name, %error, "a replica is damaged or cannot be checked");
         }
     }
 
     /// Runs `git fsck`, and records and returns the damage.
-    pub(super) async fn check_objects(&self, repository: &Hosted) -> Result<Option<String>, RepositoryError> {
+    pub(super) async fn check_objects(
+        &self,
+        repository: &LocalRepository,
+    ) -> Result<Option<String>, RepositoryError> {
         let mut found = None;
         for attempt in 0..2 {
             let git = repository.git.clone();
-            found = match blocking(move || git.check()).await {
+            found = match blocking(move || git.fsck()).await {
                 Ok(()) => None,
                 Err(RepositoryError::Git(GitError::Refused { said: message, .. })) => Some(message),
                 Err(error) => return Err(error),
@@ -120,17 +121,17 @@ impl Integrity {
                 break;
             }
             if attempt == 0 {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        self.note_soundness(repository, found.as_deref()).await?;
+        self.record(repository, found.as_deref()).await?;
         Ok(found)
     }
 
     /// Fails if the copy is damaged. An unchecked copy is checked first.
-    pub(super) async fn make_sure_it_is_sound(&self, repository: &Hosted) -> Result<(), RepositoryError> {
+    pub(super) async fn ensure_intact(&self, repository: &LocalRepository) -> Result<(), RepositoryError> {
         let (damage, unchecked) = {
-            let state = repository.shown.lock();
+            let state = repository.state.lock();
             (state.damage.clone(), state.unchecked)
         };
         let damage = if unchecked { self.check_objects(repository).await? } else { damage };
@@ -158,7 +159,7 @@ mod tests {
             let (known, now) = (refs(0..known), refs(gone..known));
             let reported = refs(0..reported).into_keys().collect();
             let mut changes = RefChange::between(&known, &now);
-            (keep_lost(&known, &reported, &mut changes), changes.len())
+            (suppress_mass_deletion(&known, &reported, &mut changes), changes.len())
         };
         assert_eq!(left(1, 1, 0), (Some((1, 1)), 0));
         assert_eq!(left(1, 1, 1), (None, 1), "a push deleted it");

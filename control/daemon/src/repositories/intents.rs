@@ -11,12 +11,12 @@ use velo_object::BlobId;
 use crate::now_ms;
 
 /// Time after which a process that is invisible from here counts as dead.
-const UNSEEN: Duration = Duration::from_secs(600);
+const INVISIBLE_PROCESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time for the hook's final report to arrive.
-const SETTLE: Duration = Duration::from_secs(3);
+const REPORT_GRACE: Duration = Duration::from_secs(3);
 
-pub(super) type Key = [u8; 16];
+pub(super) type IntentKey = [u8; 16];
 
 /// A ref transaction that has started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub(super) struct Intent {
     pub(super) changes: Vec<(String, Option<Oid>, Option<Oid>)>,
     /// Monotonic creation time. A step of the wall clock must not make a running transaction look abandoned.
     #[serde(skip, default = "Instant::now")]
-    pub(super) seen: Instant,
+    pub(super) created: Instant,
     #[serde(skip)]
     pub(super) committed: bool,
     /// Whether it may be logged before Git applies it.
@@ -38,18 +38,25 @@ pub(super) struct Intent {
 
 impl Intent {
     pub(super) fn new(process: Option<(u32, u64)>, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Self {
-        Self { written_ms: now_ms(), process, changes, seen: Instant::now(), committed: false, logged: false }
+        Self {
+            written_ms: now_ms(),
+            process,
+            changes,
+            created: Instant::now(),
+            committed: false,
+            logged: false,
+        }
     }
 
     pub(super) fn age(&self) -> Duration {
-        self.seen.elapsed()
+        self.created.elapsed()
     }
 
     /// Returns whether the process of the transaction is gone.
     pub(super) fn is_dead(&self) -> bool {
         match self.process {
-            Some((process, start)) => self.age() > SETTLE && began(process) != Some(start),
-            None => self.age() > UNSEEN,
+            Some((process, start)) => self.age() > REPORT_GRACE && start_time(process) != Some(start),
+            None => self.age() > INVISIBLE_PROCESS_TIMEOUT,
         }
     }
 }
@@ -57,11 +64,11 @@ impl Intent {
 /// The transactions of one repository that have started and are not yet reconciled with the log.
 #[derive(Debug, Default)]
 pub(super) struct Intents {
-    pub(super) begun: BTreeMap<Key, Intent>,
+    pub(super) active: BTreeMap<IntentKey, Intent>,
     /// Deadline until which new transactions are refused, because of a handover.
-    pub(super) closed: Option<Instant>,
+    pub(super) closed_until: Option<Instant>,
     /// Forwarded pushes for which Git holds ref locks, with their deadlines.
-    pub(super) held: HashMap<Key, Instant>,
+    pub(super) forwarded: HashMap<IntentKey, Instant>,
     /// Number of consecutive failures to install the hooks.
     pub(super) hook_failures: u32,
 }
@@ -69,11 +76,11 @@ pub(super) struct Intents {
 impl Intents {
     /// Returns the committed transactions and their refs. Omits those that share a ref with a transaction
     /// that is logged ahead but not yet committed.
-    pub(super) fn committed(&self) -> Vec<(Key, Vec<String>)> {
-        let logged_ahead = self.begun.values().filter(|intent| intent.logged && !intent.committed);
+    pub(super) fn committed(&self) -> Vec<(IntentKey, Vec<String>)> {
+        let logged_ahead = self.active.values().filter(|intent| intent.logged && !intent.committed);
         let logged_ahead: HashSet<&String> =
             logged_ahead.flat_map(|intent| &intent.changes).map(|(name, ..)| name).collect();
-        let committed = self.begun.iter().filter(|(_, intent)| intent.committed);
+        let committed = self.active.iter().filter(|(_, intent)| intent.committed);
         let committed = committed
             .filter(|(_, intent)| !intent.changes.iter().any(|(name, ..)| logged_ahead.contains(name)));
         committed
@@ -83,63 +90,67 @@ impl Intents {
 
     /// Returns whether new transactions are refused.
     pub(super) fn is_closed(&self) -> bool {
-        self.closed.is_some_and(|until| Instant::now() < until)
+        self.closed_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns whether a forwarded push holds ref locks.
-    pub(super) fn is_held(&self) -> bool {
-        self.held.values().any(|until| Instant::now() < *until)
+    pub(super) fn is_forwarding(&self) -> bool {
+        self.forwarded.values().any(|until| Instant::now() < *until)
     }
 
     /// Returns the refs that Git is about to change.
     pub(super) fn pending(&self) -> BTreeSet<String> {
-        let start = self.begun.values().filter(|intent| !intent.committed);
+        let start = self.active.values().filter(|intent| !intent.committed);
         start.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
     }
 
     /// Registers a transaction that this process runs itself, and may log ahead.
-    pub(super) fn begin_own(&mut self, id: BlobId, changes: Vec<(String, Option<Oid>, Option<Oid>)>) -> Key {
+    pub(super) fn begin_own(
+        &mut self,
+        id: BlobId,
+        changes: Vec<(String, Option<Oid>, Option<Oid>)>,
+    ) -> IntentKey {
         let (key, own) = (key_of(id), std::process::id());
-        let process = began(own).map(|started_at| (own, started_at));
+        let process = start_time(own).map(|started_at| (own, started_at));
         let intent = Intent { logged: true, ..Intent::new(process, changes) };
-        self.begun.insert(key, intent);
+        self.active.insert(key, intent);
         key
     }
 
     /// Marks a transaction as ended, so that its refs are compared with the log. Returns whether it was
     /// known.
-    pub(super) fn settle(&mut self, key: &Key) -> bool {
-        let intent = self.begun.get_mut(key);
+    pub(super) fn mark_ended(&mut self, key: &IntentKey) -> bool {
+        let intent = self.active.get_mut(key);
         intent.map(|intent| intent.committed = true).is_some()
     }
 
     /// Returns whether the process of a pending transaction has died.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.begun.values().any(|intent| !intent.committed && intent.is_dead())
+        self.active.values().any(|intent| !intent.committed && intent.is_dead())
     }
 
     /// Returns whether a transaction is pending.
     pub(super) fn is_busy(&self) -> bool {
-        self.begun.values().any(|intent| !intent.committed)
+        self.active.values().any(|intent| !intent.committed)
     }
 }
 
-pub(super) fn key_of(id: BlobId) -> Key {
+pub(super) fn key_of(id: BlobId) -> IntentKey {
     id.as_bytes()[..16].try_into().expect("16 of 32 bytes")
 }
 
 /// Returns the start time of a process in clock ticks, or `None` if it is gone or invisible.
-fn began(process: u32) -> Option<u64> {
+fn start_time(process: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     // The program name in parentheses may contain any character.
     stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
 }
 
-/// Like [`began`], but only for Git. A process id from another container may belong to a different program
-/// here.
-pub(super) fn git_began(process: u32) -> Option<u64> {
+/// Like [`start_time`], but only for Git. A process id from another container may belong to a different
+/// program here.
+pub(super) fn git_start_time(process: u32) -> Option<u64> {
     let name = std::fs::read_to_string(format!("/proc/{process}/comm")).ok()?;
-    name.starts_with("git").then(|| began(process)).flatten()
+    name.starts_with("git").then(|| start_time(process)).flatten()
 }
 
 #[cfg(test)]
@@ -149,12 +160,18 @@ mod tests {
     #[test]
     fn a_process_is_identified_by_its_start_time() {
         let own = std::process::id();
-        let intent =
-            |process| Intent { seen: Instant::now() - 2 * SETTLE, ..Intent::new(process, Vec::new()) };
-        let start = began(own).expect("this process");
+        let intent = |process| Intent {
+            created: Instant::now() - 2 * REPORT_GRACE,
+            ..Intent::new(process, Vec::new())
+        };
+        let start = start_time(own).expect("this process");
         assert!(!intent(Some((own, start))).is_dead());
         assert!(intent(Some((own, start + 1))).is_dead(), "another one has its number now");
         assert!(!Intent { written_ms: 0, ..intent(None) }.is_dead(), "the clock has only moved");
-        assert_eq!(git_began(own), None, "no process of Git, so one of another container has its number");
+        assert_eq!(
+            git_start_time(own),
+            None,
+            "no process of Git, so one of another container has its number"
+        );
     }
 }

@@ -1,15 +1,16 @@
 //! The write-ahead journal of ref transactions.
 //!
-//! If Git is killed during a transaction, the transaction is completed from its stored intent, and its locks are removed.
+//! If Git is killed during a transaction, the transaction is completed from its stored intent, and its locks
+//! are removed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_git::{Applied, Oid, RefLocks, Refs, RepositoryName, Wanted};
+use velo_git::{Applied, DesiredRefs, Oid, RefLocks, Refs, RepositoryName};
 
 use super::error::{RepositoryError, blocking};
-use super::intents::{Intent, Key};
-use super::registry::{Hosted, Registry};
+use super::intents::{Intent, IntentKey};
+use super::registry::{LocalRepository, Registry};
 use crate::now_ms;
 use crate::velod::Velod;
 
@@ -18,9 +19,9 @@ const INTENTS: &str = "repository-changes";
 
 /// Maximum number of refs in a stored intent. A larger transaction is not completed after a crash; the next
 /// full scan logs its outcome.
-const MAX_REMEMBERED: usize = 20_000;
+const MAX_STORED_REFS: usize = 20_000;
 
-fn book_key(name: &RepositoryName, key: &Key) -> Vec<u8> {
+fn metadata_key(name: &RepositoryName, key: &IntentKey) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], key].concat()
 }
 
@@ -38,50 +39,53 @@ impl Journal {
     pub(super) async fn save(
         &self,
         name: &RepositoryName,
-        key: Key,
+        key: IntentKey,
         mut intent: Intent,
     ) -> Result<(), RepositoryError> {
-        if intent.changes.len() > MAX_REMEMBERED {
+        if intent.changes.len() > MAX_STORED_REFS {
             intent.changes.clear();
         }
         let value = postcard::to_stdvec(&intent).expect("plain data");
-        Ok(self.velod.metadata_put(INTENTS, &book_key(name, &key), Some(value)).await?)
+        Ok(self.velod.metadata_put(INTENTS, &metadata_key(name, &key), Some(value)).await?)
     }
 
     /// Removes intents that are logged or were aborted.
-    pub(super) async fn forget_intents(
+    pub(super) async fn remove(
         &self,
-        repository: &Hosted,
-        keys: Vec<Key>,
+        repository: &LocalRepository,
+        keys: Vec<IntentKey>,
     ) -> Result<(), RepositoryError> {
         for key in keys {
-            self.velod.metadata_put(INTENTS, &book_key(&repository.name, &key), None).await?;
-            repository.intents.lock().begun.remove(&key);
+            self.velod.metadata_put(INTENTS, &metadata_key(&repository.name, &key), None).await?;
+            repository.intents.lock().active.remove(&key);
         }
         Ok(())
     }
 
     /// Loads the stored intents.
-    pub(super) async fn recall_intents(&self, registry: &Registry) -> Result<(), RepositoryError> {
+    pub(super) async fn load(&self, registry: &Registry) -> Result<(), RepositoryError> {
         for (key, value) in self.velod.metadata_scan(INTENTS).await? {
             let intent: Option<Intent> = postcard::from_bytes(&value).ok();
             let at = key.iter().position(|byte| *byte == 0).unwrap_or(0);
             let name = String::from_utf8_lossy(&key[..at]).parse::<RepositoryName>();
-            let hash = key.get(at + 1..).and_then(|hash| Key::try_from(hash).ok());
+            let hash = key.get(at + 1..).and_then(|hash| IntentKey::try_from(hash).ok());
             let (Some(mut intent), Ok(name), Some(hash)) = (intent, name, hash) else { continue };
             let age = Duration::from_millis(now_ms().saturating_sub(intent.written_ms));
-            intent.seen = intent.seen.checked_sub(age).unwrap_or(intent.seen);
-            registry.hosted(&name).intents.lock().begun.entry(hash).or_insert(intent);
+            intent.created = intent.created.checked_sub(age).unwrap_or(intent.created);
+            registry.get_or_insert(&name).intents.lock().active.entry(hash).or_insert(intent);
         }
         Ok(())
     }
 
     /// Completes transactions whose process was killed. If one ref has its new value, the others get theirs
     /// too. Otherwise the transaction may have been refused, and is dropped. Returns whether there were any.
-    pub(super) async fn finish_intents(&self, repository: &Arc<Hosted>) -> Result<bool, RepositoryError> {
-        let dead: Vec<(Key, Intent)> = {
+    pub(super) async fn complete_abandoned(
+        &self,
+        repository: &Arc<LocalRepository>,
+    ) -> Result<bool, RepositoryError> {
+        let dead: Vec<(IntentKey, Intent)> = {
             let intents = repository.intents.lock();
-            let left = intents.begun.iter().filter(|(_, intent)| !intent.committed && intent.is_dead());
+            let left = intents.active.iter().filter(|(_, intent)| !intent.committed && intent.is_dead());
             left.map(|(key, intent)| (*key, intent.clone())).collect()
         };
         for (key, intent) in &dead {
@@ -107,7 +111,7 @@ impl Journal {
                     .filter(|(name, old, new)| new.is_some() && current.get(name) == old.as_ref());
                 let refs = left.map(|(name, _, new)| (name.clone(), *new)).collect();
                 let known: Refs = current;
-                git.apply(&Wanted { known: &known, refs, head: "", node: "", stale })
+                git.apply(&DesiredRefs { known: &known, refs, head: "", node: "", stale_lock_age: stale })
             });
             match finished.await {
                 Ok(applied) => {
@@ -118,7 +122,7 @@ impl Journal {
                     tracing::warn!(repository = %repository.name, %error, "a change whose process had ended is dropped");
                 }
             }
-            if let Some(intent) = repository.intents.lock().begun.get_mut(key) {
+            if let Some(intent) = repository.intents.lock().active.get_mut(key) {
                 intent.committed = true;
             }
         }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use velo_git::{
-    EARLIER, Git, LargeFile, LfsStore, Link, Oid, Position, Refs, RepositoryName, Snapshot, Update,
-    UpdateError,
+    Git, LfsFile, LfsStore, MAX_PREDECESSORS, Oid, Position, Refs, RepositoryName, Snapshot, Update,
+    UpdateError, VerifiedUpdate,
 };
 use velo_object::{BlobId, Named, NodeId};
 use velo_proto::signed::{Signed, Statement};
@@ -26,36 +26,36 @@ pub(super) const UNKNOWN_SIGNER: &str = "it is signed by a node that is not know
 /// Maximum size of an update or snapshot, enough for more than a million refs.
 const MAX_BYTES: u64 = 128 << 20;
 /// Idle time after which a fetch searches for sources other than the expected ones.
-const NAMED_FIRST: Duration = Duration::from_secs(2);
+const SEARCH_DELAY: Duration = Duration::from_secs(2);
 /// Polling interval of a fetch. It is short because a push may be waiting.
-const SOON: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Idle time after which a fetch fails.
-const SILENCE: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of expected sources besides the primary.
-const MOST_SOURCES: usize = 8;
+const MAX_SOURCES: usize = 8;
 
 /// The state of a log after the updates that the local repository has applied.
 #[derive(Debug, Default)]
 pub(super) struct Log {
     /// The last applied update, or `None` if the log is empty or not loaded.
-    pub(super) last: Option<Link>,
+    pub(super) last: Option<VerifiedUpdate>,
     /// The refs after that update.
     pub(super) refs: Refs,
     /// Sequence number and signer of the first update that refers to the newest snapshot.
-    pub(super) since: u64,
-    pub(super) since_by: Option<NodeId>,
+    pub(super) snapshot_sequence: u64,
+    pub(super) snapshot_signer: Option<NodeId>,
 }
 
 impl Log {
     pub(super) fn position(&self) -> Option<Position> {
-        self.last.as_ref().map(Link::position)
+        self.last.as_ref().map(VerifiedUpdate::position)
     }
 
     /// Returns the predecessors that the next update lists.
     pub(super) fn earlier(&self) -> Vec<BlobId> {
         let last = self.last.iter();
         last.flat_map(|last| std::iter::once(last.id).chain(last.update.earlier.iter().copied()))
-            .take(EARLIER)
+            .take(MAX_PREDECESSORS)
             .collect()
     }
 
@@ -68,10 +68,10 @@ impl Log {
     }
 
     /// Applies the next update.
-    pub(super) fn advance(&mut self, link: Link) {
+    pub(super) fn advance(&mut self, link: VerifiedUpdate) {
         link.update.apply(&mut self.refs);
         if self.last.as_ref().is_none_or(|last| last.update.snapshot != link.update.snapshot) {
-            (self.since, self.since_by) = (link.update.sequence, Some(link.signer));
+            (self.snapshot_sequence, self.snapshot_signer) = (link.update.sequence, Some(link.signer));
         }
         self.last = Some(link);
     }
@@ -83,7 +83,8 @@ pub(super) struct LogStore {
     velod: Velod,
     cluster: Arc<Cluster>,
     transfers: Box<dyn Jobs>,
-    /// The signers of the entries read so far. They must stay in the roster, or their entries would be refused.
+    /// The signers of the entries read so far. They must stay in the roster, or their entries would be
+    /// refused.
     signers: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
@@ -117,12 +118,12 @@ impl LogStore {
         let refused = |source| RepositoryError::Update { name: name.clone(), id, source };
         let bytes = origin::read(&self.velod, id, MAX_BYTES).await?;
         let Ok((signed, [])) = postcard::take_from_bytes::<Signed>(&bytes) else {
-            return Err(refused(UpdateError::Garbled));
+            return Err(refused(UpdateError::Malformed));
         };
         let entry =
-            signed.open::<T>().map_err(|_| refused(UpdateError::Shape("its signature is invalid")))?;
+            signed.open::<T>().map_err(|_| refused(UpdateError::Invalid("its signature is invalid")))?;
         if !self.cluster.was_member(&signed.signer) {
-            return Err(refused(UpdateError::Shape(UNKNOWN_SIGNER)));
+            return Err(refused(UpdateError::Invalid(UNKNOWN_SIGNER)));
         }
         self.signers.lock().insert(signed.signer);
         Ok((signed.signer, entry))
@@ -133,10 +134,10 @@ impl LogStore {
         &self,
         name: &RepositoryName,
         id: BlobId,
-    ) -> Result<Link, RepositoryError> {
+    ) -> Result<VerifiedUpdate, RepositoryError> {
         let (signer, update) = self.read_entry::<Update>(name, id).await?;
         update.check().map_err(|source| RepositoryError::Update { name: name.clone(), id, source })?;
-        Ok(Link { id, signer, update })
+        Ok(VerifiedUpdate { id, signer, update })
     }
 
     /// Reads and verifies a stored snapshot.
@@ -149,7 +150,7 @@ impl LogStore {
         let own = snapshot.cluster == self.cluster.id && snapshot.repository == *name;
         let checked = snapshot.check().and_then(|()| {
             own.then_some(())
-                .ok_or(UpdateError::Shape("the snapshot belongs to another repository or cluster"))
+                .ok_or(UpdateError::Invalid("the snapshot belongs to another repository or cluster"))
         });
         checked.map_err(|source| RepositoryError::Update { name: name.clone(), id, source })?;
         Ok(snapshot)
@@ -161,7 +162,7 @@ impl LogStore {
         let roster = self.cluster.roster();
         let near =
             roster.iter().filter(|entry| entry.member.record.zone == *zone && self.cluster.takes_part(entry));
-        let near = near.map(|entry| entry.member.node()).filter(|node| *node != primary).take(MOST_SOURCES);
+        let near = near.map(|entry| entry.member.node()).filter(|node| *node != primary).take(MAX_SOURCES);
         std::iter::once(primary).chain(near).filter(|node| *node != self.node).collect()
     }
 
@@ -186,15 +187,15 @@ impl LogStore {
             return Ok(());
         }
         let job = self.velod.pull(roots, sizes, false, sources.to_vec(), Priority::Interactive).await?;
-        let mut progress = self.transfers.follow(job, SOON).await?;
+        let mut progress = self.transfers.follow(job, POLL_INTERVAL).await?;
         let mut searching = false;
         while progress.goes_on().await.map_err(|ended| missing(ended.to_string()))? {
-            if progress.idle() > NAMED_FIRST && !searching {
+            if progress.idle() > SEARCH_DELAY && !searching {
                 searching = true;
                 let this = Arc::clone(self);
                 tokio::spawn(async move { this.transfers.feed_job(job).await });
             }
-            if progress.idle() > SILENCE {
+            if progress.idle() > IDLE_TIMEOUT {
                 progress.cancel().await;
                 return Err(missing("no reachable member serves it".to_owned()));
             }
@@ -216,13 +217,15 @@ impl LogStore {
     }
 
     /// Copies Git LFS files from the store into a repository.
-    pub(super) async fn put_large(&self, git: &Git, large: &[LargeFile]) -> Result<(), RepositoryError> {
-        for LargeFile { oid, content } in large.iter().copied() {
+    pub(super) async fn install_lfs_files(
+        &self,
+        git: &Git,
+        large: &[LfsFile],
+    ) -> Result<(), RepositoryError> {
+        for LfsFile { oid, content } in large.iter().copied() {
             let ((file, offset_bytes), git) = (self.open_blob(content.blob).await?, git.clone());
-            blocking(move || {
-                LfsStore::new(&git).take_large_file(oid, &file, offset_bytes, content.size_bytes)
-            })
-            .await?;
+            blocking(move || LfsStore::new(&git).insert(oid, &file, offset_bytes, content.size_bytes))
+                .await?;
         }
         Ok(())
     }
@@ -250,7 +253,8 @@ impl LogStore {
             if oldest.update.sequence <= snapshot.sequence + 1 {
                 break;
             }
-            let max = usize::try_from(oldest.update.sequence - snapshot.sequence - 1).unwrap_or(EARLIER);
+            let max =
+                usize::try_from(oldest.update.sequence - snapshot.sequence - 1).unwrap_or(MAX_PREDECESSORS);
             let earlier: Vec<BlobId> = oldest.update.earlier.iter().take(max).copied().collect();
             let wanted: Vec<(BlobId, Option<u64>)> = earlier.iter().map(|id| (*id, None)).collect();
             self.fetch_blobs(name, "a part of the log", &wanted, sources).await?;

@@ -1,6 +1,9 @@
 //! Replicated Git repositories. One node, the primary, accepts pushes and writes a log; the others follow it.
 //!
-//! The name `repositories/NAME` refers to the newest entry of the log, its *head*. So the writer of that name is the primary, a takeover is a new epoch of the name, and a push is announced like a change of any name. Updates and packs are blobs. `velo_proto::repository` has the formats and rules of the log, and `velo-git` runs Git.
+//! The name `repositories/NAME` refers to the newest entry of the log, its *head*. So the writer of that name
+//! is the primary, a takeover is a new epoch of the name, and a push is announced like a change of any name.
+//! Updates and packs are blobs. `velo_proto::repository` has the formats and rules of the log, and `velo-git`
+//! runs Git.
 //!
 //! Each part uses only parts above it in this table:
 //!
@@ -24,7 +27,8 @@
 //! | [`Takeovers`], [`Failover`] | changes of the primary |
 //! | [`Scheduler`] | the background loop |
 //!
-//! **Architecture invariant:** the refs of a replica change only after everything that they need was checked and is in the repository.
+//! **Architecture invariant:** the refs of a replica change only after everything that they need was checked
+//! and is in the repository.
 
 mod acknowledgement;
 mod client;
@@ -76,7 +80,7 @@ use self::registry::Registry;
 use self::removal::Cleanup;
 use self::replica::Follower;
 use self::scheduler::Scheduler;
-use self::status::{StatusReporter, Whereabouts};
+use self::status::{ClusterStatus, StatusReporter};
 use self::takeover::Takeovers;
 use self::transaction::Transactions;
 use crate::cluster::Cluster;
@@ -84,7 +88,7 @@ use crate::names::WriteNames;
 use crate::transfers::Jobs;
 
 pub(crate) use error::RepositoryError;
-pub(crate) use heads::Compare;
+pub(crate) use heads::SyncPeer;
 pub(crate) use takeover::Manner;
 pub(crate) use transaction::Transaction;
 
@@ -111,7 +115,7 @@ impl Repositories {
         cluster: Arc<Cluster>,
         transfers: impl Jobs + 'static,
         names: impl WriteNames + 'static,
-        sync: impl Compare + 'static,
+        sync: impl SyncPeer + 'static,
     ) -> Self {
         let (node, peers, wakeup) = (cluster.node, cluster.peers(), names.changed());
         let velod = &peers.velod;
@@ -250,7 +254,7 @@ impl Repositories {
 
     /// Synchronises the repositories for as long as the node runs.
     pub(crate) async fn repositories_loop(self: Arc<Self>) {
-        Arc::clone(&self.scheduler).repositories_loop().await;
+        Arc::clone(&self.scheduler).run().await;
     }
 
     /// Returns the path of a repository on this node: a directory, or a symbolic link to one.
@@ -260,7 +264,7 @@ impl Repositories {
 
     /// Returns all repositories, each with its primary and the status of the local copy.
     pub(crate) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
-        self.status.repositories_known()
+        self.status.list()
     }
 
     /// Collects the status of a repository from all reachable nodes.
@@ -270,7 +274,7 @@ impl Repositories {
     pub(crate) async fn repository_status(
         &self,
         name: &RepositoryName,
-    ) -> Result<Whereabouts, RepositoryError> {
+    ) -> Result<ClusterStatus, RepositoryError> {
         self.status.repository_status(name).await
     }
 
@@ -321,13 +325,13 @@ impl Repositories {
         name: &RepositoryName,
         transaction: Transaction,
     ) -> Result<(), RepositoryError> {
-        self.transactions.note_transaction(name, transaction).await
+        self.transactions.handle(name, transaction).await
     }
 
     /// Enables the object index of the local copy. Returns the number of objects.
     pub(crate) async fn index_repository(&self, name: &RepositoryName) -> Result<u64, RepositoryError> {
-        self.heads.repository_head(name)?;
-        let git = self.registry.hosted(name).git.clone();
+        self.heads.get(name)?;
+        let git = self.registry.get_or_insert(name).git.clone();
         if !git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
@@ -342,16 +346,16 @@ impl Repositories {
         &self,
         name: &RepositoryName,
     ) -> Result<Vec<String>, RepositoryError> {
-        let head = self.heads.repository_head(name)?;
-        let repository = self.registry.hosted(name);
+        let head = self.heads.get(name)?;
+        let repository = self.registry.get_or_insert(name);
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
-        if head.writer == self.node {
+        if head.primary == self.node {
             self.primary.log_changes(&repository, true).await?;
         }
         let mut log = repository.log.lock().await;
-        self.follower.recall(&repository, &mut log, head).await?;
+        self.follower.ensure_loaded(&repository, &mut log, head).await?;
         // Refs with a transaction in progress may differ.
         let mut changing = repository.intents.lock().pending();
         let (git, known, own) =
@@ -373,28 +377,28 @@ impl Repositories {
     }
 
     /// Handles a request of another node.
-    pub(crate) async fn answer_repository(
+    pub(crate) async fn handle_request(
         &self,
         from: NodeId,
         request: RepositoryRequest,
     ) -> RepositoryResponse {
         let result = match request {
-            RepositoryRequest::Copy(name) => Ok(RepositoryResponse::Copy(self.status.repository_copy(&name))),
+            RepositoryRequest::Copy(name) => Ok(RepositoryResponse::Copy(self.status.local_copy(&name))),
             RepositoryRequest::HandOver(name) => {
                 self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Last)
             }
             RepositoryRequest::Keep(name, id) => {
-                self.offers.take_offer(from, &name, id, true).await.map(RepositoryResponse::Last)
+                self.offers.accept(from, &name, id, true).await.map(RepositoryResponse::Last)
             }
             RepositoryRequest::Push(name, id) => {
-                self.offers.take_offer(from, &name, id, false).await.map(RepositoryResponse::Last)
+                self.offers.accept(from, &name, id, false).await.map(RepositoryResponse::Last)
             }
             RepositoryRequest::Reached(name, update) => {
-                self.acknowledgements.reach(&name, update).await.map(RepositoryResponse::Last)
+                self.acknowledgements.wait_for_update(&name, update).await.map(RepositoryResponse::Last)
             }
             RepositoryRequest::Acknowledge(name, level) => {
                 let set = self.acknowledgements.set_acknowledgement(&name, level).await;
-                set.and_then(|()| Ok(RepositoryResponse::Last(self.heads.repository_head(&name)?.id)))
+                set.and_then(|()| Ok(RepositoryResponse::Last(self.heads.get(&name)?.id)))
             }
         };
         result.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))

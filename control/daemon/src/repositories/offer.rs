@@ -7,66 +7,67 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_git::{
-    CONFLICTS, Link, Oid, Quarantine, RefChange, Refs, RepositoryName, Update, is_reserved, symbolic_refs,
+    CONFLICTS, Oid, Quarantine, RefChange, Refs, RepositoryName, Update, VerifiedUpdate, is_reserved,
+    symbolic_refs,
 };
 use velo_object::{BlobId, NodeId};
 use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
 use super::acknowledgement::Acknowledgements;
-use super::client::{Client, HAND_OVER};
+use super::client::{Client, LOG_WRITE_TIMEOUT};
 use super::error::{RepositoryError, blocking};
 use super::export::Exporter;
 use super::heads::{Head, Heads};
-use super::intents::Key;
+use super::intents::IntentKey;
 use super::log::{Log, LogStore};
 use super::primary::Primary;
-use super::registry::{Hosted, Registry};
+use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 use crate::now_ms;
 use crate::peers::CALL_TIMEOUT;
 
 /// Timeout of a forwarded push, including the transfer of its pack.
-const PUSH: Duration = Duration::from_secs(600);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Keeps a replica from following the log while Git holds ref locks for a forwarded push.
-struct Hold<'a> {
-    repository: &'a Hosted,
-    key: Key,
-    git_goes_on: bool,
+struct ForwardGuard<'a> {
+    repository: &'a LocalRepository,
+    key: IntentKey,
+    left_to_git: bool,
 }
 
-impl<'a> Hold<'a> {
-    fn new(repository: &'a Hosted, key: Key, timeout: Duration) -> Self {
-        repository.intents.lock().held.insert(key, Instant::now() + timeout);
-        Self { repository: repository, key, git_goes_on: false }
+impl<'a> ForwardGuard<'a> {
+    fn new(repository: &'a LocalRepository, key: IntentKey, timeout: Duration) -> Self {
+        repository.intents.lock().forwarded.insert(key, Instant::now() + timeout);
+        Self { repository, key, left_to_git: false }
     }
 
     /// Keeps the hold until Git reports the end of its transaction, or until the timeout.
     fn leave_to_git(mut self, timeout: Duration) {
-        self.repository.intents.lock().held.insert(self.key, Instant::now() + timeout);
-        self.git_goes_on = true;
+        self.repository.intents.lock().forwarded.insert(self.key, Instant::now() + timeout);
+        self.left_to_git = true;
     }
 }
 
-impl Drop for Hold<'_> {
+impl Drop for ForwardGuard<'_> {
     /// Releases the hold if the push was refused or cancelled.
     fn drop(&mut self) {
-        if !self.git_goes_on {
-            self.repository.intents.lock().held.remove(&self.key);
+        if !self.left_to_git {
+            self.repository.intents.lock().forwarded.remove(&self.key);
         }
     }
 }
 
 /// The intent of a change that this node applies for another. On drop, its refs become due for a comparison
 /// with the log.
-struct Begun<'a> {
-    repository: &'a Hosted,
-    key: Key,
+struct IntentGuard<'a> {
+    repository: &'a LocalRepository,
+    key: IntentKey,
 }
 
-impl<'a> Begun<'a> {
+impl<'a> IntentGuard<'a> {
     fn new(
-        repository: &'a Hosted,
+        repository: &'a LocalRepository,
         id: BlobId,
         changes: &[(String, Option<Oid>, Option<Oid>)],
     ) -> Result<Self, RepositoryError> {
@@ -74,19 +75,19 @@ impl<'a> Begun<'a> {
         if intents.is_closed() {
             return Err(RepositoryError::Moving(repository.name.clone()));
         }
-        Ok(Self { repository: repository, key: intents.begin_own(id, changes.to_vec()) })
+        Ok(Self { repository, key: intents.begin_own(id, changes.to_vec()) })
     }
 }
 
-impl Drop for Begun<'_> {
+impl Drop for IntentGuard<'_> {
     fn drop(&mut self) {
-        self.repository.intents.lock().settle(&self.key);
+        self.repository.intents.lock().mark_ended(&self.key);
     }
 }
 
 /// Converts changes of symbolic refs to changes of their targets. Git reports both if it knows that a ref is
 /// symbolic, but nodes of version 0.1.0 store such refs as ordinary ones.
-fn through_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> {
+fn resolve_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> {
     let targets: HashMap<String, String> = symbolic_refs(refs).collect();
     let changed: HashSet<String> = changes.iter().map(|change| change.name.clone()).collect();
     changes.retain(|change| !targets.get(&change.name).is_some_and(|target| changed.contains(target)));
@@ -120,7 +121,7 @@ impl Offers {
     /// Stores an offer, which is a proposed next update signed by this node. Returns its id.
     async fn write_offer(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         log: &Log,
         head: Head,
         changes: Vec<RefChange>,
@@ -134,7 +135,7 @@ impl Offers {
             earlier,
             written_ms: now_ms(),
             pack,
-            large,
+            lfs_files: large,
             changes,
             ..last.update.clone()
         };
@@ -144,15 +145,15 @@ impl Offers {
     /// Forwards a push to the primary before Git applies it here. Returns after the primary has logged it.
     pub(super) async fn forward_push(
         &self,
-        repository: &Arc<Hosted>,
+        repository: &Arc<LocalRepository>,
         head: Head,
-        key: Key,
+        key: IntentKey,
         changes: &[(String, Option<Oid>, Option<Oid>)],
     ) -> Result<(), RepositoryError> {
         let name = &repository.name;
         let offer = {
             let mut log = repository.log.lock().await;
-            self.follower.recall(repository, &mut log, head).await?;
+            self.follower.ensure_loaded(repository, &mut log, head).await?;
             let change = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
                 name: name.clone(),
                 old: *old,
@@ -161,30 +162,33 @@ impl Offers {
             let mut changes: Vec<RefChange> =
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
             changes.sort_by(|one, other| one.name.cmp(&other.name));
-            self.write_offer(repository, &log, head, through_symbolic(&log.refs, changes)).await?
+            self.write_offer(repository, &log, head, resolve_symbolic(&log.refs, changes)).await?
         };
         let request = RepositoryRequest::Push(name.clone(), offer);
-        let hold = Hold::new(repository, key, PUSH);
-        let result = self.client.ask_repository(head.writer, request, PUSH).await;
+        let hold = ForwardGuard::new(repository, key, PUSH_TIMEOUT);
+        let result = self.client.request(head.primary, request, PUSH_TIMEOUT).await;
         let refused = |reason| {
             RepositoryError::Refused(format!(
                 "{}, the primary of `{name}`, did not accept the push: {reason}",
-                self.heads.node_called(&head.writer)
+                self.heads.describe_node(&head.primary)
             ))
         };
         let RepositoryResponse::Last(last) = result.map_err(refused)? else {
             return Err(refused("it sent an unexpected answer".to_owned()));
         };
         // With an outdated head, this node would revert the change that Git is about to make.
-        self.heads.wait_for_name(name, last, head.writer).await?;
+        self.heads.wait_for(name, last, head.primary).await?;
         // Git reports the outcome soon, unless it is killed.
         hold.leave_to_git(CALL_TIMEOUT);
         Ok(())
     }
 
     /// Sends the primary the conflict refs of this node that are not in the log.
-    pub(super) async fn offer_conflicts(&self, repository: &Arc<Hosted>) -> Result<(), RepositoryError> {
-        let head = self.heads.repository_head(&repository.name)?;
+    pub(super) async fn offer_conflicts(
+        &self,
+        repository: &Arc<LocalRepository>,
+    ) -> Result<(), RepositoryError> {
+        let head = self.heads.get(&repository.name)?;
         let own_prefix = format!("{CONFLICTS}{}/", self.node.short());
         let offer = {
             let log = repository.log.lock().await;
@@ -202,7 +206,7 @@ impl Offers {
         };
         let kept = self
             .client
-            .ask_repository(head.writer, RepositoryRequest::Keep(repository.name.clone(), offer), HAND_OVER)
+            .request(head.primary, RepositoryRequest::Keep(repository.name.clone(), offer), LOG_WRITE_TIMEOUT)
             .await;
         let missing = |reason| RepositoryError::Missing {
             name: repository.name.clone(),
@@ -213,22 +217,22 @@ impl Offers {
     }
 
     /// Applies an offer: a forwarded push, or the sender's own `conflicts`. Returns the id of the new head.
-    pub(super) async fn take_offer(
+    pub(super) async fn accept(
         &self,
         from: NodeId,
         name: &RepositoryName,
         id: BlobId,
         conflicts: bool,
     ) -> Result<BlobId, RepositoryError> {
-        let (head, repository) = (self.heads.repository_head(name)?, self.registry.hosted(name));
-        if head.writer != self.node {
-            return Err(self.heads.not_primary(name, head.writer));
+        let (head, repository) = (self.heads.get(name)?, self.registry.get_or_insert(name));
+        if head.primary != self.node {
+            return Err(self.heads.not_primary(name, head.primary));
         }
         if repository.intents.lock().is_closed() {
             return Err(RepositoryError::Moving(name.clone()));
         }
         self.store.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
-        let Link { signer, update, .. } = self.store.read_update(name, id).await?;
+        let VerifiedUpdate { signer, update, .. } = self.store.read_update(name, id).await?;
         if signer != from || update.cluster != self.cluster_id || update.repository != *name {
             return Err(RepositoryError::Refused(format!(
                 "update {id} was not written by node {}",
@@ -248,7 +252,7 @@ impl Offers {
             )));
         }
         self.store.fetch_content(name, "a pack", update.content(), &[from]).await?;
-        self.store.put_large(&repository.git, &update.large).await?;
+        self.store.install_lfs_files(&repository.git, &update.lfs_files).await?;
         let pack = match update.pack {
             Some(pack) => {
                 let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
@@ -259,8 +263,8 @@ impl Offers {
         let log_ahead = !conflicts && self.acknowledgements.logs_ahead(&repository).await?;
         let mut changes = {
             let mut log = repository.log.lock().await;
-            self.follower.recall(&repository, &mut log, head).await?;
-            through_symbolic(&log.refs, update.changes)
+            self.follower.ensure_loaded(&repository, &mut log, head).await?;
+            resolve_symbolic(&log.refs, update.changes)
         };
         let git = repository.git.clone();
         let result = blocking(move || {
@@ -275,7 +279,7 @@ impl Offers {
                 changes.iter_mut().for_each(|change| change.old = local.get(&change.name).copied());
                 changes.retain(|change| change.old != change.new);
             }
-            let keep_guard = quarantine.admit()?;
+            let keep_guard = quarantine.migrate()?;
             if log_ahead {
                 git.try_change(&changes)?;
             }
@@ -285,7 +289,7 @@ impl Offers {
         let intended: Vec<_> =
             changes.iter().map(|change| (change.name.clone(), change.old, change.new)).collect();
         // From here on a handover waits for this change.
-        let intent = Begun::new(&repository, id, &intended)?;
+        let intent = IntentGuard::new(&repository, id, &intended)?;
         self.heads.own_head(name)?;
         if log_ahead {
             self.acknowledgements.log_ahead(&repository, &intended, Some(from)).await?;
@@ -301,6 +305,6 @@ impl Offers {
             tracing::warn!(repository = %name, node = %from.short(), "diverging changes are kept as conflicts");
         }
         self.primary.log_changes(&repository, false).await?;
-        Ok(self.heads.repository_head(name)?.id)
+        Ok(self.heads.get(name)?.id)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use velo_git::{
-    Acknowledgement, LargeFile, Link, ObjectFormat, RefChange, RepositoryName, Update, with_symbolic,
+    Acknowledgement, LfsFile, ObjectFormat, RefChange, RepositoryName, Update, VerifiedUpdate, with_symbolic,
 };
 use velo_object::{Named, NodeId};
 
@@ -14,34 +14,34 @@ use super::error::{RepositoryError, blocking};
 use super::etcd::Entry;
 use super::export::Exporter;
 use super::heads::{Head, Heads};
-use super::integrity::keep_lost;
+use super::integrity::suppress_mass_deletion;
 use super::journal::Journal;
 use super::log::{Log, LogStore};
-use super::registry::{Hosted, Registry};
+use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 use crate::metrics::Metrics;
 use crate::now_ms;
 
 /// Number of updates between two snapshots.
-const SNAPSHOT_EVERY: u64 = 200;
+const SNAPSHOT_INTERVAL: u64 = 200;
 
 fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// The content of the next update, without its position in the log.
-pub(super) struct Next {
+pub(super) struct UpdateDraft {
     pub(super) zones: Vec<String>,
     pub(super) acknowledgement: Acknowledgement,
     pub(super) format: ObjectFormat,
     pub(super) head: String,
     pub(super) pack: Option<Named>,
-    pub(super) large: Vec<LargeFile>,
+    pub(super) large: Vec<LfsFile>,
     pub(super) changes: Vec<RefChange>,
     pub(super) snapshot: Named,
 }
 
-impl Next {
+impl UpdateDraft {
     /// Returns a draft with the settings of the last update and no changes.
     pub(super) fn after(last: &Update) -> Self {
         Self {
@@ -79,13 +79,13 @@ impl Primary {
         acknowledgement: Acknowledgement,
     ) -> Result<(), RepositoryError> {
         let _adding = self.registry.begin_addition().await;
-        if let Ok(head) = self.heads.repository_head(name) {
+        if let Ok(head) = self.heads.get(name) {
             return Err(RepositoryError::Taken {
                 name: name.clone(),
-                primary: self.heads.node_called(&head.writer),
+                primary: self.heads.describe_node(&head.primary),
             });
         }
-        let repository = self.registry.hosted(name);
+        let repository = self.registry.get_or_insert(name);
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
@@ -106,7 +106,7 @@ impl Primary {
         let (format, refs, head) = blocking(inspect).await?;
         let snapshot = self.exporter.write_snapshot(&repository, None, format, &head, &refs, None).await?;
         log.refs = refs;
-        let draft = Next {
+        let draft = UpdateDraft {
             zones,
             acknowledgement,
             format,
@@ -124,12 +124,12 @@ impl Primary {
     /// Signs, stores and publishes the next update.
     pub(super) async fn append(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         log: &mut Log,
         head: Option<Head>,
-        draft: Next,
+        draft: UpdateDraft,
     ) -> Result<(), RepositoryError> {
-        if repository.shown.lock().handed_over.is_some_and(|(_, until)| Instant::now() < until) {
+        if repository.state.lock().handed_over.is_some_and(|(_, until)| Instant::now() < until) {
             return Err(RepositoryError::Moving(repository.name.clone()));
         }
         // A primary restored from a backup can learn of its later updates at any time. Appending now would
@@ -141,7 +141,7 @@ impl Primary {
             );
             return Err(RepositoryError::Refused(reason));
         }
-        let Next { zones, acknowledgement, format, head: head_target, pack, large, changes, snapshot } =
+        let UpdateDraft { zones, acknowledgement, format, head: head_target, pack, large, changes, snapshot } =
             draft;
         let update = Update {
             version: velo_git::UPDATE_VERSION,
@@ -156,7 +156,7 @@ impl Primary {
             acknowledgement,
             head: head_target,
             pack,
-            large,
+            lfs_files: large,
             changes,
             snapshot,
         };
@@ -171,10 +171,10 @@ impl Primary {
         }
         if let Some(etcd) = self.heads.etcd() {
             let before = head.map(|head| Entry { primary: self.node, head: head.id });
-            let mut result = etcd.change(&repository.name, before, next_entry, None).await?;
+            let mut result = etcd.compare_and_swap(&repository.name, before, next_entry, None).await?;
             if matches!(result, Err(None)) {
                 // The repository was added before etcd was configured.
-                result = etcd.change(&repository.name, None, next_entry, None).await?;
+                result = etcd.compare_and_swap(&repository.name, None, next_entry, None).await?;
             }
             if let Err(found) = result {
                 // This node's last update may be in etcd but unpublished. Reloading the log repairs that.
@@ -192,19 +192,19 @@ impl Primary {
         let written = self.heads.publish(&repository.name, entry.blob, version).await;
         *log = known;
         written?;
-        log.advance(Link { id: entry.blob, signer: self.node, update });
-        self.registry.remember_standing(repository, log).await
+        log.advance(VerifiedUpdate { id: entry.blob, signer: self.node, update });
+        self.registry.save_checkpoint(repository, log).await
     }
 
     /// Logs the changes since the last update: those that the hook has reported, or those of `all` refs.
     pub(super) async fn log_changes(
         &self,
-        repository: &Arc<Hosted>,
+        repository: &Arc<LocalRepository>,
         all: bool,
     ) -> Result<(), RepositoryError> {
         let mut log = repository.log.lock().await;
         let head = self.heads.own_head(&repository.name)?;
-        self.follower.recall(repository, &mut log, head).await?;
+        self.follower.ensure_loaded(repository, &mut log, head).await?;
         loop {
             // Take the intents before reading the refs, so that a later change is handled in the next
             // iteration.
@@ -214,17 +214,17 @@ impl Primary {
             };
             let names: BTreeSet<String> =
                 reported.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
-            self.publish_once(repository, &mut log, &names, all, &pending).await?;
-            self.journal
-                .forget_intents(repository, reported.into_iter().map(|(key, _)| key).collect())
-                .await?;
+            self.log_current_refs(repository, &mut log, &names, all, &pending).await?;
+            self.journal.remove(repository, reported.into_iter().map(|(key, _)| key).collect()).await?;
             if repository.intents.lock().committed().is_empty() {
                 break;
             }
         }
         let last = log.last.as_ref().expect("recalled");
         // A former primary may be the only holder of its snapshot.
-        if last.update.sequence - log.since >= SNAPSHOT_EVERY || log.since_by != Some(self.node) {
+        if last.update.sequence - log.snapshot_sequence >= SNAPSHOT_INTERVAL
+            || log.snapshot_signer != Some(self.node)
+        {
             self.renew_snapshot(repository, &mut log).await?;
         }
         Ok(())
@@ -232,9 +232,9 @@ impl Primary {
 
     /// Logs the current values of the `reported` refs, or of `all` refs. Other refs that are `pending` are
     /// skipped.
-    async fn publish_once(
+    async fn log_current_refs(
         &self,
-        repository: &Arc<Hosted>,
+        repository: &Arc<LocalRepository>,
         log: &mut Log,
         reported: &BTreeSet<String>,
         all: bool,
@@ -255,8 +255,8 @@ impl Primary {
         };
         changes.retain(|change| reported.contains(&change.name) || !pending.contains(&change.name));
         if all {
-            let lost = keep_lost(&log.refs, reported, &mut changes);
-            let before = std::mem::replace(&mut repository.shown.lock().lost, lost);
+            let lost = suppress_mass_deletion(&log.refs, reported, &mut changes);
+            let before = std::mem::replace(&mut repository.state.lock().lost_refs, lost);
             if let Some((gone, all)) = lost.filter(|_| before != lost) {
                 tracing::error!(repository = %repository.name, gone, all, "refs have disappeared without a push; the log keeps them");
             }
@@ -265,13 +265,13 @@ impl Primary {
         if changes.is_empty() && last.head == head_target {
             return Ok(());
         }
-        self.log_these(repository, log, changes, head_target).await
+        self.append_changes(repository, log, changes, head_target).await
     }
 
     /// Appends an update with these changes. Their objects must be in the repository.
-    pub(super) async fn log_these(
+    pub(super) async fn append_changes(
         &self,
-        repository: &Arc<Hosted>,
+        repository: &Arc<LocalRepository>,
         log: &mut Log,
         changes: Vec<RefChange>,
         head_target: String,
@@ -279,7 +279,7 @@ impl Primary {
         let changes = with_symbolic(&log.refs, changes);
         let (pack, large) = self.exporter.pack_changes(repository, log, &changes).await?;
         let last = &log.last.as_ref().expect("recalled").update;
-        let draft = Next { head: head_target, pack, large, changes, ..Next::after(last) };
+        let draft = UpdateDraft { head: head_target, pack, large, changes, ..UpdateDraft::after(last) };
         let (refs, head) = (draft.changes.len(), self.heads.own_head(&repository.name)?);
         self.append(repository, log, Some(head), draft).await?;
         self.metrics.pushed_pack_bytes.inc_by(pack.map_or(0, |pack| pack.size_bytes));
@@ -297,7 +297,7 @@ impl Primary {
     /// Appends an update that refers to a new snapshot.
     pub(super) async fn renew_snapshot(
         &self,
-        repository: &Arc<Hosted>,
+        repository: &Arc<LocalRepository>,
         log: &mut Log,
     ) -> Result<(), RepositoryError> {
         let head = self.heads.own_head(&repository.name)?;
@@ -308,6 +308,7 @@ impl Primary {
             .exporter
             .write_snapshot(repository, Some(last.position()), format, head_target, &log.refs, known.as_ref())
             .await?;
-        self.append(repository, log, Some(head), Next { snapshot, ..Next::after(&last.update) }).await
+        self.append(repository, log, Some(head), UpdateDraft { snapshot, ..UpdateDraft::after(&last.update) })
+            .await
     }
 }

@@ -17,18 +17,18 @@ use super::intents::Intents;
 use super::log::Log;
 use crate::velod::Velod;
 
-/// Metadata table: repository name → [`Standing`].
-const STANDINGS: &str = "repositories";
+/// Metadata table: repository name → [`Checkpoint`].
+const CHECKPOINTS: &str = "repositories";
 
 /// The stored position of a local repository in its log.
 #[derive(Debug, Serialize, Deserialize)]
-struct Standing {
+struct Checkpoint {
     /// The last applied update.
     last: BlobId,
 }
 
 /// A repository on this node, as primary or replica.
-pub(super) struct Hosted {
+pub(super) struct LocalRepository {
     pub(super) name: RepositoryName,
     pub(super) git: Git,
     /// Also serialises this node's work on the log and the repository.
@@ -36,16 +36,16 @@ pub(super) struct Hosted {
     /// Ref transactions that are not logged yet.
     pub(super) intents: Mutex<Intents>,
     /// Notified after each applied update.
-    pub(super) reached: watch::Sender<Reached>,
-    pub(super) shown: Mutex<Shown>,
+    pub(super) recent: watch::Sender<RecentUpdates>,
+    pub(super) state: Mutex<RepositoryState>,
 }
 
-impl Hosted {
+impl LocalRepository {
     /// Updates the status from the log, and wakes the tasks that wait for an update.
-    pub(super) fn show(&self, log: &Log) {
+    pub(super) fn update_state(&self, log: &Log) {
         let Some(last) = &log.last else { return };
-        self.reached.send_replace(Reached::of(log));
-        let mut state = self.shown.lock();
+        self.recent.send_replace(RecentUpdates::of(log));
+        let mut state = self.state.lock();
         (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
         state.acknowledgement = Some(last.update.acknowledgement);
         let from = log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
@@ -55,7 +55,7 @@ impl Hosted {
 
 /// Progress, health and schedule of a repository. Readable without waiting for the lock of the log.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shown {
+pub(super) struct RepositoryState {
     /// Sequence number of the last applied update.
     pub(super) sequence: u64,
     /// The time since which an update is missing.
@@ -64,15 +64,15 @@ pub(super) struct Shown {
     pub(super) problem: Option<String>,
     pub(super) failing_since: Option<Instant>,
     /// Earliest time of the next attempt.
-    pub(super) again: Option<Instant>,
-    pub(super) pauses: Option<Backoff>,
+    pub(super) retry_at: Option<Instant>,
+    pub(super) backoff: Option<Backoff>,
     pub(super) busy: bool,
     /// Sequence number of the newest known update.
     pub(super) newest: u64,
     /// The head at the last successful synchronisation.
-    pub(super) seen: Option<BlobId>,
+    pub(super) synced_head: Option<BlobId>,
     /// Whether the repository is replicated only in other zones.
-    pub(super) elsewhere: bool,
+    pub(super) other_zones_only: bool,
     /// Updates before this sequence number have been unpinned.
     pub(super) released: u64,
     /// Damage that `git fsck` has found.
@@ -80,36 +80,36 @@ pub(super) struct Shown {
     /// Whether this is an initial copy that `git fsck` has not checked yet.
     pub(super) unchecked: bool,
     /// Number of refs that disappeared from the primary without a push, and the number of all refs.
-    pub(super) lost: Option<(usize, usize)>,
+    pub(super) lost_refs: Option<(usize, usize)>,
     /// The node that is taking over, and the deadline until which this node appends nothing.
     pub(super) handed_over: Option<(NodeId, Instant)>,
     /// The acknowledgement level, once the log is loaded.
     pub(super) acknowledgement: Option<Acknowledgement>,
     /// Start of the failover delay, while the primary is down.
-    pub(super) orphaned: Option<Instant>,
+    pub(super) primary_down_since: Option<Instant>,
     /// Whether a failover attempt is running.
     pub(super) taking_over: bool,
     /// Time of the last comparison of all refs with the log.
-    pub(super) scanned: Option<Instant>,
+    pub(super) last_scan: Option<Instant>,
     /// The conflict refs in the log.
     pub(super) conflicts: Vec<String>,
 }
 
 /// The newest updates that a repository has applied.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Reached {
+pub(super) struct RecentUpdates {
     sequence: u64,
     /// Newest first.
     ids: Vec<BlobId>,
 }
 
-impl Reached {
+impl RecentUpdates {
     pub(super) fn of(log: &Log) -> Self {
         Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.earlier() }
     }
 
     /// Returns whether the update is in the list, or older than all updates in it.
-    pub(super) fn has(&self, update: Position) -> bool {
+    pub(super) fn contains(&self, update: Position) -> bool {
         self.ids.contains(&update.id) || self.sequence >= update.sequence + self.ids.len().max(1) as u64
     }
 }
@@ -118,14 +118,15 @@ impl Reached {
 pub(super) struct Registry {
     dir: PathBuf,
     velod: Velod,
-    here: Mutex<BTreeMap<RepositoryName, Arc<Hosted>>>,
-    /// Additions share this lock, and the cleanup of removed repositories excludes them. A repository that is added again still looks removed until its first update is written.
+    repositories: Mutex<BTreeMap<RepositoryName, Arc<LocalRepository>>>,
+    /// Additions share this lock, and the cleanup of removed repositories excludes them. A repository that is
+    /// added again still looks removed until its first update is written.
     additions: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Registry {
     pub(super) fn new(dir: PathBuf, velod: Velod) -> Self {
-        Self { dir, velod, here: Mutex::default(), additions: Arc::default() }
+        Self { dir, velod, repositories: Mutex::default(), additions: Arc::default() }
     }
 
     /// Returns the path of a repository on this node: a directory, or a symbolic link to one.
@@ -134,25 +135,25 @@ impl Registry {
     }
 
     /// Returns a repository, and registers it if it is new.
-    pub(super) fn hosted(&self, name: &RepositoryName) -> Arc<Hosted> {
-        let mut repositories = self.here.lock();
+    pub(super) fn get_or_insert(&self, name: &RepositoryName) -> Arc<LocalRepository> {
+        let mut repositories = self.repositories.lock();
         let new = || {
             let path = self.repository_path(name);
-            Arc::new(Hosted {
+            Arc::new(LocalRepository {
                 name: name.clone(),
                 git: Git::new(path),
                 log: tokio::sync::Mutex::default(),
                 intents: Mutex::default(),
-                reached: watch::Sender::default(),
-                shown: Mutex::default(),
+                recent: watch::Sender::default(),
+                state: Mutex::default(),
             })
         };
         Arc::clone(repositories.entry(name.clone()).or_insert_with(new))
     }
 
     /// Returns a repository if it is registered.
-    pub(super) fn find(&self, name: &RepositoryName) -> Option<Arc<Hosted>> {
-        self.here.lock().get(name).cloned()
+    pub(super) fn find(&self, name: &RepositoryName) -> Option<Arc<LocalRepository>> {
+        self.repositories.lock().get(name).cloned()
     }
 
     /// Delays the cleanup of removed repositories until the guard is dropped.
@@ -165,13 +166,14 @@ impl Registry {
         Arc::clone(&self.additions).try_write_owned().ok()
     }
 
-    /// Unregisters the idle repositories for which `removed_by` returns a node, and returns them with that node.
+    /// Unregisters the idle repositories for which `removed_by` returns a node, and returns them with that
+    /// node.
     pub(super) fn take_removed(
         &self,
         removed_by: impl Fn(&RepositoryName) -> Option<NodeId>,
-    ) -> Vec<(NodeId, Arc<Hosted>)> {
-        let mut repositories = self.here.lock();
-        let idle = |repository: &Hosted| !repository.shown.lock().busy;
+    ) -> Vec<(NodeId, Arc<LocalRepository>)> {
+        let mut repositories = self.repositories.lock();
+        let idle = |repository: &LocalRepository| !repository.state.lock().busy;
         let gone = repositories.iter().filter(|(_, repository)| idle(repository));
         let gone: Vec<_> = gone.filter_map(|(name, _)| Some((removed_by(name)?, name.clone()))).collect();
         gone.into_iter().filter_map(|(writer, name)| Some((writer, repositories.remove(&name)?))).collect()
@@ -179,32 +181,32 @@ impl Registry {
 
     /// Returns the repositories that have a checkpoint.
     pub(super) async fn stored_names(&self) -> Result<Vec<RepositoryName>, RepositoryError> {
-        let entries = self.velod.metadata_scan(STANDINGS).await?;
+        let entries = self.velod.metadata_scan(CHECKPOINTS).await?;
         Ok(entries.iter().filter_map(|(name, _)| String::from_utf8_lossy(name).parse().ok()).collect())
     }
 
-    pub(super) async fn standing(&self, name: &RepositoryName) -> Result<Option<BlobId>, RepositoryError> {
-        let value = self.velod.metadata_get(STANDINGS, name.as_str().as_bytes()).await?;
+    pub(super) async fn checkpoint(&self, name: &RepositoryName) -> Result<Option<BlobId>, RepositoryError> {
+        let value = self.velod.metadata_get(CHECKPOINTS, name.as_str().as_bytes()).await?;
         Ok(value
-            .and_then(|value| postcard::from_bytes::<Standing>(&value).ok())
+            .and_then(|value| postcard::from_bytes::<Checkpoint>(&value).ok())
             .map(|checkpoint| checkpoint.last))
     }
 
     /// Stores the checkpoint of a repository and updates its status.
-    pub(super) async fn remember_standing(
+    pub(super) async fn save_checkpoint(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         log: &Log,
     ) -> Result<(), RepositoryError> {
         let Some(last) = &log.last else { return Ok(()) };
-        let value = postcard::to_stdvec(&Standing { last: last.id }).expect("plain data");
-        self.velod.metadata_put(STANDINGS, repository.name.as_str().as_bytes(), Some(value)).await?;
-        repository.show(log);
+        let value = postcard::to_stdvec(&Checkpoint { last: last.id }).expect("plain data");
+        self.velod.metadata_put(CHECKPOINTS, repository.name.as_str().as_bytes(), Some(value)).await?;
+        repository.update_state(log);
         Ok(())
     }
 
     pub(super) async fn remove_checkpoint(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
-        Ok(self.velod.metadata_put(STANDINGS, name.as_str().as_bytes(), None).await?)
+        Ok(self.velod.metadata_put(CHECKPOINTS, name.as_str().as_bytes(), None).await?)
     }
 }
 
@@ -215,11 +217,11 @@ mod tests {
     #[test]
     fn old_updates_count_as_applied() {
         let id = |number: u64| BlobId::of(&number.to_le_bytes());
-        let reached = Reached { sequence: 20, ids: (12..=20).rev().map(id).collect() };
+        let reached = RecentUpdates { sequence: 20, ids: (12..=20).rev().map(id).collect() };
         let at = |sequence| Position { sequence, id: id(sequence) };
-        assert!(reached.has(at(20)) && reached.has(at(12)) && reached.has(at(3)));
-        assert!(!reached.has(at(21)));
-        assert!(!reached.has(Position { id: id(99), ..at(19) }), "another one of that number");
-        assert!(!Reached::default().has(at(1)));
+        assert!(reached.contains(at(20)) && reached.contains(at(12)) && reached.contains(at(3)));
+        assert!(!reached.contains(at(21)));
+        assert!(!reached.contains(Position { id: id(99), ..at(19) }), "another one of that number");
+        assert!(!RecentUpdates::default().contains(at(1)));
     }
 }

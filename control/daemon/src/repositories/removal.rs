@@ -10,13 +10,13 @@ use super::error::{RepositoryError, blocking};
 use super::heads::{Heads, blob};
 use super::hooks::Hooks;
 use super::log::{Log, LogStore};
-use super::registry::{Hosted, Registry};
+use super::registry::{LocalRepository, Registry};
 use super::status::StatusReporter;
 use crate::velod::Velod;
 
 /// Metadata table of the logs that this node wrote as a former primary. A key is the repository name and the
 /// last update; values are empty.
-const FORMER: &str = "repositories-written";
+const FORMER_LOGS: &str = "repositories-written";
 
 fn former_key(name: &RepositoryName, last: &BlobId) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], last.as_bytes()].concat()
@@ -34,14 +34,14 @@ pub(super) struct Cleanup {
 }
 
 impl Cleanup {
-    pub(super) fn give_up_removed(self: &Arc<Self>) {
+    pub(super) fn clean_up_removed(self: &Arc<Self>) {
         let Some(no_additions) = self.registry.try_block_additions().map(Arc::new) else { return };
         let gone = self.registry.take_removed(|name| self.heads.removed_by(name));
         for (writer, repository) in gone {
             let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
             tokio::spawn(async move {
                 let _no_additions = no_additions;
-                if let Err(error) = this.clear_away(writer, &repository).await {
+                if let Err(error) = this.clean_up(writer, &repository).await {
                     tracing::warn!(repository = %repository.name, %error, "cannot clean up a removed repository");
                 }
             });
@@ -50,10 +50,10 @@ impl Cleanup {
 
     /// Deletes a plain replica. A linked repository, the primary's copy and a copy with unlogged refs only
     /// lose their hooks.
-    async fn clear_away(&self, primary: NodeId, repository: &Hosted) -> Result<(), RepositoryError> {
+    async fn clean_up(&self, primary: NodeId, repository: &LocalRepository) -> Result<(), RepositoryError> {
         let mut log = repository.log.lock().await;
         if log.last.is_none()
-            && let Ok(Some(last)) = self.registry.standing(&repository.name).await
+            && let Ok(Some(last)) = self.registry.checkpoint(&repository.name).await
             && let Ok(known) = self.store.load_log(&repository.name, last, &[]).await
         {
             *log = known;
@@ -61,7 +61,7 @@ impl Cleanup {
         let followed = log.last.as_ref().is_some_and(|last| last.signer != self.node);
         let (git, keep) = (repository.git.clone(), primary == self.node || !followed);
         let (known, name, data_dir) =
-            (log.refs.clone(), repository.name.clone(), self.hooks.hook_command().data_dir);
+            (log.refs.clone(), repository.name.clone(), self.hooks.hook_node().data_dir);
         let result = blocking(move || {
             let path = git.dir();
             let ignore_missing = |result: std::io::Result<()>| match result {
@@ -92,13 +92,13 @@ impl Cleanup {
 
     /// Unpins the log before the newest snapshot once all reachable copies are past it. Later replicas start
     /// from the snapshot.
-    pub(super) async fn release_old(&self, repository: &Hosted) -> Result<(), RepositoryError> {
+    pub(super) async fn release_old(&self, repository: &LocalRepository) -> Result<(), RepositoryError> {
         let (since, snapshot) = {
             let log = repository.log.lock().await;
             let Some(last) = &log.last else { return Ok(()) };
-            (log.since, last.update.snapshot.blob)
+            (log.snapshot_sequence, last.update.snapshot.blob)
         };
-        if repository.shown.lock().released >= since {
+        if repository.state.lock().released >= since {
             return Ok(());
         }
         let copies = self.status.repository_status(&repository.name).await?.copies;
@@ -111,22 +111,25 @@ impl Cleanup {
             let kept = snapshot.content().map(|content| content.blob).collect();
             self.release_log(&repository.name, last, &kept).await;
         }
-        repository.shown.lock().released = since;
+        repository.state.lock().released = since;
         Ok(())
     }
 
     /// Records the last update that this node wrote as primary. The log stays pinned until the new primary
     /// has its own snapshot.
-    pub(super) async fn remember_former(
+    pub(super) async fn record_former_log(
         &self,
         name: &RepositoryName,
         last: BlobId,
     ) -> Result<(), RepositoryError> {
-        Ok(self.velod.metadata_put(FORMER, &former_key(name, &last), Some(Vec::new())).await?)
+        Ok(self.velod.metadata_put(FORMER_LOGS, &former_key(name, &last), Some(Vec::new())).await?)
     }
 
     /// Unpins the logs that this node wrote as a former primary, once a later snapshot covers them.
-    pub(super) async fn release_former(&self, repository: &Hosted) -> Result<(), RepositoryError> {
+    pub(super) async fn release_former_logs(
+        &self,
+        repository: &LocalRepository,
+    ) -> Result<(), RepositoryError> {
         let name = &repository.name;
         let newest = {
             let log = repository.log.lock().await;
@@ -134,7 +137,7 @@ impl Cleanup {
             last.update.snapshot.blob
         };
         let prefix = former_key(name, &newest)[..name.as_str().len() + 1].to_vec();
-        for (key, _) in self.velod.metadata_scan(FORMER).await? {
+        for (key, _) in self.velod.metadata_scan(FORMER_LOGS).await? {
             let id = key.strip_prefix(prefix.as_slice()).and_then(|id| id.try_into().ok());
             let Some(last) = id.map(BlobId::from_bytes) else { continue };
             let own = self.store.read_update(name, last).await;
@@ -148,7 +151,7 @@ impl Cleanup {
                 _ => HashSet::new(),
             };
             self.release_log(name, last, &kept).await;
-            self.velod.metadata_put(FORMER, &key, None).await?;
+            self.velod.metadata_put(FORMER_LOGS, &key, None).await?;
             tracing::info!(repository = %name, "content that this node kept as the former primary can now be evicted");
         }
         Ok(())

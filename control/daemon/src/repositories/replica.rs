@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use velo_git::{
-    Applied, CONFLICTS, Chain, ChainError, Link, Meeting, Oid, Position, Quarantine, Refs, Snapshot, Source,
-    Update, UpdateError, Wanted, install,
+    Ancestry, Applied, CONFLICTS, Chain, ChainError, DesiredRefs, Oid, Position, Quarantine, Refs, Snapshot,
+    Source, Update, UpdateError, VerifiedUpdate, install,
 };
 use velo_object::{BlobId, Named, NodeId};
 
@@ -20,22 +20,22 @@ use super::hooks::Hooks;
 use super::integrity::Integrity;
 use super::journal::Journal;
 use super::log::{Log, LogStore, UNKNOWN_SIGNER};
-use super::registry::{Hosted, Registry};
+use super::registry::{LocalRepository, Registry};
 use super::removal::Cleanup;
 
 /// Prefix of the refs that only nodes write.
-const OWN: &str = "refs/velo/";
+const RESERVED_PREFIX: &str = "refs/velo/";
 /// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
 const STALE_LOCK: Duration = Duration::from_secs(10);
 
 /// The steps from the local state to the head of the log.
-struct Way {
+struct UpdatePlan {
     /// The refs at the last common update.
     base: Refs,
     /// The last common update, or `None` when starting from a snapshot.
-    from: Option<Link>,
+    from: Option<VerifiedUpdate>,
     /// The later updates, oldest first.
-    links: Vec<Link>,
+    links: Vec<VerifiedUpdate>,
     /// Refs with local changes that are not in the log.
     undone: BTreeSet<String>,
 }
@@ -61,22 +61,22 @@ impl Follower {
     /// log.
     pub(super) async fn follow_log(
         &self,
-        repository: &Arc<Hosted>,
+        repository: &Arc<LocalRepository>,
         full_scan: bool,
     ) -> Result<bool, RepositoryError> {
         let mut log = repository.log.lock().await;
         // Take the intents before reading the head: that head includes them, or no head ever will.
         let committed = repository.intents.lock().committed();
-        let head = self.heads.repository_head(&repository.name)?;
+        let head = self.heads.get(&repository.name)?;
         // The previous holder of the lock may have made this node the primary.
-        if head.writer == self.node {
+        if head.primary == self.node {
             return Ok(false);
         }
-        let sources = self.store.log_sources(head.writer);
+        let sources = self.store.log_sources(head.primary);
         self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &sources).await?;
         let newest = self.store.read_update(&repository.name, head.id).await?;
-        let loaded = self.recall(repository, &mut log, head).await;
-        repository.shown.lock().newest = newest.update.sequence;
+        let loaded = self.ensure_loaded(repository, &mut log, head).await;
+        repository.state.lock().newest = newest.update.sequence;
         if loaded.is_err() || log.last.is_none() || !repository.git.dir().exists() {
             if let Err(error) = loaded {
                 tracing::info!(repository = %repository.name, %error, "the last state of this replica is unknown");
@@ -87,7 +87,7 @@ impl Follower {
         let full_scan = full_scan || log.last.as_ref().is_none_or(|last| last.signer == self.node);
         let unlogged = committed.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
         let has_conflicts = self.advance_to(repository, &mut log, head, newest, full_scan, unlogged).await?;
-        self.journal.forget_intents(repository, committed.into_iter().map(|(key, _)| key).collect()).await?;
+        self.journal.remove(repository, committed.into_iter().map(|(key, _)| key).collect()).await?;
         Ok(has_conflicts)
     }
 
@@ -95,34 +95,34 @@ impl Follower {
     /// were kept as conflicts.
     async fn advance_to(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         log: &mut Log,
         head: Head,
-        newest: Link,
+        newest: VerifiedUpdate,
         mut full_scan: bool,
         unlogged: BTreeSet<String>,
     ) -> Result<bool, RepositoryError> {
-        let (sources, exists) = (self.store.log_sources(head.writer), repository.git.dir().exists());
+        let (sources, exists) = (self.store.log_sources(head.primary), repository.git.dir().exists());
         let last_sequence =
             log.last.as_ref().filter(|last| last.update.epoch == head.epoch).map(|last| last.update.sequence);
         let chain = Chain::begin(
             &self.cluster_id,
             &repository.name,
-            (head.writer, head.epoch),
+            (head.primary, head.epoch),
             last_sequence,
             newest,
         );
-        let mut chain = chain.map_err(|source| self.refused(repository, source))?;
+        let mut chain = chain.map_err(|source| self.chain_error(repository, source))?;
         let mut is_complete = false;
-        let mut plan = match self.way(repository, log, &mut chain, &sources).await {
+        let mut plan = match self.plan(repository, log, &mut chain, &sources).await {
             // Old updates may be gone, or signed by an expired member. The newest snapshot is neither.
             Err(
                 RepositoryError::Missing { .. }
-                | RepositoryError::Update { source: UpdateError::Shape(UNKNOWN_SIGNER), .. },
+                | RepositoryError::Update { source: UpdateError::Invalid(UNKNOWN_SIGNER), .. },
             )
             | Ok(None) => {
                 full_scan = true;
-                let snapshot = self.begin_from_snapshot(repository, chain.head(), &sources).await?;
+                let snapshot = self.install_snapshot(repository, chain.head(), &sources).await?;
                 let position = snapshot.last.map(|id| Position { sequence: snapshot.sequence, id });
                 let links = self.links_since(repository, &mut chain, position, &sources).await?;
                 let changes_nothing = |update: &Update| {
@@ -131,9 +131,9 @@ impl Follower {
                         && update.head == snapshot.head
                 };
                 // Encoded refs (symbolic or not UTF-8) are decoded only when refs are applied.
-                let plain = snapshot.refs.iter().all(|(name, _)| !name.starts_with(OWN));
+                let plain = snapshot.refs.iter().all(|(name, _)| !name.starts_with(RESERVED_PREFIX));
                 is_complete = !exists && plain && links.iter().all(|link| changes_nothing(&link.update));
-                Way { base: snapshot.refs(), from: None, links, undone: BTreeSet::new() }
+                UpdatePlan { base: snapshot.refs(), from: None, links, undone: BTreeSet::new() }
             }
             plan => plan?.expect("not none"),
         };
@@ -141,17 +141,22 @@ impl Follower {
         plan.undone.extend(unlogged);
         let applied = match is_complete {
             true => Applied::default(),
-            false => self.take_updates(repository, &plan, full_scan, &sources).await?,
+            false => self.apply_updates(repository, &plan, full_scan, &sources).await?,
         };
         if let Some(own) = log.last.as_ref().filter(|last| last.signer == self.node) {
-            self.cleanup.remember_former(&repository.name, own.id).await?;
+            self.cleanup.record_former_log(&repository.name, own.id).await?;
         }
-        let mut next = Log { last: plan.from, refs: plan.base, since: log.since, since_by: log.since_by };
+        let mut next = Log {
+            last: plan.from,
+            refs: plan.base,
+            snapshot_sequence: log.snapshot_sequence,
+            snapshot_signer: log.snapshot_signer,
+        };
         plan.links.into_iter().for_each(|link| next.advance(link));
         *log = next;
-        self.registry.remember_standing(repository, log).await?;
+        self.registry.save_checkpoint(repository, log).await?;
         // Refs that this node lost as primary are restored now.
-        repository.shown.lock().lost = None;
+        repository.state.lock().lost_refs = None;
         let last = log.last.as_ref().expect("the log has an end");
         if applied.changed > 0 {
             tracing::info!(repository = %repository.name, sequence = last.update.sequence, refs = applied.changed, "the replica is updated");
@@ -162,26 +167,26 @@ impl Follower {
         Ok(!applied.kept.is_empty())
     }
 
-    fn refused(&self, repository: &Hosted, source: ChainError) -> RepositoryError {
+    fn chain_error(&self, repository: &LocalRepository, source: ChainError) -> RepositoryError {
         RepositoryError::Chain { name: repository.name.clone(), source }
     }
 
     /// Finds the steps from the local state to the head. Returns `None` if there is no common update.
-    async fn way(
+    async fn plan(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         log: &Log,
         chain: &mut Chain,
         sources: &[NodeId],
-    ) -> Result<Option<Way>, RepositoryError> {
+    ) -> Result<Option<UpdatePlan>, RepositoryError> {
         let Some(mut own) = log.last.clone() else { return Ok(None) };
         let (mut base, mut undone) = (log.refs.clone(), BTreeSet::new());
         loop {
-            match chain.meets(Some(own.position())) {
-                Meeting::Joined => break,
-                Meeting::Further => self.extend(repository, chain, sources).await?,
+            match chain.ancestry(Some(own.position())) {
+                Ancestry::Continues => break,
+                Ancestry::Undecided => self.extend(repository, chain, sources).await?,
                 // This node wrote the update as a primary that had been replaced.
-                Meeting::Apart => {
+                Ancestry::Diverged => {
                     own.update.undo(&mut base);
                     undone.extend(own.update.changes.iter().map(|change| change.name.clone()));
                     let Some(before) = own.before() else { return Ok(None) };
@@ -190,13 +195,13 @@ impl Follower {
             }
         }
         let links = chain.after(Some(own.position())).cloned().collect();
-        Ok(Some(Way { base, from: Some(own), links, undone }))
+        Ok(Some(UpdatePlan { base, from: Some(own), links, undone }))
     }
 
     /// Fetches the next batch of older updates into the chain.
     async fn extend(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         chain: &mut Chain,
         sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
@@ -205,29 +210,29 @@ impl Follower {
         self.store.fetch_blobs(&repository.name, "a part of the log", &blobs, sources).await?;
         for id in wanted {
             let link = self.store.read_update(&repository.name, id).await?;
-            chain.extend(link).map_err(|source| self.refused(repository, source))?;
+            chain.extend(link).map_err(|source| self.chain_error(repository, source))?;
         }
         Ok(())
     }
 
     async fn links_since(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         chain: &mut Chain,
         known: Option<Position>,
         sources: &[NodeId],
-    ) -> Result<Vec<Link>, RepositoryError> {
-        while chain.meets(known) == Meeting::Further {
+    ) -> Result<Vec<VerifiedUpdate>, RepositoryError> {
+        while chain.ancestry(known) == Ancestry::Undecided {
             self.extend(repository, chain, sources).await?;
         }
         Ok(chain.after(known).cloned().collect())
     }
 
     /// Fetches and installs the newest snapshot.
-    async fn begin_from_snapshot(
+    async fn install_snapshot(
         &self,
-        repository: &Hosted,
-        newest: &Link,
+        repository: &LocalRepository,
+        newest: &VerifiedUpdate,
         from: &[NodeId],
     ) -> Result<Arc<Snapshot>, RepositoryError> {
         let (name, start) = (&repository.name, Instant::now());
@@ -241,7 +246,7 @@ impl Follower {
             sources.push(Source { file, offset_bytes });
         }
         let (path, hook, check) =
-            (repository.git.dir().to_owned(), self.hooks.hook_command(), self.check_first_copy);
+            (repository.git.dir().to_owned(), self.hooks.hook_node(), self.check_first_copy);
         if path.is_symlink() && !path.exists() {
             return Err(RepositoryError::Refused(format!(
                 "the repository that {path} links to is gone: restore it, or delete the link so that this node fetches its own copy",
@@ -250,13 +255,13 @@ impl Follower {
         }
         let first = !path.exists();
         if first {
-            self.integrity.note_soundness(repository, Some("")).await?;
+            self.integrity.record(repository, Some("")).await?;
         }
         let snapshot: Arc<Snapshot> = Arc::new(snapshot);
         let installed = Arc::clone(&snapshot);
         blocking(move || install(&path, &installed, &sources, &hook, check)).await?;
         if first && check {
-            self.integrity.note_soundness(repository, None).await?;
+            self.integrity.record(repository, None).await?;
         }
         let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
         let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -265,10 +270,10 @@ impl Follower {
     }
 
     /// Fetches the packs of the updates, checks connectivity, and updates the refs.
-    async fn take_updates(
+    async fn apply_updates(
         &self,
-        repository: &Hosted,
-        plan: &Way,
+        repository: &LocalRepository,
+        plan: &UpdatePlan,
         full_scan: bool,
         sources: &[NodeId],
     ) -> Result<Applied, RepositoryError> {
@@ -281,7 +286,7 @@ impl Follower {
             files.push((file, offset_bytes, pack.size_bytes));
         }
         for link in &plan.links {
-            self.store.put_large(&repository.git, &link.update.large).await?;
+            self.store.install_lfs_files(&repository.git, &link.update.lfs_files).await?;
         }
         let mut refs = plan.base.clone();
         plan.links.iter().for_each(|link| link.update.apply(&mut refs));
@@ -307,13 +312,13 @@ impl Follower {
                 quarantine.take(pack, *offset_bytes, *size_bytes)?;
             }
             quarantine.check(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
-            let keep_guard = quarantine.admit()?;
-            let applied = git.apply(&Wanted {
+            let keep_guard = quarantine.migrate()?;
+            let applied = git.apply(&DesiredRefs {
                 known: &known,
                 refs: wanted,
                 head: &head,
                 node: &node,
-                stale: STALE_LOCK,
+                stale_lock_age: STALE_LOCK,
             })?;
             drop(keep_guard);
             Ok(applied)
@@ -324,13 +329,17 @@ impl Follower {
     /// Applies the updates that a primary wrote after the backup from which it was restored. Otherwise it
     /// would log its old refs as changes, and all replicas would lose these pushes. Returns whether there
     /// were any.
-    async fn recover_own_updates(&self, repository: &Hosted, log: &mut Log) -> Result<bool, RepositoryError> {
+    async fn recover_own_updates(
+        &self,
+        repository: &LocalRepository,
+        log: &mut Log,
+    ) -> Result<bool, RepositoryError> {
         let name = &repository.name;
         let Ok(head) = self.heads.own_head(name) else { return Ok(false) };
         if log.last.as_ref().is_some_and(|last| last.id == head.id) {
             return Ok(false);
         }
-        let Some(checkpoint) = self.registry.standing(name).await?.filter(|last| *last != head.id) else {
+        let Some(checkpoint) = self.registry.checkpoint(name).await?.filter(|last| *last != head.id) else {
             return Ok(false);
         };
         // A primary pins each update before publishing it. So a pinned head means that the node was killed
@@ -346,13 +355,17 @@ impl Follower {
         *log = self.store.load_log(&repository.name, checkpoint, &sources).await.unwrap_or_default();
         self.advance_to(repository, log, head, newest, false, BTreeSet::new()).await?;
         // The fetched updates are not pinned, so a new snapshot is due.
-        log.since_by = None;
+        log.snapshot_signer = None;
         Ok(true)
     }
 
     /// Returns this primary's last update. If the node was killed between writing an update to etcd and
     /// publishing it, it is published now.
-    async fn own_last(&self, repository: &Hosted, head: Head) -> Result<BlobId, RepositoryError> {
+    async fn recover_head(
+        &self,
+        repository: &LocalRepository,
+        head: Head,
+    ) -> Result<BlobId, RepositoryError> {
         let Some(etcd) = self.heads.etcd() else { return Ok(head.id) };
         let found = etcd.read(&repository.name).await?.filter(|found| found.primary == self.node);
         let Some(found) = found.filter(|found| found.head != head.id) else { return Ok(head.id) };
@@ -366,28 +379,28 @@ impl Follower {
 
     /// Loads the log unless it is loaded: up to the head on the primary, and up to the checkpoint on a
     /// replica.
-    pub(super) async fn recall(
+    pub(super) async fn ensure_loaded(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         log: &mut Log,
         head: Head,
     ) -> Result<(), RepositoryError> {
-        if head.writer == self.node && self.recover_own_updates(repository, log).await? || log.last.is_some()
+        if head.primary == self.node && self.recover_own_updates(repository, log).await? || log.last.is_some()
         {
             return Ok(());
         }
-        let last = if head.writer == self.node {
-            Some(self.own_last(repository, head).await?)
+        let last = if head.primary == self.node {
+            Some(self.recover_head(repository, head).await?)
         } else {
-            self.registry.standing(&repository.name).await?
+            self.registry.checkpoint(&repository.name).await?
         };
         if let Some(last) = last {
-            *log = self.store.load_log(&repository.name, last, &self.store.log_sources(head.writer)).await?;
-            if head.writer == self.node && !self.store.is_pinned(last).await? {
+            *log = self.store.load_log(&repository.name, last, &self.store.log_sources(head.primary)).await?;
+            if head.primary == self.node && !self.store.is_pinned(last).await? {
                 // The node fetched its own updates, but stopped before it wrote the next snapshot.
-                log.since_by = None;
+                log.snapshot_signer = None;
             }
-            repository.show(log);
+            repository.update_state(log);
         }
         Ok(())
     }

@@ -17,18 +17,18 @@ use super::journal::Journal;
 use super::log::LogStore;
 use super::offer::Offers;
 use super::primary::Primary;
-use super::registry::{Hosted, Registry};
+use super::registry::{LocalRepository, Registry};
 use super::removal::Cleanup;
 use super::replica::Follower;
 use super::takeover::Takeovers;
 use crate::cluster::Cluster;
 
 /// Interval of the loop in the absence of notifications.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the full scan, which finds changes that bypassed the hooks, and repairs the hooks.
-const SCAN: Duration = Duration::from_secs(30);
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// Initial and maximum delay after a failure.
-const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
 
 /// Runs at most one synchronisation task for each repository.
 pub(super) struct Scheduler {
@@ -52,26 +52,26 @@ pub(super) struct Scheduler {
 
 impl Scheduler {
     /// Loads the stored state of all local repositories, including those that were removed since.
-    pub(super) async fn recall_hosted(&self) -> Result<(), RepositoryError> {
+    pub(super) async fn load(&self) -> Result<(), RepositoryError> {
         for name in self.registry.stored_names().await? {
-            let repository = self.registry.hosted(&name);
+            let repository = self.registry.get_or_insert(&name);
             // The status may be requested before the log is loaded.
-            if let Ok(Some(last)) = self.registry.standing(&name).await
+            if let Ok(Some(last)) = self.registry.checkpoint(&name).await
                 && let Ok(last) = self.store.read_update(&name, last).await
             {
-                let mut state = repository.shown.lock();
+                let mut state = repository.state.lock();
                 (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
             }
         }
-        self.journal.recall_intents(&self.registry).await?;
-        self.integrity.recall_soundness(&self.registry).await
+        self.journal.load(&self.registry).await?;
+        self.integrity.load(&self.registry).await
     }
 
     /// Synchronises the repositories for as long as the node runs.
-    pub(super) async fn repositories_loop(self: Arc<Self>) {
-        while let Err(error) = self.recall_hosted().await {
+    pub(super) async fn run(self: Arc<Self>) {
+        while let Err(error) = self.load().await {
             tracing::debug!(%error, "the repositories of this node are not known yet");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         velo_git::remove_unfinished(&self.cluster.files.repositories_dir());
         if let Err(error) = std::fs::create_dir_all(self.cluster.files.repositories_dir()) {
@@ -81,68 +81,67 @@ impl Scheduler {
             let this = Arc::clone(&self);
             tokio::spawn(async move {
                 if let Some(etcd) = this.heads.etcd() {
-                    etcd.stay_alive(this.node).await;
+                    etcd.keep_alive(this.node).await;
                 }
             });
         }
         loop {
-            for (name, head) in self.heads.repository_heads() {
-                let repository = self.registry.hosted(&name);
-                self.failover.look_after_primary(&repository, head);
-                if self.is_due(&repository, head) {
+            for (name, head) in self.heads.all() {
+                let repository = self.registry.get_or_insert(&name);
+                self.failover.monitor_primary(&repository, head);
+                if self.claim_if_due(&repository, head) {
                     let this = Arc::clone(&self);
-                    tokio::spawn(async move { this.work_on(repository, head).await });
+                    tokio::spawn(async move { this.synchronise(repository, head).await });
                 }
             }
-            self.cleanup.give_up_removed();
+            self.cleanup.clean_up_removed();
             tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 () = self.wakeup.notified() => {}
             }
         }
     }
 
     /// Returns whether work is due. If so, the repository is marked busy and the caller must do the work.
-    fn is_due(&self, repository: &Hosted, head: Head) -> bool {
-        let primary = head.writer == self.node;
+    fn claim_if_due(&self, repository: &LocalRepository, head: Head) -> bool {
+        let primary = head.primary == self.node;
         let (reported, held) = {
             let intents = repository.intents.lock();
             let reported = !intents.committed().is_empty() || primary && intents.is_abandoned();
             // While another node takes over, nothing is added to the log.
-            (reported, intents.is_held() || primary && intents.is_closed())
+            (reported, intents.is_forwarding() || primary && intents.is_closed())
         };
-        let mut state = repository.shown.lock();
+        let mut state = repository.state.lock();
         let now = Instant::now();
-        let behind = !primary && state.seen != Some(head.id);
+        let behind = !primary && state.synced_head != Some(head.id);
         if behind {
             state.behind_since.get_or_insert(now);
         }
-        let scan = state.scanned.is_none_or(|at| at.elapsed() >= SCAN);
-        let blocked = held || state.busy || state.again.is_some_and(|retry_at| now < retry_at);
+        let scan = state.last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL);
+        let blocked = held || state.busy || state.retry_at.is_some_and(|retry_at| now < retry_at);
         let due = (behind || reported || scan) && !blocked;
         state.busy |= due;
         due
     }
 
-    async fn work_on(self: Arc<Self>, repository: Arc<Hosted>, head: Head) {
-        let scan = repository.shown.lock().scanned.is_none_or(|at| at.elapsed() >= SCAN);
-        let result = if head.writer == self.node {
-            self.serve_primary(&repository, scan).await
+    async fn synchronise(self: Arc<Self>, repository: Arc<LocalRepository>, head: Head) {
+        let scan = repository.state.lock().last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL);
+        let result = if head.primary == self.node {
+            self.sync_primary(&repository, scan).await
         } else {
-            self.serve_replica(&repository, scan).await
+            self.sync_replica(&repository, scan).await
         };
         // If the primary has changed meanwhile, the full scan must be repeated.
-        let same_primary =
-            self.heads.repository_head(&repository.name).is_ok_and(|now| now.writer == head.writer);
-        let mut state = repository.shown.lock();
+        let same_primary = self.heads.get(&repository.name).is_ok_and(|now| now.primary == head.primary);
+        let mut state = repository.state.lock();
         state.busy = false;
         match result {
             Ok(()) => {
                 (state.problem, state.failing_since) = (None, None);
-                (state.again, state.pauses) = (None, None);
-                (state.seen, state.behind_since) = (Some(head.id), None);
+                (state.retry_at, state.backoff) = (None, None);
+                (state.synced_head, state.behind_since) = (Some(head.id), None);
                 if scan && same_primary {
-                    state.scanned = Some(Instant::now());
+                    state.last_scan = Some(Instant::now());
                 }
             }
             Err(error) => {
@@ -152,28 +151,32 @@ impl Scheduler {
                     tracing::warn!(repository = %repository.name, error = text, "cannot synchronise a repository; retrying");
                 }
                 state.problem = Some(text);
-                let backoff = state.pauses.get_or_insert(Backoff::new(PAUSES[0], PAUSES[1]));
+                let backoff = state.backoff.get_or_insert(Backoff::new(RETRY_DELAYS[0], RETRY_DELAYS[1]));
                 let pause = backoff.pause();
-                state.again = Some(Instant::now() + pause);
+                state.retry_at = Some(Instant::now() + pause);
             }
         }
         drop(state);
         self.wakeup.notify_one();
     }
 
-    async fn serve_primary(&self, repository: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
+    async fn sync_primary(
+        &self,
+        repository: &Arc<LocalRepository>,
+        scan: bool,
+    ) -> Result<(), RepositoryError> {
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(repository.name.clone()));
         }
-        let finished = self.journal.finish_intents(repository).await?;
+        let finished = self.journal.complete_abandoned(repository).await?;
         self.primary.log_changes(repository, scan || finished).await?;
         if scan {
-            self.hooks.renew_hooks(repository).await;
+            self.hooks.refresh(repository).await;
             self.cleanup.release_old(repository).await?;
-            self.cleanup.release_former(repository).await?;
+            self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
             let removed = blocking(move || {
-                ObjectIndex::new(&git).renew_index().map(|_| RefLocks::new(&git).unlock_abandoned())
+                ObjectIndex::new(&git).refresh().map(|_| RefLocks::new(&git).unlock_abandoned())
             })
             .await?;
             if removed > 0 {
@@ -183,7 +186,11 @@ impl Scheduler {
         Ok(())
     }
 
-    async fn serve_replica(&self, repository: &Arc<Hosted>, scan: bool) -> Result<(), RepositoryError> {
+    async fn sync_replica(
+        &self,
+        repository: &Arc<LocalRepository>,
+        scan: bool,
+    ) -> Result<(), RepositoryError> {
         let new = !repository.git.dir().exists();
         if new && !self.is_wanted_here(repository, scan).await? {
             return Ok(());
@@ -199,41 +206,45 @@ impl Scheduler {
         }
         let has_conflicts = self.follower.follow_log(repository, scan).await?;
         // This node may have become the primary while it waited for the log.
-        if self.heads.repository_head(&repository.name)?.writer == self.node {
+        if self.heads.get(&repository.name)?.primary == self.node {
             return Ok(());
         }
         if new {
-            tokio::spawn(Arc::clone(&self.integrity).check_behind(Arc::clone(repository)));
+            tokio::spawn(Arc::clone(&self.integrity).check_in_background(Arc::clone(repository)));
         }
         if scan || has_conflicts {
             self.offers.offer_conflicts(repository).await?;
         }
         if scan {
-            self.hooks.renew_hooks(repository).await;
-            self.cleanup.release_former(repository).await?;
+            self.hooks.refresh(repository).await;
+            self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
-            blocking(move || git.tidy().and_then(|()| ObjectIndex::new(&git).renew_index())).await?;
+            blocking(move || git.repack_if_needed().and_then(|()| ObjectIndex::new(&git).refresh())).await?;
         }
         Ok(())
     }
 
     /// Returns whether this node signed the last applied update.
-    async fn was_primary(&self, repository: &Hosted) -> bool {
+    async fn was_primary(&self, repository: &LocalRepository) -> bool {
         repository.log.lock().await.last.as_ref().is_some_and(|last| last.signer == self.node)
     }
 
     /// Returns whether this node's zone keeps replicas. That needs the newest update, so a negative result is
     /// cached until the next scan.
-    async fn is_wanted_here(&self, repository: &Hosted, scan: bool) -> Result<bool, RepositoryError> {
-        if repository.shown.lock().elsewhere && !scan {
+    async fn is_wanted_here(
+        &self,
+        repository: &LocalRepository,
+        scan: bool,
+    ) -> Result<bool, RepositoryError> {
+        if repository.state.lock().other_zones_only && !scan {
             return Ok(false);
         }
-        let head = self.heads.repository_head(&repository.name)?;
-        let from = self.store.log_sources(head.writer);
+        let head = self.heads.get(&repository.name)?;
+        let from = self.store.log_sources(head.primary);
         self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &from).await?;
         let zones = self.store.read_update(&repository.name, head.id).await?.update.zones;
         let wanted = zones.is_empty() || zones.contains(&self.cluster.profile.zone);
-        repository.shown.lock().elsewhere = !wanted;
+        repository.state.lock().other_zones_only = !wanted;
         Ok(wanted)
     }
 }

@@ -17,14 +17,14 @@ use crate::cluster::Cluster;
 use crate::peers::CALL_TIMEOUT;
 
 /// Maximum number of concurrent status requests.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// Duration of failures after which the node's status reports them. Most are transient.
-const LASTING: Duration = Duration::from_secs(10);
+const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of conflicts in a status.
-const MOST_CONFLICTS: usize = 100;
+const MAX_CONFLICTS: usize = 100;
 
 /// The copies of a repository in the cluster.
-pub(crate) struct Whereabouts {
+pub(crate) struct ClusterStatus {
     pub(crate) primary: NodeId,
     /// The status or request error of each node, the primary first.
     pub(crate) copies: Vec<(NodeId, Result<Copy, String>)>,
@@ -41,16 +41,16 @@ pub(super) struct StatusReporter {
 
 impl StatusReporter {
     /// Returns the status of the local copy, if there is one.
-    pub(super) fn repository_copy(&self, name: &RepositoryName) -> Option<Copy> {
+    pub(super) fn local_copy(&self, name: &RepositoryName) -> Option<Copy> {
         let repository = self.registry.find(name)?;
-        let state = repository.shown.lock();
+        let state = repository.state.lock();
         if !repository.git.dir().is_dir() && state.problem.is_none() {
             return None;
         }
         // A damaged copy reports sequence 0, so that failover skips it, even on nodes of version 0.1.0.
         let sequence = if state.damage.is_some() { 0 } else { state.sequence };
         let lost = || {
-            let (gone, all) = state.lost?;
+            let (gone, all) = state.lost_refs?;
             Some(format!("{gone} of {all} refs have disappeared here without a push; the replicas keep them"))
         };
         Some(Copy {
@@ -61,14 +61,14 @@ impl StatusReporter {
                 .map_or(0, |since| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)),
             acknowledgement: state.acknowledgement.unwrap_or_default(),
             problem: state.damage.clone().or_else(lost).or_else(|| state.problem.clone()),
-            conflicts: state.conflicts.iter().take(MOST_CONFLICTS).cloned().collect(),
+            conflicts: state.conflicts.iter().take(MAX_CONFLICTS).cloned().collect(),
         })
     }
 
     /// Returns all repositories, each with its primary and the status of the local copy.
-    pub(super) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
-        let heads = self.heads.repository_heads().into_iter();
-        heads.map(|(name, head)| (name.clone(), head.writer, self.repository_copy(&name))).collect()
+    pub(super) fn list(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
+        let heads = self.heads.all().into_iter();
+        heads.map(|(name, head)| (name.clone(), head.primary, self.local_copy(&name))).collect()
     }
 
     /// Collects the status of a repository from all reachable nodes.
@@ -78,31 +78,31 @@ impl StatusReporter {
     pub(super) async fn repository_status(
         &self,
         name: &RepositoryName,
-    ) -> Result<Whereabouts, RepositoryError> {
-        let primary = self.heads.repository_head(name)?.writer;
+    ) -> Result<ClusterStatus, RepositoryError> {
+        let primary = self.heads.get(name)?.primary;
         let others = self.cluster.reachable();
         let responses = others.into_iter().map(|node| async move {
-            let copy =
-                self.client.ask_repository(node, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
+            let copy = self.client.request(node, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
             match copy {
                 Ok(RepositoryResponse::Copy(copy)) => Some((node, Ok(copy?))),
                 Ok(_) => None,
                 Err(reason) => Some((node, Err(reason))),
             }
         });
-        let responses: Vec<_> = stream::iter(responses).buffer_unordered(AT_ONCE).collect().await;
-        let own = self.repository_copy(name).map(|copy| (self.node, Ok(copy)));
+        let responses: Vec<_> =
+            stream::iter(responses).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
+        let own = self.local_copy(name).map(|copy| (self.node, Ok(copy)));
         let mut copies: Vec<_> = own.into_iter().chain(responses.into_iter().flatten()).collect();
         copies.sort_by_key(|(node, _)| (*node != primary, *node));
-        Ok(Whereabouts { primary, copies })
+        Ok(ClusterStatus { primary, copies })
     }
 
     /// Returns the problems of the local repositories, each with its remedy.
     pub(super) fn repository_problems(&self) -> Vec<(Severity, String)> {
         let mut problems = Vec::new();
-        for (name, head) in self.heads.repository_heads() {
+        for (name, head) in self.heads.all() {
             let Some(repository) = self.registry.find(&name) else { continue };
-            let (path, primary) = (repository.git.dir(), head.writer == self.node);
+            let (path, primary) = (repository.git.dir(), head.primary == self.node);
             if primary && !path.is_dir() {
                 let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
                 problems.push((
@@ -114,8 +114,8 @@ impl StatusReporter {
                 ));
                 continue;
             }
-            let state = repository.shown.lock();
-            if let Some((gone, all)) = state.lost.filter(|_| primary) {
+            let state = repository.state.lock();
+            if let Some((gone, all)) = state.lost_refs.filter(|_| primary) {
                 problems.push((
                     Severity::Error,
                     format!(
@@ -124,7 +124,7 @@ impl StatusReporter {
                     ),
                 ));
             }
-            let persists = state.failing_since.is_some_and(|since| since.elapsed() >= LASTING);
+            let persists = state.failing_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY);
             if let Some(damage) = &state.damage {
                 let text = format!(
                     "the repository `{name}` is damaged on this node ({damage}): repair it, then run `velo repo verify {name}`"

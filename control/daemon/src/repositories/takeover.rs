@@ -17,7 +17,7 @@ use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
 use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
 
-use super::client::{Client, HAND_OVER};
+use super::client::{Client, LOG_WRITE_TIMEOUT};
 use super::error::RepositoryError;
 use super::etcd::Entry;
 use super::heads::Heads;
@@ -25,12 +25,12 @@ use super::integrity::Integrity;
 use super::journal::Journal;
 use super::log::LogStore;
 use super::primary::Primary;
-use super::registry::{Hosted, Registry};
+use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 use crate::peers::CALL_TIMEOUT;
 
 /// Time for which a primary refuses pushes after a handover.
-const CLOSED: Duration = Duration::from_secs(10);
+const HANDOVER_WINDOW: Duration = Duration::from_secs(10);
 
 /// The kind of takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(crate) enum Manner {
     /// The operator allows it even if the primary does not respond.
     Forced,
     /// Automatic failover.
-    Alone,
+    Failover,
 }
 
 /// Both sides of a change of primary.
@@ -66,32 +66,36 @@ impl Takeovers {
         to: NodeId,
         name: &RepositoryName,
     ) -> Result<BlobId, RepositoryError> {
-        let repository = self.registry.hosted(name);
+        let repository = self.registry.get_or_insert(name);
         self.reclaim(&repository).await?;
-        let successor = repository.shown.lock().handed_over;
+        let successor = repository.state.lock().handed_over;
         if successor.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
             return Err(RepositoryError::Moving(name.clone()));
         }
         // The same successor may repeat its request.
-        repository.shown.lock().handed_over = None;
+        repository.state.lock().handed_over = None;
         let handed_over = self.log_and_close(&repository, to).await;
         if handed_over.is_err() {
-            repository.intents.lock().closed = None;
+            repository.intents.lock().closed_until = None;
         }
         handed_over
     }
 
-    async fn log_and_close(&self, repository: &Arc<Hosted>, to: NodeId) -> Result<BlobId, RepositoryError> {
+    async fn log_and_close(
+        &self,
+        repository: &Arc<LocalRepository>,
+        to: NodeId,
+    ) -> Result<BlobId, RepositoryError> {
         let start = Instant::now();
-        while start.elapsed() < HAND_OVER {
+        while start.elapsed() < LOG_WRITE_TIMEOUT {
             // Logging may take long; the caller waits no longer than this.
-            repository.intents.lock().closed = Some(Instant::now() + HAND_OVER);
-            while repository.intents.lock().is_busy() && start.elapsed() < CLOSED / 2 {
+            repository.intents.lock().closed_until = Some(Instant::now() + LOG_WRITE_TIMEOUT);
+            while repository.intents.lock().is_busy() && start.elapsed() < HANDOVER_WINDOW / 2 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             if repository.intents.lock().is_busy() {
                 // The process of a pending transaction may be dead.
-                self.journal.finish_intents(repository).await?;
+                self.journal.complete_abandoned(repository).await?;
             }
             if repository.intents.lock().is_busy() {
                 break;
@@ -104,11 +108,11 @@ impl Takeovers {
             let all_logged = {
                 let mut intents = repository.intents.lock();
                 let all = intents.is_closed() && !intents.is_busy() && intents.committed().is_empty();
-                intents.closed = Some(Instant::now() + CLOSED);
+                intents.closed_until = Some(Instant::now() + HANDOVER_WINDOW);
                 all
             };
             if all_logged {
-                repository.shown.lock().handed_over = Some((to, std::time::Instant::now() + CLOSED));
+                repository.state.lock().handed_over = Some((to, std::time::Instant::now() + HANDOVER_WINDOW));
                 return Ok(last);
             }
         }
@@ -121,11 +125,11 @@ impl Takeovers {
         name: &RepositoryName,
         mode: Manner,
     ) -> Result<(), RepositoryError> {
-        let (before, primary) = self.heads.primary_now(name).await?;
-        if before.writer == self.node && primary == self.node {
+        let (before, primary) = self.heads.current_primary(name).await?;
+        if before.primary == self.node && primary == self.node {
             return Ok(());
         }
-        let repository = self.registry.hosted(name);
+        let repository = self.registry.get_or_insert(name);
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NotHere(name.clone()));
         }
@@ -133,36 +137,35 @@ impl Takeovers {
             return Ok(());
         }
         // This may take long, so it comes before the primary stops accepting pushes.
-        self.integrity.make_sure_it_is_sound(&repository).await?;
+        self.integrity.ensure_intact(&repository).await?;
         // Probe first, so that an unreachable primary does not cost the long handover timeout.
-        let probe =
-            self.client.ask_repository(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
+        let probe = self.client.request(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
         let handed_over = match probe {
             Ok(_) => {
                 self.client
-                    .ask_repository(primary, RepositoryRequest::HandOver(name.clone()), HAND_OVER)
+                    .request(primary, RepositoryRequest::HandOver(name.clone()), LOG_WRITE_TIMEOUT)
                     .await
             }
             Err(reason) => Err(reason),
         };
         let start = Instant::now();
         // Let Git finish the pushes that this node has forwarded.
-        while repository.intents.lock().is_held() && start.elapsed() < CLOSED / 4 {
+        while repository.intents.lock().is_forwarding() && start.elapsed() < HANDOVER_WINDOW / 4 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let mut handed_over_head = None;
         match handed_over {
             Ok(RepositoryResponse::Last(last)) => {
                 handed_over_head = Some(last);
-                self.heads.wait_for_name(name, last, primary).await?;
+                self.heads.wait_for(name, last, primary).await?;
                 _ = self.follower.follow_log(&repository, false).await?;
             }
             Err(reason) if mode == Manner::Asked => {
-                let primary = self.heads.node_called(&primary);
+                let primary = self.heads.describe_node(&primary);
                 return Err(RepositoryError::Silent { name: name.clone(), primary, why: reason });
             }
             // This node knows only its own log, and keeps its unlogged changes.
-            _ if before.writer == self.node => {}
+            _ if before.primary == self.node => {}
             _ => {
                 // A local failure, such as a ref lock, must not drop updates that have arrived. After other
                 // errors, continue with the current state.
@@ -173,16 +176,16 @@ impl Takeovers {
             }
         }
         let mut log = repository.log.lock().await;
-        self.follower.recall(&repository, &mut log, before).await?;
+        self.follower.ensure_loaded(&repository, &mut log, before).await?;
         let last = log.position().ok_or_else(|| RepositoryError::NotHere(name.clone()))?;
-        let head = self.heads.repository_head(name)?;
-        if head.writer == self.node && before.writer != self.node {
+        let head = self.heads.get(name)?;
+        if head.primary == self.node && before.primary != self.node {
             // A concurrent promotion has succeeded.
             return Ok(());
         }
         // This node must have the complete log before the former primary accepts pushes again.
         let all = |handed_over_head| {
-            handed_over_head == last.id && head.id == last.id && start.elapsed() <= CLOSED / 2
+            handed_over_head == last.id && head.id == last.id && start.elapsed() <= HANDOVER_WINDOW / 2
         };
         if !handed_over_head.is_none_or(all) {
             return Err(RepositoryError::Busy(name.clone()));
@@ -190,14 +193,14 @@ impl Takeovers {
         if let Some(etcd) = self.heads.etcd() {
             let found = etcd.read(name).await?;
             let next = Entry { primary: self.node, head: last.id };
-            if mode == Manner::Alone && found.is_some_and(|found| found.head != last.id) {
+            if mode == Manner::Failover && found.is_some_and(|found| found.head != last.id) {
                 return Err(RepositoryError::Refused(format!(
                     "the newest update of `{name}` has not reached this node: `velo repo promote --force {name}` continues without it"
                 )));
             }
             let other = found.map(|found| found.primary).filter(|primary| *primary != self.node);
-            let absent = other.filter(|_| mode == Manner::Alone);
-            if let Err(current) = etcd.change(name, found, next, absent.as_ref()).await? {
+            let absent = other.filter(|_| mode == Manner::Failover);
+            if let Err(current) = etcd.compare_and_swap(name, found, next, absent.as_ref()).await? {
                 if absent.is_some() && current == found {
                     return Err(RepositoryError::Refused(
                         "it contacted etcd in the last few seconds".to_owned(),
@@ -207,35 +210,35 @@ impl Takeovers {
                 return Err(self.heads.not_primary(name, primary));
             }
         }
-        self.begin_as_primary(&repository, last.id, head.version).await?;
+        self.become_primary(&repository, last.id, head.version).await?;
         tracing::warn!(repository = %name, sequence = last.sequence, "this node is the primary now");
         // The former primary may be the only holder of the log so far.
         self.primary.renew_snapshot(&repository, &mut log).await?;
         // Force a full scan, which logs local refs that the log lacks.
-        repository.shown.lock().scanned = None;
+        repository.state.lock().last_scan = None;
         self.wakeup.notify_one();
         Ok(())
     }
 
     /// Takes over the log's name. This node accepts pushes from then on, even right after a handover.
-    async fn begin_as_primary(
+    async fn become_primary(
         &self,
-        repository: &Hosted,
+        repository: &LocalRepository,
         update: BlobId,
         version: u64,
     ) -> Result<(), RepositoryError> {
-        repository.intents.lock().closed = None;
-        repository.shown.lock().handed_over = None;
+        repository.intents.lock().closed_until = None;
+        repository.state.lock().handed_over = None;
         self.heads.take_over(&repository.name, update, version).await
     }
 
     /// Takes over the log's name if etcd lists this node as primary but the name does not. That happens after
     /// a crash during a takeover, or after two takeovers during a partition. Returns whether the name is now
     /// this node's again.
-    pub(super) async fn reclaim(&self, repository: &Arc<Hosted>) -> Result<bool, RepositoryError> {
+    pub(super) async fn reclaim(&self, repository: &Arc<LocalRepository>) -> Result<bool, RepositoryError> {
         let Some(etcd) = self.heads.etcd() else { return Ok(false) };
         let name = &repository.name;
-        if self.heads.repository_head(name)?.writer == self.node {
+        if self.heads.get(name)?.primary == self.node {
             return Ok(false);
         }
         let mut log = repository.log.lock().await;
@@ -243,17 +246,17 @@ impl Takeovers {
             return Ok(false);
         };
         // The head may have changed during the wait for the lock or for etcd.
-        let head = self.heads.repository_head(name)?;
-        if head.writer == self.node {
+        let head = self.heads.get(name)?;
+        if head.primary == self.node {
             return Ok(true);
         }
         if log.position().is_none_or(|last| last.id != found.head) {
             *log = self
                 .store
-                .load_log(&repository.name, found.head, &self.store.log_sources(head.writer))
+                .load_log(&repository.name, found.head, &self.store.log_sources(head.primary))
                 .await?;
         }
-        self.begin_as_primary(repository, found.head, head.version).await?;
+        self.become_primary(repository, found.head, head.version).await?;
         tracing::warn!(repository = %name, "this node is the primary according to etcd");
         self.primary.renew_snapshot(repository, &mut log).await.map(|()| true)
     }

@@ -84,21 +84,29 @@ impl Pair {
         let name = "x".parse().expect("a name");
         let [one, other] = [primary, replica].map(|at| &self.nodes[at].services);
         until("the replica hears of the update", || {
-            one.repositories.heads.repository_head(&name).expect("there").id
-                == other.repositories.heads.repository_head(&name).map_or(BlobId::of(b""), |head| head.id)
+            one.repositories.heads.get(&name).expect("there").id
+                == other.repositories.heads.get(&name).map_or(BlobId::of(b""), |head| head.id)
         })
         .await;
         share(&self.nodes[primary], &self.nodes[replica]);
-        other.repositories.follower.follow_log(&other.repositories.registry.hosted(&name), false).await
+        other.repositories.follower.follow_log(&other.repositories.registry.get_or_insert(&name), false).await
     }
 
     /// Publishes an invalid update, and returns the replica's error.
     async fn refuse(&self, corrupt: impl FnOnce(&mut Update)) -> String {
         let (name, before) = ("x".parse().expect("a name"), git(&self.copy, &["for-each-ref"]));
         let primary: &Arc<Services> = &self.nodes[0].services;
-        let last =
-            primary.repositories.registry.hosted(&name).log.lock().await.last.clone().expect("there is one");
-        let good = primary.repositories.heads.repository_head(&name).expect("there").id;
+        let last = primary
+            .repositories
+            .registry
+            .get_or_insert(&name)
+            .log
+            .lock()
+            .await
+            .last
+            .clone()
+            .expect("there is one");
+        let good = primary.repositories.heads.get(&name).expect("there").id;
         let mut update = last.update.clone();
         update.sequence += 1;
         update.earlier.insert(0, last.id);
@@ -148,11 +156,11 @@ async fn invalid_updates_are_rejected_and_change_nothing() {
     // A valid update, followed by a replay of its predecessor.
     let name = "x".parse().expect("a name");
     let primary = &pair.nodes[0].services;
-    let old = primary.repositories.heads.repository_head(&name).expect("there").id;
+    let old = primary.repositories.heads.get(&name).expect("there").id;
     primary
         .repositories
         .primary
-        .log_changes(&primary.repositories.registry.hosted(&name), true)
+        .log_changes(&primary.repositories.registry.get_or_insert(&name), true)
         .await
         .expect("published");
     pair.follow().await.expect("followed");
@@ -171,17 +179,17 @@ async fn a_former_primary_unpins_its_log_after_the_next_snapshot() {
     let pins = |node: &Node| lock(&node.velod.state).pins.clone();
     assert!(!pins(one).is_empty(), "a primary keeps its log");
     other.services.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
-    let repository = one.services.repositories.registry.hosted(&name);
-    one.services.repositories.scheduler.cleanup.release_former(&repository).await.expect("checked");
+    let repository = one.services.repositories.registry.get_or_insert(&name);
+    one.services.repositories.scheduler.cleanup.release_former_logs(&repository).await.expect("checked");
     assert!(!pins(one).is_empty(), "the next one may not have it yet");
     pair.follow_from(1, 0).await.expect("followed");
-    one.services.repositories.scheduler.cleanup.release_former(&repository).await.expect("released");
+    one.services.repositories.scheduler.cleanup.release_former_logs(&repository).await.expect("released");
     assert_eq!(pins(one).len(), 0);
     let last = other
         .services
         .repositories
         .registry
-        .hosted(&name)
+        .get_or_insert(&name)
         .log
         .lock()
         .await
@@ -213,7 +221,7 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     commit(&pair.origin, "two");
     one.repositories
         .primary
-        .log_changes(&one.repositories.registry.hosted(&name), true)
+        .log_changes(&one.repositories.registry.get_or_insert(&name), true)
         .await
         .expect("it is the primary");
     pair.follow().await.expect("followed");
@@ -221,16 +229,12 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     // The primary is partitioned from the other node, but not from etcd.
     net.cut(pair.nodes[0].id(), true);
     other.repositories.promote_repository(&name, Manner::Forced).await.expect("promoted");
-    assert_eq!(
-        one.repositories.heads.repository_head(&name).expect("there").writer,
-        one.node,
-        "it does not know"
-    );
+    assert_eq!(one.repositories.heads.get(&name).expect("there").primary, one.node, "it does not know");
     commit(&pair.origin, "three");
     let refused = one
         .repositories
         .primary
-        .log_changes(&one.repositories.registry.hosted(&name), true)
+        .log_changes(&one.repositories.registry.get_or_insert(&name), true)
         .await
         .expect_err("it was replaced");
     assert!(
@@ -241,7 +245,7 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     other
         .repositories
         .primary
-        .log_changes(&other.repositories.registry.hosted(&name), true)
+        .log_changes(&other.repositories.registry.get_or_insert(&name), true)
         .await
         .expect("it is the primary now");
 
@@ -256,13 +260,13 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     share(&pair.nodes[1], &pair.nodes[0]);
     let three = git(&pair.origin, &["rev-parse", "main"]);
     one.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
-    assert_eq!(one.repositories.heads.repository_head(&name).expect("there").writer, one.node);
+    assert_eq!(one.repositories.heads.get(&name).expect("there").primary, one.node);
     assert_eq!(git(&pair.origin, &["rev-parse", "main"]), git(&pair.copy, &["rev-parse", "main"]));
     let kept = format!("refs/velo/conflict/{}/heads/main-{three}", one.node.short());
     assert_eq!(git(&pair.origin, &["rev-parse", &kept]), three, "nothing is lost");
     one.repositories
         .primary
-        .log_changes(&one.repositories.registry.hosted(&name), true)
+        .log_changes(&one.repositories.registry.get_or_insert(&name), true)
         .await
         .expect("it is the primary");
     pair.follow().await.expect("followed");
@@ -271,16 +275,16 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     let service = other.repositories.heads.etcd().expect("configured");
     let found = service.read(&name).await.expect("it answers").expect("an entry");
     let next = Entry { primary: other.node, head: found.head };
-    service.change(&name, Some(found), next, None).await.expect("it answers").expect("changed");
+    service.compare_and_swap(&name, Some(found), next, None).await.expect("it answers").expect("changed");
     other.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
-    assert_eq!(other.repositories.heads.repository_head(&name).expect("there").writer, other.node);
+    assert_eq!(other.repositories.heads.get(&name).expect("there").primary, other.node);
 
     drop(etcd);
     commit(&pair.copy, "four");
     let refused = other
         .repositories
         .primary
-        .log_changes(&other.repositories.registry.hosted(&name), true)
+        .log_changes(&other.repositories.registry.get_or_insert(&name), true)
         .await
         .expect_err("nobody knows who may write");
     assert!(refused.to_string().contains("etcd"), "{refused}");

@@ -12,7 +12,7 @@ use velo_object::{BlobId, NodeId};
 use super::acknowledgement::Acknowledgements;
 use super::error::RepositoryError;
 use super::heads::Heads;
-use super::intents::{Intent, git_began, key_of};
+use super::intents::{Intent, git_start_time, key_of};
 use super::journal::Journal;
 use super::offer::Offers;
 use super::registry::Registry;
@@ -56,31 +56,31 @@ impl Transactions {
     ///
     /// # Errors
     /// [`RepositoryError`] if Git must abort.
-    pub(super) async fn note_transaction(
+    pub(super) async fn handle(
         &self,
         name: &RepositoryName,
         transaction: Transaction,
     ) -> Result<(), RepositoryError> {
-        let head = self.heads.repository_head(name)?;
-        let repository = self.registry.hosted(name);
+        let head = self.heads.get(name)?;
+        let repository = self.registry.get_or_insert(name);
         let Transaction { phase, process, changes } = transaction;
         let hash = BlobId::of(format!("{process}\n{changes}").as_bytes());
         let key = key_of(hash);
         let changes = parse(&changes);
         match phase {
             ChangePhase::Prepared => {
-                if head.writer != self.node && self.forward_pushes && repository.git.dir().is_dir() {
+                if head.primary != self.node && self.forward_pushes && repository.git.dir().is_dir() {
                     return self.offers.forward_push(&repository, head, key, &changes).await;
                 }
-                if head.writer != self.node {
-                    return Err(self.heads.not_primary(name, head.writer));
+                if head.primary != self.node {
+                    return Err(self.heads.not_primary(name, head.primary));
                 }
                 if let Some((name, reason)) = changes.iter().find_map(|(name, _, new)| {
                     Some((name, check_ref_name(name).err().filter(|_| new.is_some())?))
                 }) {
                     return Err(RepositoryError::Refused(format!("`{name}` cannot be replicated: {reason}")));
                 }
-                let process = git_began(process).map(|started_at| (process, started_at));
+                let process = git_start_time(process).map(|started_at| (process, started_at));
                 let log_ahead = self.acknowledgements.logs_ahead(&repository).await?;
                 let intent = Intent { logged: log_ahead, ..Intent::new(process, changes.clone()) };
                 {
@@ -88,17 +88,17 @@ impl Transactions {
                     if intents.is_closed() {
                         return Err(RepositoryError::Moving(name.clone()));
                     }
-                    intents.begun.insert(key, intent.clone());
+                    intents.active.insert(key, intent.clone());
                 }
                 // The primary may have changed during the wait for the log. From here on, a handover waits
                 // for this transaction.
                 if let Err(error) = self.heads.own_head(name) {
-                    repository.intents.lock().begun.remove(&key);
+                    repository.intents.lock().active.remove(&key);
                     return Err(error);
                 }
                 let saved = self.journal.save(name, key, intent).await;
                 if saved.is_err() {
-                    repository.intents.lock().begun.remove(&key);
+                    repository.intents.lock().active.remove(&key);
                 }
                 saved?;
                 if log_ahead {
@@ -108,22 +108,22 @@ impl Transactions {
                 }
             }
             ChangePhase::Committed => {
-                repository.intents.lock().held.remove(&key);
+                repository.intents.lock().forwarded.remove(&key);
                 // An unknown transaction started while the control service was down.
                 let intent = Intent { committed: true, ..Intent::new(None, changes) };
-                repository.intents.lock().begun.entry(key).or_insert(intent).committed = true;
+                repository.intents.lock().active.entry(key).or_insert(intent).committed = true;
                 self.wakeup.notify_one();
                 Ok(())
             }
             ChangePhase::Aborted => {
                 let logged = {
                     let mut intents = repository.intents.lock();
-                    intents.held.remove(&key);
+                    intents.forwarded.remove(&key);
                     // If it was logged ahead, the next update reverts it.
-                    intents.begun.get(&key).is_some_and(|intent| intent.logged) && intents.settle(&key)
+                    intents.active.get(&key).is_some_and(|intent| intent.logged) && intents.mark_ended(&key)
                 };
                 self.wakeup.notify_one();
-                if logged { Ok(()) } else { self.journal.forget_intents(&repository, vec![key]).await }
+                if logged { Ok(()) } else { self.journal.remove(&repository, vec![key]).await }
             }
         }
     }

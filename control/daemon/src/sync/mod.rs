@@ -26,15 +26,15 @@ use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError, Peers};
 use crate::replication::Replication;
 
 /// Number of peers, and the timeout, for catching up after a request for an unknown name.
-const CAUGHT_UP_WITH: usize = 3;
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_PEERS: usize = 3;
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of the initial synchronisation, and the delay after a failed attempt.
-const AFTER_START: Duration = Duration::from_secs(10);
-const TRY_AGAIN: Duration = Duration::from_millis(100);
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Logs the rejected records.
-fn note_refused(from: NodeId, results: &[Result<bool, String>]) {
+fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
     for error in results.iter().filter_map(|results| results.as_ref().err()) {
         tracing::debug!(error, from = %from.short(), "rejected an update from another node");
     }
@@ -64,14 +64,14 @@ impl TakeRecords for Arc<Replication> {
 /// A table that is replicated to all members.
 pub(crate) struct Shared<T> {
     /// The local records.
-    known: Arc<Mutex<T>>,
+    table: Arc<Mutex<T>>,
     /// The service that merges new records.
-    keeper: Box<dyn TakeRecords>,
+    sink: Box<dyn TakeRecords>,
 }
 
 impl<T> Shared<T> {
     pub(crate) fn new(known: Arc<Mutex<T>>, sink: impl TakeRecords + 'static) -> Self {
-        Self { known, keeper: Box::new(sink) }
+        Self { table: known, sink: Box::new(sink) }
     }
 }
 
@@ -94,12 +94,12 @@ impl AntiEntropy {
         let members = self.cluster.roster().versions();
         let gossip_epoch = self.cluster.keyring.lock().epoch();
         let revoked_serial = self.cluster.revocations().serial();
-        let policies = self.policies.known.lock().digest(now_ms());
+        let policies = self.policies.table.lock().digest(now_ms());
         Knowledge {
             members,
             revoked_serial,
             gossip_epoch,
-            refs: self.names.known.lock().digest(now_ms()),
+            refs: self.names.table.lock().digest(now_ms()),
             policies,
         }
     }
@@ -121,8 +121,8 @@ impl AntiEntropy {
         };
         let (members, want_members) = self.cluster.roster().compare(&theirs.members);
         updates.extend(members.into_iter().take(MAX_RECORDS).map(News::Member));
-        let refs = self.names.known.lock().digest(now_ms());
-        let policies = self.policies.known.lock().digest(now_ms());
+        let refs = self.names.table.lock().digest(now_ms());
+        let policies = self.policies.table.lock().digest(now_ms());
         PeerResponse::Sync { news: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
@@ -130,7 +130,7 @@ impl AntiEntropy {
     pub(crate) fn answer_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
         let PeerRequest::Names { after, page, last } = request else { return None };
         let (records, want) =
-            self.names.known.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
+            self.names.table.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
         Some(PeerResponse::Names { records, want })
     }
 
@@ -147,7 +147,7 @@ impl AntiEntropy {
             return Err(PeerError::Unexpected(node));
         };
         let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
-        note_refused(node, &self.apply_news(node, updates).await);
+        log_rejected(node, &self.apply_news(node, updates).await);
         let mut push = Vec::new();
         if mine.revoked_serial > revoked_serial {
             push.extend(self.cluster.revocations().signed().cloned().map(News::Revoked));
@@ -156,15 +156,15 @@ impl AntiEntropy {
             push.extend(self.cluster.keyring.lock().signed().cloned().map(News::GossipKey));
         }
         if want_members {
-            push.extend(self.cluster.members_in_turn(MAX_RECORDS - 2).into_iter().map(News::Member));
+            push.extend(self.cluster.next_member_records(MAX_RECORDS - 2).into_iter().map(News::Member));
         }
         if !push.is_empty() {
             self.peers.ask(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
         }
-        if refs != self.names.known.lock().digest(now_ms()) {
+        if refs != self.names.table.lock().digest(now_ms()) {
             self.sync_names(node).await?;
         }
-        if policies != self.policies.known.lock().digest(now_ms()) {
+        if policies != self.policies.table.lock().digest(now_ms()) {
             self.sync_policies(node).await?;
         }
         self.metrics.syncs.inc();
@@ -173,8 +173,8 @@ impl AntiEntropy {
 
     /// Synchronises with a few members concurrently, in case this node has only just joined.
     pub(crate) async fn catch_up(&self) {
-        let members = self.cluster.reachable().into_iter().take(CAUGHT_UP_WITH);
-        let syncs = members.map(|node| tokio::time::timeout(CATCH_UP, self.sync_with(node)));
+        let members = self.cluster.reachable().into_iter().take(CATCH_UP_PEERS);
+        let syncs = members.map(|node| tokio::time::timeout(CATCH_UP_TIMEOUT, self.sync_with(node)));
         for result in join_all(syncs).await {
             if let Ok(Err(error)) = result {
                 tracing::debug!(%error, "cannot synchronise with a member");
@@ -182,16 +182,17 @@ impl AntiEntropy {
         }
     }
 
-    /// Tries the members until one comparison is complete, or until [`AFTER_START`] has passed. Most members may have vanished long ago, and gossip
-    /// finds the others only meanwhile. So each attempt chooses anew: the least tried member, then one that is alive, then the newest record.
+    /// Tries the members until one comparison is complete, or until [`INITIAL_SYNC_TIMEOUT`] has passed. Most
+    /// members may have vanished long ago, and gossip finds the others only meanwhile. So each attempt
+    /// chooses anew: the least tried member, then one that is alive, then the newest record.
     pub(crate) async fn catch_up_after_start(&self) {
-        let members = self.cluster.members_but_this_one();
-        let concurrency = members.len().clamp(1, CAUGHT_UP_WITH);
+        let members = self.cluster.other_members();
+        let concurrency = members.len().clamp(1, CATCH_UP_PEERS);
         let attempt = |node| async move {
             let result = self.sync_with(node).await;
             if let Err(error) = &result {
                 tracing::debug!(%error, "cannot synchronise with a member");
-                tokio::time::sleep(TRY_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             result.is_ok()
         };
@@ -207,7 +208,7 @@ impl AntiEntropy {
         };
         let attempts = futures_util::stream::iter(std::iter::from_fn(next)).map(attempt);
         let one_success = attempts.buffer_unordered(concurrency).any(std::future::ready);
-        if tokio::time::timeout(AFTER_START, one_success).await.is_err() {
+        if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, one_success).await.is_err() {
             tracing::info!(
                 "no member answered after the start; this node continues with the names that it has"
             );
@@ -217,7 +218,7 @@ impl AntiEntropy {
     async fn sync_names(&self, node: NodeId) -> Result<(), PeerError> {
         let mut after = None;
         loop {
-            let page = self.names.known.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
+            let page = self.names.table.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
             let last = page.len() < PAGE_NAMES;
             let until = page.last().map(|digest| digest.name.clone());
             let reply = self
@@ -233,9 +234,9 @@ impl AntiEntropy {
                 .flatten()
                 .filter(|name| after.as_ref().is_none_or(|after| name > after));
             let records = records.into_iter().take(MAX_RECORDS).map(News::Ref).collect();
-            note_refused(node, &self.apply_news(node, records).await);
+            log_rejected(node, &self.apply_news(node, records).await);
             let wanted: Vec<News> = {
-                let refs = self.names.known.lock();
+                let refs = self.names.table.lock();
                 let state = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
                 state.map(|state| News::Ref(state.current.signed.clone())).collect()
             };
@@ -260,7 +261,7 @@ impl AntiEntropy {
             if nodes.is_empty() {
                 // Calls may work although gossip sees no member, for example after a duplicate has displaced
                 // this node.
-                nodes = self.cluster.members_but_this_one();
+                nodes = self.cluster.other_members();
             }
             let mut pause = Duration::from_millis(if keyless { 300 } else { 4000 });
             if !nodes.is_empty() {
@@ -304,12 +305,12 @@ impl AntiEntropy {
         let (indexes, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
         indexes
             .into_iter()
-            .zip(self.names.keeper.take(from, refs).await)
+            .zip(self.names.sink.take(from, refs).await)
             .for_each(|(at, new)| results[at] = new);
         let (indexes, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
         indexes
             .into_iter()
-            .zip(self.policies.keeper.take(from, policies).await)
+            .zip(self.policies.sink.take(from, policies).await)
             .for_each(|(at, new)| results[at] = new);
         results
     }

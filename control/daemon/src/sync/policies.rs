@@ -6,7 +6,7 @@ use velo_object::NodeId;
 use velo_proto::messages::{MAX_RECORDS, News, PeerRequest, PeerResponse};
 use velo_proto::replication::PARTS;
 
-use super::{AntiEntropy, note_refused};
+use super::{AntiEntropy, log_rejected};
 use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError};
 
@@ -38,7 +38,7 @@ impl AntiEntropy {
     ) -> Result<bool, PeerError> {
         // For other partitions, echo the peer's hashes, so that it does not send them.
         let advertised = |theirs: &[[u8; 8]]| {
-            let mut advertised = self.policies.known.lock().digests(now_ms());
+            let mut advertised = self.policies.table.lock().digests(now_ms());
             advertised.iter_mut().zip(theirs).enumerate().for_each(|(part, (own, theirs))| {
                 if !parts.contains(&part) {
                     *own = *theirs;
@@ -59,15 +59,15 @@ impl AntiEntropy {
             *theirs = digests;
             all = policies.len() < MAX_RECORDS;
             let results =
-                self.policies.keeper.take(node, policies.into_iter().take(MAX_RECORDS).collect()).await;
-            note_refused(node, &results);
+                self.policies.sink.take(node, policies.into_iter().take(MAX_RECORDS).collect()).await;
+            log_rejected(node, &results);
             if all || parts.len() > 1 || !results.contains(&Ok(true)) {
                 break;
             }
         }
         let push = {
             let mine = advertised(theirs);
-            let policies = self.policies.known.lock();
+            let policies = self.policies.table.lock();
             // Use the local hash for equal or excluded partitions, so that they are not pushed.
             let theirs: Vec<[u8; 8]> = policies
                 .digests(now_ms())

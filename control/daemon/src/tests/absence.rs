@@ -25,7 +25,7 @@ fn id(kind: ObjectKind, n: u32) -> ObjectId {
 }
 
 /// Signs policies with `by`, and merges them directly into `all`.
-fn know(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Option<u16>) {
+fn set_policies(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Option<u16>) {
     for n in 0..count {
         let wanted = copies.map(|copies| Wanted::new(copies, Default::default()).expect("good"));
         let signer = &by.cluster.identity.load().signer;
@@ -40,13 +40,13 @@ async fn more_policies_than_fit_into_a_message_converge() {
     let (nodes, _net) = cluster(2, None).await;
     let (first, second) = (&nodes[0], &nodes[1]);
     // More policies than fit into one message.
-    know(&first.services, &[first, second], ObjectKind::Blob, 1500, Some(2));
-    know(&first.services, &[first], ObjectKind::Tree, 1200, Some(2));
-    know(&first.services, &[first], ObjectKind::Blob, 700, None);
+    set_policies(&first.services, &[first, second], ObjectKind::Blob, 1500, Some(2));
+    set_policies(&first.services, &[first], ObjectKind::Tree, 1200, Some(2));
+    set_policies(&first.services, &[first], ObjectKind::Blob, 700, None);
     second.services.sync.sync_with(first.id()).await.expect("synced");
     let count = |node: &Node| node.services.replication.policies.lock().iter().count();
     assert_eq!((count(first), count(second)), (2000, 2000));
-    know(&second.services, &[second], ObjectKind::Tree, 1200, None);
+    set_policies(&second.services, &[second], ObjectKind::Tree, 1200, None);
     second.services.sync.sync_with(first.id()).await.expect("synced");
     let digest = |policies: &Policies| policies.digest(now_ms());
     assert_eq!(
@@ -177,7 +177,7 @@ async fn a_full_roster_evicts_expired_members() {
     };
     services.names.refs().restore(Held { current: CheckedRef { record, signed }, lost: None });
     assert!(!services.cluster.roster().has_room_for(&nodes[1].id()));
-    assert_eq!(services.sync.hear(nodes[1].id(), News::Member(newcomer)).await, Ok(true));
+    assert_eq!(services.sync.apply_record(nodes[1].id(), News::Member(newcomer)).await, Ok(true));
     let roster = services.cluster.roster();
     assert!(roster.get(&nodes[1].id()).is_some() && roster.get(&services.node).is_some());
     assert!(roster.get(&writer).is_some() && roster.get(&gone(1).node()).is_none());
@@ -256,7 +256,7 @@ async fn a_drained_member_reports_new_copies_as_failed() {
 }
 
 /// Starts a duplicate of a node with this uptime.
-async fn double(of: &Node, ran: Duration) -> Arc<Duplicates> {
+async fn start_duplicate(of: &Node, ran: Duration) -> Arc<Duplicates> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let gossip = socket.local_addr().expect("its address");
     let duplicate = Duplicates::new(of.services.cluster.identity.load_full(), gossip, Instant::now() - ran);
@@ -291,24 +291,25 @@ async fn the_younger_duplicate_yields() {
         Arc::new(found.expect("randomness"))
     };
 
-    let newer = double(&nodes[1], Duration::ZERO).await;
+    let newer = start_duplicate(&nodes[1], Duration::ZERO).await;
     let original = &nodes[1];
     original.services.cluster.look_for_older(finder(original)).await.expect("nobody is older");
-    let received = original.services.sync.hear(nodes[0].id(), foreign_record(original, newer.gossip())).await;
+    let received =
+        original.services.sync.apply_record(nodes[0].id(), foreign_record(original, newer.gossip())).await;
     assert_eq!(received, Ok(true));
-    assert!(original.services.cluster.doubles.is_suspicious());
-    Arc::clone(&original.services.cluster).look_into_strange_record().await;
-    let problem = original.services.cluster.doubles.problem().expect("people are told");
+    assert!(original.services.cluster.duplicates.is_suspicious());
+    Arc::clone(&original.services.cluster).investigate_foreign_record().await;
+    let problem = original.services.cluster.duplicates.problem().expect("people are told");
     assert!(problem.contains(&newer.gossip().to_string()), "{problem}");
 
-    let older = double(&nodes[1], Duration::from_secs(60)).await;
+    let older = start_duplicate(&nodes[1], Duration::from_secs(60)).await;
     original
         .services
         .sync
-        .hear(nodes[0].id(), foreign_record(original, older.gossip()))
+        .apply_record(nodes[0].id(), foreign_record(original, older.gossip()))
         .await
         .expect("heard");
-    Arc::clone(&original.services.cluster).look_into_strange_record().await;
+    Arc::clone(&original.services.cluster).investigate_foreign_record().await;
     let displaced = original.services.cluster.displaced().await.to_string();
     assert!(displaced.contains(&older.gossip().to_string()), "{displaced}");
     assert_eq!(lock(&original.velod.state).revoked, [nodes[0].id()], "its sessions end");

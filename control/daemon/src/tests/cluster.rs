@@ -92,7 +92,7 @@ async fn joining_requires_a_valid_token() {
         postcard::to_stdvec(&JoinRequest { version: 9, ..garbage.clone() }).expect("plain data"),
         velo_proto::messages::encode(&PeerRequest::Have { ids: vec![], pulling: false }),
     ] {
-        assert!(first.admission.answer_stranger(address, &payload).await.is_err());
+        assert!(first.admission.handle_unauthenticated(address, &payload).await.is_err());
     }
     join(first, &dir(), token.secret).await.expect("a request that cannot be read takes no use");
 }
@@ -175,7 +175,7 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
         values: vec![Value { id: Some(id(6)), version, written_ms: now }],
     };
     let outsider = crate::tests::signer();
-    let apply = |record: Signed| nodes[0].services.sync.hear(nodes[2].id(), News::Ref(record));
+    let apply = |record: Signed| nodes[0].services.sync.apply_record(nodes[2].id(), News::Ref(record));
     let refused = apply(outsider.sign(&record(now, 2))).await.expect_err("nobody knows the signer");
     assert!(refused.contains("never a member"), "{refused}");
     let insider = nodes[2].services.cluster.identity.load_full();
@@ -187,7 +187,7 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     // the name after a revocation.
     let max = insider.signer.sign(&record(velo_proto::refs::highest_number(now), now));
     for node in &nodes[..2] {
-        assert_eq!(node.services.sync.hear(nodes[2].id(), News::Ref(max.clone())).await, Ok(true));
+        assert_eq!(node.services.sync.apply_record(nodes[2].id(), News::Ref(max.clone())).await, Ok(true));
     }
     assert_eq!(nodes[1].services.metrics.ref_conflicts.get(), 1);
     nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
@@ -265,7 +265,7 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     assert!(matches!(response, Err(PeerError::Unreachable(..))), "{response:?}");
     // Its record is rejected if a peer sends it, and its names can be taken over.
     let record = nodes[2].services.cluster.own_record().expect("its record");
-    assert_eq!(nodes[1].services.sync.hear(nodes[1].id(), News::Member(record)).await, Ok(false));
+    assert_eq!(nodes[1].services.sync.apply_record(nodes[1].id(), News::Member(record)).await, Ok(false));
     let taken = nodes[1].services.names.change_ref(set("theirs", 2, Some(1))).await.expect("taken over");
     assert_eq!(taken.current.writer(), nodes[1].id());
 
@@ -302,8 +302,8 @@ async fn anti_entropy_delivers_a_missed_revocation() {
             serial: 9,
             revoked: vec![],
         });
-    assert!(nodes[0].services.sync.hear(nodes[1].id(), News::Revoked(forged.clone())).await.is_err());
-    assert!(nodes[0].services.sync.hear(nodes[1].id(), News::GossipKey(forged)).await.is_err());
+    assert!(nodes[0].services.sync.apply_record(nodes[1].id(), News::Revoked(forged.clone())).await.is_err());
+    assert!(nodes[0].services.sync.apply_record(nodes[1].id(), News::GossipKey(forged)).await.is_err());
 }
 
 #[tokio::test]
@@ -454,5 +454,5 @@ async fn policies_reach_all_members_also_those_that_were_away() {
         0,
     );
     let forged = News::Policy(policy.expect("enough space").signed);
-    assert!(nodes[0].services.sync.hear(nodes[1].id(), forged).await.is_err());
+    assert!(nodes[0].services.sync.apply_record(nodes[1].id(), forged).await.is_err());
 }

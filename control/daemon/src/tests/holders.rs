@@ -81,8 +81,8 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
     net.cut(other.id(), false);
     compare(&nodes[4..]).await;
     assert!(
-        one.services.cluster.revocations().divided().is_some()
-            || other.services.cluster.revocations().divided().is_some()
+        one.services.cluster.revocations().diverged().is_some()
+            || other.services.cluster.revocations().diverged().is_some()
     );
     net.cut(second.id(), false);
     let loops: Vec<_> = [0, 1, 4, 5]
@@ -102,7 +102,7 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
         agreed = members.iter().all(|node| {
             let revocations = node.services.cluster.revocations();
             revoked.iter().all(|revoked| revocations.contains(revoked))
-                && revocations.divided().is_none()
+                && revocations.diverged().is_none()
                 && revocations.serial() == known
                 && key(node) == key(first)
         });

@@ -60,7 +60,7 @@ impl Node {
 
 impl AntiEntropy {
     /// Merges one record.
-    pub(crate) async fn hear(&self, from: NodeId, news: News) -> Result<bool, String> {
+    pub(crate) async fn apply_record(&self, from: NodeId, news: News) -> Result<bool, String> {
         self.apply_news(from, vec![news]).await.pop().expect("one answer")
     }
 }
@@ -108,7 +108,7 @@ pub(crate) async fn join(first: &Arc<Services>, dir: &TempDir, secret: [u8; 16])
     let request = authority::request(&key).expect("a request");
     let request = JoinRequest { version: JOIN_VERSION, secret, request };
     let payload = postcard::to_stdvec(&request).expect("plain data");
-    let reply = first.admission.answer_stranger(([127, 0, 0, 1], 9).into(), &payload).await?;
+    let reply = first.admission.handle_unauthenticated(([127, 0, 0, 1], 9).into(), &payload).await?;
     let joined: Joined = postcard::from_bytes(&reply).expect("an answer");
     std::fs::write(files.node_certificate(), authority::pem(&joined.certificate)).expect("written");
     std::fs::write(files.ca_certificate(), authority::pem(&joined.authority)).expect("written");

@@ -15,7 +15,7 @@ impl Fixture {
     /// Creates `origin.git`, a working copy with one unpushed commit, and the failing script.
     fn new() -> Self {
         let fixture = Self { dir: tempfile::tempdir().expect("a folder") };
-        fixture.program("velo", &format!("echo \"$*\" >>'{}'; exit 1", fixture.at("asked").display()));
+        fixture.program("velo", &format!("echo \"$*\" >>'{}'; exit 1", fixture.path("asked").display()));
         fixture.ok(&["init", "--quiet", "--bare", "--initial-branch=main", "origin.git"]);
         fixture.ok(&["init", "--quiet", "--initial-branch=main", "work"]);
         fixture.ok(&["-C", "work", "commit", "--quiet", "--allow-empty", "-m", "one"]);
@@ -24,7 +24,7 @@ impl Fixture {
         fixture
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -33,7 +33,7 @@ impl Fixture {
         for role in ["AUTHOR", "COMMITTER"] {
             command.env(format!("GIT_{role}_NAME"), "A").env(format!("GIT_{role}_EMAIL"), "a@b");
         }
-        command.env("GIT_CONFIG_GLOBAL", self.at("gitconfig")).env("GIT_CONFIG_NOSYSTEM", "1");
+        command.env("GIT_CONFIG_GLOBAL", self.path("gitconfig")).env("GIT_CONFIG_NOSYSTEM", "1");
         command.current_dir(self.dir.path()).args(arguments).output().expect("git is installed")
     }
 
@@ -44,7 +44,7 @@ impl Fixture {
     }
 
     fn program(&self, name: &str, script: &str) -> PathBuf {
-        let path = self.at(name);
+        let path = self.path(name);
         fs::create_dir_all(path.parent().expect("a folder")).expect("made");
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("written");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("ours");
@@ -52,12 +52,12 @@ impl Fixture {
     }
 
     fn node(&self) -> HookNode {
-        HookNode { program: self.at("velo"), data_dir: self.at("data") }
+        HookNode { program: self.path("velo"), data_dir: self.path("data") }
     }
 
     /// Links the repository into the data directory and installs the hooks, like `velo repo add`.
     fn install(&self, name: &str) -> bool {
-        let link = self.at(&format!("data/repositories/{name}.git"));
+        let link = self.path(&format!("data/repositories/{name}.git"));
         fs::create_dir_all(link.parent().expect("a folder")).expect("made");
         let _ = fs::remove_file(&link);
         symlink(self.origin().dir(), link).expect("a link");
@@ -65,7 +65,7 @@ impl Fixture {
     }
 
     fn origin(&self) -> Git {
-        Git::new(self.at("origin.git"))
+        Git::new(self.path("origin.git"))
     }
 
     fn push(&self) -> bool {
@@ -73,9 +73,9 @@ impl Fixture {
     }
 
     /// Returns and clears the recorded calls.
-    fn asked(&self) -> String {
-        let calls = fs::read_to_string(self.at("asked")).unwrap_or_default();
-        let _ = fs::remove_file(self.at("asked"));
+    fn take_calls(&self) -> String {
+        let calls = fs::read_to_string(self.path("asked")).unwrap_or_default();
+        let _ = fs::remove_file(self.path("asked"));
         calls
     }
 }
@@ -95,28 +95,28 @@ fn no_git_setting_bypasses_the_hooks() {
     assert!(!fixture.install("x"), "nothing to do any more");
     let refused = || {
         assert!(!fixture.push());
-        fixture.asked()
+        fixture.take_calls()
     };
     assert!(refused().contains("repo receive"));
     // The user's global hooks run in addition to Velo's.
-    fixture.program("global/pre-receive", &format!("cat >'{}'", fixture.at("seen").display()));
-    let global = format!("[core]\n\thooksPath = {}\n", fixture.at("global").display());
-    fs::write(fixture.at("gitconfig"), global).expect("written");
+    fixture.program("global/pre-receive", &format!("cat >'{}'", fixture.path("seen").display()));
+    let global = format!("[core]\n\thooksPath = {}\n", fixture.path("global").display());
+    fs::write(fixture.path("gitconfig"), global).expect("written");
     assert!(refused().contains("repo receive"));
-    assert!(fs::read_to_string(fixture.at("seen")).expect("it ran").contains("refs/heads/main"));
+    assert!(fs::read_to_string(fixture.path("seen")).expect("it ran").contains("refs/heads/main"));
     // So do the hooks in the repository's `core.hooksPath`.
     fixture.program("shared/pre-receive", "exit 1");
-    let shared = fixture.at("shared");
+    let shared = fixture.path("shared");
     fixture.ok(&["-C", "origin.git", "config", "core.hooksPath", shared.to_str().expect("UTF-8")]);
     assert_eq!(refused(), "", "the hook of the owner refuses first");
     // Velo's folder is not used at all.
-    let origin = fixture.at("origin.git");
+    let origin = fixture.path("origin.git");
     fs::write(origin.join("velo/config"), "[receive]\n\tprocReceiveRefs = refs\n").expect("written");
-    fs::remove_file(fixture.at("shared/pre-receive")).expect("it was there");
+    fs::remove_file(fixture.path("shared/pre-receive")).expect("it was there");
     assert_eq!(refused(), "", "git finds no hook, and refuses");
     assert!(fixture.install("x"), "that is mended");
     assert!(refused().contains("repo receive"));
-    remove_hook(&fixture.origin(), &fixture.at("data"), &"x".parse().expect("a name")).expect("removed");
+    remove_hook(&fixture.origin(), &fixture.path("data"), &"x".parse().expect("a name")).expect("removed");
     assert!(fixture.push());
     assert!(!origin.join("velo").exists());
     let config = fs::read_to_string(origin.join("config")).expect("there");
@@ -129,14 +129,15 @@ fn a_repository_with_two_names_keeps_its_hooks_until_both_are_removed() {
     fixture.install("a");
     fixture.install("team/b");
     let names = || {
-        let all = watchers(&fixture.at("origin.git")).expect("a list");
+        let all = watchers(&fixture.path("origin.git")).expect("a list");
         all.iter().map(|watcher| watcher.name.to_string()).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(names(), "a team/b");
-    remove_hook(&fixture.origin(), &fixture.at("data"), &"a".parse().expect("a name")).expect("removed");
+    remove_hook(&fixture.origin(), &fixture.path("data"), &"a".parse().expect("a name")).expect("removed");
     assert_eq!(names(), "team/b");
-    assert!(!fixture.push() && !fixture.asked().is_empty());
-    remove_hook(&fixture.origin(), &fixture.at("data"), &"team/b".parse().expect("a name")).expect("removed");
+    assert!(!fixture.push() && !fixture.take_calls().is_empty());
+    remove_hook(&fixture.origin(), &fixture.path("data"), &"team/b".parse().expect("a name"))
+        .expect("removed");
     assert!(fixture.push());
 }
 
@@ -148,7 +149,7 @@ fn the_hook_of_version_0_1_0_is_replaced_and_the_owners_hook_restored() {
     let hook = fixture.program("origin.git/hooks/reference-transaction", &old);
     let before = fixture.program("origin.git/hooks/reference-transaction.before-velo", "exit 0");
     // Another name's removal leaves it.
-    remove_hook(&fixture.origin(), &fixture.at("data"), &"y".parse().expect("a name")).expect("removed");
+    remove_hook(&fixture.origin(), &fixture.path("data"), &"y".parse().expect("a name")).expect("removed");
     assert!(fs::read_to_string(&hook).expect("there").contains(OLD_MARK));
     assert!(fixture.install("x"));
     assert!(fs::read_to_string(&hook).expect("there").contains(OLD_MARK), "a push may be using it");
@@ -156,32 +157,32 @@ fn the_hook_of_version_0_1_0_is_replaced_and_the_owners_hook_restored() {
     assert!(fixture.install("x") && !fixture.install("x"));
     assert_eq!(fs::read_to_string(&hook).expect("there"), "#!/bin/sh\nexit 0\n");
     assert!(!before.exists());
-    assert!(!fixture.push() && fixture.asked().contains("repo receive"));
+    assert!(!fixture.push() && fixture.take_calls().contains("repo receive"));
 }
 
 #[test]
 fn hooks_follow_a_repository_a_node_and_a_program_that_move() {
     let fixture = Fixture::new();
     fixture.install("x");
-    fs::rename(fixture.at("data"), fixture.at("moved")).expect("moved");
-    fs::rename(fixture.at("origin.git"), fixture.at("elsewhere.git")).expect("moved");
-    fs::rename(fixture.at("velo"), fixture.at("velo-2")).expect("updated");
-    let git = Git::new(fixture.at("elsewhere.git"));
-    let node = HookNode { program: fixture.at("velo-2"), data_dir: fixture.at("moved") };
+    fs::rename(fixture.path("data"), fixture.path("moved")).expect("moved");
+    fs::rename(fixture.path("origin.git"), fixture.path("elsewhere.git")).expect("moved");
+    fs::rename(fixture.path("velo"), fixture.path("velo-2")).expect("updated");
+    let git = Git::new(fixture.path("elsewhere.git"));
+    let node = HookNode { program: fixture.path("velo-2"), data_dir: fixture.path("moved") };
     install_hook(&git, &node, &"x".parse().expect("a name")).expect("installed");
-    let watcher = Watcher { name: "x".parse().expect("a name"), data_dir: fixture.at("moved") };
+    let watcher = Watcher { name: "x".parse().expect("a name"), data_dir: fixture.path("moved") };
     assert_eq!(watchers(git.dir()).expect("a list"), [watcher], "the former place is forgotten");
     assert!(!fixture.git(&["-C", "work", "push", "../elsewhere.git", "main"]).status.success());
-    assert!(fixture.asked().contains("elsewhere.git"));
+    assert!(fixture.take_calls().contains("elsewhere.git"));
 }
 
 #[test]
 fn a_valid_link_to_the_executable_is_kept() {
     let fixture = Fixture::new();
-    let link = fixture.at("it's linked");
-    symlink(fixture.at("velo"), &link).expect("a link");
+    let link = fixture.path("it's linked");
+    symlink(fixture.path("velo"), &link).expect("a link");
     let (git, name) = (fixture.origin(), "x".parse().expect("a name"));
-    let program = || program_in(&fs::read(fixture.at("origin.git/velo/hooks/run")).expect("there"));
+    let program = || program_in(&fs::read(fixture.path("origin.git/velo/hooks/run")).expect("there"));
     install_hook(&git, &HookNode { program: link.clone(), ..fixture.node() }, &name).expect("installed");
     install_hook(&git, &fixture.node(), &name).expect("installed");
     assert_eq!(program(), Some(link.clone()));

@@ -12,25 +12,25 @@ const NONE: &str = "0000000000000000000000000000000000000000";
 
 /// Records all calls, and refuses changes of one ref.
 #[derive(Default)]
-struct Heard {
-    told: Vec<(&'static str, String)>,
+struct Recorder {
+    calls: Vec<(&'static str, String)>,
     refused: &'static str,
 }
 
-impl Witness for Heard {
+impl Witness for Recorder {
     fn prepared(&mut self, _: u32, changes: &[u8]) -> Result<(), String> {
         let changes = String::from_utf8_lossy(changes).into_owned();
         let refused = !self.refused.is_empty() && changes.contains(self.refused);
-        self.told.push(("prepared", changes));
+        self.calls.push(("prepared", changes));
         if refused { Err("another node takes pushes".to_owned()) } else { Ok(()) }
     }
 
     fn committed(&mut self, _: u32, changes: &[u8]) {
-        self.told.push(("committed", String::from_utf8_lossy(changes).into_owned()));
+        self.calls.push(("committed", String::from_utf8_lossy(changes).into_owned()));
     }
 
     fn aborted(&mut self, _: u32, changes: &[u8]) {
-        self.told.push(("aborted", String::from_utf8_lossy(changes).into_owned()));
+        self.calls.push(("aborted", String::from_utf8_lossy(changes).into_owned()));
     }
 }
 
@@ -77,7 +77,7 @@ impl Repository {
     }
 
     /// Simulates a push, and returns the hook's report.
-    fn push(&self, observer: &mut Heard, version_line: &str, lines: &[String]) -> Vec<String> {
+    fn push(&self, observer: &mut Recorder, version_line: &str, lines: &[String]) -> Vec<String> {
         let mut input = Vec::new();
         pkt_line::write_list(&mut input, [version_line.as_bytes()]).expect("memory");
         pkt_line::write_list(&mut input, lines.iter().map(String::as_bytes)).expect("memory");
@@ -97,12 +97,12 @@ fn a_push_of_many_refs_is_reported_once() {
     let repository = Repository::new();
     let lines: Vec<String> =
         (0..300).map(|tag| format!("{NONE} {} refs/tags/t{tag}", repository.commits[0])).collect();
-    let mut observer = Heard::default();
+    let mut observer = Recorder::default();
     let reports = repository.push(&mut observer, "version=1", &lines);
     let wanted: Vec<String> = (0..300).map(|tag| format!("ok refs/tags/t{tag}")).collect();
     assert_eq!(reports, wanted, "in the order in which Git looks for them");
     let reported = lines.join("\n") + "\n";
-    assert_eq!(observer.told, [("prepared", reported.clone()), ("committed", reported)]);
+    assert_eq!(observer.calls, [("prepared", reported.clone()), ("committed", reported)]);
     assert_eq!(repository.git(&["tag"]).lines().count(), 300);
 }
 
@@ -124,7 +124,7 @@ fn a_failing_ref_does_not_block_the_others() {
         format!("{NONE} {first} refs/heads/dir/file"),
         format!("{NONE} {second} refs/heads/b"),
     ];
-    let reports = repository.push(&mut Heard::default(), "version=1", &lines);
+    let reports = repository.push(&mut Recorder::default(), "version=1", &lines);
     let wanted = [
         "ok refs/heads/a",
         "ng refs/heads/moved failed to update ref",
@@ -142,10 +142,10 @@ fn a_failing_ref_does_not_block_the_others() {
 fn a_node_that_refuses_a_push_refuses_all_of_it() {
     let repository = Repository::new();
     let lines = ["a", "b", "c"].map(|name| format!("{NONE} {} refs/heads/{name}", repository.commits[0]));
-    let mut observer = Heard { refused: "refs/heads/b", ..Heard::default() };
+    let mut observer = Recorder { refused: "refs/heads/b", ..Recorder::default() };
     let reports = repository.push(&mut observer, "version=1", &lines);
     assert_eq!(reports, ["a", "b", "c"].map(|name| format!("ng refs/heads/{name} refused by Velo")));
-    assert_eq!(observer.told.iter().map(|(phase, _)| *phase).collect::<Vec<_>>(), ["prepared", "aborted"]);
+    assert_eq!(observer.calls.iter().map(|(phase, _)| *phase).collect::<Vec<_>>(), ["prepared", "aborted"]);
     assert_eq!(repository.refs(), "");
     // The locks are gone.
     repository.git(&["update-ref", "refs/heads/a", &repository.commits[0]]);
@@ -154,7 +154,7 @@ fn a_node_that_refuses_a_push_refuses_all_of_it() {
 #[test]
 fn a_push_gets_the_refs_that_a_killed_one_has_left_locked() {
     let repository = Repository::new();
-    if !crate::lock::sees_all(repository.dir.path()) {
+    if !crate::lock::all_processes_visible(repository.dir.path()) {
         return eprintln!("SKIP: locks of killed pushes: processes of Git may be hidden here");
     }
     repository.git(&["update-ref", "refs/heads/main", &repository.commits[0]]);
@@ -164,7 +164,7 @@ fn a_push_gets_the_refs_that_a_killed_one_has_left_locked() {
     }
     let [first, second] = &repository.commits;
     let lines = [format!("{first} {second} refs/heads/main"), format!("{first} {NONE} refs/tags/none")];
-    let reports = repository.push(&mut Heard::default(), "version=1", &lines);
+    let reports = repository.push(&mut Recorder::default(), "version=1", &lines);
     assert_eq!(reports[0], "ok refs/heads/main");
     assert_eq!(&repository.git(&["rev-parse", "main"]), second);
 }
@@ -175,20 +175,20 @@ fn a_symbolic_ref_is_reported_as_its_target() {
     let [first, second] = &repository.commits;
     repository.git(&["update-ref", "refs/heads/main", first]);
     repository.git(&["symbolic-ref", "refs/heads/master", "refs/heads/main"]);
-    let mut observer = Heard::default();
+    let mut observer = Recorder::default();
     repository.push(&mut observer, "version=1", &[format!("{first} {second} refs/heads/master")]);
-    assert_eq!(observer.told[0].1, format!("{first} {second} refs/heads/main\n"));
+    assert_eq!(observer.calls[0].1, format!("{first} {second} refs/heads/main\n"));
     assert_eq!(&repository.git(&["rev-parse", "main"]), second);
 }
 
 #[test]
 fn an_atomic_push_is_left_to_git() {
     let repository = Repository::new();
-    let mut observer = Heard::default();
+    let mut observer = Recorder::default();
     let line = format!("{NONE} {} refs/heads/a", repository.commits[0]);
     let reports = repository.push(&mut observer, "version=1\0atomic", &[line]);
     assert_eq!(reports, ["ok refs/heads/a", "option fall-through"]);
-    assert!(observer.told.is_empty());
+    assert!(observer.calls.is_empty());
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn the_owners_hook_gets_the_refs_that_it_is_for() {
     let log = repository.hook("proc-receive", script).with_extension("log");
     let first = &repository.commits[0];
     let lines = [format!("{NONE} {first} refs/heads/a"), format!("{NONE} {first} refs/for/main")];
-    let reports = repository.push(&mut Heard::default(), "version=1", &lines);
+    let reports = repository.push(&mut Recorder::default(), "version=1", &lines);
     assert_eq!(reports, ["ok refs/for/main", "ok refs/heads/a"]);
     assert_eq!(repository.refs(), "heads/a");
     let log = fs::read_to_string(log).expect("it ran");
@@ -212,13 +212,13 @@ fn the_owners_hook_gets_the_refs_that_it_is_for() {
 fn configured_restrictions_are_left_to_git() {
     let update = |old, new, name: &str| {
         let oid = |number: u8| format!("{number:040}");
-        Wish::parse(format!("{} {} {name}", oid(old), oid(new)).as_bytes()).expect("a line")
+        RefUpdate::parse(format!("{} {} {name}", oid(old), oid(new)).as_bytes()).expect("a line")
     };
     let (created, deleted, moved) =
         (update(0, 1, "refs/heads/x"), update(1, 0, "refs/heads/x"), update(1, 2, "refs/heads/x"));
-    let left = |output: &str, update: &Wish, forward: bool| {
+    let left = |output: &str, update: &RefUpdate, forward: bool| {
         let rules = Rules { head: b"refs/heads/main".to_vec(), ..Rules::parse(output.as_bytes()) };
-        rules.leave(update, |_, _| forward)
+        rules.leaves_to_git(update, |_, _| forward)
     };
     for update in [&created, &deleted, &moved] {
         assert!(!left("", update, false));

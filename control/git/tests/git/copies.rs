@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use velo_git::{Git, ObjectFormat, ObjectStore, Oid, RefChange, Refs, Wanted};
+use velo_git::{DesiredRefs, Git, ObjectFormat, ObjectStore, Oid, RefChange, Refs};
 
 use crate::{Scratch, assert_same, git};
 
@@ -20,11 +20,11 @@ fn follow(origin: &Git, replica: &Git, known: &Refs) -> Refs {
     let names = known.keys().chain(here.keys()).chain(target.keys());
     let refs: BTreeMap<String, Option<Oid>> =
         names.map(|name| (name.clone(), target.get(name).copied())).collect();
-    let wanted = Wanted { known, refs, head: "", node: "n1", stale: Duration::from_secs(3600) };
+    let wanted = DesiredRefs { known, refs, head: "", node: "n1", stale_lock_age: Duration::from_secs(3600) };
     let applied = replica.apply(&wanted).expect("applied");
     assert_eq!(applied.kept, Vec::<String>::new());
     assert_eq!(replica.refs(None).expect("refs"), target);
-    let again = replica.apply(&Wanted { known: &target, ..wanted }).expect("applied again");
+    let again = replica.apply(&DesiredRefs { known: &target, ..wanted }).expect("applied again");
     assert_eq!(again.changed, 0, "nothing is left to do");
     target
 }
@@ -104,7 +104,7 @@ fn symbolic_refs_are_symbolic_in_copies_and_follow_their_target() {
     git(origin.dir(), &["symbolic-ref", "refs/heads/master", "refs/heads/main"]);
     // Its target does not exist yet.
     git(origin.dir(), &["symbolic-ref", "refs/heads/next", "refs/heads/later"]);
-    origin.check().expect("no object is missing for that");
+    origin.fsck().expect("no object is missing for that");
     let replica = scratch.replica("replica.git");
     let known = follow(&origin, &replica, &replica.refs(None).expect("refs"));
     assert_eq!(git(replica.dir(), &["symbolic-ref", "refs/heads/master"]), "refs/heads/main");
@@ -119,7 +119,8 @@ fn symbolic_refs_are_symbolic_in_copies_and_follow_their_target() {
     assert_eq!(names, ["refs/heads/main", "refs/heads/master"]);
     copy_objects(origin.dir(), replica.dir());
     let refs = moved.into_iter().map(|change| (change.name, change.new)).collect();
-    let wanted = Wanted { known: &known, refs, head: "", node: "n1", stale: Duration::from_secs(3600) };
+    let wanted =
+        DesiredRefs { known: &known, refs, head: "", node: "n1", stale_lock_age: Duration::from_secs(3600) };
     replica.apply(&wanted).expect("applied");
     assert_eq!(listed(&origin), listed(&replica));
 
@@ -138,7 +139,7 @@ fn symbolic_refs_are_symbolic_in_copies_and_follow_their_target() {
     git(origin.dir(), &["update-ref", "-d", "refs/heads/side"]);
     follow(&origin, &replica, &known);
     assert_eq!(listed(&origin), listed(&replica));
-    replica.check().expect("sound");
+    replica.fsck().expect("sound");
 }
 
 #[test]
@@ -183,10 +184,10 @@ fn fsck_accepts_old_objects_and_reports_missing_ones() {
     let file = commit.to_str().expect("UTF-8");
     let old = git(origin.dir(), &["hash-object", "-w", "-t", "commit", "--literally", file]);
     git(origin.dir(), &["update-ref", "refs/heads/old", &old]);
-    origin.check().expect("its objects are what their names say");
+    origin.fsck().expect("its objects are what their names say");
     let blob = git(origin.dir(), &["rev-parse", "main:file"]);
     fs::remove_file(origin.dir().join("objects").join(&blob[..2]).join(&blob[2..])).expect("it is loose");
-    let error = origin.check().expect_err("a file is missing").to_string();
+    let error = origin.fsck().expect_err("a file is missing").to_string();
     assert!(error.contains(&format!("missing blob {blob}")), "{error}");
 }
 

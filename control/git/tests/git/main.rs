@@ -10,8 +10,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use velo_git::{
-    CONFLICTS, FileBlob, Git, GitError, HookNode, ObjectFormat, ObjectIndex, ObjectLocation, ObjectStore,
-    Oid, Quarantine, RefChange, Refs, Snapshot, Source, Wanted, install, install_hook,
+    CONFLICTS, DesiredRefs, FileBlob, Git, GitError, HookNode, ObjectFormat, ObjectIndex, ObjectLocation,
+    ObjectStore, Oid, Quarantine, RefChange, Refs, Snapshot, Source, install, install_hook,
 };
 use velo_object::{BlobId, Named};
 
@@ -99,7 +99,7 @@ impl Scratch {
                 .iter()
                 .map(|file| FileBlob { path: file.path.clone(), content: content(file.size_bytes) })
                 .collect(),
-            large: Vec::new(),
+            lfs_files: Vec::new(),
         };
         snapshot.check().expect("a good snapshot");
         let sources: Vec<Source> =
@@ -125,10 +125,10 @@ impl Scratch {
     }
 }
 
-fn wanted<'a>(known: &'a Refs, target: &Refs, node: &'a str) -> Wanted<'a> {
+fn wanted<'a>(known: &'a Refs, target: &Refs, node: &'a str) -> DesiredRefs<'a> {
     let changes = RefChange::between(known, target).into_iter();
     let refs: BTreeMap<String, Option<Oid>> = changes.map(|change| (change.name, change.new)).collect();
-    Wanted { known, refs, head: "", node, stale: Duration::from_secs(3600) }
+    DesiredRefs { known, refs, head: "", node, stale_lock_age: Duration::from_secs(3600) }
 }
 
 fn assert_same(one: &Git, other: &Git) {
@@ -163,12 +163,12 @@ fn a_replica_installs_a_snapshot_and_applies_updates() {
         quarantine.check(&tips).expect_err("the objects are not here yet");
         quarantine.take(&pack, 0, size_bytes).expect("a good pack");
         quarantine.check(&tips).expect("all is here");
-        let kept = quarantine.admit().expect("moved");
+        let kept = quarantine.migrate().expect("moved");
         let applied = replica.apply(&wanted(&known, &target, "n1")).expect("applied");
         assert_eq!((applied.changed, applied.kept.len()), (4, 0));
         drop(kept);
         assert_same(&origin, &replica);
-        replica.check().expect("whole");
+        replica.fsck().expect("whole");
 
         // A branch is replaced by one that is named like its directory.
         let known = target;
@@ -204,7 +204,7 @@ fn the_index_locates_every_object() {
             matches!(ObjectIndex::new(&origin).locate(&before), Ok(Some(ObjectLocation::Loose(_)))),
             "nothing is packed yet"
         );
-        assert!(!ObjectIndex::new(&origin).renew_index().expect("checked"), "nobody asked for one");
+        assert!(!ObjectIndex::new(&origin).refresh().expect("checked"), "nobody asked for one");
         git(origin.dir(), &["repack", "-q", "-d"]);
         scratch.commit("main", 10);
         git(origin.dir(), &["repack", "-q", "-d"]);
@@ -235,12 +235,12 @@ fn the_index_locates_every_object() {
         check();
         // A deleted index is rebuilt.
         fs::remove_file(origin.dir().join("objects/pack/multi-pack-index")).expect("it was there");
-        assert!(ObjectIndex::new(&origin).renew_index().expect("renewed"));
+        assert!(ObjectIndex::new(&origin).refresh().expect("renewed"));
         check();
         git(origin.dir(), &["gc", "-q"]);
-        assert!(ObjectIndex::new(&origin).renew_index().expect("renewed"), "its packs are others");
+        assert!(ObjectIndex::new(&origin).refresh().expect("renewed"), "its packs are others");
         check();
-        assert!(!ObjectIndex::new(&origin).renew_index().expect("checked"));
+        assert!(!ObjectIndex::new(&origin).refresh().expect("checked"));
         let absent = if format == ObjectFormat::Sha1 { Oid::Sha1([7; 20]) } else { Oid::Sha256([7; 32]) };
         assert_eq!(
             (
@@ -329,7 +329,13 @@ fn changes_that_bypassed_the_log_become_conflict_refs() {
     git(origin.dir(), &["branch", "-q", "side", &there.to_string()]);
     let elsewhere = scratch.commit("side", 31);
     let refs = BTreeMap::from([(main.clone(), Some(elsewhere))]);
-    let wanted = Wanted { known: &known, refs, head: "refs/heads/side", node: "n2", stale: Duration::ZERO };
+    let wanted = DesiredRefs {
+        known: &known,
+        refs,
+        head: "refs/heads/side",
+        node: "n2",
+        stale_lock_age: Duration::ZERO,
+    };
 
     // A stale lock is removed.
     fs::write(origin.dir().join("refs/heads/main.lock"), "").expect("written");
@@ -341,8 +347,11 @@ fn changes_that_bypassed_the_log_become_conflict_refs() {
     assert_eq!(origin.apply(&wanted).expect("again").changed, 0);
 
     fs::write(origin.dir().join("refs/heads/main.lock"), "").expect("written");
-    let back =
-        Wanted { refs: BTreeMap::from([(main, Some(there))]), stale: Duration::from_secs(60), ..wanted };
+    let back = DesiredRefs {
+        refs: BTreeMap::from([(main, Some(there))]),
+        stale_lock_age: Duration::from_secs(60),
+        ..wanted
+    };
     let error = origin.apply(&back).expect_err("somebody may hold it");
     assert!(error.to_string().contains("main.lock"), "{error}");
 }

@@ -9,20 +9,20 @@ use crate::directory::Key;
 /// The index holders that a search has not queried yet.
 #[derive(Debug, Default)]
 pub struct Lookup {
-    unasked: BTreeMap<Key, VecDeque<NodeId>>,
+    remaining: BTreeMap<Key, VecDeque<NodeId>>,
 }
 
 impl Lookup {
     /// Creates a lookup from ids and their index holders, nearest first.
     pub fn new(ids: impl IntoIterator<Item = (Key, Vec<NodeId>)>) -> Self {
-        Self { unasked: ids.into_iter().map(|(key, holders)| (key, holders.into())).collect() }
+        Self { remaining: ids.into_iter().map(|(key, holders)| (key, holders.into())).collect() }
     }
 
     /// Returns the next index holder of each `wanted` id, or `all` remaining ones, with the keys to query.
     /// Empty if none is left.
     pub fn next(&mut self, wanted: impl Fn(Key) -> bool, all: bool) -> BTreeMap<NodeId, Vec<Key>> {
         let mut requests: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
-        for (key, remaining) in &mut self.unasked {
+        for (key, remaining) in &mut self.remaining {
             let max = if all { remaining.len() } else { usize::from(wanted(*key)).min(remaining.len()) };
             for node in remaining.drain(..max) {
                 requests.entry(node).or_default().push(*key);

@@ -1,9 +1,10 @@
-//! One node's part in the directory, without I/O or clock. It announces what the node holds to the index holders, and indexes what others
-//! announce.
+//! One node's part in the directory, without I/O or clock. It announces what the node holds to the index
+//! holders, and indexes what others announce.
 //!
-//! The live members determine who indexes an id ([`Placement`]). When they change, the holders announce their content to the new index holders.
-//! So the index survives the loss of an index holder, and content without live holders is forgotten. All content is announced again every
-//! [`RENEW`], and entries expire after [`LEASE`].
+//! The live members determine who indexes an id ([`Placement`]). When they change, the holders announce their
+//! content to the new index holders. So the index survives the loss of an index holder, and content without
+//! live holders is forgotten. All content is announced again every [`RENEW`], and entries expire after
+//! [`LEASE`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -25,39 +26,39 @@ pub const LEASE: Duration = Duration::from_secs(95 * 60);
 /// Time for which a requester counts as fetching an id.
 const PULL_LEASE: Duration = Duration::from_secs(30);
 /// Time for which membership changes are batched.
-const SETTLE: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_secs(1);
 /// Number of signatures that are verified together.
 const BATCH: usize = 64;
 /// Maximum wait for a batch to fill.
-const BATCH_WAITS: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of announcements that await a response.
-const IN_FLIGHT: usize = 16;
+const MAX_IN_FLIGHT: usize = 16;
 /// Initial and maximum delay after a refused announcement.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Interval at which expired entries are removed.
-const PURGE: Duration = Duration::from_secs(60);
+const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of recent requesters that makes content hot. Holders announce hot content by gossip.
-const HOT: usize = 8;
+const HOT_THRESHOLD: usize = 8;
 /// Window in which requesters are counted, and minimum interval between two gossiped announcements.
-const HOT_FOR: Duration = Duration::from_secs(30);
+const HOT_WINDOW: Duration = Duration::from_secs(30);
 /// Lifetime of a gossiped entry.
 const HOT_LEASE: Duration = Duration::from_secs(120);
 /// Maximum number of ids whose requesters are counted.
 const MAX_COUNTED: usize = 1024;
 /// Maximum number of entries that one member may invalidate between two purges.
-const MAX_DISPROVED: usize = 256;
+const MAX_INVALIDATIONS: usize = 256;
 /// Minimum interval between two broadcast queries for an id, per member of the cluster.
-const EACH_ASKED: Duration = Duration::from_millis(20);
+const BROADCAST_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 /// Number of fetching nodes that every response includes, so that all agree on which node reads the origin.
 const READERS: usize = 4;
 /// Number of fetching nodes of the requester's zone that every response includes. They are the zone gateways,
 /// which fetch for the others.
-const FRONT: usize = 16;
+const ZONE_GATEWAYS: usize = 16;
 /// Number of holders that a response includes, however many nodes are fetching.
 const HOLDERS: usize = 8;
 /// Maximum number of nodes in a response beyond the requested limit.
-pub const MORE: usize = READERS + FRONT + HOLDERS;
+pub const MORE: usize = READERS + ZONE_GATEWAYS + HOLDERS;
 
 /// The outcome of sending an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,14 +72,14 @@ pub enum Delivery {
 /// The unacknowledged changes for one index holder.
 #[derive(Debug)]
 struct Pending {
-    news: BTreeMap<Key, bool>,
+    changes: BTreeMap<Key, bool>,
     /// Sent and not answered.
     sent: Vec<(Key, bool)>,
     /// The last key sent. The next announcement continues after it, so that repeatedly refused keys do not
     /// starve the others.
     last: Option<Key>,
     not_before: Instant,
-    pauses: Backoff,
+    backoff: Backoff,
 }
 
 #[derive(Debug)]
@@ -97,7 +98,7 @@ pub struct Directory {
     /// Based on the current live members.
     placement: Placement,
     /// The placement for which the content has been announced.
-    told: Placement,
+    announced: Placement,
     settle_at: Option<Instant>,
     own: Vec<Key>,
     pending: BTreeMap<NodeId, Pending>,
@@ -110,11 +111,11 @@ pub struct Directory {
     check_at: Option<Instant>,
     verdicts: VecDeque<(u64, Result<(), Refusal>)>,
     /// Time of the last broadcast query for each key.
-    asked_all: HashMap<Key, Instant>,
+    last_broadcast: HashMap<Key, Instant>,
     /// Number of entries that each member has invalidated since the last purge.
-    disproved: HashMap<NodeId, usize>,
+    invalidated: HashMap<NodeId, usize>,
     /// The recent requesters of local content.
-    askers: BTreeMap<Key, BTreeSet<NodeId>>,
+    requesters: BTreeMap<Key, BTreeSet<NodeId>>,
     spread_at: Instant,
 }
 
@@ -127,27 +128,28 @@ impl Directory {
             zone: zone.to_owned(),
             cluster: cluster_bytes(cluster),
             placement: Placement::default(),
-            told: Placement::default(),
+            announced: Placement::default(),
             settle_at: None,
             own: Vec::new(),
             pending: BTreeMap::new(),
             in_flight: 0,
             last_ms: 0,
             renew_at: now + RENEW.mul_f64(0.5 + jitter / 2.0),
-            purge_at: now + PURGE,
+            purge_at: now + PURGE_INTERVAL,
             table: Table::new(now),
             received: Vec::new(),
             check_at: None,
             verdicts: VecDeque::new(),
-            asked_all: HashMap::new(),
-            disproved: HashMap::new(),
-            askers: BTreeMap::new(),
-            spread_at: now + HOT_FOR,
+            last_broadcast: HashMap::new(),
+            invalidated: HashMap::new(),
+            requesters: BTreeMap::new(),
+            spread_at: now + HOT_WINDOW,
         }
     }
 
-    /// Makes the announcements later than `stamp_ms`, which this node may have used before its clock was set back. A time that is more than
-    /// a day ahead is ignored, because members of release 0.1.0 refuse such announcements.
+    /// Makes the announcements later than `stamp_ms`, which this node may have used before its clock was set
+    /// back. A time that is more than a day ahead is ignored, because members of release 0.1.0 refuse such
+    /// announcements.
     pub fn begin_after(&mut self, stamp_ms: u64, wall_ms: u64) {
         if stamp_ms <= wall_ms.saturating_add(CLOCK_SKEW_MS) {
             self.last_ms = stamp_ms.max(self.last_ms);
@@ -164,7 +166,7 @@ impl Directory {
         let placement = Placement::new(members);
         if placement != self.placement {
             self.placement = placement;
-            self.settle_at.get_or_insert(now + SETTLE);
+            self.settle_at.get_or_insert(now + DEBOUNCE);
         }
     }
 
@@ -178,12 +180,12 @@ impl Directory {
         let (new, gone) = (lacks(&self.own, &keys), lacks(&keys, &self.own));
         self.own = keys;
         for (keys, holds) in [(gone, false), (new, true)] {
-            self.tell(now, &keys, holds, |placement, range, zone| placement.holders(range, zone));
+            self.enqueue(now, &keys, holds, |placement, range, zone| placement.holders(range, zone));
         }
     }
 
     /// Queues changes for the index holders that `recipients` selects.
-    fn tell(
+    fn enqueue(
         &mut self,
         now: Instant,
         keys: &[Key],
@@ -191,18 +193,18 @@ impl Directory {
         recipients: impl Fn(&Placement, u16, &str) -> Vec<(NodeId, u64)>,
     ) {
         for keys in keys.chunk_by(|a, b| a.range() == b.range()) {
-            for (node, _) in recipients(&self.told, keys[0].range(), &self.zone) {
+            for (node, _) in recipients(&self.announced, keys[0].range(), &self.zone) {
                 if node == self.node {
                     continue;
                 }
                 let pending = self.pending.entry(node).or_insert_with(|| Pending {
-                    news: BTreeMap::new(),
+                    changes: BTreeMap::new(),
                     sent: Vec::new(),
                     last: None,
                     not_before: now,
-                    pauses: Backoff::new(MIN_PAUSE, MAX_PAUSE),
+                    backoff: Backoff::new(MIN_PAUSE, MAX_PAUSE),
                 });
-                pending.news.extend(keys.iter().map(|key| (*key, holds)));
+                pending.changes.extend(keys.iter().map(|key| (*key, holds)));
             }
         }
     }
@@ -210,18 +212,18 @@ impl Directory {
     /// Returns the next announcement to sign and send, with its recipient. Report the outcome to
     /// [`Directory::handle_delivery`].
     pub fn poll_transmit(&mut self, now: Instant, wall_ms: u64) -> Option<(NodeId, Announcement)> {
-        if self.in_flight >= IN_FLIGHT {
+        if self.in_flight >= MAX_IN_FLIGHT {
             return None;
         }
         let ready = |pending: &Pending| pending.sent.is_empty() && pending.not_before <= now;
         let (node, pending) = self.pending.iter_mut().find(|(_, pending)| ready(pending))?;
-        if pending.news.len() <= MAX_KEYS {
-            pending.sent = std::mem::take(&mut pending.news).into_iter().collect();
+        if pending.changes.len() <= MAX_KEYS {
+            pending.sent = std::mem::take(&mut pending.changes).into_iter().collect();
         } else {
             let behind = (pending.last.map_or(Unbounded, Excluded), Unbounded);
-            let next = pending.news.range(behind).chain(&pending.news).take(MAX_KEYS);
+            let next = pending.changes.range(behind).chain(&pending.changes).take(MAX_KEYS);
             pending.sent = next.map(|(key, holds)| (*key, *holds)).collect();
-            pending.sent.iter().for_each(|(key, _)| _ = pending.news.remove(key));
+            pending.sent.iter().for_each(|(key, _)| _ = pending.changes.remove(key));
         }
         pending.last = pending.sent.last().map(|(key, _)| *key);
         self.in_flight += 1;
@@ -247,14 +249,14 @@ impl Directory {
         let sent = std::mem::take(&mut pending.sent);
         if let Delivery::Later(pause) = delivery {
             for (key, holds) in sent {
-                pending.news.entry(key).or_insert(holds);
+                pending.changes.entry(key).or_insert(holds);
             }
-            pending.not_before = now + pause.max(pending.pauses.pause()).min(MAX_PAUSE);
+            pending.not_before = now + pause.max(pending.backoff.pause()).min(MAX_PAUSE);
         } else {
-            pending.pauses.reset();
+            pending.backoff.reset();
         }
-        let listed = self.told.is_member(&node) || self.placement.is_member(&node);
-        if pending.news.is_empty() || !listed {
+        let listed = self.announced.is_member(&node) || self.placement.is_member(&node);
+        if pending.changes.is_empty() || !listed {
             self.pending.remove(&node);
         }
     }
@@ -265,7 +267,7 @@ impl Directory {
         if self.received.len() >= BATCH {
             self.check_at = Some(now);
         } else {
-            self.check_at.get_or_insert(now + BATCH_WAITS);
+            self.check_at.get_or_insert(now + BATCH_DELAY);
         }
     }
 
@@ -277,8 +279,11 @@ impl Directory {
     /// Returns when to call [`Directory::handle_timeout`].
     pub fn poll_timeout(&self) -> Instant {
         let waiting = self.pending.values().filter(|pending| pending.sent.is_empty());
-        let again =
-            if self.in_flight < IN_FLIGHT { waiting.map(|pending| pending.not_before).min() } else { None };
+        let again = if self.in_flight < MAX_IN_FLIGHT {
+            waiting.map(|pending| pending.not_before).min()
+        } else {
+            None
+        };
         let due = [self.check_at, self.settle_at, again].into_iter().flatten();
         due.fold(self.renew_at.min(self.purge_at), Instant::min)
     }
@@ -290,19 +295,19 @@ impl Directory {
         }
         if self.settle_at.is_some_and(|at| at <= now) {
             self.settle_at = None;
-            self.hand_over(now);
+            self.announce_to_new_indexers(now);
         }
         if self.renew_at <= now {
             self.renew_at = now + RENEW;
             let own = std::mem::take(&mut self.own);
-            self.tell(now, &own, true, |placement, range, zone| placement.holders(range, zone));
+            self.enqueue(now, &own, true, |placement, range, zone| placement.holders(range, zone));
             self.own = own;
         }
         if self.purge_at <= now {
-            self.purge_at = now + PURGE;
+            self.purge_at = now + PURGE_INTERVAL;
             self.table.purge(now);
-            self.asked_all.retain(|_, at| now.saturating_duration_since(*at) < PURGE);
-            self.disproved.clear();
+            self.last_broadcast.retain(|_, at| now.saturating_duration_since(*at) < PURGE_INTERVAL);
+            self.invalidated.clear();
         }
     }
 
@@ -330,26 +335,26 @@ impl Directory {
     }
 
     /// Announces the local content to its new index holders after a membership change.
-    fn hand_over(&mut self, now: Instant) {
-        let before = std::mem::replace(&mut self.told, self.placement.clone());
+    fn announce_to_new_indexers(&mut self, now: Instant) {
+        let before = std::mem::replace(&mut self.announced, self.placement.clone());
         let own = std::mem::take(&mut self.own);
-        self.tell(now, &own, true, |placement, range, zone| {
+        self.enqueue(now, &own, true, |placement, range, zone| {
             let known = before.holders(range, zone);
             let mut holders = placement.holders(range, zone);
             holders.retain(|holder| !known.contains(holder));
             holders
         });
         self.own = own;
-        let placement = &self.told;
+        let placement = &self.announced;
         self.pending.retain(|node, pending| !pending.sent.is_empty() || placement.is_member(node));
     }
 
     /// Records that a member wants to fetch this content from this node.
     pub fn note_asker(&mut self, key: Key, requester: NodeId) {
-        let has_capacity = self.askers.len() < MAX_COUNTED || self.askers.contains_key(&key);
+        let has_capacity = self.requesters.len() < MAX_COUNTED || self.requesters.contains_key(&key);
         if has_capacity && self.own.binary_search(&key).is_ok() {
-            let requesters = self.askers.entry(key).or_default();
-            if requesters.len() < HOT {
+            let requesters = self.requesters.entry(key).or_default();
+            if requesters.len() < HOT_THRESHOLD {
                 requesters.insert(requester);
             }
         }
@@ -358,17 +363,17 @@ impl Directory {
     /// Returns an announcement of hot local content to sign and gossip, if one is due. Call it periodically.
     pub fn poll_hot(&mut self, now: Instant, wall_ms: u64) -> Option<Announcement> {
         let hot: Vec<Key> = self
-            .askers
+            .requesters
             .iter()
-            .filter(|(_, requesters)| requesters.len() >= HOT)
+            .filter(|(_, requesters)| requesters.len() >= HOT_THRESHOLD)
             .map(|(key, _)| *key)
             .take(MAX_HOT)
             .collect();
         if self.spread_at > now {
             return None;
         }
-        self.askers.clear();
-        self.spread_at = now + HOT_FOR;
+        self.requesters.clear();
+        self.spread_at = now + HOT_WINDOW;
         if hot.is_empty() {
             return None;
         }
@@ -416,7 +421,7 @@ impl Directory {
         let mut always: Vec<NodeId> = found.iter().copied().take(HOLDERS).collect();
         pullers.sort_by_cached_key(|node| std::cmp::Reverse(weight(key.number(), node_key(node))));
         always.extend(pullers.iter().take(READERS));
-        always.extend(pullers.iter().filter(|node| is_near(node)).take(FRONT));
+        always.extend(pullers.iter().filter(|node| is_near(node)).take(ZONE_GATEWAYS));
         found.extend(pullers);
         found.sort();
         found.dedup();
@@ -446,9 +451,9 @@ impl Directory {
     /// Removes the entry of a holder that, according to `reporter`, lacks the content. Returns whether it was
     /// removed.
     pub fn disprove(&mut self, reporter: NodeId, node: NodeId, key: Key) -> bool {
-        let disproved = self.disproved.entry(reporter).or_default();
+        let disproved = self.invalidated.entry(reporter).or_default();
         // The limit keeps a member from emptying the index.
-        if *disproved >= MAX_DISPROVED && reporter != self.node {
+        if *disproved >= MAX_INVALIDATIONS && reporter != self.node {
             return false;
         }
         let listed = self.table.disprove(node, key);
@@ -458,12 +463,12 @@ impl Directory {
 
     /// Rate-limits broadcast queries for keys without a known holder. The interval grows with the cluster.
     pub fn may_ask_all(&mut self, now: Instant, keys: &[Key]) -> bool {
-        let pause = (EACH_ASKED * self.placement.members() as u32).min(PURGE);
+        let pause = (BROADCAST_INTERVAL_PER_MEMBER * self.placement.members() as u32).min(PURGE_INTERVAL);
         let fresh = |at: &Instant| now.saturating_duration_since(*at) < pause;
-        if keys.iter().all(|key| self.asked_all.get(key).is_some_and(fresh)) {
+        if keys.iter().all(|key| self.last_broadcast.get(key).is_some_and(fresh)) {
             return false;
         }
-        self.asked_all.extend(keys.iter().map(|key| (*key, now)));
+        self.last_broadcast.extend(keys.iter().map(|key| (*key, now)));
         true
     }
 
@@ -497,7 +502,7 @@ mod tests {
         let mut directory = Directory::new(now, own, "zone", &[7; 32], 0.5);
         let indexer = |node| Indexer { node, zone: "zone".to_owned(), started_ms: 1 };
         directory.handle_members(now, [own, other].map(indexer));
-        now += SETTLE;
+        now += DEBOUNCE;
         directory.handle_timeout(now);
         let keys: Vec<Key> =
             (0..3 * MAX_KEYS as u32).map(|number| Key::of(&BlobId::of(&number.to_le_bytes()))).collect();
@@ -523,7 +528,7 @@ mod tests {
                 now,
                 [own, other].map(|node| Indexer { node, zone: "zone".to_owned(), started_ms: 1 }),
             );
-            directory.handle_timeout(now + SETTLE);
+            directory.handle_timeout(now + DEBOUNCE);
             directory.handle_holdings(now, vec![Key::of(&BlobId::of(b"x"))]);
             directory.poll_transmit(now, 1000).expect("something to say").1.sent_ms
         };

@@ -16,11 +16,11 @@ const MAX_PULLS: u32 = 4096;
 /// Maximum number of recorded fetches in total.
 const MAX_ALL_PULLS: usize = 256 << 10;
 /// Cost of verifying an announcement, in ids of the rate limit.
-const ANNOUNCEMENT_COSTS: u64 = 32;
+const ANNOUNCEMENT_COST: u64 = 32;
 /// Time in which a member's token bucket refills completely.
-const ALL_AGAIN: Duration = Duration::from_secs(600);
+const REFILL_PERIOD: Duration = Duration::from_secs(600);
 /// The longest time that an announcement in a session can be delayed. Its call has ended by then.
-const DELAYED_AT_MOST: Duration = Duration::from_secs(30);
+const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// The reason for refusing an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +46,7 @@ struct Sender {
     pulls: u32,
     last_ms: u64,
     /// Time of its last accepted announcement.
-    taken: Instant,
+    accepted_at: Instant,
     /// Token bucket, in ids.
     allowance: u64,
     refilled: Instant,
@@ -67,7 +67,7 @@ pub struct TableCounts {
 #[derive(Debug)]
 pub struct Table {
     base: Instant,
-    places: HashMap<NodeId, u16>,
+    slots: HashMap<NodeId, u16>,
     senders: Slab<Sender>,
     /// Key (48 bits) and holder's slot (16 bits) → expiry in seconds after `base`.
     held: BTreeMap<u64, u32>,
@@ -75,7 +75,7 @@ pub struct Table {
     pulled: BTreeMap<u64, u32>,
 }
 
-fn word(key: Key, slot: u16) -> u64 {
+fn entry_key(key: Key, slot: u16) -> u64 {
     key.number() << 16 | u64::from(slot)
 }
 
@@ -83,7 +83,7 @@ impl Table {
     pub fn new(now: Instant) -> Self {
         Self {
             base: now,
-            places: HashMap::new(),
+            slots: HashMap::new(),
             senders: Slab::new(),
             held: BTreeMap::new(),
             pulled: BTreeMap::new(),
@@ -91,33 +91,41 @@ impl Table {
     }
 
     pub fn counts(&self) -> TableCounts {
-        TableCounts { senders: self.places.len(), entries: self.held.len(), pulls: self.pulled.len() }
+        TableCounts { senders: self.slots.len(), entries: self.held.len(), pulls: self.pulled.len() }
     }
 
     fn seconds(&self, at: Instant) -> u32 {
         u32::try_from(at.saturating_duration_since(self.base).as_secs()).unwrap_or(u32::MAX)
     }
 
-    fn place(&mut self, now: Instant, node: NodeId) -> Option<u16> {
-        if let Some(slot) = self.places.get(&node) {
+    fn slot_of(&mut self, now: Instant, node: NodeId) -> Option<u16> {
+        if let Some(slot) = self.slots.get(&node) {
             return Some(*slot);
         }
-        let sender =
-            Sender { node, entries: 0, pulls: 0, last_ms: 0, taken: now, allowance: u64::MAX, refilled: now };
+        let sender = Sender {
+            node,
+            entries: 0,
+            pulls: 0,
+            last_ms: 0,
+            accepted_at: now,
+            allowance: u64::MAX,
+            refilled: now,
+        };
         if self.senders.len() >= MAX_MEMBERS {
             return None;
         }
         let slot = u16::try_from(self.senders.insert(sender)).ok()?;
-        self.places.insert(node, slot);
+        self.slots.insert(node, slot);
         Some(slot)
     }
 
-    /// Lets the next announcement of a member have any time, if its last one is so old that none before it can still arrive. Call this only
-    /// for announcements that the signer itself has sent: its clock may have been set back since.
+    /// Lets the next announcement of a member have any time, if its last one is so old that none before it
+    /// can still arrive. Call this only for announcements that the signer itself has sent: its clock may have
+    /// been set back since.
     pub fn forget_old_order(&mut self, now: Instant, node: NodeId) {
-        let Some(&slot) = self.places.get(&node) else { return };
+        let Some(&slot) = self.slots.get(&node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
-        if now.saturating_duration_since(sender.taken) > DELAYED_AT_MOST {
+        if now.saturating_duration_since(sender.accepted_at) > MAX_DELAY {
             sender.last_ms = 0;
         }
     }
@@ -136,35 +144,35 @@ impl Table {
     ) -> Result<(), Refusal> {
         let share = (MAX_ENTRIES / members.max(4)) as u64;
         let expiry = self.seconds(now + lease);
-        let slot = self.place(now, node).ok_or(Refusal::Full)?;
+        let slot = self.slot_of(now, node).ok_or(Refusal::Full)?;
         let sender = &mut self.senders[usize::from(slot)];
         if announcement.sent_ms <= sender.last_ms {
             return Err(Refusal::Replay);
         }
         // The burst is twice the share, so that a change of placement can directly follow a renewal.
-        let burst = 2 * share + 64 * ANNOUNCEMENT_COSTS;
+        let burst = 2 * share + 64 * ANNOUNCEMENT_COST;
         let passed = now.saturating_duration_since(sender.refilled).as_millis() as u64;
-        let refill = burst.saturating_mul(passed) / ALL_AGAIN.as_millis() as u64;
+        let refill = burst.saturating_mul(passed) / REFILL_PERIOD.as_millis() as u64;
         if refill > 0 {
             (sender.allowance, sender.refilled) = (sender.allowance.saturating_add(refill).min(burst), now);
         }
-        let cost = ANNOUNCEMENT_COSTS + (announcement.holds.len() + announcement.dropped.len()) as u64;
+        let cost = ANNOUNCEMENT_COST + (announcement.holds.len() + announcement.dropped.len()) as u64;
         sender.allowance = sender.allowance.min(burst);
         if cost > sender.allowance {
-            let wait = ALL_AGAIN.mul_f64((cost - sender.allowance) as f64 / burst as f64);
+            let wait = REFILL_PERIOD.mul_f64((cost - sender.allowance) as f64 / burst as f64);
             return Err(Refusal::TooFast(wait + Duration::from_secs(1)));
         }
         sender.allowance -= cost;
-        (sender.last_ms, sender.taken) = (announcement.sent_ms, now);
+        (sender.last_ms, sender.accepted_at) = (announcement.sent_ms, now);
         for key in &announcement.dropped {
-            sender.entries -= u32::from(self.held.remove(&word(*key, slot)).is_some());
+            sender.entries -= u32::from(self.held.remove(&entry_key(*key, slot)).is_some());
         }
         let mut refused = false;
         for key in &announcement.holds {
-            if let Some(known) = self.held.get_mut(&word(*key, slot)) {
+            if let Some(known) = self.held.get_mut(&entry_key(*key, slot)) {
                 *known = expiry.max(*known);
             } else if u64::from(sender.entries) < share {
-                self.held.insert(word(*key, slot), expiry);
+                self.held.insert(entry_key(*key, slot), expiry);
                 sender.entries += 1;
             } else {
                 refused = true;
@@ -176,12 +184,12 @@ impl Table {
     /// Records that a member is fetching an id.
     pub fn pulls(&mut self, now: Instant, node: NodeId, key: Key, lease: Duration) {
         let expiry = self.seconds(now + lease);
-        let Some(slot) = self.place(now, node) else { return };
+        let Some(slot) = self.slot_of(now, node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
-        if let Some(known) = self.pulled.get_mut(&word(key, slot)) {
+        if let Some(known) = self.pulled.get_mut(&entry_key(key, slot)) {
             *known = expiry;
         } else if sender.pulls < MAX_PULLS && self.pulled.len() < MAX_ALL_PULLS {
-            self.pulled.insert(word(key, slot), expiry);
+            self.pulled.insert(entry_key(key, slot), expiry);
             sender.pulls += 1;
         }
     }
@@ -190,8 +198,9 @@ impl Table {
     pub fn find(&self, now: Instant, key: Key) -> (Vec<NodeId>, Vec<NodeId>) {
         let now = self.seconds(now);
         let of = |entries: &BTreeMap<u64, u32>| {
-            let found =
-                entries.range(word(key, 0)..=word(key, u16::MAX)).filter(|(_, expiry)| **expiry > now);
+            let found = entries
+                .range(entry_key(key, 0)..=entry_key(key, u16::MAX))
+                .filter(|(_, expiry)| **expiry > now);
             found.map(|(word, _)| self.senders[usize::from(*word as u16)].node).collect()
         };
         (of(&self.held), of(&self.pulled))
@@ -212,9 +221,9 @@ impl Table {
     /// Removes a holder's entry, and returns whether it existed. Fetch entries stay, because a fetching
     /// member may have no piece yet.
     pub fn disprove(&mut self, node: NodeId, key: Key) -> bool {
-        let Some(&slot) = self.places.get(&node) else { return false };
+        let Some(&slot) = self.slots.get(&node) else { return false };
         let sender = &mut self.senders[usize::from(slot)];
-        let held = self.held.remove(&word(key, slot)).is_some();
+        let held = self.held.remove(&entry_key(key, slot)).is_some();
         sender.entries -= u32::from(held);
         held
     }
@@ -233,13 +242,13 @@ impl Table {
             senders[usize::from(*word as u16)].pulls -= u32::from(!stays);
             stays
         });
-        self.places.retain(|_, slot| {
+        self.slots.retain(|_, slot| {
             let sender = &senders[usize::from(*slot)];
             // Keep a sender for a while, so that it can neither replay announcements nor reset its rate
             // limit.
             let stays = sender.entries > 0
                 || sender.pulls > 0
-                || now.saturating_duration_since(sender.refilled) < 2 * ALL_AGAIN;
+                || now.saturating_duration_since(sender.refilled) < 2 * REFILL_PERIOD;
             if !stays {
                 senders.remove(usize::from(*slot));
             }
@@ -264,7 +273,11 @@ mod tests {
         NodeId::from_bytes([number; 32])
     }
 
-    fn says(sent_ms: u64, holds: std::ops::Range<u32>, dropped: std::ops::Range<u32>) -> Announcement {
+    fn announcement(
+        sent_ms: u64,
+        holds: std::ops::Range<u32>,
+        dropped: std::ops::Range<u32>,
+    ) -> Announcement {
         Announcement {
             cluster: [0; 8],
             sent_ms,
@@ -278,14 +291,14 @@ mod tests {
         let now = Instant::now();
         let mut table = Table::new(now);
         for (number, holds) in [(1, 0..10), (2, 5..15)] {
-            table.take(now, node(number), &says(1, holds, 0..0), LEASE, 4).expect("taken");
+            table.take(now, node(number), &announcement(1, holds, 0..0), LEASE, 4).expect("taken");
         }
         assert_eq!(table.find(now, key(7)).0, [node(1), node(2)]);
         assert_eq!(table.find(now, key(15)).0, []);
         let first = (key(7).number() >> 16) as u32;
         assert_eq!(table.begin_with(now, first), [node(1), node(2)]);
-        assert_eq!(table.take(now, node(1), &says(1, 0..20, 0..0), LEASE, 4), Err(Refusal::Replay));
-        table.take(now, node(1), &says(2, 0..0, 7..8), LEASE, 4).expect("taken");
+        assert_eq!(table.take(now, node(1), &announcement(1, 0..20, 0..0), LEASE, 4), Err(Refusal::Replay));
+        table.take(now, node(1), &announcement(2, 0..0, 7..8), LEASE, 4).expect("taken");
         assert!(table.disprove(node(2), key(8)) && !table.disprove(node(2), key(8)));
         assert_eq!((table.find(now, key(7)).0, table.find(now, key(8)).0), (vec![node(2)], vec![node(1)]));
         table.pulls(now, node(3), key(7), LEASE / 10);
@@ -294,9 +307,9 @@ mod tests {
         assert_eq!(table.find(later, key(7)), (vec![], vec![]));
         table.purge(later);
         assert_eq!(table.counts(), TableCounts { senders: 3, entries: 0, pulls: 0 });
-        table.purge(now + 3 * ALL_AGAIN);
+        table.purge(now + 3 * REFILL_PERIOD);
         assert_eq!(table.counts(), TableCounts::default());
-        table.take(now + LEASE, node(9), &says(1, 0..1, 0..0), LEASE, 4).expect("a place is free");
+        table.take(now + LEASE, node(9), &announcement(1, 0..1, 0..0), LEASE, 4).expect("a place is free");
         assert_eq!(table.find(now + LEASE, key(0)).0, [node(9)]);
     }
 
@@ -306,12 +319,12 @@ mod tests {
         let mut table = Table::new(now);
         let mut take = |at, sent_ms| {
             table.forget_old_order(at, node(1));
-            table.take(at, node(1), &says(sent_ms, 0..1, 0..0), LEASE, 4)
+            table.take(at, node(1), &announcement(sent_ms, 0..1, 0..0), LEASE, 4)
         };
         assert_eq!(take(now, u64::MAX), Ok(()));
-        assert_eq!(take(now + DELAYED_AT_MOST, 5), Err(Refusal::Replay));
-        assert_eq!(take(now + 2 * DELAYED_AT_MOST, 6), Ok(()));
-        assert_eq!(take(now + 2 * DELAYED_AT_MOST, 5), Err(Refusal::Replay));
+        assert_eq!(take(now + MAX_DELAY, 5), Err(Refusal::Replay));
+        assert_eq!(take(now + 2 * MAX_DELAY, 6), Ok(()));
+        assert_eq!(take(now + 2 * MAX_DELAY, 5), Err(Refusal::Replay));
     }
 
     #[test]
@@ -320,19 +333,23 @@ mod tests {
         let mut table = Table::new(now);
         let members = 4096;
         let share = (MAX_ENTRIES / members) as u32;
-        let result = table.take(now, node(1), &says(1, 0..share + 10, 0..0), LEASE, members);
+        let result = table.take(now, node(1), &announcement(1, 0..share + 10, 0..0), LEASE, members);
         assert_eq!((result, table.counts().entries), (Err(Refusal::Full), share as usize));
         let mut sent = 1;
         let refused = loop {
             sent += 1;
-            match table.take(now, node(1), &says(sent, 0..100, 0..0), LEASE, members) {
+            match table.take(now, node(1), &announcement(sent, 0..100, 0..0), LEASE, members) {
                 Ok(()) => assert!(sent < 1000, "it may go on for ever"),
                 Err(refused) => break refused,
             }
         };
         let Refusal::TooFast(wait) = refused else { panic!("{refused:?}") };
-        table.take(now + wait, node(1), &says(sent, 0..100, 0..0), LEASE, members).expect("then it may");
-        table.take(now, node(2), &says(1, 0..100, 0..0), LEASE, members).expect("the others may at once");
+        table
+            .take(now + wait, node(1), &announcement(sent, 0..100, 0..0), LEASE, members)
+            .expect("then it may");
+        table
+            .take(now, node(2), &announcement(1, 0..100, 0..0), LEASE, members)
+            .expect("the others may at once");
         for number in 0..MAX_PULLS + 10 {
             table.pulls(now, node(3), key(number), LEASE);
         }

@@ -25,14 +25,14 @@ pub const KEPT_ABSENT: usize = 500;
 
 /// The cutoff of the last expiry pass.
 #[derive(Debug, Default)]
-pub(super) struct Horizon {
+pub(super) struct Cutoff {
     /// Records with a lower version expire.
     version: u64,
     /// Members whose records stay although they are older.
     needed: BTreeSet<NodeId>,
 }
 
-impl Horizon {
+impl Cutoff {
     /// Computes the cutoff for these entries.
     pub fn new<'a>(
         entries: impl Iterator<Item = &'a RosterEntry>,

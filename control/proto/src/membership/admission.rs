@@ -28,9 +28,9 @@ pub(super) struct Admission {
     /// The nodes with a signed record, whether or not foca knows them.
     proven: HashSet<NodeId>,
     /// The nodes without a record that have sent a datagram themselves.
-    spoken: HashSet<NodeId>,
+    direct: HashSet<NodeId>,
     /// Number of other known nodes without a record.
-    hearsay: usize,
+    indirect: usize,
     refused: u64,
 }
 
@@ -42,8 +42,8 @@ impl Admission {
             sender,
             known: HashSet::new(),
             proven: HashSet::new(),
-            spoken: HashSet::new(),
-            hearsay: 0,
+            direct: HashSet::new(),
+            indirect: 0,
             refused: 0,
         }
     }
@@ -63,29 +63,29 @@ impl Admission {
         if self.proven.len() >= MAX_MEMBERS || !self.proven.insert(node) {
             return;
         }
-        if !self.spoken.remove(&node) && self.known.contains(&node) {
-            self.hearsay -= 1;
+        if !self.direct.remove(&node) && self.known.contains(&node) {
+            self.indirect -= 1;
         }
     }
 
     /// Removes the record of a former member.
     pub fn forget(&mut self, node: &NodeId) {
         if self.proven.remove(node) && self.known.contains(node) {
-            self.hearsay += 1;
+            self.indirect += 1;
         }
     }
 
     /// Resets the known members to those that foca still stores.
     pub fn recount(&mut self, members: impl Iterator<Item = NodeId>) {
         self.known = members.collect();
-        self.spoken.retain(|node| self.known.contains(node));
-        let (proven, spoken) = (&self.proven, &self.spoken);
-        self.hearsay =
+        self.direct.retain(|node| self.known.contains(node));
+        let (proven, spoken) = (&self.proven, &self.direct);
+        self.indirect =
             self.known.iter().filter(|node| !proven.contains(node) && !spoken.contains(node)).count();
     }
 
     pub fn unproven(&self) -> usize {
-        self.hearsay + self.spoken.len()
+        self.indirect + self.direct.len()
     }
 
     pub fn refused(&self) -> u64 {
@@ -98,35 +98,35 @@ impl Admission {
             return true;
         }
         let proven = self.proven.contains(&node);
-        if self.known.len() >= MAX_MEMBERS || !proven && self.hearsay >= MAX_UNPROVEN {
+        if self.known.len() >= MAX_MEMBERS || !proven && self.indirect >= MAX_UNPROVEN {
             self.refused += 1;
             return false;
         }
         self.known.insert(node);
-        self.hearsay += usize::from(!proven);
+        self.indirect += usize::from(!proven);
         true
     }
 
     /// Admits the sender of a datagram, if a quota allows.
     fn admit_sender(&mut self, node: NodeId) -> bool {
         let proven = self.proven.contains(&node);
-        if proven || self.spoken.contains(&node) {
+        if proven || self.direct.contains(&node) {
             return self.admit(node);
         }
         let known = self.known.contains(&node);
-        if self.spoken.len() >= MAX_UNPROVEN || !known && self.known.len() >= MAX_MEMBERS {
+        if self.direct.len() >= MAX_UNPROVEN || !known && self.known.len() >= MAX_MEMBERS {
             return self.admit(node);
         }
-        self.hearsay -= usize::from(known);
+        self.indirect -= usize::from(known);
         self.known.insert(node);
-        self.spoken.insert(node);
+        self.direct.insert(node);
         true
     }
 }
 
 /// The reason for dropping a datagram.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unread {
+pub(super) enum DecodeError {
     #[error(transparent)]
     Format(#[from] postcard::Error),
     #[error("it claims to be from {}, but is not", .0.short())]
@@ -136,39 +136,39 @@ pub(super) enum Unread {
 }
 
 /// foca's codec, restricted to admitted members.
-pub(super) struct Admitting {
+pub(super) struct AdmissionCodec {
     codec: PostcardCodec,
     admission: Arc<Mutex<Admission>>,
 }
 
-impl Admitting {
+impl AdmissionCodec {
     pub fn new(admission: Arc<Mutex<Admission>>) -> Self {
         Self { codec: PostcardCodec, admission }
     }
 }
 
-impl Codec<Peer> for Admitting {
-    type Error = Unread;
+impl Codec<Peer> for AdmissionCodec {
+    type Error = DecodeError;
 
-    fn encode_header(&mut self, header: &Header<Peer>, buf: impl BufMut) -> Result<(), Unread> {
+    fn encode_header(&mut self, header: &Header<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
         Ok(self.codec.encode_header(header, buf)?)
     }
 
-    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Peer>, Unread> {
+    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Peer>, DecodeError> {
         let header: Header<Peer> = self.codec.decode_header(buf)?;
         let mut admission = self.admission.lock();
         let node = header.src.node;
         if node != admission.sender {
-            return Err(Unread::Sender(node));
+            return Err(DecodeError::Sender(node));
         }
-        if admission.admit_sender(node) { Ok(header) } else { Err(Unread::Full(node)) }
+        if admission.admit_sender(node) { Ok(header) } else { Err(DecodeError::Full(node)) }
     }
 
-    fn encode_member(&mut self, member: &Member<Peer>, buf: impl BufMut) -> Result<(), Unread> {
+    fn encode_member(&mut self, member: &Member<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
         Ok(self.codec.encode_member(member, buf)?)
     }
 
-    fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Peer>, Unread> {
+    fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Peer>, DecodeError> {
         let member: Member<Peer> = self.codec.decode_member(buf)?;
         let mut admission = self.admission.lock();
         if admission.admit(member.id().node) {

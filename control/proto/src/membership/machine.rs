@@ -1,4 +1,5 @@
-//! The gossip protocol without I/O or clock: foca (SWIM) over sealed datagrams, its timers, and the members' records.
+//! The gossip protocol without I/O or clock: foca (SWIM) over sealed datagrams, its timers, and the members'
+//! records.
 //!
 //! The caller passes in the time, and polls for datagrams and events after each call.
 
@@ -17,7 +18,7 @@ use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 
-use super::admission::{Admission, Admitting, MAX_UNPROVEN};
+use super::admission::{Admission, AdmissionCodec, MAX_UNPROVEN};
 use super::peer::Peer;
 use super::{CheckedMember, Duplicate, Keyring, Liveness, MAX_MEMBERS, OpenError, Sealer};
 use crate::directory::{Announcement, MAX_HOT};
@@ -28,9 +29,9 @@ pub const MAX_PACKET_BYTES: usize = 1300;
 /// Maximum number of queued events. Further ones are dropped; anti-entropy recovers lost records.
 const MAX_WAITING: usize = 1024;
 /// Interval at which the admitted members are reconciled with foca's.
-const RECOUNT: Duration = Duration::from_secs(60);
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two reports of an unknown key.
-const WARN_AGAIN: Duration = Duration::from_secs(2);
+const WARNING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The configuration of gossip.
 #[derive(Debug)]
@@ -113,7 +114,7 @@ impl Invalidates for Key {
 struct Refused(String);
 
 /// Events from broadcasts that have not been polled yet.
-type Heard = Arc<Mutex<VecDeque<GossipEvent>>>;
+type EventQueue = Arc<Mutex<VecDeque<GossipEvent>>>;
 
 /// The newest broadcasts of each member.
 #[derive(Default)]
@@ -128,7 +129,7 @@ struct Items {
     cluster: [u8; 32],
     newest: Arc<Mutex<Newest>>,
     serial: u64,
-    heard: Heard,
+    received: EventQueue,
     admission: Arc<Mutex<Admission>>,
 }
 
@@ -172,7 +173,7 @@ impl BroadcastHandler<Peer> for Items {
         };
         // This node's own broadcasts cause no event.
         if sender.is_some() {
-            let mut events = self.heard.lock();
+            let mut events = self.received.lock();
             if events.len() < MAX_WAITING {
                 events.push_back(event);
             }
@@ -203,13 +204,13 @@ fn settings() -> foca::Config {
 
 /// The gossip of one node.
 pub struct Machine {
-    foca: Foca<Peer, Admitting, StdRng, Items>,
+    foca: Foca<Peer, AdmissionCodec, StdRng, Items>,
     runtime: AccumulatingRuntime<Peer>,
     sealer: Sealer,
     keyring: Arc<Mutex<Keyring>>,
     admission: Arc<Mutex<Admission>>,
     newest: Arc<Mutex<Newest>>,
-    heard: Heard,
+    received: EventQueue,
     events: VecDeque<GossipEvent>,
     blocked: HashSet<NodeId>,
     timers: BTreeMap<(Instant, u64), Timer<Peer>>,
@@ -229,15 +230,15 @@ impl Machine {
     pub fn new(options: GossipOptions, seed: [u8; 32]) -> Self {
         let me = Peer { node: options.node, generation: options.generation, address: options.advertised };
         let admission = Arc::new(Mutex::new(Admission::new(me.clone())));
-        let (events, newest) = (Heard::default(), Arc::<Mutex<Newest>>::default());
+        let (events, newest) = (EventQueue::default(), Arc::<Mutex<Newest>>::default());
         let items = Items {
             cluster: options.cluster,
             newest: Arc::clone(&newest),
             serial: 0,
-            heard: Arc::clone(&events),
+            received: Arc::clone(&events),
             admission: Arc::clone(&admission),
         };
-        let codec = Admitting::new(Arc::clone(&admission));
+        let codec = AdmissionCodec::new(Arc::clone(&admission));
         Self {
             foca: Foca::with_custom_broadcast(me, settings(), StdRng::from_seed(seed), codec, items),
             runtime: AccumulatingRuntime::new(),
@@ -245,7 +246,7 @@ impl Machine {
             keyring: options.keyring,
             admission,
             newest,
-            heard: events,
+            received: events,
             events: VecDeque::new(),
             blocked: HashSet::new(),
             timers: BTreeMap::new(),
@@ -265,7 +266,7 @@ impl Machine {
                 self.act(now, "a datagram", |foca, runtime| foca.handle_data(&plain, runtime));
             }
             Err(OpenError::Epoch(epoch)) => {
-                if self.warned.is_none_or(|at| now.saturating_duration_since(at) > WARN_AGAIN) {
+                if self.warned.is_none_or(|at| now.saturating_duration_since(at) > WARNING_INTERVAL) {
                     self.warned = Some(now);
                     tracing::debug!(epoch, "the gossip message uses an unknown key");
                     self.events.push_back(GossipEvent::UnknownEpoch);
@@ -284,7 +285,7 @@ impl Machine {
             let timer = entry.remove();
             self.act(now, "a timer", |foca, runtime| foca.handle_timer(timer, runtime));
         }
-        if self.counted.is_none_or(|at| now.saturating_duration_since(at) >= RECOUNT) {
+        if self.counted.is_none_or(|at| now.saturating_duration_since(at) >= RECOUNT_INTERVAL) {
             self.counted = Some(now);
             self.admission.lock().recount(self.foca.iter_membership_state().map(|member| member.id().node));
         }
@@ -308,7 +309,7 @@ impl Machine {
 
     /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<GossipEvent> {
-        self.events.pop_front().or_else(|| self.heard.lock().pop_front())
+        self.events.pop_front().or_else(|| self.received.lock().pop_front())
     }
 
     /// Announces this node to members at their last known addresses.
@@ -397,7 +398,7 @@ impl Machine {
         now: Instant,
         operation: &str,
         act: impl FnOnce(
-            &mut Foca<Peer, Admitting, StdRng, Items>,
+            &mut Foca<Peer, AdmissionCodec, StdRng, Items>,
             &mut AccumulatingRuntime<Peer>,
         ) -> Result<(), foca::Error>,
     ) {

@@ -1,4 +1,5 @@
-//! Membership: signed records of members, the gossip protocol that spreads them and detects failures, and the keys that protect it.
+//! Membership: signed records of members, the gossip protocol that spreads them and detects failures, and the
+//! keys that protect it.
 
 mod absent;
 mod admission;

@@ -60,7 +60,8 @@ impl MemberRecord {
         now_ms.saturating_sub(self.version) >= REFRESH_MS
     }
 
-    /// Whether the space in the `newer` record of `node` is worth a message to all `members`. A change of more than a sixteenth is.
+    /// Whether the space in the `newer` record of `node` is worth a message to all `members`. A change of
+    /// more than a sixteenth is.
     ///
     /// A gain of more than 1/1024 is announced too, because a copy may be waiting for space. Members use time
     /// slots for that, so that a cluster announces at most about one such gain each second, and each member

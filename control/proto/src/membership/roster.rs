@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use velo_object::NodeId;
 
-use super::absent::Horizon;
+use super::absent::Cutoff;
 use super::{CheckedMember, Liveness, MAX_MEMBERS, RosterEntry};
 use crate::signed::Signed;
 
@@ -15,7 +15,7 @@ pub struct Roster {
     entries: BTreeMap<NodeId, RosterEntry>,
     /// Liveness of nodes whose record has not arrived yet.
     early: HashMap<NodeId, Liveness>,
-    horizon: Horizon,
+    cutoff: Cutoff,
     changes: u64,
 }
 
@@ -69,7 +69,7 @@ impl Roster {
         is_active: impl Fn(&RosterEntry) -> bool,
         signers: &HashSet<NodeId>,
     ) -> Vec<NodeId> {
-        self.horizon = Horizon::new(self.iter(), now_ms, is_active, signers);
+        self.cutoff = Cutoff::new(self.iter(), now_ms, is_active, signers);
         let expired = self.iter().filter(|entry| !self.keeps(entry));
         let expired: Vec<NodeId> = expired.map(|entry| entry.member.node()).collect();
         expired.iter().for_each(|node| _ = self.remove(node));
@@ -79,7 +79,7 @@ impl Roster {
     }
 
     fn keeps(&self, entry: &RosterEntry) -> bool {
-        self.horizon.keeps(&entry.member.node(), entry.member.record.version)
+        self.cutoff.keeps(&entry.member.node(), entry.member.record.version)
     }
 
     /// Returns the members whose records are forwarded: all except those that will expire again.
@@ -150,7 +150,7 @@ impl Roster {
     }
 
     /// Returns the gossip addresses of the other members that are not alive, and whether none is alive.
-    fn unheard(&self, me: NodeId) -> (Vec<(NodeId, SocketAddr)>, bool) {
+    fn lost_members(&self, me: NodeId) -> (Vec<(NodeId, SocketAddr)>, bool) {
         let others = || self.iter().filter(|entry| entry.member.node() != me);
         let alone = !others().any(|entry| entry.liveness == Liveness::Alive);
         let lost = others()
@@ -173,7 +173,7 @@ impl Roster {
         };
         let to_send = self.passed_on().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
         let newer = theirs.iter().any(|(node, version)| {
-            self.horizon.keeps(node, *version)
+            self.cutoff.keeps(node, *version)
                 && self.get(node).is_none_or(|entry| entry.member.record.version < *version)
         });
         (to_send, newer)
@@ -204,7 +204,7 @@ impl Seeker {
     /// Returns the members to contact now. Call it once a second.
     pub fn tick(&mut self, roster: &Roster, me: NodeId) -> Vec<(NodeId, SocketAddr)> {
         self.ticks = self.ticks.wrapping_add(1);
-        let (lost, alone) = roster.unheard(me);
+        let (lost, alone) = roster.lost_members(me);
         if alone || self.ticks.is_multiple_of(30) { lost } else { Vec::new() }
     }
 }
@@ -294,7 +294,7 @@ mod tests {
     const LIFETIME_MS: u64 = RECORD_LIFETIME.as_millis() as u64;
 
     /// Members whose records have the versions from 1 to `count`.
-    fn crowd(count: usize) -> (Roster, Vec<CheckedMember>) {
+    fn roster_of(count: usize) -> (Roster, Vec<CheckedMember>) {
         let signer = signer();
         let member = |version: u64| {
             let record = record(version, version.is_multiple_of(2));
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn long_absent_members_expire_unless_needed_or_few() {
-        let (mut roster, members) = crowd(KEPT_ABSENT + 10);
+        let (mut roster, members) = roster_of(KEPT_ABSENT + 10);
         let mut holder = members[0].clone();
         (holder.record.version, holder.record.authority) = (2, true);
         roster.merge(&holder);
@@ -328,8 +328,8 @@ mod tests {
 
     #[test]
     fn an_expired_record_does_not_circulate_but_its_member_can_return() {
-        let (mut tidy, members) = crowd(KEPT_ABSENT + 1);
-        let (untidy, _) = crowd(KEPT_ABSENT + 1);
+        let (mut tidy, members) = roster_of(KEPT_ABSENT + 1);
+        let (untidy, _) = roster_of(KEPT_ABSENT + 1);
         let forget = |roster: &mut Roster| roster.forget_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());
         let (mut oldest, node) = (members[0].clone(), members[0].node());
         assert_eq!(forget(&mut tidy), [node]);

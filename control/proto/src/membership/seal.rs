@@ -85,8 +85,8 @@ impl Keyring {
         true
     }
 
-    /// Verifies that the authority has signed a key, and that the local revocation list (serial `revocation_serial`) is
-    /// recent enough for it.
+    /// Verifies that the authority has signed a key, and that the local revocation list (serial
+    /// `revocation_serial`) is recent enough for it.
     ///
     /// # Errors
     /// The reason for rejecting it.

@@ -1,16 +1,19 @@
-//! Names: signed and versioned records that every member holds. Each name has one writer. Time and keys are arguments.
+//! Names: signed and versioned records that every member holds. Each name has one writer. Time and keys are
+//! arguments.
 //!
-//! The node that creates a name writes it. Other nodes forward changes to it ([`Step::Forward`]) and answer reads themselves. Records are merged
-//! by a total order (see `record.rs`), so all members reach the same state, in whatever order and however often records arrive.
+//! The node that creates a name writes it. Other nodes forward changes to it ([`Step::Forward`]) and answer
+//! reads themselves. Records are merged by a total order (see `record.rs`), so all members reach the same
+//! state, in whatever order and however often records arrive.
 //!
 //! **Numbers.** Epochs, versions and times must not exceed [`highest_number`], which increases every
 //! millisecond. So every record can be superseded. The limit is above all clocks, because a record keeps its
 //! writer's times after a wrong clock is corrected.
 //!
-//! **Ownership.** Only records of members are accepted, but the order ignores who held a name before. Otherwise a member that missed a deletion or
-//! a revocation would reject what all others hold, and they would differ for ever. So a member can make itself the writer of a name. This is
-//! visible (the previous writer logs and counts it), has no advantage over asking the writer, and ends with its revocation, after which any member
-//! can take the name over.
+//! **Ownership.** Only records of members are accepted, but the order ignores who held a name before.
+//! Otherwise a member that missed a deletion or a revocation would reject what all others hold, and they
+//! would differ for ever. So a member can make itself the writer of a name. This is visible (the previous
+//! writer logs and counts it), has no advantage over asking the writer, and ends with its revocation, after
+//! which any member can take the name over.
 //!
 //! **Deleted names.** A deletion is a record too, a tombstone, which does not count towards [`MAX_REFS`].
 //! After [`TOMBSTONE_LIFE_MS`] it expires on all nodes except its writer ([`Refs::forgettable`]), and
@@ -43,14 +46,15 @@ pub const TOMBSTONE_LIFE_MS: u64 = 90 * 24 * 3600 * 1000;
 /// Maximum clock difference between two members: a day.
 pub const CLOCK_SKEW_MS: u64 = 24 * 3600 * 1000;
 
-/// The highest number that a record of another node may contain: the time in 1,000 years. The clock of Linux ends in the year 2262.
+/// The highest number that a record of another node may contain: the time in 1,000 years. The clock of Linux
+/// ends in the year 2262.
 pub fn highest_number(now_ms: u64) -> u64 {
     now_ms.saturating_add(1000 * 365 * 24 * 3600 * 1000)
 }
 
 /// Returns the epoch of a new name. It is constant within each period of [`TOMBSTONE_LIFE_MS`], and increases
 /// between them.
-fn first_life(now_ms: u64) -> u64 {
+fn initial_epoch(now_ms: u64) -> u64 {
     (now_ms - now_ms % TOMBSTONE_LIFE_MS).max(1)
 }
 
@@ -142,12 +146,12 @@ impl Held {
     }
 
     /// Returns whether this is an expired tombstone.
-    fn is_forgotten(&self, now_ms: u64) -> bool {
-        self.forgotten_at_ms().is_some_and(|at| at <= now_ms)
+    fn is_expired(&self, now_ms: u64) -> bool {
+        self.expires_at_ms().is_some_and(|at| at <= now_ms)
     }
 
     /// Returns the expiry time if this is a tombstone.
-    fn forgotten_at_ms(&self) -> Option<u64> {
+    fn expires_at_ms(&self) -> Option<u64> {
         (!self.is_live()).then(|| self.latest_ms().saturating_add(TOMBSTONE_LIFE_MS + 1))
     }
 
@@ -184,7 +188,7 @@ impl Held {
             let lost = lost?;
             let record = records.next().ok_or_else(|| "a record is missing".to_owned())?;
             let (record, signed) = record.map_err(|error| error.to_string())?;
-            Ok(Self { current: CheckedRef::of(record, signed, cluster)?, lost })
+            Ok(Self { current: CheckedRef::from_verified(record, signed, cluster)?, lost })
         });
         state.collect()
     }
@@ -207,29 +211,29 @@ pub enum Merged {
 #[derive(Debug)]
 pub struct Refs {
     cluster: [u8; 32],
-    held: BTreeMap<RefName, Entry>,
+    entries: BTreeMap<RefName, Entry>,
     /// Number of names that are not deleted.
     live: usize,
-    whole: Cell<Option<Whole>>,
+    cached_digest: Cell<Option<CachedDigest>>,
 }
 
 /// The state of a name with its cached hash, which members compare every few seconds.
 #[derive(Debug)]
 struct Entry {
-    held: Held,
+    state: Held,
     digest: [u8; 32],
 }
 
 impl Entry {
     fn summary(&self) -> RefDigest {
         let digest = self.digest[..16].try_into().expect("16 of 32 bytes");
-        RefDigest { name: self.held.current.record.name.clone(), digest }
+        RefDigest { name: self.state.current.record.name.clone(), digest }
     }
 }
 
 /// The cached hash of all records. It is valid only for a period, because tombstones expire.
 #[derive(Debug, Clone, Copy)]
-struct Whole {
+struct CachedDigest {
     digest: [u8; 32],
     from_ms: u64,
     until_ms: u64,
@@ -247,16 +251,16 @@ pub struct RefDigest {
 impl Refs {
     /// Creates an empty table.
     pub fn new(cluster: [u8; 32]) -> Self {
-        Self { cluster, held: BTreeMap::new(), live: 0, whole: Cell::new(None) }
+        Self { cluster, entries: BTreeMap::new(), live: 0, cached_digest: Cell::new(None) }
     }
 
     /// Inserts a stored state without merging.
     pub fn restore(&mut self, state: Held) {
         self.live += usize::from(state.is_live());
-        let entry = Entry { digest: state.current.signed.digest(), held: state };
-        let before = self.held.insert(entry.held.current.record.name.clone(), entry);
-        self.live -= before.map_or(0, |before| usize::from(before.held.is_live()));
-        self.whole.set(None);
+        let entry = Entry { digest: state.current.signed.digest(), state };
+        let before = self.entries.insert(entry.state.current.record.name.clone(), entry);
+        self.live -= before.map_or(0, |before| usize::from(before.state.is_live()));
+        self.cached_digest.set(None);
     }
 
     /// Returns the tombstones that this node may remove. Those written by `own` stay, unless there are too
@@ -268,7 +272,7 @@ impl Refs {
         deleted.sort_by_key(|state| (state.latest_ms() <= latest_ms, state.latest_ms()));
         let beyond = deleted.len().saturating_sub(MAX_TOMBSTONES);
         let expired = deleted.iter().enumerate().filter(|(at, state)| {
-            *at < beyond || (state.is_forgotten(now_ms) && state.current.writer() != own)
+            *at < beyond || (state.is_expired(now_ms) && state.current.writer() != own)
         });
         expired.map(|(_, state)| state.current.record.name.clone()).collect()
     }
@@ -276,8 +280,8 @@ impl Refs {
     /// Removes a tombstone.
     pub fn forget(&mut self, name: &RefName) {
         if self.get(name).is_some_and(|state| !state.is_live()) {
-            self.held.remove(name);
-            self.whole.set(None);
+            self.entries.remove(name);
+            self.cached_digest.set(None);
         }
     }
 
@@ -292,17 +296,17 @@ impl Refs {
     }
 
     fn all(&self) -> impl Iterator<Item = &Held> {
-        self.held.values().map(|entry| &entry.held)
+        self.entries.values().map(|entry| &entry.state)
     }
 
     /// Returns whether there are too many tombstones.
     pub fn is_crowded(&self) -> bool {
-        self.held.len() - self.live > MAX_TOMBSTONES
+        self.entries.len() - self.live > MAX_TOMBSTONES
     }
 
     /// Returns the state of a name, even if it is deleted.
     pub fn get(&self, name: &RefName) -> Option<&Held> {
-        self.held.get(name).map(|entry| &entry.held)
+        self.entries.get(name).map(|entry| &entry.state)
     }
 
     /// Returns the state of a name, unless it is deleted.
@@ -319,8 +323,8 @@ impl Refs {
     pub fn beginning_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Held> {
         // `0` is the first character that a part of a name may begin with.
         let first = format!("{prefix}0").parse::<RefName>().ok();
-        let state = first.map(|first| self.held.range(first..)).into_iter().flatten();
-        let state = state.map(|(_, entry)| &entry.held);
+        let state = first.map(|first| self.entries.range(first..)).into_iter().flatten();
+        let state = state.map(|(_, entry)| &entry.state);
         state
             .take_while(move |state| state.current.record.name.as_str().starts_with(prefix))
             .filter(|state| state.is_live())
@@ -372,9 +376,9 @@ impl Refs {
             }
             Some(state) => {
                 let next = state.current.record.life.checked_add(1).ok_or_else(exhausted)?;
-                (next.max(first_life(now_ms)), now_ms)
+                (next.max(initial_epoch(now_ms)), now_ms)
             }
-            None => (first_life(now_ms), now_ms),
+            None => (initial_epoch(now_ms), now_ms),
         };
         let record = RefRecord { cluster: self.cluster, name: name.clone(), life: epoch, created_ms, values };
         let signed = signer.sign(&record);
@@ -394,7 +398,7 @@ impl Refs {
         }
         let Some(state) = known else {
             let state = Held { current: new.clone(), lost: None };
-            if state.is_forgotten(now_ms) || (!state.is_live() && self.is_crowded()) {
+            if state.is_expired(now_ms) || (!state.is_live() && self.is_crowded()) {
                 return (Merged::Known, None);
             }
             return (Merged::New, Some(state));
@@ -430,15 +434,15 @@ impl Refs {
 
     /// Returns a hash of all records except expired tombstones.
     pub fn digest(&self, now_ms: u64) -> [u8; 32] {
-        if let Some(cached) = self.whole.get()
+        if let Some(cached) = self.cached_digest.get()
             && (cached.from_ms..cached.until_ms).contains(&now_ms)
         {
             return cached.digest;
         }
         let (mut from_ms, mut until_ms) = (0, u64::MAX);
-        let mut digests = Vec::with_capacity(self.held.len() * 32);
-        for entry in self.held.values() {
-            match entry.held.forgotten_at_ms() {
+        let mut digests = Vec::with_capacity(self.entries.len() * 32);
+        for entry in self.entries.values() {
+            match entry.state.expires_at_ms() {
                 Some(at) if at <= now_ms => from_ms = at.max(from_ms),
                 expiry => {
                     until_ms = expiry.unwrap_or(u64::MAX).min(until_ms);
@@ -447,13 +451,13 @@ impl Refs {
             }
         }
         let digest = *blake3::hash(&digests).as_bytes();
-        self.whole.set(Some(Whole { digest, from_ms, until_ms }));
+        self.cached_digest.set(Some(CachedDigest { digest, from_ms, until_ms }));
         digest
     }
 
     /// Up to `limit` digests after a name, in order.
     pub fn page(&self, after: Option<&RefName>, limit: usize, now_ms: u64) -> Vec<RefDigest> {
-        let known = self.between(after, None).filter(|entry| !entry.held.is_forgotten(now_ms));
+        let known = self.between(after, None).filter(|entry| !entry.state.is_expired(now_ms));
         known.take(limit).map(Entry::summary).collect()
     }
 
@@ -472,17 +476,17 @@ impl Refs {
         let until = if last { None } else { page.last().map(|d| &d.name) };
         let to_send = self
             .between(after, until)
-            .filter(|entry| match theirs.get(&entry.held.current.record.name) {
+            .filter(|entry| match theirs.get(&entry.state.current.record.name) {
                 Some(digest) => digest[..] != entry.digest[..16],
-                None => !entry.held.is_forgotten(now_ms),
+                None => !entry.state.is_expired(now_ms),
             })
-            .map(|entry| entry.held.current.signed.clone())
+            .map(|entry| entry.state.current.signed.clone())
             .take(max)
             .collect();
         let want = page
             .iter()
             .filter(|theirs| {
-                self.held.get(&theirs.name).is_none_or(|entry| entry.digest[..16] != theirs.digest)
+                self.entries.get(&theirs.name).is_none_or(|entry| entry.digest[..16] != theirs.digest)
             })
             .map(|theirs| theirs.name.clone())
             .collect();
@@ -498,7 +502,7 @@ impl Refs {
         let from = after.map_or(Unbounded, Excluded);
         let empty = matches!((after, until), (Some(after), Some(until)) if until <= after);
         let to = until.map_or(Unbounded, Included);
-        (!empty).then(|| self.held.range((from, to)).map(|(_, entry)| entry)).into_iter().flatten()
+        (!empty).then(|| self.entries.range((from, to)).map(|(_, entry)| entry)).into_iter().flatten()
     }
 }
 

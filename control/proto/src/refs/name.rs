@@ -10,13 +10,14 @@ pub const MAX_NAME_BYTES: usize = 200;
 
 /// An invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{name}` is not a name: {why}")]
+#[error("`{name}` is not a name: {reason}")]
 pub struct NameError {
     name: String,
-    why: &'static str,
+    reason: &'static str,
 }
 
-/// A valid name: parts of `a-z A-Z 0-9 . _ -` between slashes, each beginning with a letter or a digit, and at most one `:tag` at the end.
+/// A valid name: parts of `a-z A-Z 0-9 . _ -` between slashes, each beginning with a letter or a digit, and
+/// at most one `:tag` at the end.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RefName(String);
@@ -45,7 +46,7 @@ impl TryFrom<String> for RefName {
     fn try_from(name: String) -> Result<Self, NameError> {
         match fault(&name) {
             None => Ok(Self(name)),
-            Some(reason) => Err(NameError { name: name.chars().take(MAX_NAME_BYTES).collect(), why: reason }),
+            Some(reason) => Err(NameError { name: name.chars().take(MAX_NAME_BYTES).collect(), reason }),
         }
     }
 }

@@ -60,7 +60,7 @@ impl CheckedRef {
     /// The reason for rejecting it.
     pub fn check(signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let record = signed.open().map_err(|error| error.to_string())?;
-        Self::of(record, signed, cluster)
+        Self::from_verified(record, signed, cluster)
     }
 
     /// Checks several records, with batch verification of their signatures.
@@ -68,13 +68,17 @@ impl CheckedRef {
         let opened = signed::recall(signed.into_iter().map(|signed| (signed, false)).collect());
         let check = |opened: Result<_, signed::SignatureError>| {
             let (record, signed) = opened.map_err(|error| error.to_string())?;
-            Self::of(record, signed, cluster)
+            Self::from_verified(record, signed, cluster)
         };
         opened.into_iter().map(check).collect()
     }
 
     /// Validates a record whose signature has been verified.
-    pub(super) fn of(record: RefRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
+    pub(super) fn from_verified(
+        record: RefRecord,
+        signed: Signed,
+        cluster: &[u8; 32],
+    ) -> Result<Self, String> {
         if signed.body_bytes() > MAX_RECORD_BYTES {
             return Err("the name record is too long".to_owned());
         }
@@ -117,7 +121,8 @@ impl CheckedRef {
         self.value().id
     }
 
-    /// Greater wins. A total order, so that all nodes that have seen the same records keep the same one, whatever came first.
+    /// Greater wins. A total order, so that all nodes that have seen the same records keep the same one,
+    /// whatever came first.
     fn rank(&self) -> impl Ord + use<> {
         let record = &self.record;
         (

@@ -119,7 +119,7 @@ fn implausibly_high_numbers_are_rejected() {
     let good = RefRecord {
         cluster: [0; 32],
         name: "x".parse().expect("a name"),
-        life: first_life(now),
+        life: initial_epoch(now),
         created_ms: now,
         values: vec![Value { id: Some(id(1)), version: 1, written_ms: now }],
     };
@@ -154,7 +154,7 @@ fn implausibly_high_numbers_are_rejected() {
 }
 
 /// Returns a full table of live names or of tombstones.
-fn crowd(id: Option<ObjectId>, written_ms: u64) -> Refs {
+fn full_table(id: Option<ObjectId>, written_ms: u64) -> Refs {
     let mut refs = Refs::new([0; 32]);
     let mut record = RefRecord {
         cluster: [0; 32],
@@ -175,7 +175,7 @@ fn crowd(id: Option<ObjectId>, written_ms: u64) -> Refs {
 #[test]
 fn tombstones_do_not_count_against_the_limit() {
     let [a, b, _] = &*SIGNERS;
-    let mut full = crowd(Some(id(1)), 1);
+    let mut full = full_table(Some(id(1)), 1);
     let one_more = change("one-more", Some(id(2)), None);
     assert_eq!(full.change(&one_more, a, 2, |_| false), Err(RefError::Full));
     let mut other = Refs::new([0; 32]);
@@ -185,7 +185,7 @@ fn tombstones_do_not_count_against_the_limit() {
     write(&mut full, &one_more, a, 4);
     assert_eq!(full.change(&change("many/7", Some(id(3)), None), a, 5, |_| false), Err(RefError::Full));
 
-    let mut deleted = crowd(None, 1);
+    let mut deleted = full_table(None, 1);
     write(&mut deleted, &one_more, a, 2);
     write(&mut deleted, &change("one-more", None, None), a, 3);
     assert!(deleted.is_crowded() && deleted.forgettable(a.public(), 4).len() == 1, "the oldest goes");
@@ -252,7 +252,8 @@ fn exchange(from: &Refs, to: &Refs, page: usize) -> (Vec<Signed>, Vec<Signed>) {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
-    /// Three nodes change three names in any order, with some records lost; pages of any size then bring all to the same state.
+    /// Three nodes change three names in any order, with some records lost; pages of any size then bring all
+    /// to the same state.
     #[test]
     fn members_converge(
         steps in proptest::collection::vec((0usize..3, 0u8..3, proptest::option::of(0u8..4), 0u64..4, any::<u8>()), 1..40),
@@ -288,7 +289,7 @@ proptest! {
 }
 
 /// Makes a change at the writer, and merges it at another member whose clock says `reader_ms`.
-fn pass_on(
+fn replicate(
     (writer, reader): (&mut Refs, &mut Refs),
     id: Option<ObjectId>,
     (writer_ms, reader_ms): (u64, u64),
@@ -308,14 +309,14 @@ fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
     let (day, now) = (CLOCK_SKEW_MS, 1_800_000_000_000);
     for wrong_ms in [now + 2 * day, now + 400 * day, now + 80_000 * day, now - 2 * day, 1] {
         let (mut writer, mut reader) = (Refs::new([0; 32]), Refs::new([0; 32]));
-        pass_on((&mut writer, &mut reader), Some(id(1)), (wrong_ms, now));
-        pass_on((&mut writer, &mut reader), Some(id(2)), (now, now));
-        pass_on((&mut writer, &mut reader), Some(id(3)), (now, wrong_ms));
-        pass_on((&mut writer, &mut reader), None, (now, now));
+        replicate((&mut writer, &mut reader), Some(id(1)), (wrong_ms, now));
+        replicate((&mut writer, &mut reader), Some(id(2)), (now, now));
+        replicate((&mut writer, &mut reader), Some(id(3)), (now, wrong_ms));
+        replicate((&mut writer, &mut reader), None, (now, now));
         // The tombstone may expire only when a new name would win against it.
         let epoch = reader.all().next().expect("the tombstone").current.record.life;
         let days = (0..).map(|days| now + days * day);
         let mut expiry = days.filter(|at| !reader.forgettable(SIGNERS[1].public(), *at).is_empty());
-        assert!(first_life(expiry.next().expect("some day")) > epoch, "{wrong_ms}");
+        assert!(initial_epoch(expiry.next().expect("some day")) > epoch, "{wrong_ms}");
     }
 }

@@ -10,50 +10,57 @@ use velo_object::NodeId;
 /// liveness must be known.
 pub const STARTING: Duration = Duration::from_secs(90);
 /// Time until the content of a new member is known everywhere.
-const ARRIVING: Duration = Duration::from_secs(30);
+const JOIN_GRACE: Duration = Duration::from_secs(30);
 
 /// The deadlines that follow from recent membership changes.
 #[derive(Debug)]
-pub(super) struct Calm {
+pub(super) struct GracePeriod {
     /// The grace period for a dead member. No other one is longer.
-    patience: Duration,
+    repair_delay: Duration,
     /// Deadline for new members to announce their copies.
-    arrived_at: Instant,
+    join_deadline: Instant,
     /// The deadline of each departed member.
-    away: BTreeMap<NodeId, Instant>,
+    departed: BTreeMap<NodeId, Instant>,
     /// The latest of these times.
-    at: Instant,
+    deadline: Instant,
     started: Instant,
     /// Deadline for members that may have departed before this node started.
-    absent_at: Instant,
+    absent_deadline: Instant,
 }
 
-impl Calm {
+impl GracePeriod {
     pub(super) fn new(now: Instant, timeout: Duration) -> Self {
         let at = now + STARTING.min(timeout);
-        Self { patience: timeout, arrived_at: at, away: BTreeMap::new(), at, started: now, absent_at: now }
+        Self {
+            repair_delay: timeout,
+            join_deadline: at,
+            departed: BTreeMap::new(),
+            deadline: at,
+            started: now,
+            absent_deadline: now,
+        }
     }
 
     /// Handles a change of the live members.
     pub(super) fn handle_change(&mut self, now: Instant, before: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) {
         if !live.is_subset(before) {
-            self.arrived_at = self.arrived_at.max(now + ARRIVING.min(self.patience));
+            self.join_deadline = self.join_deadline.max(now + JOIN_GRACE.min(self.repair_delay));
         }
-        self.away.extend(before.difference(live).map(|node| (*node, now + self.patience)));
-        self.away.retain(|node, until| now < *until && !live.contains(node));
-        self.at = self.away.values().copied().fold(self.arrived_at, Instant::max);
+        self.departed.extend(before.difference(live).map(|node| (*node, now + self.repair_delay)));
+        self.departed.retain(|node, until| now < *until && !live.contains(node));
+        self.deadline = self.departed.values().copied().fold(self.join_deadline, Instant::max);
     }
 
     /// The shortest time for which one of the absent members may have been gone. None: no member is absent.
     pub(super) fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
-        let left = gone_for.map_or(Duration::ZERO, |gone_for| self.patience.saturating_sub(gone_for));
+        let left = gone_for.map_or(Duration::ZERO, |gone_for| self.repair_delay.saturating_sub(gone_for));
         // Departures after this node's start are handled by `handle_change`.
-        self.absent_at = (now + left).min(self.started + self.patience);
+        self.absent_deadline = (now + left).min(self.started + self.repair_delay);
     }
 
     /// Returns whether all deadlines have passed.
-    pub(super) fn has_come(&self, now: Instant) -> bool {
-        now >= self.at.max(self.absent_at)
+    pub(super) fn has_elapsed(&self, now: Instant) -> bool {
+        now >= self.deadline.max(self.absent_deadline)
     }
 }
 
@@ -66,7 +73,7 @@ mod tests {
         let members = |numbers: &[u8]| numbers.iter().map(|n| NodeId::from_bytes([*n; 32])).collect();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut grace = Calm::new(start, Duration::from_secs(300));
+        let mut grace = GracePeriod::new(start, Duration::from_secs(300));
         let mut before = BTreeSet::new();
         for (now, live, ends) in [
             (0, &[1, 2, 3][..], 90),
@@ -79,7 +86,7 @@ mod tests {
         ] {
             let live = members(live);
             grace.handle_change(at(now), &before, &live);
-            assert!(!grace.has_come(at(ends - 1)) && grace.has_come(at(ends)), "after {now} s");
+            assert!(!grace.has_elapsed(at(ends - 1)) && grace.has_elapsed(at(ends)), "after {now} s");
             before = live;
         }
     }
@@ -88,10 +95,10 @@ mod tests {
     fn a_member_that_went_before_the_start_is_waited_for() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut grace = Calm::new(start, Duration::from_secs(3600));
+        let mut grace = GracePeriod::new(start, Duration::from_secs(3600));
         for (gone_for, ends) in [(Some(610), 3000), (Some(0), 3600), (Some(4000), 90), (None, 90)] {
             grace.handle_absent(at(10), gone_for.map(Duration::from_secs));
-            assert!(!grace.has_come(at(ends - 1)) && grace.has_come(at(ends)), "{gone_for:?}");
+            assert!(!grace.has_elapsed(at(ends - 1)) && grace.has_elapsed(at(ends)), "{gone_for:?}");
         }
     }
 }

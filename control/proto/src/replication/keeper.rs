@@ -1,4 +1,5 @@
-//! The copies that policies require on this member. They are fetched a few at a time and then pinned. This module has no I/O and no clock.
+//! The copies that policies require on this member. They are fetched a few at a time and then pinned. This
+//! module has no I/O and no clock.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ pub const AT_ONCE: usize = 2;
 /// Maximum number of copies that a member keeps for policies.
 const MAX_KEPT: usize = 100_000;
 /// Delay after a failed fetch.
-const AGAIN: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -35,30 +36,30 @@ pub struct Whole {
 /// The copies that one member keeps for policies.
 #[derive(Debug, Default)]
 pub struct Keeper {
-    held: BTreeMap<ObjectId, Stage>,
+    copies: BTreeMap<ObjectId, Stage>,
     /// Only of ids in `held`.
-    whole: HashMap<ObjectId, Whole>,
+    verified: HashMap<ObjectId, Whole>,
 }
 
 impl Keeper {
     /// Restores a copy that was pinned before the start.
     pub fn restore(&mut self, id: ObjectId) {
-        self.held.insert(id, Stage::Kept);
+        self.copies.insert(id, Stage::Kept);
     }
 
     /// Schedules a copy. Returns false if it is known already or the limit is reached.
     pub fn keep(&mut self, now: Instant, id: ObjectId) -> bool {
-        let new = !self.held.contains_key(&id) && self.held.len() < MAX_KEPT;
+        let new = !self.copies.contains_key(&id) && self.copies.len() < MAX_KEPT;
         if new {
-            self.held.insert(id, Stage::Waiting(now));
+            self.copies.insert(id, Stage::Waiting(now));
         }
         new
     }
 
     /// Releases a copy. Returns whether it was known.
     pub fn release(&mut self, id: &ObjectId) -> bool {
-        self.whole.remove(id);
-        self.held.remove(id).is_some()
+        self.verified.remove(id);
+        self.copies.remove(id).is_some()
     }
 
     /// Releases the copies that no policy asks for any more, and returns them.
@@ -70,55 +71,55 @@ impl Keeper {
 
     /// Remembers the last check of a copy until the copy is released. None: it is incomplete or not pinned.
     pub fn set_whole(&mut self, id: ObjectId, verified: Option<Whole>) {
-        match verified.filter(|_| self.held.contains_key(&id)) {
-            Some(verified) => self.whole.insert(id, verified),
-            None => self.whole.remove(&id),
+        match verified.filter(|_| self.copies.contains_key(&id)) {
+            Some(verified) => self.verified.insert(id, verified),
+            None => self.verified.remove(&id),
         };
     }
 
     /// The last check of a copy, if it was complete.
-    pub fn whole(&self, id: &ObjectId) -> Option<Whole> {
-        self.whole.get(id).copied()
+    pub fn verified(&self, id: &ObjectId) -> Option<Whole> {
+        self.verified.get(id).copied()
     }
 
     /// Returns the next content to fetch and pin. Report the outcome to [`Keeper::handle_done`].
     pub fn poll_fetch(&mut self, now: Instant) -> Option<ObjectId> {
-        if self.held.values().filter(|stage| **stage == Stage::Fetching).count() >= AT_ONCE {
+        if self.copies.values().filter(|stage| **stage == Stage::Fetching).count() >= AT_ONCE {
             return None;
         }
         let due = |stage: &Stage| matches!(stage, Stage::Waiting(at) | Stage::Failed(at) if *at <= now);
-        let (id, stage) = self.held.iter_mut().find(|(_, stage)| due(stage))?;
+        let (id, stage) = self.copies.iter_mut().find(|(_, stage)| due(stage))?;
         *stage = Stage::Fetching;
         Some(*id)
     }
 
     /// Handles the outcome of a fetch. Returns whether the copy is still required.
     pub fn handle_done(&mut self, now: Instant, id: &ObjectId, done: bool) -> bool {
-        let Some(stage) = self.held.get_mut(id) else { return false };
-        *stage = if done { Stage::Kept } else { Stage::Failed(now + AGAIN) };
+        let Some(stage) = self.copies.get_mut(id) else { return false };
+        *stage = if done { Stage::Kept } else { Stage::Failed(now + RETRY_DELAY) };
         true
     }
 
     /// Schedules another fetch of a copy that is no longer complete or pinned.
     pub fn lost(&mut self, now: Instant, id: &ObjectId) {
-        if let Some(stage) = self.held.get_mut(id).filter(|stage| **stage == Stage::Kept) {
+        if let Some(stage) = self.copies.get_mut(id).filter(|stage| **stage == Stage::Kept) {
             *stage = Stage::Waiting(now);
         }
     }
 
     /// Returns whether a copy is complete and pinned, or `None` if it is not required.
     pub fn is_kept(&self, id: &ObjectId) -> Option<bool> {
-        self.held.get(id).map(|stage| *stage == Stage::Kept)
+        self.copies.get(id).map(|stage| *stage == Stage::Kept)
     }
 
     /// Returns whether the last fetch of a copy failed.
     pub fn is_failing(&self, id: &ObjectId) -> bool {
-        matches!(self.held.get(id), Some(Stage::Failed(_)))
+        matches!(self.copies.get(id), Some(Stage::Failed(_)))
     }
 
     /// Returns all required copies.
     pub fn ids(&self) -> impl Iterator<Item = &ObjectId> {
-        self.held.keys()
+        self.copies.keys()
     }
 }
 
@@ -143,7 +144,7 @@ mod tests {
         assert!(keeper.release(&third) && !keeper.handle_done(now, &third, true), "no longer wanted");
         assert!(keeper.handle_done(now, &fourth, true));
         assert_eq!(keeper.poll_fetch(now), None);
-        assert_eq!(keeper.poll_fetch(now + AGAIN), Some(second));
+        assert_eq!(keeper.poll_fetch(now + RETRY_DELAY), Some(second));
         keeper.lost(now, &first);
         assert_eq!(keeper.poll_fetch(now), Some(first));
     }
@@ -154,10 +155,10 @@ mod tests {
         let (mut keeper, verified) = (Keeper::default(), Some(Whole { losses: 0, bytes: 1 }));
         keeper.restore(id);
         keeper.set_whole(id, verified);
-        assert_eq!(keeper.whole(&id), verified);
+        assert_eq!(keeper.verified(&id), verified);
         assert_eq!(keeper.release_unwanted(&Policies::default()), [id]);
-        assert_eq!(keeper.whole(&id), None);
+        assert_eq!(keeper.verified(&id), None);
         keeper.set_whole(id, verified);
-        assert_eq!(keeper.whole(&id), None, "the check ended after the release");
+        assert_eq!(keeper.verified(&id), None, "the check ended after the release");
     }
 }

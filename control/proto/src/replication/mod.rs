@@ -1,7 +1,8 @@
 //! Replication: keeps as many copies of content as a policy requires, in the zones that it names.
 //!
-//! All members know all policies ([`Policies`]). For each policy, rendezvous hashing chooses one live member that enforces it ([`Reconciler`]).
-//! That member decides who keeps a copy ([`place`]), and those members fetch and pin it ([`Keeper`]).
+//! All members know all policies ([`Policies`]). For each policy, rendezvous hashing chooses one live member
+//! that enforces it ([`Reconciler`]). That member decides who keeps a copy ([`place`]), and those members
+//! fetch and pin it ([`Keeper`]).
 //!
 //! **Architecture invariant:** a copy that a policy requires has its own pin, so callers can neither unpin
 //! nor remove it. It is released only after all remaining copies were confirmed in the same round, or when

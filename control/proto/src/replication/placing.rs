@@ -1,5 +1,5 @@
-//! Chooses the members that keep a copy, from the policy, the live members and the existing copies. Existing copies stay where they are if
-//! possible.
+//! Chooses the members that keep a copy, from the policy, the live members and the existing copies. Existing
+//! copies stay where they are if possible.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -98,7 +98,7 @@ mod tests {
     }
 
     /// Three in each of the zones a, b and c: 0 to 2, 3 to 5, 6 to 8.
-    fn places() -> Vec<Candidate> {
+    fn candidates() -> Vec<Candidate> {
         let candidate = |n: u8| Candidate {
             node: node(n),
             zone: ["a", "b", "c"][usize::from(n / 3)].to_owned(),
@@ -124,28 +124,28 @@ mod tests {
 
     #[test]
     fn new_copies_are_spread_and_old_ones_stay() {
-        assert_eq!(zones(&of(&wanted(3, &[]), &places(), &[])), [0, 1, 2]);
+        assert_eq!(zones(&of(&wanted(3, &[]), &candidates(), &[])), [0, 1, 2]);
         assert_eq!(
-            zones(&of(&wanted(4, &[("b", 2)]), &places(), &[])).iter().filter(|zone| **zone == 1).count(),
+            zones(&of(&wanted(4, &[("b", 2)]), &candidates(), &[])).iter().filter(|zone| **zone == 1).count(),
             2
         );
         let existing = [(0, Copy::Kept), (1, Copy::Kept), (2, Copy::Kept)];
-        let placing = of(&wanted(3, &[]), &places(), &existing);
+        let placing = of(&wanted(3, &[]), &candidates(), &existing);
         assert_eq!(zones(&placing), [0, 0, 0], "nothing is moved for the sake of order");
         // The surplus copy is one that shares its zone.
         let existing = [(0, Copy::Kept), (1, Copy::Kept), (3, Copy::Kept), (8, Copy::Kept)];
-        assert_eq!(zones(&of(&wanted(3, &[]), &places(), &existing)), [0, 1, 2]);
+        assert_eq!(zones(&of(&wanted(3, &[]), &candidates(), &existing)), [0, 1, 2]);
         // A complete copy is preferred to one that is being fetched.
         let existing = [(0, Copy::Moving), (1, Copy::Complete)];
-        assert_eq!(of(&wanted(1, &[]), &places(), &existing).chosen, [node(1)]);
+        assert_eq!(of(&wanted(1, &[]), &candidates(), &existing).chosen, [node(1)]);
     }
 
     #[test]
     fn unplaced_copies_are_reported() {
         let each = wanted(3, &[("a", 1), ("b", 1), ("c", 1)]);
-        let placing = of(&each, &places()[..6], &[]);
+        let placing = of(&each, &candidates()[..6], &[]);
         assert_eq!((placing.chosen.len(), placing.lacking), (2, BTreeMap::from([(Some("c".to_owned()), 1)])));
-        let mut full = places();
+        let mut full = candidates();
         full.iter_mut().for_each(|candidate| candidate.free_bytes = 4);
         let placing = of(&wanted(3, &[]), &full, &[(4, Copy::Kept)]);
         assert_eq!((placing.chosen, placing.lacking), (vec![node(4)], BTreeMap::from([(None, 2)])));

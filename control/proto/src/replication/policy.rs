@@ -1,7 +1,8 @@
-//! Policies: how many copies of some content there must be, and in which zones. Each is signed by the member that set it, and all members hold all
-//! policies.
+//! Policies: how many copies of some content there must be, and in which zones. Each is signed by the member
+//! that set it, and all members hold all policies.
 //!
-//! Any member can set a policy, and the newest one wins. A removed policy is remembered as long as a deleted name, so that all members remove it.
+//! Any member can set a policy, and the newest one wins. A removed policy is remembered as long as a deleted
+//! name, so that all members remove it.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -75,7 +76,8 @@ pub struct PolicyRecord {
     pub cluster: [u8; 32],
     /// The content to keep.
     pub id: ObjectId,
-    /// Increases with every change: milliseconds since the Unix epoch, but never less than one more than before.
+    /// Increases with every change: milliseconds since the Unix epoch, but never less than one more than
+    /// before.
     pub version: u64,
     /// The requirement, or `None` if the policy is removed.
     pub wanted: Option<Wanted>,
@@ -138,12 +140,12 @@ impl Policy {
         (self.record.version, self.signed.digest())
     }
 
-    fn is_forgotten(&self, now_ms: u64) -> bool {
-        self.forgotten_at_ms().is_some_and(|at| at <= now_ms)
+    fn is_expired(&self, now_ms: u64) -> bool {
+        self.expires_at_ms().is_some_and(|at| at <= now_ms)
     }
 
     /// Returns the expiry time if this is a tombstone.
-    fn forgotten_at_ms(&self) -> Option<u64> {
+    fn expires_at_ms(&self) -> Option<u64> {
         let version = self.record.version;
         self.record.wanted.is_none().then(|| version.saturating_add(TOMBSTONE_LIFE_MS + 1))
     }
@@ -152,14 +154,14 @@ impl Policy {
 /// All policies that this node knows, partitioned for anti-entropy.
 #[derive(Debug)]
 pub struct Policies {
-    parts: Vec<Part>,
+    parts: Vec<Partition>,
     count: usize,
     changes: u64,
 }
 
 /// The policies whose ids have the same first byte.
 #[derive(Debug, Default)]
-struct Part {
+struct Partition {
     all: BTreeMap<ObjectId, Policy>,
     known: Cell<Option<Digest>>,
 }
@@ -172,7 +174,7 @@ struct Digest {
     until_ms: u64,
 }
 
-impl Part {
+impl Partition {
     fn digest(&self, now_ms: u64) -> [u8; 8] {
         if let Some(known) = self.known.get()
             && (known.from_ms..known.until_ms).contains(&now_ms)
@@ -181,7 +183,7 @@ impl Part {
         }
         let mut found = Digest { digest: [0; 8], from_ms: 0, until_ms: u64::MAX };
         for policy in self.all.values() {
-            match policy.forgotten_at_ms() {
+            match policy.expires_at_ms() {
                 Some(at) if at <= now_ms => found.from_ms = at.max(found.from_ms),
                 expiry => {
                     found.until_ms = expiry.unwrap_or(u64::MAX).min(found.until_ms);
@@ -200,7 +202,7 @@ impl Part {
 
 impl Default for Policies {
     fn default() -> Self {
-        let parts = std::iter::repeat_with(Part::default).take(PARTS).collect();
+        let parts = std::iter::repeat_with(Partition::default).take(PARTS).collect();
         Self { parts, count: 0, changes: 0 }
     }
 }
@@ -243,17 +245,17 @@ impl Policies {
         let known = self.known(&policy.record.id);
         // A removal may look old because the clock of its writer is behind.
         let is_needed =
-            known.is_some_and(|known| known.record.wanted.is_some()) || !self.can_forget(policy, now_ms);
+            known.is_some_and(|known| known.record.wanted.is_some()) || !self.can_expire(policy, now_ms);
         let in_time = policy.record.version <= highest_number(now_ms) && is_needed;
         let has_capacity = known.is_some() || self.room() > 0;
         in_time && has_capacity && known.is_none_or(|known| policy.rank() > known.rank())
     }
 
-    /// Whether this is a removal that need not be remembered. Removals from the future are kept only while half of the table is free.
-    /// Otherwise they could fill it for ever.
-    fn can_forget(&self, policy: &Policy, now_ms: u64) -> bool {
+    /// Whether this is a removal that need not be remembered. Removals from the future are kept only while
+    /// half of the table is free. Otherwise they could fill it for ever.
+    fn can_expire(&self, policy: &Policy, now_ms: u64) -> bool {
         let is_ahead = policy.record.version > now_ms.saturating_add(CLOCK_SKEW_MS);
-        policy.is_forgotten(now_ms)
+        policy.is_expired(now_ms)
             || policy.record.wanted.is_none() && is_ahead && self.room() < MAX_POLICIES / 2
     }
 
@@ -301,7 +303,7 @@ impl Policies {
     pub fn forget(&mut self, now_ms: u64) -> Vec<ObjectId> {
         let old: Vec<ObjectId> = self
             .all()
-            .filter(|policy| self.can_forget(policy, now_ms))
+            .filter(|policy| self.can_expire(policy, now_ms))
             .map(|policy| policy.record.id)
             .collect();
         for id in &old {
@@ -334,7 +336,7 @@ impl Policies {
                 continue;
             }
             let mut differing: Vec<&Policy> =
-                part.all.values().filter(|policy| !policy.is_forgotten(now_ms)).collect();
+                part.all.values().filter(|policy| !policy.is_expired(now_ms)).collect();
             differing.sort_by_key(|policy| Reverse(policy.record.version));
             found.extend(differing.into_iter().take(max - found.len()).map(|policy| policy.signed.clone()));
         }

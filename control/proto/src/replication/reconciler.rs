@@ -1,9 +1,11 @@
-//! Enforces policies, without I/O or clock. For each policy, rendezvous hashing chooses one live member that does this.
+//! Enforces policies, without I/O or clock. For each policy, rendezvous hashing chooses one live member that
+//! does this.
 //!
-//! It works in rounds. In each round it finds the holders (through the directory), asks them how complete their copies are, and decides who keeps
-//! a copy. A surplus copy is released only if all remaining copies were confirmed in the same round. The copies of a member that has just failed
-//! are not replaced at once, because the member may be restarting. Rounds keep no state, so any member can take over at any time, and two members
-//! that both consider themselves responsible reach the same result.
+//! It works in rounds. In each round it finds the holders (through the directory), asks them how complete
+//! their copies are, and decides who keeps a copy. A surplus copy is released only if all remaining copies
+//! were confirmed in the same round. The copies of a member that has just failed are not replaced at once,
+//! because the member may be restarting. Rounds keep no state, so any member can take over at any time, and
+//! two members that both consider themselves responsible reach the same result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -12,18 +14,18 @@ use std::time::{Duration, Instant};
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{NodeId, ObjectId};
 
-use super::grace_period::Calm;
+use super::grace_period::GracePeriod;
 use super::placing::{Candidate, Copy, place};
 use crate::replication::{Policies, Wanted};
 
 /// Interval between rounds if no work is pending.
-const SELDOM: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between rounds while copies are being fetched or are postponed.
-const OFTEN: Duration = Duration::from_secs(5);
+const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which changes of members and policies are batched.
-const SETTLE: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_secs(1);
 /// Maximum number of grace periods by which membership churn can postpone a repair.
-const POSTPONED: u32 = 3;
+const MAX_GRACE_PERIODS: u32 = 3;
 
 /// The state of one member's copy.
 #[derive(Debug, Clone, std::marker::Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -91,12 +93,12 @@ struct Task {
 struct Round {
     ids: Vec<ObjectId>,
     /// Members that have not answered yet.
-    asked: BTreeMap<NodeId, Vec<ObjectId>>,
-    seen: HashMap<ObjectId, BTreeMap<NodeId, Seen>>,
+    pending: BTreeMap<NodeId, Vec<ObjectId>>,
+    states: HashMap<ObjectId, BTreeMap<NodeId, Seen>>,
     /// Ids with a listed holder that did not respond.
     unsure: HashSet<ObjectId>,
     /// Members that did not respond. They get no new copies.
-    silent: BTreeSet<NodeId>,
+    unresponsive: BTreeSet<NodeId>,
     /// The holders that the directory lists.
     found: BTreeMap<ObjectId, Vec<NodeId>>,
 }
@@ -106,11 +108,11 @@ struct Round {
 pub struct Reconciler {
     node: NodeId,
     /// The grace period for a dead member.
-    patience: Duration,
-    places: Vec<Candidate>,
+    repair_delay: Duration,
+    candidates: Vec<Candidate>,
     /// The value of [`Policies::changes`] from which `tasks` was computed.
     policies_seen: Option<u64>,
-    calm: Calm,
+    grace: GracePeriod,
     last_change_ms: u64,
     tasks: BTreeMap<ObjectId, Task>,
     /// The sizes of the copies that the last round could not place.
@@ -143,14 +145,14 @@ impl Reconciler {
     pub fn new(now: Instant, wall_ms: u64, node: NodeId, timeout: Duration) -> Self {
         Self {
             node,
-            patience: timeout,
-            places: Vec::new(),
+            repair_delay: timeout,
+            candidates: Vec::new(),
             policies_seen: None,
-            calm: Calm::new(now, timeout),
+            grace: GracePeriod::new(now, timeout),
             last_change_ms: wall_ms,
             tasks: BTreeMap::new(),
             unplaced_bytes: BTreeSet::new(),
-            next_round: now + SETTLE,
+            next_round: now + DEBOUNCE,
             round: None,
             steps: VecDeque::new(),
         }
@@ -165,23 +167,23 @@ impl Reconciler {
         policies: &Policies,
     ) {
         let live: BTreeSet<NodeId> = candidates.iter().map(|candidate| candidate.node).collect();
-        let stayed = self.places.iter().filter(|candidate| live.contains(&candidate.node)).count();
-        if stayed < candidates.len().max(self.places.len()) {
-            self.calm.handle_change(
+        let stayed = self.candidates.iter().filter(|candidate| live.contains(&candidate.node)).count();
+        if stayed < candidates.len().max(self.candidates.len()) {
+            self.grace.handle_change(
                 now,
-                &self.places.iter().map(|candidate| candidate.node).collect(),
+                &self.candidates.iter().map(|candidate| candidate.node).collect(),
                 &live,
             );
             self.last_change_ms = wall_ms;
         }
-        let changed = self.places.len() != candidates.len()
-            || self.places.iter().zip(&candidates).any(|(a, b)| a.node != b.node || a.zone != b.zone);
-        if !changed && self.places.iter().zip(&candidates).any(|(old, new)| self.gained_room(old, new)) {
+        let changed = self.candidates.len() != candidates.len()
+            || self.candidates.iter().zip(&candidates).any(|(a, b)| a.node != b.node || a.zone != b.zone);
+        if !changed && self.candidates.iter().zip(&candidates).any(|(old, new)| self.gained_space(old, new)) {
             // Not sooner: resetting the space that a round has reserved for its orders also looks like a
             // gain.
-            self.next_round = self.next_round.min(now + OFTEN);
+            self.next_round = self.next_round.min(now + BUSY_INTERVAL);
         }
-        self.places = candidates;
+        self.candidates = candidates;
         if self.policies_seen.replace(policies.changes()) == Some(policies.changes()) && !changed {
             return;
         }
@@ -206,18 +208,18 @@ impl Reconciler {
             }
         }
         if needs_round {
-            self.next_round = self.next_round.min(now + SETTLE);
+            self.next_round = self.next_round.min(now + DEBOUNCE);
         }
     }
 
     /// Sets the shortest time for which an absent member may have been gone, or `None` if all are live. Call
     /// it with [`Reconciler::handle_members`], which misses departures before this node's start.
     pub fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
-        self.calm.handle_absent(now, gone_for);
+        self.grace.handle_absent(now, gone_for);
     }
 
     /// Returns whether a member has gained enough space for an unplaced copy.
-    fn gained_room(&self, old: &Candidate, new: &Candidate) -> bool {
+    fn gained_space(&self, old: &Candidate, new: &Candidate) -> bool {
         let smallest = self.unplaced_bytes.range((Excluded(old.free_bytes), Unbounded)).next();
         smallest.is_some_and(|bytes| *bytes <= new.free_bytes)
     }
@@ -232,7 +234,7 @@ impl Reconciler {
         if self.round.is_some() || self.next_round > now {
             return;
         }
-        self.next_round = now + SELDOM;
+        self.next_round = now + IDLE_INTERVAL;
         if !self.tasks.is_empty() {
             let ids: Vec<ObjectId> = self.tasks.keys().copied().collect();
             self.steps.push_back(Step::Find(ids.clone()));
@@ -248,51 +250,51 @@ impl Reconciler {
     /// Handles the result of [`Step::Find`].
     pub fn handle_found(&mut self, now: Instant, found: &BTreeMap<ObjectId, Vec<NodeId>>) {
         let Some(round) = &mut self.round else { return };
-        let live: BTreeSet<NodeId> = self.places.iter().map(|candidate| candidate.node).collect();
+        let live: BTreeSet<NodeId> = self.candidates.iter().map(|candidate| candidate.node).collect();
         for id in &round.ids {
             let ordered = self.tasks.get(id).into_iter().flat_map(|task| &task.ordered);
             let nodes: BTreeSet<NodeId> =
                 found.get(id).into_iter().flatten().chain(ordered).copied().collect();
             for node in nodes.intersection(&live) {
-                round.asked.entry(*node).or_default().push(*id);
+                round.pending.entry(*node).or_default().push(*id);
             }
         }
         round.found = found.clone();
-        self.steps.extend(round.asked.iter().map(|(node, ids)| Step::Look(*node, ids.clone())));
+        self.steps.extend(round.pending.iter().map(|(node, ids)| Step::Look(*node, ids.clone())));
         self.decide_if_all_answered(now);
     }
 
     /// Handles the result of [`Step::Look`], in request order. `None` means no response.
     pub fn handle_seen(&mut self, now: Instant, node: NodeId, state: Option<&[Option<Seen>]>) {
         let Some(round) = &mut self.round else { return };
-        let Some(ids) = round.asked.remove(&node) else { return };
+        let Some(ids) = round.pending.remove(&node) else { return };
         match state {
             Some(state) if state.len() == ids.len() => {
                 for (id, state) in ids.into_iter().zip(state) {
-                    round.seen.entry(id).or_default().extend(state.map(|state| (node, state)));
+                    round.states.entry(id).or_default().extend(state.map(|state| (node, state)));
                 }
             }
             _ => {
                 let is_listed =
                     |id: &ObjectId| round.found.get(id).is_some_and(|nodes| nodes.contains(&node));
                 round.unsure.extend(ids.into_iter().filter(is_listed));
-                round.silent.insert(node);
+                round.unresponsive.insert(node);
             }
         }
         self.decide_if_all_answered(now);
     }
 
     fn decide_if_all_answered(&mut self, now: Instant) {
-        let Some(mut round) = self.round.take_if(|round| round.asked.is_empty()) else { return };
+        let Some(mut round) = self.round.take_if(|round| round.pending.is_empty()) else { return };
         let mut orders: BTreeMap<NodeId, (Vec<ObjectId>, Vec<ObjectId>)> = BTreeMap::new();
         let mut unsettled = false;
         self.unplaced_bytes.clear();
         for id in std::mem::take(&mut round.ids) {
-            let state = round.seen.remove(&id).unwrap_or_default();
+            let state = round.states.remove(&id).unwrap_or_default();
             unsettled |= self.decide(now, id, &state, &round, &mut orders);
         }
         if unsettled {
-            self.next_round = self.next_round.min(now + OFTEN);
+            self.next_round = self.next_round.min(now + BUSY_INTERVAL);
         }
         let orders = orders.into_iter().map(|(node, (keep, release))| Step::Order { node, keep, release });
         self.steps.extend(orders);
@@ -324,12 +326,12 @@ impl Reconciler {
             .map(|(node, _)| *node)
             .collect();
         let is_eligible = |candidate: &&Candidate| {
-            !failed.contains(&candidate.node) && !round.silent.contains(&candidate.node)
+            !failed.contains(&candidate.node) && !round.unresponsive.contains(&candidate.node)
         };
-        let placing = if failed.is_empty() && round.silent.is_empty() {
-            place(&id.blob, &task.wanted, &self.places, &copies, size_bytes)
+        let placing = if failed.is_empty() && round.unresponsive.is_empty() {
+            place(&id.blob, &task.wanted, &self.candidates, &copies, size_bytes)
         } else {
-            let candidates: Vec<Candidate> = self.places.iter().filter(is_eligible).cloned().collect();
+            let candidates: Vec<Candidate> = self.candidates.iter().filter(is_eligible).cloned().collect();
             place(&id.blob, &task.wanted, &candidates, &copies, size_bytes)
         };
         let (existing, new): (Vec<NodeId>, Vec<NodeId>) =
@@ -338,8 +340,9 @@ impl Reconciler {
         let unsure = round.unsure.contains(&id);
         let first = *task.postponed.get_or_insert(now);
         // A policy that was set after the last membership change needs no grace period.
-        let unsettled = !self.calm.has_come(now) && task.set_ms <= self.last_change_ms;
-        let waits = (unsure || unsettled) && now.saturating_duration_since(first) < self.patience * POSTPONED;
+        let unsettled = !self.grace.has_elapsed(now) && task.set_ms <= self.last_change_ms;
+        let waits = (unsure || unsettled)
+            && now.saturating_duration_since(first) < self.repair_delay * MAX_GRACE_PERIODS;
         if new.is_empty() {
             task.postponed = None;
         }
@@ -353,7 +356,7 @@ impl Reconciler {
         for node in new.iter().filter(|_| make) {
             orders.entry(*node).or_default().0.push(id);
             // Reserve the space, so that later policies in this round do not count on it.
-            if let Some(candidate) = self.places.iter_mut().find(|candidate| candidate.node == *node) {
+            if let Some(candidate) = self.candidates.iter_mut().find(|candidate| candidate.node == *node) {
                 candidate.free_bytes = candidate.free_bytes.saturating_sub(size_bytes);
             }
         }
@@ -372,14 +375,14 @@ impl Reconciler {
         for (zone, count) in &placing.lacking {
             let copies = if *count == 1 { "1 copy".to_owned() } else { format!("{count} copies") };
             let reason = match zone {
-                Some(zone) if !self.places.iter().any(|candidate| candidate.zone == *zone) => {
+                Some(zone) if !self.candidates.iter().any(|candidate| candidate.zone == *zone) => {
                     format!("no member of zone {zone} is up")
                 }
                 Some(zone) => format!("no other member of zone {zone} has room"),
                 None => "no other member has room".to_owned(),
             };
             let may_have = |candidate: &&Candidate| zone.as_ref().is_none_or(|zone| candidate.zone == *zone);
-            let up: Vec<&Candidate> = self.places.iter().filter(may_have).collect();
+            let up: Vec<&Candidate> = self.candidates.iter().filter(may_have).collect();
             // Each member keeps one copy at most.
             let reason =
                 if !up.is_empty() && up.iter().all(|candidate| placing.chosen.contains(&candidate.node)) {
@@ -426,11 +429,11 @@ impl Reconciler {
         self.unplaced_bytes.insert(size_bytes);
         // No event signals that an unresponsive member has recovered, so keep polling.
         let is_suitable = |candidate: &Candidate| {
-            round.silent.contains(&candidate.node)
+            round.unresponsive.contains(&candidate.node)
                 && candidate.free_bytes >= size_bytes
                 && placing.lacking.keys().any(|zone| zone.as_ref().is_none_or(|zone| candidate.zone == *zone))
         };
-        kept < placing.chosen.len() || self.places.iter().any(is_suitable)
+        kept < placing.chosen.len() || self.candidates.iter().any(is_suitable)
     }
 
     /// Returns the status of a policy, if this node has reconciled it.

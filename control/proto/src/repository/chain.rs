@@ -19,7 +19,7 @@ pub struct Position {
 
 /// An update whose signature was checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Link {
+pub struct VerifiedUpdate {
     /// Its id.
     pub id: BlobId,
     /// The node that signed it.
@@ -28,7 +28,7 @@ pub struct Link {
     pub update: Update,
 }
 
-impl Link {
+impl VerifiedUpdate {
     /// Returns the position of this update.
     pub fn position(&self) -> Position {
         Position { sequence: self.update.sequence, id: self.id }
@@ -81,20 +81,20 @@ pub enum ChainError {
 
 /// The relation of a log to a local position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Meeting {
+pub enum Ancestry {
     /// The log continues from that position.
-    Joined,
+    Continues,
     /// Older updates are needed to decide.
-    Further,
+    Undecided,
     /// The last local update is not in the log and must be undone.
-    Apart,
+    Diverged,
 }
 
 /// The newest part of a log.
 #[derive(Debug, Clone)]
 pub struct Chain {
     /// The newest first; never empty.
-    links: Vec<Link>,
+    links: Vec<VerifiedUpdate>,
 }
 
 impl Chain {
@@ -108,7 +108,7 @@ impl Chain {
         repository: &RepositoryName,
         (writer, epoch): (NodeId, u64),
         seen: Option<u64>,
-        head: Link,
+        head: VerifiedUpdate,
     ) -> Result<Self, ChainError> {
         let update = &head.update;
         if update.cluster != *cluster || update.repository != *repository {
@@ -125,12 +125,12 @@ impl Chain {
         }
     }
 
-    fn oldest(&self) -> &Link {
+    fn oldest(&self) -> &VerifiedUpdate {
         self.links.last().expect("never empty")
     }
 
     /// The newest update.
-    pub fn head(&self) -> &Link {
+    pub fn head(&self) -> &VerifiedUpdate {
         &self.links[0]
     }
 
@@ -143,7 +143,7 @@ impl Chain {
     ///
     /// # Errors
     /// [`ChainError`].
-    pub fn extend(&mut self, link: Link) -> Result<(), ChainError> {
+    pub fn extend(&mut self, link: VerifiedUpdate) -> Result<(), ChainError> {
         let (next, update) = (self.oldest(), &link.update);
         if update.cluster != next.update.cluster || update.repository != next.update.repository {
             return Err(ChainError::Foreign(link.id));
@@ -161,19 +161,19 @@ impl Chain {
     }
 
     /// Compares the chain with a local position. `None` stands for an empty repository.
-    pub fn meets(&self, known: Option<Position>) -> Meeting {
+    pub fn ancestry(&self, known: Option<Position>) -> Ancestry {
         let oldest = self.oldest();
         if oldest.before() == known || self.links.iter().any(|link| Some(link.position()) == known) {
-            return Meeting::Joined;
+            return Ancestry::Continues;
         }
         match known {
-            Some(known) if known.sequence + 1 >= oldest.update.sequence => Meeting::Apart,
-            _ => Meeting::Further,
+            Some(known) if known.sequence + 1 >= oldest.update.sequence => Ancestry::Diverged,
+            _ => Ancestry::Undecided,
         }
     }
 
     /// The updates after `known`, the oldest first.
-    pub fn after(&self, known: Option<Position>) -> impl Iterator<Item = &Link> {
+    pub fn after(&self, known: Option<Position>) -> impl Iterator<Item = &VerifiedUpdate> {
         let known = known.map_or(0, |known| known.sequence);
         self.links.iter().rev().filter(move |link| link.update.sequence > known)
     }

@@ -7,21 +7,21 @@ use velo_object::Named;
 
 /// The id of a Git LFS file: its SHA-256.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LargeOid(pub [u8; 32]);
+pub struct LfsOid(pub [u8; 32]);
 
-impl fmt::Display for LargeOid {
+impl fmt::Display for LfsOid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&hex::encode(self.0))
     }
 }
 
-impl fmt::Debug for LargeOid {
+impl fmt::Debug for LfsOid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-impl LargeOid {
+impl LfsOid {
     /// Parses 64 lowercase hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
         let mut bytes = [0; 32];
@@ -32,9 +32,9 @@ impl LargeOid {
 
 /// A Git LFS file, and the blob with its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LargeFile {
+pub struct LfsFile {
     /// The LFS id.
-    pub oid: LargeOid,
+    pub oid: LfsOid,
     /// The blob.
     pub content: Named,
 }

@@ -1,4 +1,5 @@
-//! The log of a replicated Git repository: the formats of its entries ([`Update`], [`Snapshot`]), and the rules for following it ([`Chain`]).
+//! The log of a replicated Git repository: the formats of its entries ([`Update`], [`Snapshot`]), and the
+//! rules for following it ([`Chain`]).
 
 mod chain;
 mod lfs;
@@ -7,14 +8,16 @@ mod oid;
 mod snapshot;
 mod update;
 
-pub use chain::{Chain, ChainError, Link, Meeting, Position};
-pub use lfs::{LargeFile, LargeOid};
+pub use chain::{Ancestry, Chain, ChainError, Position, VerifiedUpdate};
+pub use lfs::{LfsFile, LfsOid};
 pub use name::{MAX_NAME_BYTES, RepositoryName, RepositoryNameError, check_ref_name};
 pub use oid::{ObjectFormat, Oid, OidError};
 pub use snapshot::{
     COMMIT_GRAPH, FileBlob, PACK_FILES, Snapshot, VERSION as SNAPSHOT_VERSION, is_object_file,
 };
-pub use update::{Acknowledgement, EARLIER, RefChange, Update, UpdateError, VERSION as UPDATE_VERSION};
+pub use update::{
+    Acknowledgement, MAX_PREDECESSORS, RefChange, Update, UpdateError, VERSION as UPDATE_VERSION,
+};
 
 /// The refs of a repository: name → object id.
 pub type Refs = std::collections::BTreeMap<String, Oid>;

@@ -1,4 +1,5 @@
-//! A whole repository at one point of its log: all refs, and the files of Git's own object store, each a blob.
+//! A whole repository at one point of its log: all refs, and the files of Git's own object store, each a
+//! blob.
 //!
 //! A new replica starts here. The blob ids prove that the files are those that the primary signed, so they
 //! need not be indexed again. A snapshot is the body of a signed statement, encoded with `postcard` and
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Named};
 
 use super::update::{check_head, check_names, parse};
-use super::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, UpdateError};
+use super::{LfsFile, ObjectFormat, Oid, Refs, RepositoryName, UpdateError};
 use crate::signed::Statement;
 
 /// The version of this format.
@@ -46,7 +47,7 @@ pub struct Snapshot {
     /// Packs, with their indexes.
     pub files: Vec<FileBlob>,
     /// All Git LFS files.
-    pub large: Vec<LargeFile>,
+    pub lfs_files: Vec<LfsFile>,
 }
 
 impl Statement for Snapshot {
@@ -79,13 +80,13 @@ impl Snapshot {
         check_names(self.refs.iter().map(|(name, _)| name.as_str()))?;
         check_head(&self.head)?;
         if (self.sequence == 0) != self.last.is_none() {
-            return Err(UpdateError::Shape("the snapshot has no log position"));
+            return Err(UpdateError::Invalid("the snapshot has no log position"));
         }
         if self.refs.iter().any(|(_, oid)| oid.format() != self.format) {
-            return Err(UpdateError::Shape("a ref uses a different hash algorithm"));
+            return Err(UpdateError::Invalid("a ref uses a different hash algorithm"));
         }
         if !self.files.iter().all(|file| is_object_file(&file.path)) {
-            return Err(UpdateError::Shape("it names a file that does not belong to Git's packs"));
+            return Err(UpdateError::Invalid("it names a file that does not belong to Git's packs"));
         }
         Ok(())
     }
@@ -93,7 +94,7 @@ impl Snapshot {
     /// Returns its blobs: Git's files, then the LFS files.
     pub fn content(&self) -> impl Iterator<Item = Named> + '_ {
         let files = self.files.iter().map(|file| file.content);
-        files.chain(self.large.iter().map(|large| large.content))
+        files.chain(self.lfs_files.iter().map(|large| large.content))
     }
 
     /// Its refs.

@@ -7,13 +7,13 @@
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Named};
 
-use super::{LargeFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
+use super::{LfsFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
 use crate::signed::Statement;
 
 /// The version of this format.
 pub const VERSION: u8 = 2;
 /// Number of predecessors that an update lists, so that a lagging replica can fetch them in batches.
-pub const EARLIER: usize = 8;
+pub const MAX_PREDECESSORS: usize = 8;
 const MAX_ZONES: usize = 64;
 const MAX_ZONE_BYTES: usize = 64;
 
@@ -88,7 +88,7 @@ pub struct Update {
     /// A thin pack of the new objects, if there are any.
     pub pack: Option<Named>,
     /// The new Git LFS files.
-    pub large: Vec<LargeFile>,
+    pub lfs_files: Vec<LfsFile>,
     /// The changed refs, sorted by name.
     pub changes: Vec<RefChange>,
     /// The newest [`Snapshot`](super::Snapshot), from which new replicas start.
@@ -100,21 +100,21 @@ pub struct Update {
 pub enum UpdateError {
     /// It cannot be decoded.
     #[error("it cannot be read")]
-    Garbled,
+    Malformed,
     /// It has another format version.
     #[error("it has version {0} of the format, and this node reads version {VERSION}: update this node")]
     Version(u8),
     /// It contains an invalid ref name.
-    #[error("it names the ref {name:?}: {why}")]
+    #[error("it names the ref {name:?}: {reason}")]
     Name {
         /// The name.
         name: String,
         /// The rule that the name breaks.
-        why: &'static str,
+        reason: &'static str,
     },
     /// It breaks another rule.
     #[error("{0}")]
-    Shape(&'static str),
+    Invalid(&'static str),
 }
 
 /// Checks that ref names are valid and strictly ascending.
@@ -122,9 +122,9 @@ pub(super) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
     let mut before = "";
     for name in names {
         check_ref_name(name)
-            .map_err(|reason| UpdateError::Name { name: name.chars().take(200).collect(), why: reason })?;
+            .map_err(|reason| UpdateError::Name { name: name.chars().take(200).collect(), reason })?;
         if name <= before {
-            return Err(UpdateError::Shape("its refs are not in order"));
+            return Err(UpdateError::Invalid("its refs are not in order"));
         }
         before = name;
     }
@@ -141,11 +141,11 @@ pub(super) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u8) -> Res
     match bytes.first() {
         Some(found) if *found == version => {}
         Some(&other) => return Err(UpdateError::Version(other)),
-        None => return Err(UpdateError::Garbled),
+        None => return Err(UpdateError::Malformed),
     }
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
-        _ => Err(UpdateError::Garbled),
+        _ => Err(UpdateError::Malformed),
     }
 }
 
@@ -178,15 +178,16 @@ impl Update {
         }
         check_names(self.changes.iter().map(|change| change.name.as_str()))?;
         check_head(&self.head)?;
-        let known = usize::try_from(self.sequence.saturating_sub(1)).unwrap_or(usize::MAX).min(EARLIER);
+        let known =
+            usize::try_from(self.sequence.saturating_sub(1)).unwrap_or(usize::MAX).min(MAX_PREDECESSORS);
         if self.sequence == 0 || self.earlier.len() != known {
-            return Err(UpdateError::Shape("it does not name the updates before it"));
+            return Err(UpdateError::Invalid("it does not name the updates before it"));
         }
         let zone = |zone: &String| {
             !zone.is_empty() && zone.len() <= MAX_ZONE_BYTES && !zone.contains(char::is_control)
         };
         if self.zones.len() > MAX_ZONES || !self.zones.iter().all(zone) {
-            return Err(UpdateError::Shape("it has too many zones, or an invalid zone name"));
+            return Err(UpdateError::Invalid("it has too many zones, or an invalid zone name"));
         }
         let of_format = |oid: &Option<Oid>| oid.is_none_or(|oid| oid.format() == self.format);
         if !self
@@ -194,14 +195,16 @@ impl Update {
             .iter()
             .all(|change| change.old != change.new && of_format(&change.old) && of_format(&change.new))
         {
-            return Err(UpdateError::Shape("one of its changes is empty or uses a different hash algorithm"));
+            return Err(UpdateError::Invalid(
+                "one of its changes is empty or uses a different hash algorithm",
+            ));
         }
         Ok(())
     }
 
     /// Returns its blobs: the pack, then the LFS files.
     pub fn content(&self) -> impl Iterator<Item = Named> + '_ {
-        self.pack.into_iter().chain(self.large.iter().map(|large| large.content))
+        self.pack.into_iter().chain(self.lfs_files.iter().map(|large| large.content))
     }
 
     /// Applies its changes to `refs`.

@@ -1,7 +1,7 @@
 //! Tests of walking a log backwards: common history, divergence and invalid signers.
 
 use velo_object::{BlobId, NodeId};
-use velo_proto::repository::{Chain, ChainError, Link, Meeting, Position, Update};
+use velo_proto::repository::{Ancestry, Chain, ChainError, Position, Update, VerifiedUpdate};
 
 use crate::sample;
 
@@ -9,34 +9,35 @@ const ONE: NodeId = NodeId::from_bytes([1; 32]);
 const TWO: NodeId = NodeId::from_bytes([2; 32]);
 
 /// Appends `count` updates to `base`. The id of each is the hash of its bytes.
-fn log(base: &[Link], count: u64, epoch: u64, signer: NodeId) -> Vec<Link> {
+fn log(base: &[VerifiedUpdate], count: u64, epoch: u64, signer: NodeId) -> Vec<VerifiedUpdate> {
     let mut links = base.to_vec();
     for _ in 0..count {
         let sequence = links.len() as u64 + 1;
-        let earlier = links.iter().rev().take(velo_proto::repository::EARLIER).map(|link| link.id).collect();
+        let earlier =
+            links.iter().rev().take(velo_proto::repository::MAX_PREDECESSORS).map(|link| link.id).collect();
         let update = Update { epoch, earlier, ..sample::update(sequence) };
-        links.push(Link { id: BlobId::of(&update.encode()), signer, update });
+        links.push(VerifiedUpdate { id: BlobId::of(&update.encode()), signer, update });
     }
     links
 }
 
-fn begin(head: &Link, writer: NodeId, epoch: u64, seen: Option<u64>) -> Result<Chain, ChainError> {
+fn begin(head: &VerifiedUpdate, writer: NodeId, epoch: u64, seen: Option<u64>) -> Result<Chain, ChainError> {
     let update = sample::update(1);
     Chain::begin(&update.cluster, &update.repository, (writer, epoch), seen, head.clone())
 }
 
 /// Walks a log backwards until its relation to `known` is decided.
-fn follow(links: &[Link], known: Option<Position>) -> (Chain, Meeting) {
+fn follow(links: &[VerifiedUpdate], known: Option<Position>) -> (Chain, Ancestry) {
     let head = links.last().expect("not empty");
     let mut chain = begin(head, head.signer, head.update.epoch, None).expect("a good head");
     for link in links.iter().rev().skip(1) {
-        if chain.meets(known) != Meeting::Further {
+        if chain.ancestry(known) != Ancestry::Undecided {
             break;
         }
         assert_eq!(chain.wanted().first(), Some(&link.id));
         chain.extend(link.clone()).expect("the one before");
     }
-    let meeting = chain.meets(known);
+    let meeting = chain.ancestry(known);
     (chain, meeting)
 }
 
@@ -50,7 +51,7 @@ fn a_log_is_walked_back_to_the_local_position() {
     for known in [0_usize, 1, 7, 19, 20] {
         let position = known.checked_sub(1).map(|at| links[at].position());
         let (chain, meeting) = follow(&links, position);
-        assert_eq!(meeting, Meeting::Joined);
+        assert_eq!(meeting, Ancestry::Continues);
         assert_eq!(numbers(&chain, position), (known as u64 + 1..=20).collect::<Vec<_>>());
     }
 }
@@ -59,14 +60,14 @@ fn a_log_is_walked_back_to_the_local_position() {
 fn diverged_updates_are_undone_one_by_one() {
     let common = log(&[], 3, 5, ONE);
     let (mine, theirs) = (log(&common, 4, 5, ONE), log(&common, 2, 6, TWO));
-    let mut known = mine.last().map(Link::position);
+    let mut known = mine.last().map(VerifiedUpdate::position);
     let mut undone = 0;
     let chain = loop {
         let (chain, meeting) = follow(&theirs, known);
-        if meeting == Meeting::Joined {
+        if meeting == Ancestry::Continues {
             break chain;
         }
-        assert_eq!(meeting, Meeting::Apart);
+        assert_eq!(meeting, Ancestry::Diverged);
         known =
             mine[usize::try_from(known.expect("not at the beginning").sequence - 1).expect("few")].before();
         undone += 1;
@@ -90,7 +91,7 @@ fn wrong_signers_and_foreign_updates_are_rejected() {
     let mut chain = begin(head, ONE, 5, None).expect("a good head");
     let skipped = chain.extend(links[3].clone()).expect_err("not the one before");
     assert!(matches!(skipped, ChainError::Order { found: 4, expected: 5, .. }), "{skipped}");
-    let forged = Link { signer: TWO, ..links[4].clone() };
+    let forged = VerifiedUpdate { signer: TWO, ..links[4].clone() };
     assert!(matches!(chain.extend(forged), Err(ChainError::Signer { signer: TWO, .. })));
     let mut foreign = links[4].clone();
     foreign.update.cluster = [0; 32];

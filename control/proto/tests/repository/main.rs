@@ -76,7 +76,7 @@ fn invalid_names_and_fields_are_rejected() {
     let shape = |change: &dyn Fn(&mut Update)| {
         let mut update = sample::update(5);
         change(&mut update);
-        assert!(matches!(update.check(), Err(UpdateError::Shape(_))), "{update:?}");
+        assert!(matches!(update.check(), Err(UpdateError::Invalid(_))), "{update:?}");
     };
     shape(&|update| update.changes.reverse());
     shape(&|update| update.changes[0].new = update.changes[0].old);

@@ -2,7 +2,8 @@
 
 use velo_object::{BlobId, Named};
 use velo_proto::repository::{
-    Acknowledgement, EARLIER, FileBlob, LargeFile, LargeOid, ObjectFormat, Oid, RefChange, Snapshot, Update,
+    Acknowledgement, FileBlob, LfsFile, LfsOid, MAX_PREDECESSORS, ObjectFormat, Oid, RefChange, Snapshot,
+    Update,
 };
 
 pub fn named(what: &str) -> Named {
@@ -10,7 +11,7 @@ pub fn named(what: &str) -> Named {
 }
 
 pub fn update(sequence: u64) -> Update {
-    let before = (1..sequence).rev().take(EARLIER);
+    let before = (1..sequence).rev().take(MAX_PREDECESSORS);
     Update {
         version: 2,
         cluster: [7; 32],
@@ -24,7 +25,7 @@ pub fn update(sequence: u64) -> Update {
         acknowledgement: Acknowledgement::Quorum,
         head: "refs/heads/main".to_owned(),
         pack: Some(named("a pack")),
-        large: vec![LargeFile { oid: LargeOid([9; 32]), content: named("a large file") }],
+        lfs_files: vec![LfsFile { oid: LfsOid([9; 32]), content: named("a large file") }],
         changes: vec![
             RefChange {
                 name: "refs/heads/main".to_owned(),
@@ -51,6 +52,6 @@ pub fn snapshot() -> Snapshot {
         files: ["pack", "idx"]
             .map(|kind| FileBlob { path: format!("{pack}.{kind}"), content: named(kind) })
             .into(),
-        large: vec![LargeFile { oid: LargeOid([9; 32]), content: named("a large file") }],
+        lfs_files: vec![LfsFile { oid: LfsOid([9; 32]), content: named("a large file") }],
     }
 }

@@ -17,7 +17,7 @@ const PASSES: u32 = 3;
 const LANES: u32 = 1;
 const HEADER_BYTES: usize = 8 + 12 + 16 + 12;
 /// Maximum Argon2 memory that a backup may demand.
-const MOST_MEMORY_KIB: u32 = 1 << 20;
+const MAX_MEMORY_KIB: u32 = 1 << 20;
 
 /// The plaintext of a backup.
 #[derive(Serialize, Deserialize)]
@@ -38,7 +38,7 @@ fn malformed(reason: &str) -> AuthorityError {
 fn key(header: &[u8], passphrase: &str) -> Result<LessSafeKey, AuthorityError> {
     let number = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("4 bytes"));
     let (memory, passes, lanes) = (number(8), number(12), number(16));
-    if memory > MOST_MEMORY_KIB || passes > 64 || lanes > 16 {
+    if memory > MAX_MEMORY_KIB || passes > 64 || lanes > 16 {
         return Err(malformed("it asks for more memory or time than any backup of Velo"));
     }
     let params = Params::new(memory, passes, lanes, Some(32)).map_err(|e| malformed(&e.to_string()))?;

@@ -1,4 +1,5 @@
-//! Reads and replaces the small files of an identity and an authority. Reads are limited in size, and a file is never half-written.
+//! Reads and replaces the small files of an identity and an authority. Reads are limited in size, and a file
+//! is never half-written.
 
 use std::fs;
 use std::io::Write;
@@ -8,13 +9,13 @@ use std::path::Path;
 use super::AuthorityError;
 
 /// The largest file, in bytes.
-pub(super) const MOST_BYTES: u64 = 1 << 20;
+pub(super) const MAX_BYTES: u64 = 1 << 20;
 
-/// Reads a file of at most [`MOST_BYTES`].
+/// Reads a file of at most [`MAX_BYTES`].
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, AuthorityError> {
     let error = |source| AuthorityError::Io { path: path.to_owned(), source };
     let bytes = fs::metadata(path).map_err(error)?.len();
-    if bytes > MOST_BYTES {
+    if bytes > MAX_BYTES {
         return Err(AuthorityError::Malformed {
             what: path.display().to_string(),
             why: format!("it has {bytes} bytes"),

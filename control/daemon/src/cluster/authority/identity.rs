@@ -54,7 +54,8 @@ impl Identity {
     /// Loads the identity from a data directory.
     ///
     /// # Errors
-    /// [`AuthorityError::Io`], or [`AuthorityError::Malformed`] if key and certificate do not belong together.
+    /// [`AuthorityError::Io`], or [`AuthorityError::Malformed`] if key and certificate do not belong
+    /// together.
     pub fn load(data_dir: &Path) -> Result<Self, AuthorityError> {
         let files = Paths::new(data_dir.to_owned());
         let (key_path, path) = (files.node_key(), files.node_certificate());

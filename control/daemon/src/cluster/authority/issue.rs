@@ -36,7 +36,8 @@ impl std::fmt::Debug for Authority {
     }
 }
 
-/// The name in a node's certificate: `<first 32 hex>.<last 32 hex>.velo`, since a label has at most 63 letters.
+/// The name in a node's certificate: `<first 32 hex>.<last 32 hex>.velo`, since a label has at most 63
+/// letters.
 pub fn certificate_name(node: &NodeId) -> String {
     let digits = node.to_hex();
     format!("{}.{}.velo", &digits[..32], &digits[32..])

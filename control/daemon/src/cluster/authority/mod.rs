@@ -1,7 +1,8 @@
-//! The certificate authority of the cluster: its key, the certificates that it issues, join tokens, and revocations.
+//! The certificate authority of the cluster: its key, the certificates that it issues, join tokens, and
+//! revocations.
 //!
-//! Its files are in `authority/` of the data directory, on the node where `velo cluster init` ran and on those that got a copy. Other nodes have only its
-//! certificate.
+//! Its files are in `authority/` of the data directory, on the node where `velo cluster init` ran and on
+//! those that got a copy. Other nodes have only its certificate.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -180,7 +181,8 @@ pub fn export(data_dir: &Path, passphrase: &str, members: Vec<Member>) -> Result
 /// become invalid, because they may have been used since.
 ///
 /// # Errors
-/// [`AuthorityError::Passphrase`], [`AuthorityError::Exists`], [`AuthorityError::Malformed`], [`AuthorityError::Io`].
+/// [`AuthorityError::Passphrase`], [`AuthorityError::Exists`], [`AuthorityError::Malformed`],
+/// [`AuthorityError::Io`].
 pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initialised, AuthorityError> {
     let files = Paths::new(data_dir.to_owned());
     if files.authority_key().exists() {

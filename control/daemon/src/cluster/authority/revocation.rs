@@ -1,4 +1,5 @@
-//! The list of revoked nodes. The authority signs and numbers it, and every member stores it in `identity/revoked`.
+//! The list of revoked nodes. The authority signs and numbers it, and every member stores it in
+//! `identity/revoked`.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use velo_proto::signed::{Signed, Statement};
 use super::{AuthorityError, files};
 
 /// Maximum number of nodes in a list.
-const MOST_REVOKED: usize = 10_000;
+const MAX_REVOKED: usize = 10_000;
 
 /// A revoked node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +45,7 @@ pub enum Heard {
     /// It adds nothing.
     Known,
     /// It has diverged from the current list, because two holders of the authority signed concurrently.
-    Divided,
+    Diverged,
     /// It is not of this cluster's authority.
     Foreign,
 }
@@ -107,7 +108,7 @@ impl Revocations {
         for other in &self.others {
             let more = postcard::to_stdvec(other).expect("plain data");
             // Anti-entropy delivers an omitted list again.
-            if (bytes.len() + more.len()) as u64 <= files::MOST_BYTES {
+            if (bytes.len() + more.len()) as u64 <= files::MAX_BYTES {
                 bytes.extend(more);
             }
         }
@@ -135,14 +136,14 @@ impl Revocations {
     }
 
     /// Returns all lists if they have diverged. A holder of the authority must then merge them.
-    pub fn divided(&self) -> Option<Vec<Signed>> {
+    pub fn diverged(&self) -> Option<Vec<Signed>> {
         (!self.others.is_empty()).then(|| self.signed.iter().chain(&self.others).cloned().collect())
     }
 
     /// Verifies and merges a list.
     pub fn merge(&mut self, signed: &Signed) -> Heard {
         let Ok(list) = signed.open_by::<RevocationList>(self.authority) else { return Heard::Foreign };
-        if list.cluster != self.cluster || list.serial == 0 || list.revoked.len() > MOST_REVOKED {
+        if list.cluster != self.cluster || list.serial == 0 || list.revoked.len() > MAX_REVOKED {
             return Heard::Foreign;
         }
         let theirs: BTreeMap<NodeId, u64> =
@@ -163,7 +164,7 @@ impl Revocations {
             self.revoked.entry(node).or_insert(at_ms);
         }
         self.others.push(signed.clone());
-        Heard::Divided
+        Heard::Diverged
     }
 
     /// Returns the next list for the authority to sign: all revoked nodes, plus `more`.
@@ -177,9 +178,9 @@ impl Revocations {
         if let Some(node) = more {
             revoked.entry(node).or_insert(now_ms);
         }
-        if revoked.len() > MOST_REVOKED {
+        if revoked.len() > MAX_REVOKED {
             return Err(AuthorityError::Refused(format!(
-                "the cluster has reached the limit of {MOST_REVOKED} revoked nodes: create a new cluster"
+                "the cluster has reached the limit of {MAX_REVOKED} revoked nodes: create a new cluster"
             )));
         }
         let revoked = revoked.into_iter().map(|(node, at_ms)| Revoked { node, at_ms }).collect();
@@ -234,17 +235,17 @@ mod tests {
         let other = authority.sign(&none.next(Some(b), 7).expect("enough space"));
         for lists in [[&one, &other], [&other, &one]] {
             let mut known = none.clone();
-            assert_eq!(lists.map(|list| known.merge(list)), [Heard::Newer, Heard::Divided]);
+            assert_eq!(lists.map(|list| known.merge(list)), [Heard::Newer, Heard::Diverged]);
             assert_eq!(lists.map(|list| known.merge(list)), [Heard::Known, Heard::Known], "each counts once");
             assert_eq!((known.nodes(), known.signed()), (vec![a, b], Some(lists[0])));
-            assert_eq!(known.divided().expect("two lists").len(), 2);
+            assert_eq!(known.diverged().expect("two lists").len(), 2);
             known.store(&files).expect("written");
             let mut known = Revocations::load(&files, [1; 32], authority.public()).expect("read");
             assert_eq!(known.nodes(), [a, b], "after a restart, too");
             // A holder of the authority signs one list.
             let both = authority.sign(&known.next(Some(c), 0).expect("enough space"));
             assert_eq!((known.merge(&both), known.serial()), (Heard::Newer, 8));
-            assert_eq!((known.nodes(), known.divided()), (vec![a, b, c], None));
+            assert_eq!((known.nodes(), known.diverged()), (vec![a, b, c], None));
         }
     }
 }

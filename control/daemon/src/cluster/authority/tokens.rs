@@ -1,7 +1,8 @@
 //! Stores join tokens and counts their uses.
 //!
-//! Only a hash of the secret is stored. The secret has at least 16 random bytes, so the hash needs no salt. A use is written to disk before the
-//! certificate is sent. If an answer was lost, the same node can ask again with the same token without a second use.
+//! Only a hash of the secret is stored. The secret has at least 16 random bytes, so the hash needs no salt. A
+//! use is written to disk before the certificate is sent. If an answer was lost, the same node can ask again
+//! with the same token without a second use.
 
 use std::path::PathBuf;
 
@@ -13,10 +14,10 @@ use velo_object::NodeId;
 use super::{AuthorityError, files};
 
 /// Maximum number of valid tokens.
-const MOST_TOKENS: usize = 10_000;
+const MAX_TOKENS: usize = 10_000;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Kept {
+struct StoredToken {
     hash: String,
     uses_left: u32,
     expires_ms: u64,
@@ -27,7 +28,7 @@ struct Kept {
 #[derive(Debug)]
 pub struct Tokens {
     path: PathBuf,
-    kept: Mutex<Vec<Kept>>,
+    tokens: Mutex<Vec<StoredToken>>,
 }
 
 fn hash(secret: &[u8]) -> String {
@@ -49,12 +50,12 @@ impl Tokens {
         } else {
             Vec::new()
         };
-        Ok(Self { path, kept: Mutex::new(stored) })
+        Ok(Self { path, tokens: Mutex::new(stored) })
     }
 
-    fn write(&self, stored: &[Kept]) -> Result<(), AuthorityError> {
+    fn write(&self, stored: &[StoredToken]) -> Result<(), AuthorityError> {
         let text = serde_json::to_vec(stored).expect("plain data");
-        if text.len() as u64 > files::MOST_BYTES {
+        if text.len() as u64 > files::MAX_BYTES {
             return Err(AuthorityError::Refused(
                 "too many nodes have joined with tokens that are still valid: wait until some expire"
                     .to_owned(),
@@ -74,14 +75,15 @@ impl Tokens {
                 "a token needs at least one use and an expiry time in the future".to_owned(),
             ));
         }
-        let mut stored = self.kept.lock();
-        let mut next: Vec<Kept> = stored.iter().filter(|token| token.expires_ms > now_ms).cloned().collect();
-        if next.len() >= MOST_TOKENS {
+        let mut stored = self.tokens.lock();
+        let mut next: Vec<StoredToken> =
+            stored.iter().filter(|token| token.expires_ms > now_ms).cloned().collect();
+        if next.len() >= MAX_TOKENS {
             return Err(AuthorityError::Refused(format!(
-                "the limit of {MOST_TOKENS} valid tokens is reached: wait until some expire"
+                "the limit of {MAX_TOKENS} valid tokens is reached: wait until some expire"
             )));
         }
-        next.push(Kept { hash: hash(secret), uses_left: uses, expires_ms, joined: Vec::new() });
+        next.push(StoredToken { hash: hash(secret), uses_left: uses, expires_ms, joined: Vec::new() });
         self.write(&next)?;
         *stored = next;
         Ok(())
@@ -98,7 +100,7 @@ impl Tokens {
             )))
         };
         let (hash, node) = (hash(secret), node.to_hex());
-        let mut stored = self.kept.lock();
+        let mut stored = self.tokens.lock();
         let mut next = stored.clone();
         // Comparing hashes keeps the timing from revealing a secret.
         let Some(token) = next.iter_mut().find(|token| token.hash == hash) else {

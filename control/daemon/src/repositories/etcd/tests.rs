@@ -103,7 +103,7 @@ async fn authenticates_with_password_and_client_certificate() {
     assert!(error.contains("repositories.etcd_identity") && error.contains("/none"), "{error}");
 
     let anybody = open(&config);
-    anybody.change(&name, None, entry(), None).await.expect("an answer").expect("it was free");
+    anybody.compare_and_swap(&name, None, entry(), None).await.expect("an answer").expect("it was free");
     for (path, body) in [
         ("auth/user/add", json!({ "name": "root", "password": "first" })),
         ("auth/role/add", json!({ "name": "root" })),

@@ -40,7 +40,7 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
     other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
     let pushed = push(other, &pair.copy, "main", "two").await;
     // Replica work that started before the takeover and resumes after it.
-    let repository = other.repositories.registry.hosted(&name());
+    let repository = other.repositories.registry.get_or_insert(&name());
     assert!(
         !other.repositories.follower.follow_log(&repository, true).await.expect("there is nothing to follow")
     );
@@ -54,7 +54,7 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
     let pushed = push(one, &pair.origin, "main", "three").await;
     one.repositories
         .primary
-        .log_changes(&one.repositories.registry.hosted(&name()), false)
+        .log_changes(&one.repositories.registry.get_or_insert(&name()), false)
         .await
         .expect("logged");
     pair.follow().await.expect("followed");
@@ -65,14 +65,14 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
 async fn a_primary_appends_nothing_during_a_handover() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
-    let request = |from| one.repositories.answer_repository(from, RepositoryRequest::HandOver(name()));
-    let last = one.repositories.heads.repository_head(&name()).expect("there").id;
+    let request = |from| one.repositories.handle_request(from, RepositoryRequest::HandOver(name()));
+    let last = one.repositories.heads.get(&name()).expect("there").id;
     assert!(matches!(request(other.node).await, RepositoryResponse::Last(id) if id == last));
     commit(&pair.origin, "past the hook");
     let refused = one
         .repositories
         .primary
-        .log_changes(&one.repositories.registry.hosted(&name()), true)
+        .log_changes(&one.repositories.registry.get_or_insert(&name()), true)
         .await
         .expect_err("it would be lost");
     assert!(matches!(refused, RepositoryError::Moving(_)), "{refused}");
@@ -85,7 +85,7 @@ async fn a_primary_appends_nothing_during_a_handover() {
 async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
-    let repository = one.repositories.registry.hosted(&name());
+    let repository = one.repositories.registry.get_or_insert(&name());
     for branch in ["a", "b", "c"] {
         git(&pair.origin, &["branch", branch, "main"]);
     }
@@ -114,7 +114,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
         message.contains("`x` have disappeared") && message.contains("packed-refs"),
         "{severity:?} {message}"
     );
-    let copy = one.repositories.status.repository_copy(&name()).expect("it is here");
+    let copy = one.repositories.status.local_copy(&name()).expect("it is here");
     assert!(copy.problem.is_some_and(|problem| problem.starts_with("5 of 5 refs have disappeared")));
     assert!(!one.repositories.verify_repository(&name()).await.expect("checked").is_empty());
 
@@ -134,8 +134,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
 async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
     let mut pair = pair().await;
     let other = Arc::clone(&pair.nodes[1].services);
-    let copy =
-        |services: &Services| services.repositories.status.repository_copy(&name()).expect("it is here");
+    let copy = |services: &Services| services.repositories.status.local_copy(&name()).expect("it is here");
     assert_eq!(copy(&other).sequence, 1);
     let packs = pair.copy.join("objects/pack");
     let aside = pair.copy.join("aside");
@@ -147,7 +146,7 @@ async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
 
     pair.nodes[1].restart().await;
     let other = Arc::clone(&pair.nodes[1].services);
-    other.repositories.scheduler.recall_hosted().await.expect("read");
+    other.repositories.scheduler.load().await.expect("read");
     assert!(copy(&other).problem.is_some(), "it is still damaged");
     fs::remove_dir(&packs).expect("empty");
     fs::rename(&aside, &packs).expect("moved back");
@@ -157,6 +156,6 @@ async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
 
     pair.nodes[1].restart().await;
     let other = &pair.nodes[1].services;
-    other.repositories.scheduler.recall_hosted().await.expect("read");
+    other.repositories.scheduler.load().await.expect("read");
     assert_eq!(copy(other).sequence, 2, "before there is anything to do");
 }

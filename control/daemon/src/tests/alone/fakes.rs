@@ -20,7 +20,7 @@ use crate::imports::{Import, Source};
 use crate::names::{ChangeError, WriteNames};
 use crate::observe::reports::Reports;
 use crate::peers::PeerError;
-use crate::repositories::Compare;
+use crate::repositories::SyncPeer;
 use crate::sync::TakeRecords;
 use crate::transfers::Jobs;
 use crate::transfers::progress::Progress;
@@ -184,7 +184,7 @@ impl BringUrls for OneContent {
 pub(super) struct Same;
 
 #[async_trait]
-impl Compare for Same {
+impl SyncPeer for Same {
     async fn sync_with(&self, _: NodeId) -> Result<(), PeerError> {
         Ok(())
     }
