@@ -204,7 +204,7 @@ impl<'a> RefLocks<'a> {
     /// Removes the locks of a dead process: those of these refs that are at least as old as its transaction.
     pub fn unlock_after(&self, refs: &[&str], age_of_change: Duration) {
         let mut names: Vec<Vec<u8>> = refs.iter().map(|name| decode_name(name)).collect();
-        // Git locks HEAD only where it points to one of them. Otherwise that lock belongs to another process.
+        // Git locks HEAD only if it points to one of them. Otherwise that lock belongs to another process.
         if names.contains(&self.git.head().into_bytes()) {
             names.push(b"HEAD".to_vec());
         }

@@ -234,7 +234,7 @@ impl Replication {
         for id in ids {
             // What was whole, and has been pinned since, still is: tables need not be read again in every round.
             let known =
-                lock(&self.keeper).verified(id).filter(|whole| whole.losses == losses && pinned.contains(id));
+                lock(&self.keeper).whole(id).filter(|whole| whole.losses == losses && pinned.contains(id));
             let held = match known {
                 Some(Whole { bytes, .. }) => {
                     Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })

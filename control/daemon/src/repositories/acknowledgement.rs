@@ -150,7 +150,7 @@ impl Acknowledgements {
                         name: name.clone(),
                         level: link.update.acknowledgement,
                         silent: unconfirmed_zones.into_keys().collect::<Vec<_>>().join(", "),
-                        patience: timeout,
+                        timeout,
                     });
                 }
             }

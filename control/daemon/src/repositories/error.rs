@@ -39,14 +39,14 @@ pub(crate) enum RepositoryError {
     /// Too few nodes acknowledged a push.
     #[error(
         "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
-        match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, patience.as_secs()
+        match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, timeout.as_secs()
     )]
     Unacknowledged {
         name: RepositoryName,
         level: Acknowledgement,
         /// The zones without an acknowledgement.
         silent: String,
-        patience: Duration,
+        timeout: Duration,
     },
     #[error(transparent)]
     Etcd(#[from] EtcdError),

@@ -53,7 +53,7 @@ impl Exporter {
                 LfsStore::new(&git).list()?,
             ))
         };
-        let (found, large) = blocking(found).await?;
+        let (found, lfs_files) = blocking(found).await?;
         // A pack's name is the hash of its content.
         let named = known.map(|known| known.files.as_slice()).unwrap_or_default();
         let packs: HashMap<&str, Named> =
@@ -61,7 +61,7 @@ impl Exporter {
         // Concurrency lets small files finish during the large pack, and lets the disk combine flushes.
         let files = futures_util::stream::iter(found).map(|file| self.store_file(file, &packs));
         let files: Vec<FileBlob> = files.buffered(MAX_CONCURRENT_FILES).try_collect().await?;
-        let large = self.snapshot_lfs_files(repository, large, known).await?;
+        let lfs_files = self.snapshot_lfs_files(repository, lfs_files, known).await?;
         let snapshot = Snapshot {
             version: velo_git::SNAPSHOT_VERSION,
             cluster: self.cluster.id,
@@ -72,7 +72,7 @@ impl Exporter {
             head: head.to_owned(),
             refs: refs.clone().into_iter().collect(),
             files,
-            lfs_files: large,
+            lfs_files,
         };
         snapshot.check().map_err(|error| {
             RepositoryError::Refused(format!("`{}` cannot be replicated: {error}", repository.name))
@@ -116,7 +116,7 @@ impl Exporter {
         known: Option<&Snapshot>,
     ) -> Result<Vec<LfsFile>, RepositoryError> {
         let named = known.map(|known| known.lfs_files.as_slice()).unwrap_or_default();
-        let named: HashMap<LfsOid, Named> = named.iter().map(|large| (large.oid, large.content)).collect();
+        let named: HashMap<LfsOid, Named> = named.iter().map(|file| (file.oid, file.content)).collect();
         let mut all = Vec::with_capacity(existing.len());
         for oid in existing {
             if let Some(content) = self.if_stored(named.get(&oid)).await? {
@@ -127,8 +127,8 @@ impl Exporter {
             let found = blocking(move || LfsStore::new(&git).open(oid)).await?;
             all.extend(self.store_lfs_files(&repository.name, found.into_iter().collect()).await?);
         }
-        for large in &all {
-            self.velod.pin(blob(large.content.blob), true).await?;
+        for file in &all {
+            self.velod.pin(blob(file.content.blob), true).await?;
         }
         Ok(all)
     }
@@ -139,7 +139,7 @@ impl Exporter {
         name: &RepositoryName,
         found: Vec<StoredFile>,
     ) -> Result<Vec<LfsFile>, RepositoryError> {
-        let mut large = Vec::with_capacity(found.len());
+        let mut lfs_files = Vec::with_capacity(found.len());
         for stored in found {
             let (stored, is_intact) = blocking(move || {
                 let is_intact = stored.is_intact().unwrap_or(false);
@@ -152,9 +152,9 @@ impl Exporter {
             }
             let ingested = self.velod.adopt(stored.size_bytes, stored.file.into()).await?;
             let content = Named { blob: ingested.blob, size_bytes: ingested.size_bytes };
-            large.push(LfsFile { oid: stored.oid, content });
+            lfs_files.push(LfsFile { oid: stored.oid, content });
         }
-        Ok(large)
+        Ok(lfs_files)
     }
 
     /// Stores the pack and the Git LFS files that replicas need for these changes.
@@ -175,12 +175,12 @@ impl Exporter {
             let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
             let file = tempfile::tempfile_in(&dir).map_err(io)?;
             let has_objects = ObjectStore::new(&git).pack(&wanted, &existing, &file)?;
-            let large = LfsStore::new(&git).open_between(&wanted, &existing)?;
+            let lfs_files = LfsStore::new(&git).open_between(&wanted, &existing)?;
             let size_bytes = file.metadata().map_err(io)?.len();
             std::io::Seek::rewind(&mut &file).map_err(io)?;
-            Ok((has_objects.then_some((file, size_bytes)), large))
+            Ok((has_objects.then_some((file, size_bytes)), lfs_files))
         });
-        let (pack, large) = packed.await?;
+        let (pack, lfs_files) = packed.await?;
         let pack = match pack {
             Some((file, size_bytes)) => {
                 let ingested = self.velod.ingest_sized(size_bytes, file.into()).await?;
@@ -188,6 +188,6 @@ impl Exporter {
             }
             None => None,
         };
-        Ok((pack, self.store_lfs_files(&repository.name, large).await?))
+        Ok((pack, self.store_lfs_files(&repository.name, lfs_files).await?))
     }
 }

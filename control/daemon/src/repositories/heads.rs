@@ -90,8 +90,8 @@ impl Heads {
     /// Returns the current head of a repository's log.
     pub(super) fn get(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let refs = self.names.refs();
-        let states = refs.live(&ref_name(name)).and_then(|states| Head::of(&states.current));
-        states.ok_or_else(|| RepositoryError::Absent(name.clone()))
+        let head = refs.live(&ref_name(name)).and_then(|state| Head::of(&state.current));
+        head.ok_or_else(|| RepositoryError::Absent(name.clone()))
     }
 
     pub(super) fn own_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
@@ -104,11 +104,11 @@ impl Heads {
 
     pub(super) fn all(&self) -> Vec<(RepositoryName, Head)> {
         let refs = self.names.refs();
-        let states = refs.beginning_with(REPOSITORIES).filter_map(|states| {
-            let name = states.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
-            Some((name, Head::of(&states.current)?))
+        let heads = refs.beginning_with(REPOSITORIES).filter_map(|state| {
+            let name = state.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
+            Some((name, Head::of(&state.current)?))
         });
-        states.collect()
+        heads.collect()
     }
 
     /// Returns the head and the primary. They disagree if etcd records a takeover that this node has not
@@ -132,8 +132,8 @@ impl Heads {
     /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
     pub(super) fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
         let refs = self.names.refs();
-        let states = refs.get(&ref_name(name))?;
-        states.current.id().is_none().then(|| states.current.writer())
+        let state = refs.get(&ref_name(name))?;
+        state.current.id().is_none().then(|| state.current.writer())
     }
 
     /// Waits until the head is `last`. After a timeout, synchronises with the primary instead.

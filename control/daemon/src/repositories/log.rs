@@ -220,9 +220,9 @@ impl LogStore {
     pub(super) async fn install_lfs_files(
         &self,
         git: &Git,
-        large: &[LfsFile],
+        lfs_files: &[LfsFile],
     ) -> Result<(), RepositoryError> {
-        for LfsFile { oid, content } in large.iter().copied() {
+        for LfsFile { oid, content } in lfs_files.iter().copied() {
             let ((file, offset_bytes), git) = (self.open_blob(content.blob).await?, git.clone());
             blocking(move || LfsStore::new(&git).insert(oid, &file, offset_bytes, content.size_bytes))
                 .await?;

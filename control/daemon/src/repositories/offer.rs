@@ -127,7 +127,7 @@ impl Offers {
         changes: Vec<RefChange>,
     ) -> Result<BlobId, RepositoryError> {
         let last = log.last.as_ref().ok_or_else(|| RepositoryError::NotHere(repository.name.clone()))?;
-        let (pack, large) = self.exporter.pack_changes(repository, log, &changes).await?;
+        let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
         let (sequence, earlier) = (last.update.sequence + 1, log.earlier());
         let update = Update {
             epoch: head.epoch,
@@ -135,7 +135,7 @@ impl Offers {
             earlier,
             written_ms: now_ms(),
             pack,
-            lfs_files: large,
+            lfs_files,
             changes,
             ..last.update.clone()
         };

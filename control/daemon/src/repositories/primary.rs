@@ -36,7 +36,7 @@ pub(super) struct UpdateDraft {
     pub(super) format: ObjectFormat,
     pub(super) head: String,
     pub(super) pack: Option<Named>,
-    pub(super) large: Vec<LfsFile>,
+    pub(super) lfs_files: Vec<LfsFile>,
     pub(super) changes: Vec<RefChange>,
     pub(super) snapshot: Named,
 }
@@ -50,7 +50,7 @@ impl UpdateDraft {
             format: last.format,
             head: last.head.clone(),
             pack: None,
-            large: Vec::new(),
+            lfs_files: Vec::new(),
             changes: Vec::new(),
             snapshot: last.snapshot,
         }
@@ -112,7 +112,7 @@ impl Primary {
             format,
             head,
             pack: None,
-            large: Vec::new(),
+            lfs_files: Vec::new(),
             changes: Vec::new(),
             snapshot,
         };
@@ -141,8 +141,16 @@ impl Primary {
             );
             return Err(RepositoryError::Refused(reason));
         }
-        let UpdateDraft { zones, acknowledgement, format, head: head_target, pack, large, changes, snapshot } =
-            draft;
+        let UpdateDraft {
+            zones,
+            acknowledgement,
+            format,
+            head: head_target,
+            pack,
+            lfs_files,
+            changes,
+            snapshot,
+        } = draft;
         let update = Update {
             version: velo_git::UPDATE_VERSION,
             cluster: self.cluster_id,
@@ -156,7 +164,7 @@ impl Primary {
             acknowledgement,
             head: head_target,
             pack,
-            lfs_files: large,
+            lfs_files,
             changes,
             snapshot,
         };
@@ -277,9 +285,9 @@ impl Primary {
         head_target: String,
     ) -> Result<(), RepositoryError> {
         let changes = with_symbolic(&log.refs, changes);
-        let (pack, large) = self.exporter.pack_changes(repository, log, &changes).await?;
+        let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
         let last = &log.last.as_ref().expect("recalled").update;
-        let draft = UpdateDraft { head: head_target, pack, large, changes, ..UpdateDraft::after(last) };
+        let draft = UpdateDraft { head: head_target, pack, lfs_files, changes, ..UpdateDraft::after(last) };
         let (refs, head) = (draft.changes.len(), self.heads.own_head(&repository.name)?);
         self.append(repository, log, Some(head), draft).await?;
         self.metrics.pushed_pack_bytes.inc_by(pack.map_or(0, |pack| pack.size_bytes));

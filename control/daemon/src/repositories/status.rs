@@ -1,4 +1,4 @@
-//! The status of repositories: where they are, how up to date each node is, and whether they are sound.
+//! The status of repositories: where they are, how up to date each node is, and their problems.
 
 use std::sync::Arc;
 use std::time::Duration;

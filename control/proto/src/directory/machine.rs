@@ -3,7 +3,7 @@
 //!
 //! The live members determine who indexes an id ([`Placement`]). When they change, the holders announce their
 //! content to the new index holders. So the index survives the loss of an index holder, and content without
-//! live holders is forgotten. All content is announced again every [`RENEW`], and entries expire after
+//! live holders drops out. All content is announced again every [`RENEW`], and entries expire after
 //! [`LEASE`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};

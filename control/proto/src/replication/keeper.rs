@@ -78,7 +78,7 @@ impl Keeper {
     }
 
     /// The last check of a copy, if it was complete.
-    pub fn verified(&self, id: &ObjectId) -> Option<Whole> {
+    pub fn whole(&self, id: &ObjectId) -> Option<Whole> {
         self.verified.get(id).copied()
     }
 
@@ -155,10 +155,10 @@ mod tests {
         let (mut keeper, verified) = (Keeper::default(), Some(Whole { losses: 0, bytes: 1 }));
         keeper.restore(id);
         keeper.set_whole(id, verified);
-        assert_eq!(keeper.verified(&id), verified);
+        assert_eq!(keeper.whole(&id), verified);
         assert_eq!(keeper.release_unwanted(&Policies::default()), [id]);
-        assert_eq!(keeper.verified(&id), None);
+        assert_eq!(keeper.whole(&id), None);
         keeper.set_whole(id, verified);
-        assert_eq!(keeper.verified(&id), None, "the check ended after the release");
+        assert_eq!(keeper.whole(&id), None, "the check ended after the release");
     }
 }
