@@ -1,18 +1,18 @@
-//! What can be wrong with a configuration, and where it stands.
+//! Configuration errors and their locations.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// Where a value was given.
+/// The source of a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
-    /// Nowhere: it is the default.
+    /// The built-in default.
     Default,
-    /// In a file, on this line (from 1).
+    /// A file and a line number, starting at 1.
     File(PathBuf, usize),
-    /// In an environment variable.
+    /// An environment variable.
     Environment(String),
-    /// In a flag.
+    /// A command-line flag.
     Flag,
 }
 
@@ -27,34 +27,34 @@ impl fmt::Display for Location {
     }
 }
 
-/// Why there is no configuration.
+/// An error while loading the configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration {}: {source}", path.display())]
     Read {
-        /// Which file.
+        /// Path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The file is not TOML.
     #[error("{location}: {message}")]
     Syntax {
-        /// Where.
+        /// Location of the error.
         location: Location,
-        /// What the parser says.
+        /// The parser's message.
         message: String,
     },
     /// No such section or key.
     #[error("{location}: unknown key `{key}`; did you mean `{nearest}`?")]
     UnknownKey {
-        /// What was written.
+        /// The unknown key.
         key: String,
-        /// The known key that is most like it.
+        /// The most similar known key.
         nearest: String,
-        /// Where.
+        /// Location of the key.
         location: Location,
     },
     /// The value is not of the key's type.
@@ -62,9 +62,9 @@ pub enum ConfigError {
     Value {
         /// The key.
         key: String,
-        /// What is wrong.
+        /// Description of the error.
         message: String,
-        /// Where.
+        /// Location of the value.
         location: Location,
     },
     /// The value is outside the key's limits.
@@ -72,14 +72,14 @@ pub enum ConfigError {
     Limit {
         /// The key.
         key: &'static str,
-        /// What it must be.
+        /// Description of the valid values.
         must: String,
-        /// What it is.
+        /// Description of the given value.
         is: String,
-        /// Where.
+        /// Location of the value.
         location: Location,
     },
-    /// There is no default place for the data.
+    /// No data directory is configured, and the environment provides no default.
     #[error("no data directory: set `node.data_dir`, the flag --data-dir, XDG_DATA_HOME or HOME")]
     NoDataDirectory,
 }

@@ -1,4 +1,4 @@
-//! The ways of moving pieces between nodes, and what each needs to be told.
+//! The fabrics and their settings.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Bytes, Count, value};
 
-/// One way of moving pieces.
+/// A transport for pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fabric {
@@ -26,10 +26,10 @@ pub enum Fabric {
 }
 
 impl Fabric {
-    /// All of them, the fastest first.
+    /// All fabrics, fastest first.
     pub const ALL: [Self; 5] = [Self::Rdma, Self::Dpdk, Self::Xdp, Self::Udp, Self::Tcp];
 
-    /// Its name in the configuration, in metrics and for people.
+    /// Returns the name used in the configuration, metrics and messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Rdma => "rdma",
@@ -56,7 +56,7 @@ impl fmt::Display for Fabric {
     }
 }
 
-/// What each fabric is told.
+/// Settings of each fabric.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Fabrics {
@@ -74,17 +74,17 @@ pub struct Fabrics {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Udp {
-    /// Where the first worker listens (UDP); port 0 for any free one.
+    /// UDP address of the first worker. Port 0 selects a free port.
     #[serde(deserialize_with = "value::address")]
     pub listen: SocketAddr,
-    /// What other nodes are told to send to; none for the listened-on port on the address that a session comes from.
+    /// Address advertised to peers. Defaults to the session's address with the listening port.
     #[serde(with = "value::optional")]
     pub advertise: Option<SocketAddr>,
-    /// Threads that move packets, each with a socket of its own.
+    /// Number of worker threads, each with its own socket.
     pub workers: Count,
-    /// Whether the kernel may be handed many packets as one.
+    /// Whether to use segmentation offload (UDP GSO and GRO).
     pub gso: bool,
-    /// How long a receive may poll the device, in microseconds.
+    /// Time for which a receive call may busy-poll the device.
     pub busy_poll_us: u32,
 }
 
@@ -104,9 +104,9 @@ impl Default for Udp {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Xdp {
-    /// The network interface; empty for none. One worker has all its queues.
+    /// Network interface, or empty to disable AF_XDP. One worker serves all its queues.
     pub interface: String,
-    /// The UDP port that is taken from the kernel on that interface.
+    /// UDP port whose traffic bypasses the kernel's network stack.
     pub port: u16,
 }
 
@@ -120,16 +120,16 @@ impl Default for Xdp {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Dpdk {
-    /// The device in the words of the fabric's port; empty for none.
+    /// Device specification (see `velo.toml`), or empty to disable DPDK.
     pub device: String,
-    /// Velo's plugin for DPDK; empty for the usual one.
+    /// Path of Velo's DPDK plugin, or empty for the default.
     pub plugin: PathBuf,
-    /// More arguments for the EAL.
+    /// Additional arguments for DPDK's Environment Abstraction Layer.
     pub eal: Vec<String>,
     /// This node's address on that network, and the network's prefix.
     #[serde(with = "value::optional")]
     pub address: Option<Subnet>,
-    /// Who forwards what is not for that network.
+    /// Router to other networks.
     #[serde(with = "value::optional")]
     pub gateway: Option<IpAddr>,
     /// The first UDP port.
@@ -152,19 +152,19 @@ impl Default for Dpdk {
     }
 }
 
-/// Reads of a peer's memory.
+/// The RDMA fabric.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rdma {
-    /// Whether the network of the devices is declared trusted: nothing is encrypted on it, and without this the fabric is off.
+    /// Declares the RDMA network trusted and enables the fabric, whose traffic is not encrypted.
     pub trusted: bool,
-    /// Devices, or ports of devices; none named for all that there are.
+    /// Devices or ports to use. Empty means all.
     pub devices: Vec<String>,
-    /// Velo's plugin for RDMA; empty for the usual one.
+    /// Path of Velo's RDMA plugin, or empty for the default.
     pub plugin: PathBuf,
-    /// How long a peer may keep the memory that is lent to it for one read.
+    /// Maximum time for which a peer may access the memory of one read.
     pub lease_ms: u64,
-    /// The most memory that is lent at once to one peer over one port.
+    /// Maximum memory leased to one peer through one port at a time.
     pub lent_per_peer: Bytes,
 }
 
@@ -185,7 +185,7 @@ impl Default for Rdma {
 pub struct Subnet {
     /// The address.
     pub address: IpAddr,
-    /// How many leading bits name the network.
+    /// Length of the network prefix.
     pub prefix_bits: u8,
 }
 

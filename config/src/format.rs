@@ -1,4 +1,4 @@
-//! The format of a data directory, and the file `format` that says which one it is.
+//! The format version of a data directory, recorded in its file `format`.
 //!
 //! The file has two lines: the number of the format, and the release that wrote it. A release that writes something which earlier ones would misread
 //! raises [`FORMAT`]. They then refuse the directory before they change anything in it. Release 0.1.0 wrote no such file: its directories have format 1.
@@ -9,13 +9,12 @@ use std::path::{Path, PathBuf};
 
 use crate::Paths;
 
-/// The format that this release writes. It reads this one and all before.
+/// The format that this release writes. It also reads all earlier formats.
 pub const FORMAT: u32 = 1;
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// The most of the file that is looked at.
 const MOST_BYTES: u64 = 256;
 
-/// Why this release does not use a data directory.
+/// The reason why this release cannot use a data directory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FormatError {
@@ -33,7 +32,7 @@ pub enum FormatError {
         /// The release that wrote it.
         writer: String,
     },
-    /// The file does not say which format it is.
+    /// The file contains no valid format number.
     #[error(
         "{} does not begin with a format number: restore the file from a backup, or delete it if no release after {RELEASE} has run here",
         .0.display()
@@ -42,14 +41,14 @@ pub enum FormatError {
     /// The file could not be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// Path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
 }
 
-/// The number and the release in the file; none where there is no file.
+/// Returns the format number and release in the file, or `None` if the file does not exist.
 fn read(path: &Path) -> Result<Option<(u32, String)>, FormatError> {
     let text = File::open(path).and_then(|file| io::read_to_string(io::Read::take(file, MOST_BYTES)));
     let text = match text {
@@ -65,7 +64,7 @@ fn read(path: &Path) -> Result<Option<(u32, String)>, FormatError> {
 }
 
 impl Paths {
-    /// Makes sure that this release can read the data directory. It changes nothing.
+    /// Checks that this release can read the data directory, without changing it.
     ///
     /// # Errors
     /// [`FormatError`].
@@ -73,7 +72,7 @@ impl Paths {
         self.known_format().map(drop)
     }
 
-    /// The same, and marks the directory as one that this release writes. The mark is on the disk when this returns.
+    /// Checks the format, then durably marks the directory with this release's format.
     ///
     /// # Errors
     /// [`FormatError`].
@@ -88,7 +87,7 @@ impl Paths {
             writeln!(file, "{FORMAT}\n{RELEASE}")?;
             file.sync_all()?;
             fs::rename(&new, &path)?;
-            // Whoever may write to the directory may not always read it.
+            // The directory may be writable but not readable.
             File::open(self.data_dir()).map_or(Ok(()), |dir| dir.sync_all())
         };
         written().map_err(|source| FormatError::Io { path: path.clone(), source })

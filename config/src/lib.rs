@@ -1,8 +1,8 @@
 //! The typed configuration of Velo: one structure, its defaults and its limits.
 //!
-//! Values come from the defaults, a TOML file, the environment (`VELO_SECTION_KEY`) and flags; later ones win.
-//! An unknown key is an error that says where it stands and names the nearest known one. The commented
-//! default file is `velo.toml` beside this crate's manifest, held equal to the types by a test.
+//! Values come from the defaults, a TOML file, the environment (`VELO_SECTION_KEY`) and flags; later sources
+//! win. An unknown key is an error that gives its location and the most similar known key. `velo.toml` in
+//! this crate documents every key, and a test keeps it equal to the defaults of the types.
 #![forbid(unsafe_code)]
 
 mod error;
@@ -30,7 +30,7 @@ pub use value::{Bytes, Count, DirectIo, Durability, LogFormat, Pin, Poll, Rate};
 /// The commented default file.
 pub const DEFAULT_FILE: &str = include_str!("../velo.toml");
 
-/// All that can be configured of one node.
+/// The configuration of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
@@ -38,7 +38,7 @@ pub struct Config {
     pub node: Node,
     /// Traffic between nodes.
     pub net: Net,
-    /// The ways of moving pieces.
+    /// Settings of each fabric.
     pub fabric: Fabrics,
     /// Membership.
     pub gossip: Gossip,
@@ -48,19 +48,19 @@ pub struct Config {
     pub store: Store,
     /// Threads and memory of velod.
     pub dataplane: Dataplane,
-    /// Where content comes from that no member has.
+    /// The source for content that no member has.
     pub origin: Origin,
-    /// Copies that policies ask for.
+    /// Replication policies.
     pub replication: Replication,
     /// Git repositories.
     pub repositories: Repositories,
     /// The datacentre's cache.
     pub cache: Cache,
-    /// The hub of Hugging Face, and being one.
+    /// The Hugging Face hub endpoint and its upstream.
     pub hub: Hub,
-    /// An endpoint that speaks S3.
+    /// The S3 endpoint.
     pub s3: S3,
-    /// What the daemons say.
+    /// Logging.
     pub log: Log,
 }
 
@@ -68,9 +68,9 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Node {
-    /// Where everything of this node lies. Empty in a file means the default place; never empty after [`Config::load`].
+    /// Data directory. An empty value selects the default, which [`Config::load`] fills in.
     pub data_dir: PathBuf,
-    /// What people call it; empty for the host name (see [`Config::node_name`]).
+    /// Display name, or empty for the host name (see [`Config::node_name`]).
     pub name: String,
     /// The label of its datacentre.
     pub zone: String,
@@ -86,48 +86,48 @@ impl Default for Node {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Net {
-    /// Where velod listens (TCP); port 0 for any free one.
+    /// TCP addresses of velod. Port 0 selects a free port.
     #[serde(deserialize_with = "value::addresses")]
     pub listen: Vec<SocketAddr>,
-    /// What other nodes are told to dial; empty for the addresses of this host.
+    /// Addresses advertised to peers, or empty for the addresses of this host.
     #[serde(deserialize_with = "value::addresses")]
     pub advertise: Vec<SocketAddr>,
-    /// Whether content may travel in the clear.
+    /// Whether content may be sent unencrypted.
     pub trusted: bool,
-    /// How content is moved, best first. TCP is the last resort also where it is not named; what comes after it is used only with
-    /// peers that prefer it.
+    /// Fabrics in order of preference. TCP is the fallback even if it is not listed. Fabrics after it are
+    /// used only with peers that prefer them.
     pub fabrics: Vec<Fabric>,
-    /// The rate at which this node receives at most over the packet fabrics; 0 for that of the device.
+    /// Maximum receive rate of the packet fabrics, or 0 for the rate of the device.
     pub line_rate: Rate,
     /// Data streams to one peer.
     pub streams_per_peer: u16,
     /// A peer that sends nothing for this long while reads are outstanding is dropped.
     pub stall_timeout_ms: u64,
-    /// The most sessions at once.
+    /// Maximum number of concurrent sessions.
     pub max_sessions: u32,
-    /// Whether this node has content from other zones compressed, where that pays.
+    /// Whether to request compression from other zones when it speeds up the transfer.
     pub compress: bool,
-    /// How much content is sent and read.
+    /// Rate limits.
     pub limits: Limits,
 }
 
-/// How much content a node sends to other nodes and reads from them: 0 for as much as goes.
+/// Limits on content traffic with other nodes. 0 means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// Sent in all.
+    /// Total send rate.
     pub upload: Rate,
-    /// Sent to each peer.
+    /// Send rate to each peer.
     pub upload_per_peer: Rate,
-    /// Peers that are sent something at the same time.
+    /// Number of peers served concurrently.
     pub upload_slots: u32,
-    /// Read in all.
+    /// Total receive rate.
     pub download: Rate,
-    /// Read for jobs that somebody waits for.
+    /// Receive rate of jobs with interactive priority.
     pub interactive: Rate,
-    /// Read for jobs that say nothing else.
+    /// Receive rate of jobs with normal priority.
     pub normal: Rate,
-    /// Read for jobs that nobody waits for.
+    /// Receive rate of jobs with background priority.
     pub background: Rate,
 }
 
@@ -152,10 +152,10 @@ impl Default for Net {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Gossip {
-    /// Where velo-control listens (UDP); port 0 for any free one.
+    /// UDP address of velo-control. Port 0 selects a free port.
     #[serde(deserialize_with = "value::address")]
     pub listen: SocketAddr,
-    /// What other nodes are told to send to; none for the listened-on port on this host's addresses.
+    /// Address advertised to peers. Defaults to this host's addresses with the listening port.
     #[serde(with = "value::optional")]
     pub advertise: Option<SocketAddr>,
 }
@@ -166,11 +166,11 @@ impl Default for Gossip {
     }
 }
 
-/// Copies that policies ask for.
+/// Settings for replication policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Replication {
-    /// How long a member that is down is waited for before its copies are made elsewhere.
+    /// Time for which a member must be down before its copies are recreated on other nodes.
     pub repair_after_s: u64,
 }
 
@@ -184,25 +184,26 @@ impl Default for Replication {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Repositories {
-    /// Whether a push to a replica of this node is handed to the primary; else it is refused.
+    /// Whether pushes to a replica are forwarded to the primary instead of being rejected.
     pub forward_pushes: bool,
-    /// Whether git looks at every object of a first copy before anybody is served from it; else meanwhile.
+    /// Whether Git checks all objects of a new replica before it is served, instead of concurrently.
     pub check_first_copy: bool,
-    /// How long a push waits for the nodes that must have it; then it is refused.
+    /// Time for which a push waits for its required copies before it is rejected.
     pub ack_timeout_s: u64,
-    /// How long a primary must be down before another node becomes it by itself; 0 for never.
+    /// Time for which a primary must be down before automatic failover. 0 disables failover.
     pub failover_after_s: u64,
-    /// The URLs of an etcd that decides who the primary is; none for what the nodes know of each other.
+    /// URLs of an etcd cluster that decides which node is primary. If empty, the nodes decide among
+    /// themselves.
     pub etcd: Vec<String>,
-    /// The user that etcd knows this node as; empty where it asks for none.
+    /// User name for etcd, or empty without authentication.
     pub etcd_user: String,
     /// That user's password.
     pub etcd_password: String,
-    /// A PEM file with the certificate that this node shows to etcd, and its key; empty for none.
+    /// PEM file with the client certificate and key for etcd, or empty for none.
     pub etcd_identity: PathBuf,
-    /// A PEM file with the authorities that may have signed etcd's own certificate; empty for the system's.
+    /// PEM file with the CA certificates for etcd, or empty for those of the system.
     pub etcd_authorities: PathBuf,
-    /// Where velo-control answers clones and fetches; none for nowhere.
+    /// Address that serves clones and fetches, if enabled.
     #[serde(with = "value::optional")]
     pub listen: Option<SocketAddr>,
 }
@@ -228,13 +229,13 @@ impl Default for Repositories {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Http {
-    /// Where velo-control listens; port 0 for any free one.
+    /// Address of the API. Port 0 selects a free port.
     #[serde(deserialize_with = "value::address")]
     pub listen: SocketAddr,
-    /// Where it answers with its metrics and its health alone, to everybody; none for nowhere.
+    /// Address that serves only metrics and health checks, without authentication, if enabled.
     #[serde(with = "value::optional")]
     pub metrics: Option<SocketAddr>,
-    /// Names by which clients reach the ports of velo-control, besides the node's addresses and its own names.
+    /// Host names that clients may use in addition to the node's own addresses and names.
     pub names: Vec<String>,
 }
 
@@ -251,15 +252,16 @@ impl Default for Http {
 pub struct Store {
     /// Directories for content, one on each disk; none for the data directory (see [`Config::content_dirs`]).
     pub dirs: Vec<PathBuf>,
-    /// The most it may take; 0 for what the disk has (see [`Config::capacity_bytes`]).
+    /// Maximum disk usage, or 0 for no limit (see [`Config::capacity_bytes`]).
     pub capacity: Bytes,
     /// Whether `velo get` always behaves as with `--keep-copy`.
     pub keep_copy: bool,
-    /// What an acknowledged write survives.
+    /// Durability of acknowledged writes.
     pub durability: Durability,
     /// Whether large transfers bypass the page cache.
     pub direct_io: DirectIo,
-    /// Memory for pieces that peers ask for again and again, besides [`Dataplane::memory`]; 0 for none.
+    /// Size of the cache for frequently requested pieces, in addition to [`Dataplane::memory`]. 0 disables
+    /// it.
     pub hot_memory: Bytes,
     /// Bytes per second that the background scrub reads; 0 turns it off.
     pub scrub_rate: Bytes,
@@ -288,11 +290,11 @@ impl Default for Store {
 pub struct Dataplane {
     /// Threads that move pieces.
     pub workers: Count,
-    /// What a worker does when there is nothing to do.
+    /// Behaviour of idle workers.
     pub poll: Poll,
     /// Whether workers are pinned to cores.
     pub pin: Pin,
-    /// The bound on velod's buffers.
+    /// Maximum total size of velod's buffers.
     pub memory: Bytes,
     /// Threads that hash and write.
     pub verify_threads: Count,
@@ -310,21 +312,21 @@ impl Default for Dataplane {
     }
 }
 
-/// Where content comes from that no member has.
+/// The source for content that no member has (L4).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Origin {
     /// `s3://BUCKET[/PREFIX]`, `gs://…`, `az://…`, `https://…` or `http://…` (read only), `file:///…`, or empty for none.
     pub url: String,
-    /// Where S3 is, for every `s3://` URL; empty for what the environment says, else for AWS.
+    /// S3 service for all `s3://` URLs. If empty, it comes from the environment or defaults to AWS.
     pub endpoint: String,
-    /// The region of S3; empty for what the environment says.
+    /// S3 region. If empty, it comes from the environment.
     pub region: String,
-    /// Whether the bucket stands in the path of S3's URLs and not in the name of the host.
+    /// Whether S3 URLs have the bucket in the path instead of the host name.
     pub path_style: bool,
-    /// How much all nodes together read from there and from URLs; 0 for as much as goes.
+    /// Cluster-wide limit on the read rate from the origin and from URLs. 0 means unlimited.
     pub limit: Rate,
-    /// How many requests they make for that in a second; 0 for as many as they like.
+    /// Cluster-wide limit on the request rate. 0 means unlimited.
     pub requests_per_s: u32,
 }
 
@@ -347,11 +349,11 @@ impl Default for Origin {
 pub struct Cache {
     /// `redis://…` or `rediss://…`, or empty for none.
     pub url: String,
-    /// The largest content that goes there.
+    /// Maximum size of a cached item.
     pub limit: Bytes,
-    /// What a lookup may take.
+    /// Timeout of a lookup.
     pub deadline_ms: u64,
-    /// How long a value stays there; 0 for as long as Redis keeps it.
+    /// Time to live of an item, or 0 to leave eviction to Redis.
     pub expire_s: u64,
 }
 
@@ -361,22 +363,22 @@ impl Default for Cache {
     }
 }
 
-/// The hub of Hugging Face, and being one.
+/// The Hugging Face hub endpoint and its upstream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hub {
-    /// Where velo-control answers like the hub; none where it does not.
+    /// Address of the endpoint, if enabled.
     #[serde(with = "value::optional")]
     pub listen: Option<SocketAddr>,
-    /// The hub itself; empty for what HF_ENDPOINT says, else for the public one.
+    /// URL of the upstream hub. If empty, `HF_ENDPOINT` or else the public hub is used.
     pub upstream: String,
-    /// For how many seconds the commit of a branch counts as current.
+    /// Time for which the commit of a branch is cached.
     pub revalidate_s: u64,
     /// The organisation under which the names of the cluster are repositories; empty for none.
     pub names_prefix: String,
     /// The token that clients need for these repositories.
     pub names_key: String,
-    /// Whether everybody who reaches the address may read them while there is no key.
+    /// Whether clients may read these repositories without a token if `names_key` is empty.
     pub names_without_key: bool,
 }
 
@@ -393,28 +395,28 @@ impl Default for Hub {
     }
 }
 
-/// An endpoint that speaks S3.
+/// The S3 endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct S3 {
-    /// Where velo-control answers like S3; none where it does not.
+    /// Address of the endpoint, if enabled.
     #[serde(with = "value::optional")]
     pub listen: Option<SocketAddr>,
-    /// With what clients sign; both empty with `any_signature`.
+    /// Access key for reading. It may be empty with `any_signature`.
     pub access_key: String,
-    /// The secret that belongs to it.
+    /// Secret for `access_key`.
     pub secret_key: String,
-    /// With what those sign who may write, too; both empty where nobody may.
+    /// Access key for reading and writing, or empty to disable writes.
     pub write_access_key: String,
-    /// The secret that belongs to it.
+    /// Secret for `write_access_key`.
     pub write_secret_key: String,
-    /// Whether everybody who reaches the address may read.
+    /// Whether reads are allowed without a valid signature.
     pub any_signature: bool,
     /// The buckets that clients may read; empty for all that the node can read.
     pub buckets: Vec<String>,
-    /// How long what a bucket has said of an object counts.
+    /// Time for which the version of an object is cached.
     pub revalidate_s: u64,
-    /// Where objects never change: `BUCKET` or `BUCKET/PREFIX`.
+    /// Locations whose objects never change: `BUCKET` or `BUCKET/PREFIX`.
     pub immutable: Vec<String>,
 }
 
@@ -434,15 +436,15 @@ impl Default for S3 {
     }
 }
 
-/// What the daemons say.
+/// Logging of the daemons.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Log {
     /// `error`, `warn`, `info`, `debug`, `trace`, or a filter such as `info,velod=debug`.
     pub level: String,
-    /// How a line looks.
+    /// Format of log lines.
     pub format: LogFormat,
-    /// Where lines go besides, over OpenTelemetry's protocol; empty: nowhere.
+    /// URL of an OpenTelemetry collector that also receives the log, or empty for none.
     pub collector: String,
 }
 
@@ -453,12 +455,12 @@ impl Default for Log {
 }
 
 impl Config {
-    /// The files of this node.
+    /// Returns the layout of the data directory.
     pub fn paths(&self) -> Paths {
         Paths::new(self.node.data_dir.clone())
     }
 
-    /// What people call this node: the configured name, else the host's.
+    /// Returns the configured node name, or else the host name.
     pub fn node_name(&self) -> String {
         if !self.node.name.is_empty() {
             return self.node.name.clone();
@@ -466,7 +468,8 @@ impl Config {
         rustix::system::uname().nodename().to_string_lossy().into_owned()
     }
 
-    /// The directories that take new content, in the order of `store.dirs`. The store has a folder of its own in each, so that a mount point can be listed.
+    /// Returns the directories for new content, in the order of `store.dirs`. The store uses a subdirectory
+    /// of each, so that `store.dirs` can list mount points.
     pub fn content_dirs(&self) -> Vec<PathBuf> {
         let own = self.paths().store_dir();
         let within =
@@ -478,12 +481,12 @@ impl Config {
         }
     }
 
-    /// The configured capacity of the store in bytes, or none for what the disk has.
+    /// Returns the configured capacity of the store, or `None` if only the disk limits it.
     pub fn capacity_bytes(&self) -> Option<u64> {
         (self.store.capacity.0 != 0).then_some(self.store.capacity.0)
     }
 
-    /// The fabrics that are used, best first: those of `net.fabrics`, and TCP.
+    /// Returns `net.fabrics`, with TCP appended if it is missing.
     pub fn fabrics(&self) -> Vec<Fabric> {
         let mut fabrics = self.net.fabrics.clone();
         if !fabrics.contains(&Fabric::Tcp) {
@@ -492,7 +495,7 @@ impl Config {
         fabrics
     }
 
-    /// Those of them for which there is what they need: a device, for the ones that name theirs.
+    /// Returns [`Self::fabrics`], omitting DPDK and AF_XDP unless their device is configured.
     pub fn fabrics_with_device(&self) -> impl Iterator<Item = Fabric> {
         let with_device = |fabric: &Fabric| match fabric {
             Fabric::Dpdk => !self.fabric.dpdk.device.is_empty(),

@@ -10,9 +10,9 @@ const LISTEN_MAX: usize = 16;
 const HOST_NAMES_MAX: usize = 64;
 const RATE_MIN: Rate = Rate(1_000_000);
 const RATE_MAX: Rate = Rate(10_000_000_000_000);
-/// A path's number has 8 bits for its worker.
+/// A path id has 8 bits for the worker index.
 const PACKET_WORKERS_MAX: u64 = 64;
-/// IFNAMSIZ without the zero at the end.
+/// `IFNAMSIZ` without the terminating NUL.
 const INTERFACE_BYTES: usize = 15;
 const EAL_MAX: usize = 64;
 const RDMA_DEVICES_MAX: usize = 16;
@@ -113,7 +113,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     within("repositories.ack_timeout_s", repositories.ack_timeout_s, 1..=600)?;
     within("repositories.failover_after_s", repositories.failover_after_s, 0..=86_400)?;
     let is_url = |url: &String| url.starts_with("http://") || url.starts_with("https://");
-    // What is wrong with a URL is said without the URL: it may hold a password.
+    // Errors do not quote URLs, which may contain passwords.
     if !repositories.etcd.iter().all(is_url) {
         let must = "a list of URLs such as http://etcd-1.example:2379".into();
         return fail("repositories.etcd", must, "a list with other values".into());

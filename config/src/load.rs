@@ -10,12 +10,11 @@ use toml::{Spanned, Table, Value};
 use crate::nearest::nearest;
 use crate::{Config, ConfigError, Location, limits};
 
-/// Variables of ours that are no keys, though they look like ones.
+/// Velo's environment variables that look like configuration keys but are not.
 const NO_KEYS: [&str; 1] = ["VELO_DPDK_PLUGIN"];
-/// The most bytes of a configuration file.
 const FILE_BYTES: u64 = 1 << 20;
 
-/// Where each value that is not a default was given, by `section.key`.
+/// The source of each explicitly set value, by `section.key`.
 #[derive(Default)]
 pub(crate) struct Locations(HashMap<String, Location>);
 
@@ -26,12 +25,12 @@ impl Locations {
 }
 
 impl Config {
-    /// The configuration of this process: defaults, then `file`, then `env`, then `overrides` (`section.key` and its
-    /// value as text). Values in the environment and in overrides are written as in TOML, without quotation marks
-    /// around text; lists are separated by commas.
+    /// Loads the defaults, then `file`, `env` and `overrides` (pairs of `section.key` and value). Values in
+    /// the environment and in overrides use TOML syntax, except that strings are unquoted and lists are
+    /// comma-separated.
     ///
     /// # Errors
-    /// [`ConfigError`]: it names the key and the location of the first thing that is wrong.
+    /// Returns the first error, with its key and location.
     pub fn load(
         file: Option<&Path>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -53,8 +52,8 @@ impl Config {
         Ok(config)
     }
 
-    /// The configuration that `text` alone makes; `path` is only named in errors. `node.data_dir` stays empty unless
-    /// it is in the text.
+    /// Parses a configuration from `text` alone. `path` is used only in errors. `node.data_dir` gets no
+    /// default.
     ///
     /// # Errors
     /// As [`Config::load`].
@@ -65,8 +64,8 @@ impl Config {
     }
 }
 
-/// The file that is read where no flag names one: for ordinary users `velo/velo.toml` under `$XDG_CONFIG_HOME` or `~/.config`; for
-/// root, and where that does not exist, the host's own, `/etc/velo/velo.toml`. None if neither does.
+/// Returns the first default configuration file that exists: `velo/velo.toml` under `$XDG_CONFIG_HOME` or
+/// `~/.config` (not for root), then `/etc/velo/velo.toml`.
 pub fn default_file(env: impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
     let base = env("XDG_CONFIG_HOME").filter(|s| !s.is_empty()).map(PathBuf::from);
     let own = base.or_else(|| env("HOME").map(|home| Path::new(&home).join(".config")));
@@ -95,11 +94,11 @@ fn read(path: &Path) -> Result<String, ConfigError> {
 }
 
 struct Merge {
-    /// All keys by their dotted names, with the defaults: what is known comes from the types themselves.
+    /// Default values by dotted key. They are derived from the types, and define which keys exist.
     defaults: BTreeMap<String, Value>,
     /// The dotted names of all sections.
     sections: BTreeSet<String>,
-    /// What was given.
+    /// Explicitly set values.
     given: Table,
     locations: Locations,
 }
@@ -124,7 +123,7 @@ impl Merge {
         self.section("", table.into_inner(), &location)
     }
 
-    /// Takes what a file says of one section, and of those in it.
+    /// Merges one section of a file, including its subsections.
     fn section(
         &mut self,
         section: &str,
@@ -168,7 +167,8 @@ impl Merge {
             if let Some(section) = self.sections.iter().filter(within).max_by_key(|section| section.len()) {
                 return Err(self.unknown(&dotted(section, &rest[section.len() + 1..]), location));
             }
-            // A key of ours under a section that is none; otherwise another program's, or a variable that only a flag reads.
+            // A known key in an unknown section is a typing error. Other variables may belong to flags or
+            // other programs.
             if let Some((section, key)) = rest.split_once('_')
                 && self.defaults.keys().any(|known| known.ends_with(&format!(".{key}")))
             {
@@ -178,12 +178,13 @@ impl Merge {
         Ok(())
     }
 
-    /// The error for a section or key that does not exist. What is nearest may be the same key in another section.
+    /// Returns the error for an unknown section or key. The suggestion may be the same key in another
+    /// section.
     fn unknown(&self, name: &str, location: Location) -> ConfigError {
         let (section, key) = name.rsplit_once('.').unwrap_or(("", name));
         let all =
             self.defaults.keys().chain(&self.sections).filter(|known| known.ends_with(&format!(".{key}")));
-        // Of several the one for the whole node, not for a part of it.
+        // Prefer the least deeply nested match.
         let elsewhere = all.min_by_key(|known| known.matches('.').count());
         let beside = || {
             let all = self.defaults.keys().chain(&self.sections);
@@ -202,7 +203,7 @@ impl Merge {
         ConfigError::UnknownKey { key: name.to_owned(), nearest: near, location }
     }
 
-    /// A value given as text: it has the type that the key's default has.
+    /// Parses `text` as the type of the key's default, and merges it.
     fn text(&mut self, key: &str, text: &str, location: Location) -> Result<(), ConfigError> {
         let Some(default) = self.defaults.get(key) else { return Err(self.unknown(key, location)) };
         let bad =
@@ -224,7 +225,7 @@ impl Merge {
         self.value(key, value, location)
     }
 
-    /// Checks the type of one value by itself, so that an error names exactly it, and takes it.
+    /// Merges one value. It is type-checked in isolation, so that an error names the right key.
     fn value(&mut self, key: &str, value: Value, location: Location) -> Result<(), ConfigError> {
         let mut whole = Table::new();
         insert(&mut whole, key, value.clone());
@@ -265,7 +266,7 @@ fn flatten(section: &str, table: Table, keys: &mut BTreeMap<String, Value>, sect
     }
 }
 
-/// Puts a value where its dotted name says.
+/// Inserts a value at its dotted key.
 fn insert(table: &mut Table, key: &str, value: Value) {
     match key.split_once('.') {
         None => drop(table.insert(key.to_owned(), value)),
@@ -276,7 +277,8 @@ fn insert(table: &mut Table, key: &str, value: Value) {
     }
 }
 
-/// The value without its spans. Numbers that TOML can write and i64 cannot hold become text, which every numeric type refuses.
+/// Strips the spans from a value. Integers that overflow `i64` become strings, which integer keys then
+/// reject.
 fn plain(value: Spanned<DeValue<'_>>) -> Value {
     match value.into_inner() {
         DeValue::String(text) => Value::String(Cow::into_owned(text)),

@@ -1,5 +1,5 @@
-//! What the daemons say: lines on standard error as `[log]` wants them, text or JSON. A line that comes again and again is written a few times
-//! in each while; then one line tells how many were left out.
+//! Logging to standard error, as text or JSON. Each call site is rate-limited, and the number of suppressed
+//! lines is reported before its next line.
 
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -24,14 +24,14 @@ use tracing_subscriber::{Layer as _, Registry};
 
 use crate::{Log, LogFormat};
 
-/// Lines from one place in the code that are written in each [`WHILE`].
+/// Maximum number of lines from one call site in each [`WHILE`].
 const LINES: u32 = 20;
 const WHILE: Duration = Duration::from_secs(10);
 
-/// Begins to log as `config` says. Does nothing where the process logs already. `service` is what a collector knows this process by.
+/// Installs the global logger, unless one is installed. `service` is the name reported to a collector.
 ///
 /// # Errors
-/// Where `log.level` is no filter, or `log.collector` no address that this build can send to.
+/// Fails if `log.level` is not a valid filter, or if this build cannot use `log.collector`.
 pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
     let filter = filter(&config.level).map_err(|error| {
         format!(
@@ -60,13 +60,13 @@ fn filter(level: &str) -> Result<EnvFilter, ParseError> {
     EnvFilter::try_new(level.split_whitespace().collect::<String>())
 }
 
-/// Has all that is said from now on written by `lines`, and sent to the collector if there is one.
+/// Installs `lines` as the global subscriber, with an exporter if `collector` is set.
 fn init<S>(lines: S, service: &'static str, collector: &str) -> Result<(), String>
 where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync + 'static,
 {
     if collector.is_empty() {
-        // Where the process logs already, it goes on as it is.
+        // An existing subscriber stays installed.
         let _ = lines.try_init();
         return Ok(());
     }
@@ -81,18 +81,18 @@ where
     ))
 }
 
-/// How many lines one statement in the code has written lately.
+/// Number of lines from one call site in the current window.
 struct LineCount {
     since: Instant,
     lines: u32,
 }
 
-/// What has come lately, by where from.
+/// Fixed-window rate limiter, keyed by call site.
 #[derive(Default)]
 struct Lately<K>(Mutex<HashMap<K, LineCount>>);
 
 impl<K: Eq + Hash> Lately<K> {
-    /// Whether a line from there is written now; then how many were left out before it.
+    /// Returns `None` to suppress a line, or else the number of lines suppressed before it.
     fn admit(&self, callsite: K, now: Instant) -> Option<u32> {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(callsite).or_insert(LineCount { since: now, lines: 0 });
@@ -106,7 +106,7 @@ impl<K: Eq + Hash> Lately<K> {
     }
 }
 
-/// Writes events as another format does, but not all of those that repeat themselves.
+/// Applies the rate limit to another event formatter.
 struct Sparing<F> {
     format: F,
     json: bool,
@@ -131,7 +131,7 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        // Who asks for details wants all of them.
+        // Debug and trace lines are never suppressed.
         if *event.metadata().level() > Level::INFO {
             return self.format.format_event(context, writer, event);
         }
@@ -222,7 +222,7 @@ mod tests {
         assert!(start("velod", &log).expect_err("nothing would be sent").contains("--features otlp"));
     }
 
-    /// The only test that logs for the whole process.
+    /// The only test that installs a global subscriber.
     #[cfg(feature = "otlp")]
     #[test]
     fn a_collector_is_told_what_is_said() {

@@ -1,4 +1,4 @@
-//! Where the files of a node lie under its data directory.
+//! Paths within a node's data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ impl Paths {
 }
 
 files! {
-    /// Which format the directory has; see [`Paths::check_format`].
+    /// The format version; see [`Paths::check_format`].
     format = "format";
     /// The node's key and certificates (0700).
     identity_dir = "identity";
@@ -41,21 +41,21 @@ files! {
     ca_certificate = "identity/ca.crt";
     /// The signed list of revoked certificates.
     revoked = "identity/revoked";
-    /// The authority, only where `velo cluster init` ran (0700).
+    /// The certificate authority, on nodes that hold it (0700).
     authority_dir = "authority";
     /// The authority's key (0600).
     authority_key = "authority/ca.key";
     /// The authority's certificate.
     authority_certificate = "authority/ca.crt";
-    /// Join tokens that were handed out.
+    /// Issued join tokens.
     authority_tokens = "authority/tokens.json";
     /// The L1 store.
     store_dir = "store";
-    /// What the Hugging Face hub has said, for the time when it does not answer.
+    /// Cached responses of the Hugging Face hub, for offline use.
     hub_dir = "hub";
     /// Git repositories: replicas, and links to those of which this node is the primary.
     repositories_dir = "repositories";
-    /// What exists while the node runs.
+    /// Runtime files of the daemons.
     run_dir = "run";
     /// velod's local socket (0660).
     socket = "run/velod.sock";

@@ -1,4 +1,4 @@
-//! The types of single values: sizes, counts, and words from a short list.
+//! Value types of the configuration: sizes, rates, counts, addresses and enumerations.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -43,7 +43,7 @@ impl FromStr for Bytes {
 }
 
 impl fmt::Display for Bytes {
-    /// Exact: the largest binary unit that divides the number.
+    /// Uses the largest binary unit that represents the value exactly.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = UNITS.iter().filter(|(name, _)| name.ends_with("ib")).rev();
         for ((_, factor), name) in unit.zip(["PiB", "TiB", "GiB", "MiB", "KiB"]) {
@@ -98,7 +98,7 @@ impl FromStr for Rate {
 }
 
 impl fmt::Display for Rate {
-    /// Exact: the largest unit that divides the number.
+    /// Uses the largest unit that represents the value exactly.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for ((_, factor), name) in RATES[2..].iter().rev().zip(["Tbit/s", "Gbit/s", "Mbit/s", "kbit/s"]) {
             if self.0 != 0 && self.0.is_multiple_of(*factor) {
@@ -121,10 +121,10 @@ impl<'de> Deserialize<'de> for Rate {
     }
 }
 
-/// A number, or `auto`: what suits the machine.
+/// A number, or `auto`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 pub enum Count {
-    /// What suits the machine.
+    /// Chosen to suit the machine.
     #[default]
     Auto,
     /// Exactly this many.
@@ -132,7 +132,7 @@ pub enum Count {
 }
 
 impl Count {
-    /// The number, where one is fixed.
+    /// Returns the number, or `None` for `auto`.
     pub fn fixed(self) -> Option<usize> {
         match self {
             Self::Auto => None,
@@ -206,22 +206,22 @@ fn number_or_text<'de, D: Deserializer<'de>, T>(
     deserializer.deserialize_any(Either { expecting, number, text })
 }
 
-/// What an acknowledged write survives.
+/// Durability of acknowledged writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// A crash of the machine.
+    /// Writes survive a host crash.
     #[default]
     Fsync,
-    /// A crash of the process only; faster.
+    /// Writes survive only a process crash, but are faster.
     Process,
 }
 
-/// What a worker does when there is nothing to do.
+/// Behaviour of an idle worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Poll {
-    /// Spins a little, then sleeps until something comes.
+    /// Spins briefly, then sleeps until the next event.
     #[default]
     Adaptive,
     /// Never sleeps: for isolated cores.
@@ -272,7 +272,7 @@ impl<'de> Deserialize<'de> for DirectIo {
     }
 }
 
-/// True or false, as flags and environment variables may spell them.
+/// Parses a boolean from a flag or an environment variable.
 pub(crate) fn switch(text: &str) -> Option<bool> {
     match text {
         "true" | "1" | "yes" | "on" => Some(true),
@@ -285,46 +285,46 @@ pub(crate) fn switch(text: &str) -> Option<bool> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pin {
-    /// Where the machine allows it and has enough cores.
+    /// If the machine allows it and has enough cores.
     #[default]
     Auto,
-    /// Always; it is an error where it is not allowed.
+    /// Always. A failure to pin is an error.
     On,
     /// Never.
     Off,
 }
 
-/// How a line of the log looks.
+/// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// An address and port, or what else would be right.
+/// Parses a socket address. The error gives valid examples.
 fn address_of(text: &str) -> Result<SocketAddr, String> {
     let message = "is not an address and port, such as `192.0.2.1:7440` or `[::]:7440`";
     text.parse().map_err(|_| format!("`{text}` {message}"))
 }
 
-/// An address and port.
+/// Deserialises a socket address.
 pub(crate) fn address<'de, D: Deserializer<'de>>(d: D) -> Result<SocketAddr, D::Error> {
     address_of(&String::deserialize(d)?).map_err(de::Error::custom)
 }
 
-/// A list of them.
+/// Deserialises a list of socket addresses.
 pub(crate) fn addresses<'de, D: Deserializer<'de>>(d: D) -> Result<Vec<SocketAddr>, D::Error> {
     let texts = Vec::<String>::deserialize(d)?;
     texts.iter().map(|text| address_of(text).map_err(de::Error::custom)).collect()
 }
 
-/// What an optional value may be.
+/// A type that can be used with [`optional`].
 pub(crate) trait OrEmpty: Sized + fmt::Display {
-    /// The value that is written so, or what would be right.
+    /// Parses a value. The error gives a valid example.
     fn of(text: &str) -> Result<Self, String>;
 }
 
@@ -346,7 +346,7 @@ impl OrEmpty for crate::Subnet {
     }
 }
 
-/// One of these, or the empty string for none.
+/// Serde adapter that represents `None` as the empty string.
 pub(crate) mod optional {
     use super::*;
 

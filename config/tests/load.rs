@@ -1,4 +1,4 @@
-//! The default file equals the types; wrong input is refused with the key, the location and what would be right.
+//! Tests that the default file matches the types, and that errors give the key, its location and a remedy.
 
 use std::path::Path;
 

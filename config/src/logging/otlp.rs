@@ -1,4 +1,4 @@
-//! Lines of the log on their way to a collector: OpenTelemetry's protocol over HTTP, in batches, from a thread of its own.
+//! Exports the log to an OpenTelemetry collector over HTTP, in batches, from a background thread.
 
 use opentelemetry::KeyValue;
 use opentelemetry_appender_tracing::layer::OpenTelemetryTracingBridge;
@@ -6,15 +6,15 @@ use opentelemetry_otlp::{LogExporter, Protocol, WithExportConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::logs::{SdkLogger, SdkLoggerProvider};
 
-/// Makes a layer that sends what it hears to `collector`.
+/// Creates a layer that sends events to `collector`.
 ///
 /// # Errors
-/// Where that is no URL.
+/// Fails if `collector` is not a valid URL.
 pub(super) fn layer(
     service: &'static str,
     collector: &str,
 ) -> Result<OpenTelemetryTracingBridge<SdkLoggerProvider, SdkLogger>, String> {
-    // Somebody else in this process may have chosen one already, which does as well.
+    // A provider that is already installed works too.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let exporter =
         LogExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_endpoint(collector);
@@ -26,7 +26,7 @@ pub(super) fn layer(
     let resource = Resource::builder().with_service_name(service).with_attributes(who).build();
     let provider = SdkLoggerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
     let layer = OpenTelemetryTracingBridge::new(&provider);
-    // It lives as long as the process: when it is dropped, nothing is sent any more.
+    // Dropping the provider would stop the export.
     std::mem::forget(provider);
     Ok(layer)
 }

@@ -9,11 +9,10 @@ use tracing_subscriber::fmt::format::{Format, Full, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The width of the time, the level and the spaces behind them.
+/// Width of the time and level prefix.
 const INDENT: usize = "00:00:00Z ERROR ".len();
-/// The digits of a whole id.
 const ID_DIGITS: usize = 64;
-/// The digits of an id that are shown, as in tables.
+/// Length of an abbreviated id, as in tables.
 const SHORT_DIGITS: usize = 12;
 
 /// The width of the terminal on standard error. None for pipes, files and terminals without a size.
@@ -74,7 +73,8 @@ where
     }
 }
 
-/// Continues the line behind the level. A word that is too long for an indented line, such as a path, is indented less and never split.
+/// Writes wrapped text after the prefix. A word that is too long for an indented line, such as a path, is
+/// indented less and never split.
 fn write_words(writer: &mut Writer<'_>, text: &str, columns: usize) -> fmt::Result {
     let mut used = INDENT - 1;
     for word in text.split_ascii_whitespace().map(shortened) {

@@ -1,15 +1,15 @@
-//! Who may join the cluster, who is shut out, and who decides that.
+//! Cluster administration: join tokens, revocation and copies of the certificate authority.
 
 use serde::{Deserialize, Serialize};
 
-/// To `POST /v1/cluster/token`.
+/// Request of `POST /v1/cluster/token`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
-    /// How long it is good for.
+    /// Lifetime of the token.
     #[serde(default = "TokenRequest::default_expires_s")]
     pub expires_s: u64,
-    /// How many nodes may join with it.
+    /// Number of nodes that may join with the token.
     #[serde(default = "TokenRequest::default_uses")]
     pub uses: u32,
 }
@@ -23,57 +23,57 @@ impl TokenRequest {
     }
 }
 
-/// A token.
+/// A new join token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TokenReply {
     /// The text to give to `velo up --join HOST:PORT --token`.
     pub token: String,
-    /// The cluster.
+    /// Cluster id.
     pub cluster: String,
-    /// When it ends.
+    /// Expiry time.
     pub expires_ms: u64,
-    /// How many nodes may join with it.
+    /// Number of nodes that may join with the token.
     pub uses: u32,
-    /// Where this node can be reached for `--join`.
+    /// Addresses of this node, for `--join`.
     pub addresses: Vec<String>,
 }
 
-/// To `POST /v1/cluster/revoke`.
+/// Request of `POST /v1/cluster/revoke`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeRequest {
-    /// A node's id, a prefix of it (8 digits or more), or its name where only one has it.
+    /// Node id, id prefix (at least 8 digits) or unique node name.
     pub node: String,
 }
 
-/// What was revoked.
+/// Result of a revocation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RevokeReply {
-    /// The node.
+    /// Id of the revoked node.
     pub node: String,
-    /// Its name, if known.
+    /// Node name, if known.
     pub name: String,
-    /// The serial number of the list that says so.
+    /// Serial number of the new revocation list.
     pub serial: u64,
     /// Members that have confirmed the list.
     pub told: Vec<String>,
-    /// Members that could not be told yet.
+    /// Members that have not been reached yet.
     pub silent: Vec<String>,
 }
 
-/// To `POST /v1/cluster/authority`.
+/// Request of `POST /v1/cluster/authority`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HolderRequest {
-    /// A node's id, a prefix of it (8 digits or more), or its name where only one has it.
+    /// Node id, id prefix (at least 8 digits) or unique node name.
     pub node: String,
 }
 
-/// A node that holds the cluster's authority, or no longer does.
+/// The node that received or gave up a copy of the cluster's authority.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HolderReply {
-    /// The node.
+    /// Node id.
     pub node: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
 }

@@ -66,12 +66,12 @@ pub struct PathFilter {
 }
 
 impl PathFilter {
-    /// Whether it has no conditions.
+    /// Whether the filter has no conditions.
     pub fn is_empty(&self) -> bool {
         self.path.is_empty() && self.include.is_empty() && self.exclude.is_empty()
     }
 
-    /// Whether it selects this path, which starts at the top of the directory.
+    /// Whether the filter selects `path`, which is relative to the root directory.
     pub fn selects(&self, path: &[u8], is_directory: bool) -> bool {
         match path.strip_prefix(self.path.as_bytes()) {
             _ if self.path.is_empty() => self.matches(path, is_directory),

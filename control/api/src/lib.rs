@@ -1,7 +1,8 @@
-//! The bodies of the HTTP API, shared by velo-control and its callers (the CLI among them).
+//! Types and client of the HTTP API. Callers use this crate so that they need not depend on the server.
 //!
-//! Ids travel as text (`blob:<64 hex>`, `tree:<64 hex>`), nodes as 64 hexadecimal digits, times as milliseconds since
-//! the Unix epoch. Every request but the health checks carries `Authorization: Bearer <run/token>`.
+//! Ids are encoded as text (`blob:<64 hex>`, `tree:<64 hex>`), node ids as 64 hexadecimal digits, and times
+//! as milliseconds since the Unix epoch. All requests except health checks need
+//! `Authorization: Bearer <run/token>`.
 //!
 //! | method and path | body → answer |
 //! |---|---|
@@ -43,7 +44,7 @@
 //! | `DELETE /v1/cluster/authority` | → [`HolderReply`]: this node no longer holds the authority |
 //! | `GET /v1/blobs/ID`, `GET /v1/trees/ID`, `GET /v1/trees/ID/PATH` | bytes, with `Range`; a tree alone gives its [`TreeView`] |
 //!
-//! An answer that is not 2xx carries [`ErrorBody`].
+//! A response whose status is not 2xx carries an [`ErrorBody`].
 
 mod cluster;
 mod filter;
@@ -66,79 +67,79 @@ pub use snapshot::*;
 pub use tree::*;
 pub use warm::*;
 
-/// What control wrote into `run/control.json` when it became ready.
+/// Contents of `run/control.json`, which velo-control writes when it is ready.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ControlJson {
-    /// Its process.
+    /// Process id.
     pub pid: u32,
-    /// Where its HTTP listens.
+    /// Address of the HTTP API.
     pub http: std::net::SocketAddr,
-    /// Where its gossip listens.
+    /// Gossip address.
     pub gossip: std::net::SocketAddr,
-    /// Where it answers like the hub of Hugging Face, if it does.
+    /// Address of the Hugging Face hub endpoint, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<std::net::SocketAddr>,
-    /// Where it answers like S3, if it does.
+    /// Address of the S3 endpoint, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub s3: Option<std::net::SocketAddr>,
-    /// Where it answers clones and fetches of Git repositories, if it does.
+    /// Address of the Git endpoint, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub git: Option<std::net::SocketAddr>,
 }
 
-/// The body of an answer that is not 2xx.
+/// Body of a response whose status is not 2xx.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// What went wrong.
+    /// The error.
     pub error: ErrorView,
 }
 
-/// What went wrong.
+/// An error with its code and message.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ErrorView {
     /// For programs: `not_found`, `ambiguous`, `invalid`, `conflict`, `denied`, `unreachable`, `timed_out`, `limit`,
     /// `full`, `mismatch`, `in_use`, `unavailable`, `cancelled`, `io`.
     pub code: String,
-    /// For people: names the culprit and says what to do.
+    /// Human-readable cause and remedy.
     pub message: String,
 }
 
-/// To `GET /v1/status`.
+/// Response of `GET /v1/status`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StatusView {
-    /// Whether it starts no transfers (`velo drain`).
+    /// Whether the node is drained and starts no transfers (`velo drain`).
     #[serde(default)]
     pub drained: bool,
-    /// This node.
+    /// Node id.
     pub node: String,
-    /// Its name, for people.
+    /// Node name.
     pub name: String,
-    /// Its zone.
+    /// Zone of the node.
     pub zone: String,
-    /// Its cluster.
+    /// Cluster id.
     pub cluster: String,
     /// Whether the cluster's authority is on this node.
     pub authority: bool,
     /// Version of Velo.
     pub version: String,
-    /// How long control has been up.
+    /// Uptime of velo-control.
     pub up_ms: u64,
-    /// When this node's certificate ends.
+    /// Expiry time of the node's certificate.
     pub certificate_expires_ms: u64,
     /// Members that are up, this one included.
     pub members: u64,
-    /// Names that are set.
+    /// Number of names.
     pub refs: u64,
-    /// Where HTTP listens.
+    /// Address of the HTTP API.
     pub http: String,
-    /// Where gossip listens.
+    /// Gossip address.
     pub gossip: String,
     /// Whether an origin is configured here.
     #[serde(default)]
     pub origin: bool,
-    /// Whether velod answers.
+    /// Whether velod responds.
     pub velod_connected: bool,
-    /// velod's counters, as the socket gives them.
+    /// velod's counters.
     pub counters: Vec<(String, u64)>,
     /// velod's gauges.
     pub gauges: Vec<(String, u64)>,
@@ -146,9 +147,9 @@ pub struct StatusView {
     pub sessions: Vec<SessionView>,
     /// velod's workers, one line each.
     pub workers: Vec<String>,
-    /// What the operator should know, in words.
+    /// Messages for the operator.
     pub notes: Vec<String>,
-    /// The same with how bad each is, the worst first.
+    /// The same messages with their severity, most severe first.
     #[serde(default)]
     pub problems: Vec<Problem>,
 }
@@ -156,54 +157,54 @@ pub struct StatusView {
 /// A session of velod with a peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SessionView {
-    /// The peer.
+    /// Node id of the peer.
     pub node: String,
-    /// Its address.
+    /// Address of the peer.
     pub address: String,
-    /// How long it has been up.
+    /// Age of the session.
     pub up_ms: u64,
-    /// What carries what is read from it: `tcp`, `udp`, `xdp` or `dpdk`.
+    /// Fabric used to read from the peer, such as `tcp` or `udp`.
     pub fabric: String,
-    /// The round trip on a path to it in microseconds, where packets carry it.
+    /// Round-trip time, on packet fabrics only.
     pub rtt_us: Option<u64>,
-    /// How many of a million segments were lost there.
+    /// Lost segments per million.
     pub loss_ppm: Option<u64>,
-    /// Content bytes received from it.
+    /// Content bytes received.
     pub received_bytes: u64,
-    /// Content bytes sent to it.
+    /// Content bytes sent.
     pub sent_bytes: u64,
-    /// Pieces from it that did not verify.
+    /// Received pieces that failed verification.
     pub bad_pieces: u64,
 }
 
 /// A member of the cluster as this node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PeerView {
-    /// Its key.
+    /// Node id.
     pub node: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Its zone.
+    /// Zone of the node.
     pub zone: String,
-    /// Where its velod is reached.
+    /// Addresses of its velod.
     pub addresses: Vec<String>,
-    /// Where its gossip is reached.
+    /// Gossip address.
     pub gossip: String,
     /// `alive`, `suspect`, `down`, `left` or `revoked`.
     pub state: String,
-    /// Whether it is this node.
+    /// Whether this is the local node.
     pub this: bool,
-    /// What its store can still take.
+    /// Free space in its store.
     pub free_bytes: u64,
-    /// Fabrics that it speaks.
+    /// Supported fabrics.
     pub fabrics: Vec<String>,
-    /// What carries what is read from it, where there is a session with it.
+    /// Fabric used to read from the member, if there is a session.
     pub fabric: Option<String>,
-    /// The round trip on a path to it in microseconds, where packets carry it.
+    /// Round-trip time, on packet fabrics only.
     pub rtt_us: Option<u64>,
-    /// How many of a million segments were lost there.
+    /// Lost segments per million.
     pub loss_ppm: Option<u64>,
-    /// Why nothing is read from it for now, where that is so.
+    /// Present while the member is excluded as a source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quarantine: Option<Quarantine>,
     /// Whether it holds a copy of the cluster's authority.
@@ -211,83 +212,83 @@ pub struct PeerView {
     pub authority: bool,
     /// Its version of Velo.
     pub version: String,
-    /// When its record was signed.
+    /// Time at which its membership record was signed.
     pub updated_ms: u64,
 }
 
-/// Why nothing is read from a member for a while.
+/// Temporary exclusion of a member as a source.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Quarantine {
-    /// For people.
+    /// Human-readable reason.
     pub reason: String,
-    /// For how long from now.
+    /// Remaining duration.
     pub left_ms: u64,
-    /// How often it has been lately, this time included: each time is longer.
+    /// Number of recent quarantines, including this one. Each lasts longer than the previous one.
     pub times: u32,
 }
 
-/// A name.
+/// A name and its target.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefView {
     /// The name.
     pub name: String,
-    /// What it means now.
+    /// Current target.
     pub id: String,
-    /// Rises by one at every change.
+    /// Incremented by every change.
     pub version: u64,
-    /// The node that writes it.
+    /// Id of the node that applies changes to the name.
     pub writer: String,
     /// That node's name, if known.
     pub writer_name: String,
-    /// When this version was written.
+    /// Time of the last change.
     pub updated_ms: u64,
-    /// What it meant before, newest first (at most 10, the present one among them).
+    /// Up to 10 versions, newest first, including the current one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<RefPast>,
-    /// Another creation of the same name that lost against this one, if there was one: the id it meant and its writer.
+    /// A concurrent creation of the same name that lost the conflict, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_to_this: Option<RefLost>,
 }
 
-/// A value that a name has had.
+/// One version in the history of a name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefPast {
-    /// What it meant.
+    /// Target of this version.
     pub id: String,
-    /// In which version.
+    /// Version number.
     pub version: u64,
-    /// When it was written.
+    /// Time of the change.
     pub updated_ms: u64,
 }
 
-/// A creation that lost.
+/// The losing side of two concurrent creations of a name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefLost {
-    /// What it meant.
+    /// Target id.
     pub id: String,
-    /// Who wrote it.
+    /// Id of the creating node.
     pub writer: String,
-    /// When it was created.
+    /// Creation time.
     pub created_ms: u64,
 }
 
-/// To `PUT /v1/refs/NAME`.
+/// Request of `PUT /v1/refs/NAME`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RefPut {
-    /// What it is to mean: a whole id with its kind.
+    /// New target: a full id with its kind.
     pub id: String,
-    /// The version that must stand there now, 0 for none; absent: any.
+    /// Required current version, or 0 if the name must not exist. If absent, the update is unconditional.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expect: Option<u64>,
 }
 
-/// To `GET /v1/resolve`.
+/// Response of `GET /v1/resolve`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Resolved {
-    /// The whole id, with its kind.
+    /// Full id with its kind.
     pub id: String,
-    /// The name, where one was asked for.
+    /// The name, if the query was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// That name's version.
@@ -295,21 +296,21 @@ pub struct Resolved {
     pub version: Option<u64>,
 }
 
-/// Who holds an id.
+/// The holders of an id.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Holders {
-    /// The id that was asked for.
+    /// The requested id.
     pub id: String,
     /// The members that have all or part of it.
     pub holders: Vec<Holder>,
-    /// Members that did not answer in time.
+    /// Members that did not respond in time.
     pub silent: Vec<String>,
-    /// Whether the origin has it; absent where no origin is configured.
+    /// Whether the origin has the content. Absent if no origin is configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<bool>,
 }
 
-/// What each tier says of an id, in the order in which they are asked.
+/// Lookup results of all tiers for an id, in lookup order.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TiersView {
     /// The id.
@@ -318,194 +319,195 @@ pub struct TiersView {
     pub tiers: Vec<TierView>,
 }
 
-/// What one tier says.
+/// Lookup result of one tier.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TierView {
     /// `L1` this host, `L2` the datacentre's cache, `L3` the members, `L4` the origin.
     pub tier: String,
-    /// `has`, `part`, `lacks`, `down` (it does not answer), `none` (there is none).
+    /// `has`, `part`, `lacks`, `down` (no response) or `none` (not configured).
     pub state: String,
-    /// What it took to say so, in microseconds.
+    /// Duration of the lookup in microseconds.
     pub micros: u64,
-    /// Who has it, or what is wrong.
+    /// The holders, or an error message.
     pub detail: String,
 }
 
-/// A member that has all or part of something.
+/// A member that has all or part of an object.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Holder {
-    /// The member.
+    /// Node id.
     pub node: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Its zone.
+    /// Zone of the node.
     pub zone: String,
-    /// Whether it has all of it.
+    /// Whether its copy is complete.
     pub complete: bool,
-    /// Whether a job there is getting it now.
+    /// Whether the member is fetching the object.
     pub pulling: bool,
-    /// Pieces it has; of a tree, those of its table.
+    /// Number of pieces present. For a tree, these are pieces of its file table.
     pub pieces: u64,
-    /// The blob's size, if it knows it; of a tree, that of its table.
+    /// Size of the blob or of the tree's file table, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// Of a tree: the packs and large files that it names and that are complete there.
+    /// For a tree: number of its packs and large files that are complete on the member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blobs_complete: Option<u64>,
-    /// Of a tree: the packs and large files that it names.
+    /// For a tree: total number of its packs and large files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blobs_total: Option<u64>,
 }
 
-/// To `POST /v1/pull`. A job that waits is cancelled once nobody has asked about it (its state, its events, `/v1/sources`) for an hour.
+/// Request of `POST /v1/pull`. A waiting job is cancelled after an hour without a request for its state,
+/// events or sources.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PullRequest {
     /// Ids, prefixes or names.
     pub what: Vec<String>,
-    /// Only the tables of trees.
+    /// Fetches only the file tables of trees.
     #[serde(default)]
     pub tables_only: bool,
-    /// How urgent it is: `interactive`, `normal` or `background`.
+    /// `interactive`, `normal` or `background`.
     #[serde(default)]
     pub priority: Priority,
 }
 
-/// What began.
+/// Response of `POST /v1/pull`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PullReply {
     /// The job on velod.
     pub job: u64,
-    /// What it gets, in the order asked.
+    /// Resolved ids, in request order.
     pub ids: Vec<String>,
 }
 
-/// The answer to `POST /v1/lookup`.
+/// Response of `POST /v1/lookup`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct LookupReply {
-    /// The first nodes that have or get something of it.
+    /// The first nodes found that have or are fetching part of the content.
     pub sources: Vec<String>,
-    /// The least size that they state for the first item. Nobody has proven it.
+    /// Smallest size that the sources report for the first item. It is unverified.
     pub size_bytes: Option<u64>,
 }
 
-/// To `POST /v1/sources`.
+/// Request of `POST /v1/sources`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SourcesRequest {
-    /// A job that the caller began on velod.
+    /// A job that the caller started on velod.
     pub job: u64,
 }
 
-/// The members that were added so far; control goes on looking until the job has ended.
+/// The sources added so far. velo-control keeps adding sources until the job ends.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SourcesReply {
-    /// Nodes.
+    /// Node ids.
     pub sources: Vec<String>,
 }
 
-/// Where a job stands.
+/// Status of a transfer job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JobView {
-    /// Which.
+    /// Job id.
     pub job: u64,
-    /// What it gets.
+    /// Ids of the requested objects.
     pub roots: Vec<String>,
     /// `running`, `waiting`, `complete`, `cancelled` or `failed`.
     pub state: String,
-    /// Why it failed.
+    /// Cause of the failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorView>,
-    /// Bytes in all, as far as is known.
+    /// Total size known so far.
     pub total_bytes: u64,
-    /// Bytes that are here and verified.
+    /// Verified bytes on this node.
     pub done_bytes: u64,
     /// Bytes that this job received.
     pub received_bytes: u64,
-    /// Pieces that came and did not verify.
+    /// Received pieces that failed verification.
     pub bad_pieces: u64,
-    /// Verified pieces that came twice.
+    /// Verified pieces that were received twice.
     pub duplicate_pieces: u64,
-    /// Since it began.
+    /// Time since the job started.
     pub elapsed_ms: u64,
     /// Bytes from each source.
     pub sources: Vec<JobSource>,
     /// Some of the blobs that are not complete.
     pub missing: Vec<String>,
-    /// Of a job that waits, or ended while it did: what has come of its sources.
+    /// Outcome for each source, if the job is waiting or ended while waiting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tried: Vec<JobTried>,
 }
 
-/// What has come of a source.
+/// Outcome of trying one source.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JobTried {
-    /// The member.
+    /// Node id.
     pub node: String,
-    /// Its name, if known.
+    /// Node name, if known.
     pub name: String,
-    /// For people: why nothing more comes from there.
+    /// Human-readable reason why the source delivers no more data.
     pub outcome: String,
 }
 
-/// What came from one source.
+/// Contribution of one source to a job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JobSource {
-    /// The member.
+    /// Node id.
     pub node: String,
-    /// Its name, if known.
+    /// Node name, if known.
     pub name: String,
-    /// Content bytes from it.
+    /// Content bytes received.
     pub bytes: u64,
 }
 
-/// To `POST /v1/imports`.
+/// Request of `POST /v1/imports`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ImportRequest {
     /// `s3://…`, `https://…` or `hf://…`.
     pub url: String,
-    /// The hub behind `hf://`; absent: the one of the configuration.
+    /// Hub for `hf://` URLs. Defaults to the configured hub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<String>,
     /// A bearer token for the hub or the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The files of a directory to read; absent: all.
+    /// Files to import from a directory. Defaults to all.
     #[serde(default, skip_serializing_if = "PathFilter::is_empty")]
     pub filter: PathFilter,
 }
 
-/// Where an import stands. One about which nobody asks for a minute is given up.
+/// Status of an import. An import that is not polled for a minute is cancelled.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ImportView {
-    /// Its number.
+    /// Import id.
     pub import: u64,
-    /// What it brings.
+    /// Source URL.
     pub url: String,
     /// `running`, `complete` or `failed`.
     pub state: String,
-    /// What it is, once that is complete here.
+    /// Id of the content, once it is complete on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Why it failed.
+    /// Cause of the failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorView>,
-    /// Files in all, as far as is known.
+    /// Number of files known so far.
     pub files: u64,
-    /// Files that are here.
+    /// Number of complete files.
     pub files_done: u64,
-    /// Bytes in all.
+    /// Total size.
     pub total_bytes: u64,
-    /// Bytes that have been read or have come.
+    /// Bytes read from the source or received from peers.
     pub done_bytes: u64,
-    /// For people: what it waits for now, such as a server that is busy. Absent while it gets on.
+    /// Human-readable cause of a stall, such as a busy server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
     /// Files that are not part of `id` because they could not be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<LeftOut>,
-    /// For people: what they should know about how it was read.
+    /// Messages for the user about the import.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -513,13 +515,13 @@ pub struct ImportView {
 /// A file that an import could not read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeftOut {
-    /// Its name, as its origin writes it.
+    /// File name at the origin.
     pub name: String,
-    /// The reason, in the words of its origin.
+    /// Error message of the origin.
     pub why: String,
 }
 
-/// To `POST /v1/origin/put`.
+/// Request of `POST /v1/origin/put`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OriginPut {
@@ -527,10 +529,10 @@ pub struct OriginPut {
     pub id: String,
 }
 
-/// What the origin has now.
+/// Result of an upload to the origin.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OriginPutReply {
-    /// What was stored.
+    /// Id of the uploaded content.
     pub id: String,
     /// Blobs written.
     pub written: u64,
@@ -540,37 +542,38 @@ pub struct OriginPutReply {
     pub present: u64,
 }
 
-/// To `PUT /v1/replication/ID`.
+/// Request of `PUT /v1/replication/ID`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicationPut {
-    /// Copies in all; where the zones ask for more together, that many.
+    /// Total number of copies. The sum of `zones` applies if it is larger.
     #[serde(default)]
     pub copies: u16,
-    /// Copies in these zones, at least.
+    /// Minimum number of copies by zone.
     #[serde(default)]
     pub zones: std::collections::BTreeMap<String, u16>,
 }
 
-/// A policy, and how it stands.
+/// A replication policy and its status.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReplicationView {
-    /// What is kept.
+    /// Id of the replicated content.
     pub id: String,
-    /// Copies that are asked for.
+    /// Required number of copies.
     pub desired: u16,
-    /// Of these, copies in these zones at least.
+    /// Minimum number of copies by zone.
     pub zones: std::collections::BTreeMap<String, u16>,
-    /// Copies that are complete, where they are to stay; absent while the node that sees to this policy has not looked yet, or does not answer.
+    /// Complete copies on their assigned nodes. Absent if the node responsible for the policy has not checked
+    /// yet or does not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub present: Option<u16>,
-    /// Copies on their way.
+    /// Copies in progress.
     pub moving: u16,
-    /// What is missing and why, in words.
+    /// Human-readable reasons for missing copies.
     pub deficit: Vec<String>,
-    /// Bytes still to be moved.
+    /// Bytes left to transfer.
     pub left_bytes: u64,
-    /// How long that takes at the present rate, if something moves.
+    /// Estimated remaining time, while a copy is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_ms: Option<u64>,
 }

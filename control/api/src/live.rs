@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Bytes per second of content over all peers.
+/// Content throughput with all peers, in bytes per second.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    /// When it was taken.
+    /// Time of the sample.
     pub at_ms: u64,
-    /// Received, by fabric; those that carry nothing are left out.
+    /// Receive rate by fabric. Idle fabrics are omitted.
     pub received: BTreeMap<String, u64>,
-    /// Sent, likewise.
+    /// Send rate by fabric. Idle fabrics are omitted.
     pub sent: BTreeMap<String, u64>,
     /// Read from the cache of the datacentre.
     #[serde(default)]
@@ -23,183 +23,184 @@ pub struct Sample {
     pub origin: u64,
 }
 
-/// What came of asking one tier in the last 15 minutes.
+/// Lookup statistics of one tier for the last 15 minutes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierNow {
     /// `l1` (this host), `l2` (the cache), `l3` (the members) or `l4` (the origin).
     pub tier: String,
-    /// Lookups that found something.
+    /// Successful lookups.
     pub hits: u64,
-    /// Those that found nothing.
+    /// Lookups that found nothing.
     pub misses: u64,
 }
 
-/// Everything that changes while one looks.
+/// Snapshot of a node's activity.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Moment {
-    /// Whether velod answered now and the time before. Otherwise nothing is known of what moves: no rate and no transfer says nothing.
+    /// Whether velod responded to this poll and the previous one. If not, zero rates and an empty transfer
+    /// list do not mean that the node is idle.
     pub measured: bool,
-    /// How fast it goes.
+    /// Current throughput.
     pub rates: Sample,
-    /// The same since velod began, in bytes, as `/metrics` has them.
+    /// Bytes received since velod started, as in `/metrics`.
     pub received_bytes: u64,
-    /// Likewise.
+    /// Bytes sent since velod started.
     pub sent_bytes: u64,
-    /// Who tells this.
+    /// Node id.
     pub node: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Its zone.
+    /// Zone of the node.
     pub zone: String,
-    /// Its version of Velo.
+    /// Version of Velo.
     pub version: String,
-    /// How often each tier had what it was asked for, the nearest first.
+    /// Lookup statistics, nearest tier first.
     #[serde(default)]
     pub tiers: Vec<TierNow>,
-    /// Members that answer, and all that have not left.
+    /// Number of members that are up.
     pub members_up: u64,
-    /// Likewise.
+    /// Number of members that have not left.
     pub members: u64,
-    /// What the store takes on its disk.
+    /// Disk usage of the store.
     pub store_used_bytes: u64,
-    /// What it can still take.
+    /// Free space in the store.
     pub store_free_bytes: u64,
-    /// Transfers that go on, and the last ones that ended.
+    /// Active and recently finished transfers.
     pub transfers: Vec<Transfer>,
     /// Peers with a session.
     pub links: Vec<Link>,
-    /// What the operator should know, the worst first.
+    /// Current problems, most severe first.
     pub problems: Vec<Problem>,
 }
 
 /// A transfer to this node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Transfer {
-    /// Its job.
+    /// Job id.
     pub job: u64,
-    /// What it brings: its name, else the URL that it was imported from, else its id.
+    /// Name of the content, else its import URL, else its id.
     pub what: String,
     /// `running`, `waiting`, `complete`, `cancelled` or `failed`.
     pub state: String,
-    /// Why it failed.
+    /// Cause of the failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Bytes in all, as far as is known.
+    /// Total size known so far.
     pub total_bytes: u64,
-    /// Bytes that are here and verified.
+    /// Verified bytes on this node.
     pub done_bytes: u64,
-    /// How fast it goes now.
+    /// Current rate.
     pub bytes_per_s: u64,
-    /// How long the rest takes at this pace, if it goes on.
+    /// Estimated remaining time, while the transfer makes progress.
     pub left_s: Option<u64>,
-    /// Since it began.
+    /// Time since the transfer started.
     pub elapsed_ms: u64,
-    /// Nodes that something came from.
+    /// Number of nodes that sent data.
     pub sources: u64,
-    /// Bytes that came over the network.
+    /// Bytes received over the network.
     #[serde(default)]
     pub received_bytes: u64,
-    /// The names of the nodes that sent most, at most 8, the first of them first.
+    /// Names of up to 8 sources, largest contribution first.
     #[serde(default)]
     pub from: Vec<String>,
 }
 
-/// What flows between this node and a peer.
+/// Traffic between this node and a peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Link {
-    /// The peer.
+    /// Node id of the peer.
     pub node: String,
-    /// What carries what is read from it.
+    /// Fabric used to read from the peer.
     pub fabric: String,
-    /// Bytes per second from it.
+    /// Bytes received per second.
     pub received: u64,
-    /// Bytes per second to it.
+    /// Bytes sent per second.
     pub sent: u64,
-    /// The round trip in microseconds, where packets carry it.
+    /// Round-trip time, on packet fabrics only.
     pub rtt_us: Option<u64>,
-    /// How many of a million segments are lost.
+    /// Lost segments per million.
     pub loss_ppm: Option<u64>,
 }
 
-/// A member, in short.
+/// Summary of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberNow {
-    /// Its key.
+    /// Node id.
     pub node: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Its zone.
+    /// Zone of the node.
     pub zone: String,
     /// `alive`, `left`, `down` or `unknown`.
     pub state: String,
-    /// Whether it is this node.
+    /// Whether this is the local node.
     pub this: bool,
 }
 
-/// To `POST /v1/drain`, and its answer.
+/// Request and response of `POST /v1/drain`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
-    /// Whether the node is to begin no transfers and is named to nobody as a source.
+    /// A drained node starts no transfers and is not offered as a source.
     pub drained: bool,
 }
 
-/// Something that is not as it should be.
+/// A problem that the operator should know about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
-    /// How bad it is.
+    /// Severity.
     pub severity: Severity,
-    /// What it is and what to do.
+    /// Description and remedy.
     pub text: String,
 }
 
-/// How bad something is; the worst first.
+/// Severity of a problem. The most severe sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Something does not work.
+    /// A function of the node has failed.
     Error,
-    /// It works, but worse than it could, or not for long.
+    /// The node is degraded or will fail soon.
     Warning,
-    /// Worth knowing.
+    /// Information only.
     Note,
 }
 
-/// To `POST /v1/trial`.
+/// Request of `POST /v1/trial`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SpeedTestRequest {
-    /// The member that is to make content: its id, the beginning of it, or its name.
+    /// Id, id prefix or name of the member that generates the test data.
     pub node: String,
-    /// How many contents, 1000 at most.
+    /// Number of blobs, at most 1000.
     pub count: u32,
-    /// The size of each; 4 GiB at most for all of them.
+    /// Size of each blob. The total is limited to 4 GiB.
     pub size_bytes: u64,
 }
 
-/// Content that only one member has, for two minutes.
+/// Generated test data, which only one member has and keeps for two minutes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SpeedTestReply {
-    /// The member.
+    /// Node id.
     pub node: String,
-    /// The contents.
+    /// Blob ids.
     pub blobs: Vec<String>,
 }
 
-/// To `GET /v1/clocks`.
+/// Response of `GET /v1/clocks`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClocksView {
-    /// Those of the members that answered.
+    /// Clocks of the members that responded.
     pub clocks: Vec<ClockView>,
 }
 
 /// A member's clock.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClockView {
-    /// The member.
+    /// Node id.
     pub node: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// How far it is ahead of this node's.
+    /// Offset from the local clock, positive if the member is ahead.
     pub ahead_ms: i64,
 }

@@ -1,4 +1,4 @@
-//! URLs as people, logs and other machines may see them.
+//! Removes secrets from URLs.
 //!
 //! A URL can carry secrets: a user name and password, the signature of a presigned request, a token. Whatever is logged, shown or reported
 //! passes through [`redact_url`] or [`redact_urls_in`]; only the request itself uses the full URL.
@@ -6,12 +6,12 @@
 /// Schemes under which `?` and `#` are ordinary characters of a name.
 const NAMES: [&str; 3] = ["s3", "file", "hf"];
 
-/// A URL without its user name, password, query and fragment. `?…` marks what was removed.
+/// Returns a URL without its user name, password, query and fragment. `?…` marks a removed query.
 pub fn redact_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     let rest = without_user(scheme, rest);
     let query = rest.find(['?', '#']).filter(|at| !NAMES.contains(&scheme) || rest[*at..].contains('='));
-    // A mark with nothing behind it hides nothing.
+    // An empty query or fragment contains no secret.
     let query = query.filter(|at| at + 1 < rest.len());
     let mut place = &rest[..query.unwrap_or(rest.len())];
     let mut clean = format!("{scheme}://");
@@ -27,7 +27,7 @@ pub fn redact_url(url: &str) -> String {
     clean
 }
 
-/// A text, such as an error of a library or of a server, with every URL in it as [`redact_url`] gives it.
+/// Applies [`redact_url`] to every URL in a text, such as the error message of a library or server.
 pub fn redact_urls_in(text: &str) -> String {
     let ends = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | '<' | '>');
     let mut clean = String::with_capacity(text.len());
@@ -45,15 +45,15 @@ pub fn redact_urls_in(text: &str) -> String {
     clean
 }
 
-/// What follows `://`, without the user name and password.
+/// Strips the user name and password from the part of a URL after `://`.
 fn without_user<'a>(scheme: &str, rest: &'a str) -> &'a str {
     let host_end = rest.find(['/', '?', '#', '\\']).unwrap_or(rest.len());
     let at = rest[..host_end].rfind('@');
-    // `hf://gpt2@main` names a revision there.
+    // In `hf://gpt2@main`, the `@` introduces a revision.
     if let Some(at) = at.filter(|at| scheme != "hf" || rest[..*at].contains(':')) {
         return &rest[at + 1..];
     }
-    // Somebody who writes a password with `/`, `?` or `#` in it gets a URL that has no valid port.
+    // An unescaped `/`, `?` or `#` in a password makes the start of the password look like an invalid port.
     let port = rest[..host_end].rsplit_once(':').map_or("", |(_, port)| port);
     let is_port = port.bytes().all(|byte| byte.is_ascii_digit()) || rest[..host_end].ends_with(']');
     match rest.rfind('@') {

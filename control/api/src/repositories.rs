@@ -1,90 +1,91 @@
-//! Requests and answers of `/v1/repositories`.
+//! Requests and responses of `/v1/repositories`.
 
 use serde::{Deserialize, Serialize};
 use velo_proto::repository::Acknowledgement;
 
-/// To `PUT /v1/repositories/NAME`: the repository lies (or is linked) at `repositories/NAME.git` in the node's folder.
+/// Request of `PUT /v1/repositories/NAME`. The repository, or a link to it, must be at
+/// `repositories/NAME.git` in the data directory.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RepositoryPut {
-    /// The zones that keep replicas; none for all.
+    /// Zones that keep replicas. Empty means all zones.
     #[serde(default)]
     pub zones: Vec<String>,
-    /// Who must have a push before it is done.
+    /// Copies that a push needs before it succeeds.
     #[serde(default)]
     pub acknowledgement: Acknowledgement,
 }
 
-/// Where a change of refs is.
+/// Phase of a Git ref transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangePhase {
     /// All refs are locked, and nothing has changed.
     Prepared,
-    /// It is done.
+    /// The refs were updated.
     Committed,
-    /// It is not going to happen.
+    /// The transaction was rolled back.
     Aborted,
 }
 
-/// To `POST /v1/repositories/NAME`.
+/// Request of `POST /v1/repositories/NAME`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case", deny_unknown_fields)]
 pub enum RepositoryAction {
-    /// Git changes refs; an error says that it must not.
+    /// Reports a ref transaction. An error response rejects it.
     Change {
-        /// Where it is with that.
+        /// Phase of the transaction.
         phase: ChangePhase,
-        /// The process of git.
+        /// Process id of git.
         process: u32,
         /// `OLD NEW REF` in each line.
         changes: String,
     },
-    /// This node is to be the primary.
+    /// Makes this node the primary.
     Promote {
-        /// Also where the present one does not answer.
+        /// Promotes even if the current primary does not respond.
         #[serde(default)]
         force: bool,
     },
-    /// Who must have a push before it is done, from now on.
+    /// Sets the copies that a push needs before it succeeds.
     Acknowledge {
-        /// That.
+        /// The new level.
         level: Acknowledgement,
     },
-    /// This node is to keep an index of all objects.
+    /// Makes this node keep an index of all objects.
     Index {},
-    /// All refs and objects on this node are to be looked at.
+    /// Checks all refs and objects on this node.
     Verify {},
 }
 
-/// What came of a [`RepositoryAction`].
+/// Result of a [`RepositoryAction`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RepositoryDone {
-    /// What is wrong with the repository; only [`RepositoryAction::Verify`] looks.
+    /// Problems found by [`RepositoryAction::Verify`].
     pub problems: Vec<String>,
-    /// How many objects are indexed, after [`RepositoryAction::Index`].
+    /// Number of objects indexed by [`RepositoryAction::Index`].
     #[serde(default)]
     pub objects: u64,
 }
 
-/// How far a node is with a repository.
+/// Replication status of one copy of a repository.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RepositoryCopyView {
-    /// The node.
+    /// Node id.
     pub node: String,
-    /// Its name, if known.
+    /// Node name, if known.
     pub name: String,
-    /// Its zone.
+    /// Zone of the node.
     pub zone: String,
-    /// Whether it takes pushes.
+    /// Whether the node is the primary.
     pub primary: bool,
-    /// The last update that it has.
+    /// Sequence number of its latest update.
     pub sequence: u64,
-    /// How many updates it lacks, as far as it has heard.
+    /// Number of updates that the node knows to be missing.
     pub behind_updates: u64,
-    /// For how long it has lacked one.
+    /// Time for which the copy has been behind.
     pub behind_ms: u64,
-    /// What is wrong.
+    /// Current problem, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -92,20 +93,20 @@ pub struct RepositoryCopyView {
 /// A repository.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RepositoryView {
-    /// Its name.
+    /// Repository name.
     pub name: String,
-    /// The node that takes pushes.
+    /// Id of the node that accepts pushes.
     pub primary: String,
-    /// Its name, if known.
+    /// Name of that node, if known.
     pub primary_name: String,
-    /// Where it lies on this node, if it does.
+    /// Path of the local copy, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// Who must have a push before it is done, as the nodes that have it say; none where no such node is heard.
+    /// Copies that a push needs before it succeeds. Absent if no node with a copy responds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledgement: Option<Acknowledgement>,
-    /// Refs that were changed on two sides of a cut; what lost is kept under these names.
+    /// Refs that preserve the losing side of updates made during a network partition.
     pub conflicts: Vec<String>,
-    /// The nodes that have it: in a list of repositories this node alone, else all that can be reached.
+    /// All reachable copies. A list of repositories includes only the local copy.
     pub copies: Vec<RepositoryCopyView>,
 }

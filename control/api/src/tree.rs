@@ -2,25 +2,25 @@
 
 use serde::{Deserialize, Serialize};
 
-/// To `GET /v1/trees/ID`.
+/// Response of `GET /v1/trees/ID`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TreeView {
-    /// The tree.
+    /// Tree id.
     pub id: String,
-    /// What stands in it, in order.
+    /// Entries in path order.
     pub entries: Vec<TreeEntryView>,
 }
 
 /// One entry of a tree.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TreeEntryView {
-    /// The path; bytes that are not UTF-8 stand as `\xHH`, and a backslash as `\\`.
+    /// Path, with invalid UTF-8 escaped as `\xHH` and a backslash as `\\`.
     pub path: String,
     /// `file`, `executable`, `symlink` or `directory`.
     pub kind: String,
-    /// Bytes.
+    /// Size of the content.
     pub size_bytes: u64,
-    /// The content.
+    /// Id of the content.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
 }

@@ -1,10 +1,10 @@
-//! Content that is brought to nodes ahead of time.
+//! Warming: fetching content to nodes before they need it.
 
 use serde::{Deserialize, Serialize};
 
 use super::ErrorView;
 
-/// To `POST /v1/warm`.
+/// Request of `POST /v1/warm`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WarmRequest {
@@ -12,7 +12,7 @@ pub struct WarmRequest {
     pub what: String,
     /// `all`, a number of nodes, or a zone.
     pub nodes: String,
-    /// The hub behind `hf://`; absent: the one that each node is configured with.
+    /// Hub for `hf://` URLs. Defaults to the hub configured on each node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<String>,
     /// A bearer token for the hub or the server.
@@ -20,42 +20,42 @@ pub struct WarmRequest {
     pub token: Option<String>,
 }
 
-/// How far the nodes are. A node stops reading a URL about which nobody asks for a minute.
+/// Status of a warming operation. A node cancels an import that is not polled for a minute.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WarmView {
-    /// Its number.
+    /// Operation id.
     pub warm: u64,
-    /// What the nodes are to have.
+    /// The requested content.
     pub what: String,
-    /// The nodes that are to have it.
+    /// The selected nodes.
     pub nodes: Vec<WarmNode>,
     /// Names of members that would have been chosen, but are down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<String>,
 }
 
-/// How far a node is.
+/// Progress of one node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WarmNode {
-    /// The node.
+    /// Node id.
     pub node: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Its zone.
+    /// Zone of the node.
     pub zone: String,
     /// `running`, `complete` or `failed`.
     pub state: String,
-    /// What it has, once that is complete.
+    /// Id of the content, once it is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Why it failed.
+    /// Cause of the failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorView>,
-    /// Bytes in all, as far as is known.
+    /// Total size known so far.
     pub total_bytes: u64,
-    /// Bytes that are there.
+    /// Bytes present on the node.
     pub done_bytes: u64,
-    /// For people: what it waits for.
+    /// Human-readable cause of a stall.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
 }

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 /// Opens `path`, relative to `root`; the empty path opens the root itself again.
 ///
 /// # Errors
-/// `ELOOP` or `ENOTDIR` where a link is in the way; else what the system says.
+/// `ELOOP` or `ENOTDIR` if the path contains a symbolic link, or any other error of `openat`.
 pub fn open(root: BorrowedFd<'_>, path: &[u8], flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path = if path.is_empty() { b"." } else { path };
@@ -23,7 +23,8 @@ pub fn open(root: BorrowedFd<'_>, path: &[u8], flags: OFlags, mode: Mode) -> Res
         ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
     );
     match at_once {
-        // Old kernels, sandboxes that do not know the call, and paths longer than one call may be given.
+        // Walk the components instead on old kernels, in sandboxes that block `openat2`, and for very long
+        // paths.
         Err(Errno::NOSYS | Errno::PERM | Errno::NAMETOOLONG) => {}
         other => return other,
     }
@@ -38,7 +39,7 @@ pub fn open(root: BorrowedFd<'_>, path: &[u8], flags: OFlags, mode: Mode) -> Res
     rustix::fs::openat(at, OsStr::from_bytes(name), flags, mode)
 }
 
-/// The directory part (empty for none) and the last component of a path.
+/// Splits a path into its parent (possibly empty) and its last component.
 pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|byte| *byte == b'/') {
         Some(slash) => (&path[..slash], &path[slash + 1..]),
@@ -49,9 +50,9 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
 /// The target of the link at `path`, relative to `root`.
 ///
 /// # Errors
-/// What the system says; `EINVAL` or `ENOENT` where it is no link.
+/// `EINVAL` or `ENOENT` if the path is not a link, or any error of [`open`].
 pub fn read_link(root: BorrowedFd<'_>, path: &[u8]) -> Result<Vec<u8>, Errno> {
     let link = open(root, path, OFlags::PATH, Mode::empty())?;
-    // An empty path reads the link that is open itself.
+    // With an empty path, `readlinkat` reads the descriptor itself.
     Ok(rustix::fs::readlinkat(&link, "", Vec::new())?.into_bytes())
 }

@@ -1,13 +1,13 @@
-//! Exit statuses, and which one an error deserves.
+//! Exit statuses, and the mapping from errors to them.
 
 use std::fmt;
 
 use velo_control::authority::AuthorityError;
 use velo_socket::{ClientError, ErrorCode};
 
-/// Done.
+/// Success.
 pub const DONE: u8 = 0;
-/// It failed.
+/// Any failure without a more specific status.
 pub const FAILED: u8 = 1;
 /// The command line or the configuration is wrong.
 pub const USAGE: u8 = 2;
@@ -15,14 +15,14 @@ pub const USAGE: u8 = 2;
 pub const NOT_FOUND: u8 = 3;
 /// The node does not run, or a peer cannot be reached.
 pub const UNREACHABLE: u8 = 4;
-/// Content is not what its id says.
+/// Content does not match its id.
 pub const INTEGRITY: u8 = 5;
-/// It works, but something is not as it should be.
+/// A check produced warnings.
 pub const WARNED: u8 = 6;
 /// Interrupted by a signal.
 pub const INTERRUPTED: u8 = 130;
 
-/// An error with the status that it ends the program with.
+/// An error with an explicit exit status.
 #[derive(Debug)]
 pub struct Failure {
     status: u8,
@@ -34,7 +34,7 @@ impl Failure {
     pub fn usage(message: impl Into<String>) -> anyhow::Error {
         Self { status: USAGE, message: message.into() }.into()
     }
-    /// Something that was named is not there.
+    /// An id, name, node or file does not exist.
     pub fn not_found(message: impl Into<String>) -> anyhow::Error {
         Self { status: NOT_FOUND, message: message.into() }.into()
     }
@@ -46,12 +46,12 @@ impl Failure {
     pub fn integrity(message: impl Into<String>) -> anyhow::Error {
         Self { status: INTEGRITY, message: message.into() }.into()
     }
-    /// The user interrupted it.
+    /// The user interrupted the command.
     pub fn interrupted() -> anyhow::Error {
         Self { status: INTERRUPTED, message: "interrupted: run the same command again to resume".into() }
             .into()
     }
-    /// An error of a daemon or of control, by the name that HTTP gives to its kind.
+    /// Creates a failure from an error code of the HTTP API.
     pub fn named(code: &str, message: impl Into<String>) -> anyhow::Error {
         let status = match code {
             "not_found" => NOT_FOUND,
@@ -72,7 +72,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// The answer was given already and says that it failed: only the status is left to give.
+/// A failure whose message has already been printed. It carries only the exit status.
 #[derive(Debug)]
 pub struct Said(pub u8);
 
@@ -84,12 +84,12 @@ impl fmt::Display for Said {
 
 impl std::error::Error for Said {}
 
-/// Whether the user knows already.
+/// Whether the error's message has already been printed.
 pub fn was_said(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Said>().is_some()
 }
 
-/// The status for `error`.
+/// Returns the exit status for `error`.
 pub fn status(error: &anyhow::Error) -> u8 {
     for cause in error.chain() {
         if let Some(failure) = cause.downcast_ref::<Failure>() {

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// What every command understands.
+/// Options of all commands.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
@@ -20,10 +20,10 @@ pub struct Global {
     /// Set a key of the configuration, for example net.trusted=true
     #[arg(long, global = true, value_name = "SECTION.KEY=VALUE")]
     pub set: Vec<String>,
-    /// Print the answer as one JSON object
+    /// Print the result as one JSON object
     #[arg(long, global = true)]
     pub json: bool,
-    /// Print only the answer itself
+    /// Print only the result
     #[arg(short, long, global = true)]
     pub quiet: bool,
     /// Print full ids, and do not shorten output to fit the terminal

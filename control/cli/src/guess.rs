@@ -1,11 +1,12 @@
-//! Words that other programs use for what `velo` does, and what is wrong with a command line in one sentence.
+//! Command-line errors: suggestions for synonyms of subcommands, and one-line messages for `--json`. clap
+//! itself suggests corrections for typing errors.
 
 use std::ffi::OsString;
 
 use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// What people type, and the commands that they may mean. The first that exists at that place is suggested.
+/// Synonyms and the subcommands that they may mean. The first one that exists at that level is suggested.
 const GUESSES: &[(&[&str], &[&str])] = &[
     (&["delete", "remove", "del", "unlink", "erase", "drop"], &["rm", "revoke"]),
     (&["list", "dir", "show-all", "images"], &["ls", "peers"]),
@@ -30,7 +31,7 @@ const GUESSES: &[(&[&str], &[&str])] = &[
     (&["image", "disk", "snapshot"], &["vm"]),
 ];
 
-/// The same error, which names the right command where an unknown one is a common word for it.
+/// Adds a suggestion to the error if the unknown subcommand is a known synonym.
 pub fn with_suggestion(mut error: clap::Error, arguments: impl Iterator<Item = OsString>) -> clap::Error {
     if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
@@ -53,7 +54,7 @@ pub fn with_suggestion(mut error: clap::Error, arguments: impl Iterator<Item = O
     error
 }
 
-/// What is wrong, without colours and without the usage that stands below it.
+/// Returns the error as one line, without colours and usage text.
 pub fn message(error: &clap::Error) -> String {
     // The text of this error is the help.
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {

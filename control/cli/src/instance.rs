@@ -1,4 +1,4 @@
-//! Several nodes on one machine: each has a number, from which its data directory, its name and its ports follow.
+//! Several nodes on one machine. The instance number determines a node's data directory, name and ports.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,12 +7,12 @@ use velo_config::Config;
 
 use crate::exit::Failure;
 
-/// What lies between the ports of two instances. The packet fabric has one port for each worker, 64 at most.
+/// Port offset between instances. The packet fabric needs up to 64 ports, one for each worker.
 const PORTS: u16 = 100;
-/// What a name may have before its number, in bytes.
+/// Maximum length of a node name before the instance suffix.
 const NAME_BYTES: usize = 61;
 
-/// Turns the configuration of this machine's node into that of the instance `number`. The data directory stays if it `is_given` for this one.
+/// Adapts the configuration to instance `number`. If `is_given` is set, the data directory is unchanged.
 pub fn select(config: &mut Config, number: u16, is_given: bool) -> anyhow::Result<()> {
     if number == 0 {
         return Ok(());
@@ -23,7 +23,7 @@ pub fn select(config: &mut Config, number: u16, is_given: bool) -> anyhow::Resul
     }
     config.node.name = format!("{name}-{number}");
     if !is_given {
-        // Without a slash at its end.
+        // `components` drops a trailing slash.
         let mut dir = config.node.data_dir.components().as_path().as_os_str().to_owned();
         dir.push(format!("-{number}"));
         config.node.data_dir = PathBuf::from(dir);
@@ -42,7 +42,7 @@ pub fn select(config: &mut Config, number: u16, is_given: bool) -> anyhow::Resul
     lists.chain(single).chain(optional.into_iter().flatten()).try_for_each(|address| shift(address, number))
 }
 
-/// Port 0 takes any free one in each instance.
+/// Adds the instance's offset to a port, unless it is 0 (any free port).
 fn shift(address: &mut SocketAddr, number: u16) -> anyhow::Result<()> {
     if address.port() != 0 {
         let port = number.checked_mul(PORTS).and_then(|ports| address.port().checked_add(ports));

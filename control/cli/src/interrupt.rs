@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM: the first asks for a clean end, the second ends at once.
+//! Handles Ctrl-C and SIGTERM. The first signal requests a clean shutdown, and the second exits immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,16 +8,16 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::exit::{self, Failure};
 
-/// Says whether the user asked for an end.
+/// A flag that termination signals set.
 #[derive(Debug, Clone)]
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Catches the signals from now on.
+    /// Installs the signal handlers.
     pub fn catch() -> anyhow::Result<Self> {
         let flag = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
-            // In this order: the second signal finds the flag set and ends the program.
+            // The order matters: the shutdown handler must see the flag before the same signal sets it.
             signal_hook::flag::register_conditional_shutdown(
                 signal,
                 i32::from(exit::INTERRUPTED),
@@ -29,24 +29,24 @@ impl Interrupt {
         Ok(Self(flag))
     }
 
-    /// Catches the end of the terminal, too: for what must not stay behind then.
+    /// Also handles SIGHUP, for commands that must clean up when their terminal closes.
     pub fn catch_hangup(&self) -> anyhow::Result<()> {
         signal_hook::flag::register(SIGHUP, Arc::clone(&self.0)).context("cannot catch signals")?;
         Ok(())
     }
 
-    /// One that no signal sets.
+    /// Returns a flag that no signal sets.
     #[cfg(test)]
     pub fn never() -> Self {
         Self(Arc::default())
     }
 
-    /// Whether it was asked for.
+    /// Whether a signal has arrived.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Fails where it was asked for.
+    /// Fails if a signal has arrived.
     pub fn check(&self) -> anyhow::Result<()> {
         if self.is_set() { Err(Failure::interrupted()) } else { Ok(()) }
     }

@@ -85,7 +85,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Reads the command line. Empty variables of the environment count as unset; an empty argument is a mistake, as of a script.
+/// Parses the command line. An empty environment variable counts as unset, but an empty path argument is an
+/// error, because it usually comes from a bug in a script.
 fn read_arguments(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let mut command = Cli::command();
     if std::env::var_os("VELO_INSTANCE").is_some_and(|number| number.is_empty()) {
@@ -102,14 +103,14 @@ fn read_arguments(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
-/// Prints what is wrong with the command line, or the help that was asked for. Gives the exit status.
+/// Prints a usage error or the requested help, and returns the exit status.
 fn refuse(error: clap::Error) -> u8 {
     let error = guess::with_suggestion(error, std::env::args_os().skip(1));
     let _ = error.print();
     if !error.use_stderr() {
         return exit::DONE;
     }
-    // The command line cannot be read, but this option can.
+    // Honour `--json` even though parsing failed.
     if std::env::args_os()
         .skip(1)
         .take_while(|argument| argument != "--")
@@ -120,12 +121,12 @@ fn refuse(error: clap::Error) -> u8 {
     exit::USAGE
 }
 
-/// Batches of files and packs are held open: as many descriptors are used as the system allows this process.
+/// Raises the soft limit on open files to the hard limit, because batches of files and packs are kept open.
 fn raise_descriptor_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // Where this is refused, the usual 1024 are enough for all but the widest trees.
+    // If this fails, the usual 1024 are enough for all but the widest trees.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 

@@ -1,4 +1,4 @@
-//! The node that a command is about: its configuration, its files, and the two daemons behind them.
+//! The context of a command: the local node's configuration, paths and daemons.
 
 use std::path::Path;
 
@@ -14,19 +14,17 @@ use crate::global::Global;
 use crate::instance;
 use crate::output::Output;
 
-/// The node that this command is about.
+/// The node that a command operates on.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// Its configuration.
     pub config: Config,
-    /// How this run speaks.
     pub output: Output,
     /// Flags that start another `velo` for the same node.
     pub flags: Vec<std::ffi::OsString>,
 }
 
 impl Node {
-    /// As flags, environment and file say.
+    /// Loads the configuration from the flags, the environment and the file.
     pub fn new(global: &Global, output: Output) -> anyhow::Result<Self> {
         let file = global.config().or_else(|| velo_config::default_file(|name| std::env::var(name).ok()));
         let mut overrides = Vec::new();
@@ -60,32 +58,30 @@ impl Node {
             instance::select(&mut config, number, has_dir)?;
             flags.extend(["--instance".into(), number.to_string().into()]);
         }
-        // Whatever has set it: another process may run in another directory.
+        // Always pass an absolute path, because the child process may have another working directory.
         flags.extend(["--data-dir".into(), std::path::absolute(&config.node.data_dir)?.into_os_string()]);
         Ok(Self { config, output, flags })
     }
 
-    /// Its files.
     pub fn paths(&self) -> Paths {
         self.config.paths()
     }
 
-    /// Its data directory.
     pub fn data_dir(&self) -> &Path {
         &self.config.node.data_dir
     }
 
-    /// A connection to its velod.
+    /// Connects to velod.
     pub fn velod(&self) -> anyhow::Result<Client> {
         Ok(Client::connect(&self.paths().socket())?)
     }
 
-    /// Its velo-control.
+    /// Returns a client for velo-control.
     pub fn control(&self) -> anyhow::Result<Control> {
         Control::find(&self.paths())
     }
 
-    /// The id that `what` (an id, a prefix of one, or a name) means. Whole ids need no daemon.
+    /// Resolves an id, id prefix or name. A full id needs no daemon.
     pub fn resolve(&self, what: &str) -> anyhow::Result<ObjectId> {
         if what.contains(':')
             && let Ok(id) = what.parse()
@@ -100,7 +96,7 @@ impl Node {
     }
 }
 
-/// Names the tags of a name that exists only with tags.
+/// Adds suggestions to a "not found" error if the name exists with tags.
 fn with_tags(control: &Control, what: &str, error: anyhow::Error) -> anyhow::Error {
     const SHOWN: usize = 3;
     if exit::status(&error) != exit::NOT_FOUND {

@@ -1,4 +1,4 @@
-//! What the user sees: text for people or one JSON object, and the words for numbers.
+//! Command output as text or as one JSON object, and formatting of sizes, times and ids.
 
 use std::fmt::Display;
 use std::io::{BufWriter, IsTerminal, Write};
@@ -11,31 +11,31 @@ use serde_json::{Value, json};
 use crate::exit::Said;
 use crate::table;
 
-/// Digits of an id that people see.
 const SHORT: usize = 12;
 
-/// Whether ids are shown whole and nothing is made shorter. It is set once, when the program begins.
+/// Whether `--long` was given. Set once at startup.
 static LONG: AtomicBool = AtomicBool::new(false);
 
-/// How this run speaks.
+/// The output mode of a command.
 #[derive(Debug, Clone, Copy)]
 pub struct Output {
     /// One JSON object instead of text.
     pub json: bool,
-    /// Only what was asked for.
+    /// Suppresses notes and progress.
     pub quiet: bool,
     /// Whether standard error is a terminal.
     pub terminal: bool,
 }
 
 impl Output {
-    /// As the flags say.
+    /// Creates the output mode from the global flags.
     pub fn new(json: bool, quiet: bool, long: bool) -> Self {
         LONG.store(long, Relaxed);
         Self { json, quiet, terminal: std::io::stderr().is_terminal() }
     }
 
-    /// The answer: `value` as JSON, or what `text` makes. JSON goes out as it is made, so a long list takes no memory.
+    /// Prints the result: `value` with `--json`, otherwise `text()`. JSON is streamed, so long lists need no
+    /// buffer.
     pub fn answer(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
         if self.json {
             return print(|out| {
@@ -54,7 +54,7 @@ impl Output {
         line(text.trim_end_matches('\n'))
     }
 
-    /// The answer of a command that goes on afterwards, whether or not somebody reads it.
+    /// Prints the result of a command that keeps running afterwards. Write errors are ignored.
     pub fn announce(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
         let text = if self.json { serde_json::to_string(value)? } else { text() };
         let mut out = std::io::stdout().lock();
@@ -62,8 +62,8 @@ impl Output {
         Ok(())
     }
 
-    /// The answer of a command that has done its work, where `failed` says what it found to be wrong and which status it ends with. As in every
-    /// answer that is not `ok`, `status` and `error` say that.
+    /// Prints a result that may be a failure. `failed` has the exit status and message, which become the JSON
+    /// keys `status` and `error`.
     pub fn conclude(
         &self,
         value: &impl Serialize,
@@ -79,19 +79,19 @@ impl Output {
         Err(Said(status).into())
     }
 
-    /// Something that the user may like to know, on standard error.
+    /// Prints a note to standard error, except with `-q` or `--json`.
     pub fn note(&self, text: impl Display) {
         if !self.quiet && !self.json {
             tell(&text.to_string());
         }
     }
 
-    /// Something that the user should know, on standard error, also with -q.
+    /// Prints a warning to standard error in every mode.
     pub fn warn(&self, text: impl Display) {
         tell(&format!("warning: {text}"));
     }
 
-    /// Why it failed.
+    /// Prints the error of a failed command.
     pub fn failure(&self, error: &anyhow::Error, status: u8) {
         let message = format!("{error:#}{}", remedy(error));
         tell(&format!("error: {message}"));
@@ -110,7 +110,7 @@ fn remedy(error: &anyhow::Error) -> &'static str {
     of_a_disk.map_or("", velo_files::disk::remedy)
 }
 
-/// The answer with `--json` where there is nothing but an error.
+/// Prints the JSON object for an error.
 pub fn failed(status: u8, message: &str) {
     let _ = line(&json!({ "ok": false, "status": status, "error": message }).to_string());
 }
@@ -123,12 +123,11 @@ fn tell(text: &str) {
     };
 }
 
-/// One line on standard output.
 fn line(text: &str) -> anyhow::Result<()> {
     print(|out| writeln!(out, "{text}"))
 }
 
-/// Writes to standard output. Where nobody reads any more (`velo ls | head`), the program has done what it should.
+/// Writes to standard output. A closed pipe (`velo ls | head`) exits the process successfully.
 fn print(write: impl FnOnce(&mut dyn Write) -> std::io::Result<()>) -> anyhow::Result<()> {
     let mut out = BufWriter::with_capacity(64 << 10, std::io::stdout().lock());
     match write(&mut out).and_then(|()| out.flush()) {
@@ -137,7 +136,7 @@ fn print(write: impl FnOnce(&mut dyn Write) -> std::io::Result<()>) -> anyhow::R
     }
 }
 
-/// `1.25 GB`: decimal units, as network speeds have.
+/// Formats a size in decimal units, like network speeds: `1.25 GB`.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 6] = ["B", "kB", "MB", "GB", "TB", "PB"];
     let mut value = count as f64;
@@ -167,12 +166,12 @@ pub fn count(number: u64, noun: &str) -> String {
     format!("{grouped} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// `26 s`, `4 min 10 s`.
+/// Formats whole seconds: `26 s`, `4 min 10 s`.
 pub fn duration(whole: u64) -> String {
     if whole < 60 { format!("{whole} s") } else { seconds(whole as f64) }
 }
 
-/// `3.20 s`, `4 min 10 s`.
+/// Formats fractional seconds: `3.20 s`, `4 min 10 s`.
 pub fn seconds(seconds: f64) -> String {
     if seconds < 60.0 {
         return format!("{seconds:.2} s");
@@ -185,7 +184,8 @@ pub fn seconds(seconds: f64) -> String {
     }
 }
 
-/// ` (0.25 ms, 0.01 % retries)`: how a path does, where that is known. Retries that round to zero are left out.
+/// Formats the known statistics of a path: ` (0.25 ms, 0.01 % retries)`. Retries that round to zero are
+/// omitted.
 pub fn link(rtt_us: Option<u64>, loss_ppm: Option<u64>) -> String {
     let rtt = rtt_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0));
     let loss = loss_ppm.filter(|ppm| *ppm >= 50).map(|ppm| format!("{:.2} % retries", ppm as f64 / 10_000.0));
@@ -193,18 +193,18 @@ pub fn link(rtt_us: Option<u64>, loss_ppm: Option<u64>) -> String {
     if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
 }
 
-/// `2026-11-21 09:15:00` (UTC) of milliseconds since 1970.
+/// Formats milliseconds since the Unix epoch as UTC: `2026-11-21 09:15:00`.
 pub fn date(ms: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms);
     humantime::format_rfc3339_seconds(time).to_string().replace('T', " ").trim_end_matches('Z').to_owned()
 }
 
-/// Columns under headings, as wide as the terminal at most; numbers (columns in `right`) are aligned to the right.
+/// Formats a table that fits the terminal. `right` lists the right-aligned columns.
 pub fn table(headings: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
     table::lay_out(headings, right, rows, columns(std::io::stdout()))
 }
 
-/// The columns of the terminal that shows the answer. None where there is no terminal, and with `--long`: then nothing is made shorter.
+/// Returns the terminal width, or `None` (unlimited) without a terminal or with `--long`.
 fn columns(out: impl IsTerminal + AsFd) -> Option<usize> {
     if is_long() || !out.is_terminal() {
         return None;
@@ -213,12 +213,12 @@ fn columns(out: impl IsTerminal + AsFd) -> Option<usize> {
     (columns > 0).then_some(columns.into())
 }
 
-/// Whether the user wants to see everything.
+/// Whether `--long` was given.
 pub fn is_long() -> bool {
     LONG.load(Relaxed)
 }
 
-/// An id as people see it: its first 12 digits, or all of it with `--long`.
+/// Abbreviates an id to 12 digits, unless `--long` was given.
 pub fn id(id: impl Display) -> String {
     let id = id.to_string();
     if is_long() {
@@ -228,7 +228,7 @@ pub fn id(id: impl Display) -> String {
     digits.get(..SHORT).unwrap_or(digits).to_owned()
 }
 
-/// A list that is made while it is written as JSON: `items` gives all of them again each time.
+/// Serialises the iterator that a closure returns as a list, without collecting it.
 pub struct Listed<F>(pub F);
 
 impl<F, I> Serialize for Listed<F>

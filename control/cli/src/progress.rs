@@ -1,4 +1,4 @@
-//! How far a command has come: a bar on a terminal, a line now and then elsewhere, nothing with --json or -q.
+//! Progress display: a bar on a terminal, periodic lines otherwise, and nothing with `--json` or `-q`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use crate::interrupt::Interrupt;
 use crate::output::{self, Output};
 
-/// The time between two lines where there is no terminal.
+/// Interval between progress lines without a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
-/// A longer message takes the place of the bar, so that both fit 80 columns.
+/// A longer message replaces the bar, so that the line fits 80 columns.
 const BESIDE_BAR: usize = 16;
 
-/// Shows how far a command has come.
+/// The progress display of a command.
 #[derive(Debug)]
 pub struct Progress {
     bar: Option<ProgressBar>,
@@ -25,13 +25,12 @@ pub struct Progress {
     done: u64,
     /// Whether the message does not fit beside the bar.
     long_message: bool,
-    /// When the present phase began, and what those before it took.
     since: Instant,
     spent: Vec<(String, Duration)>,
 }
 
 impl Progress {
-    /// Begins to show `what`, of `total` bytes (0: not known yet).
+    /// Starts the first phase. `total` is in bytes, or 0 if unknown.
     pub fn begin(output: &Output, what: &str, total: u64) -> Self {
         let shown = !output.quiet && !output.json;
         let bar = (shown && output.terminal)
@@ -49,7 +48,7 @@ impl Progress {
             since: now,
             spent: Vec::new(),
         };
-        // The style comes first, because the prefix draws the bar.
+        // Set the style first, because setting the prefix draws the bar.
         progress.style();
         if let Some(bar) = &progress.bar {
             bar.set_prefix(what.to_owned());
@@ -58,7 +57,7 @@ impl Progress {
         progress
     }
 
-    /// Each line has one part that takes what is left of the terminal's width.
+    /// Selects the template. Each has one `wide_` element, which fills the remaining width.
     fn style(&self) {
         let template = match (self.total > 0, self.long_message) {
             (true, false) => {
@@ -72,7 +71,7 @@ impl Progress {
         }
     }
 
-    /// What is happening now.
+    /// Starts a new phase.
     pub fn phase(&mut self, what: &str) {
         let now = Instant::now();
         let took = now - std::mem::replace(&mut self.since, now);
@@ -86,13 +85,13 @@ impl Progress {
         }
     }
 
-    /// What every phase has taken, in their order; the present one until now.
+    /// Returns the duration of each phase in order, including the current one.
     pub fn spent(&self) -> impl Iterator<Item = (&str, Duration)> {
         let now = (self.what.as_str(), self.since.elapsed());
         self.spent.iter().map(|(what, took)| (what.as_str(), *took)).chain([now])
     }
 
-    /// The bytes in all are known now.
+    /// Sets the total number of bytes.
     pub fn total(&mut self, total: u64) {
         if total != self.total {
             let changed = (self.total > 0) != (total > 0);
@@ -106,7 +105,7 @@ impl Progress {
         }
     }
 
-    /// So many bytes are done; `message` says more where there is more to say.
+    /// Sets the number of completed bytes and the message, which may be empty.
     pub fn set(&mut self, done: u64, message: &str) {
         self.done = done;
         let long_message = message.len() > BESIDE_BAR;
@@ -135,10 +134,11 @@ impl Progress {
         }
     }
 
-    /// Does `work` on another thread and shows how far it is, from zero on. What it calls with the bytes done says whether it is to go on.
+    /// Runs `work` on another thread and displays its progress from zero. `work` reports additional bytes
+    /// through the callback, which returns whether to continue.
     ///
     /// # Errors
-    /// Where the user interrupted it.
+    /// Fails if the user interrupts the command.
     pub fn during<T: Send>(
         &mut self,
         interrupt: &Interrupt,
@@ -163,7 +163,7 @@ impl Progress {
         Ok(result)
     }
 
-    /// Leaves the terminal to what is printed now, until the next phase.
+    /// Hides the bar until the next phase, so that other output can be printed.
     pub fn pause(&mut self) {
         if let Some(bar) = &self.bar {
             bar.disable_steady_tick();
@@ -171,7 +171,7 @@ impl Progress {
         }
     }
 
-    /// So many bytes more are done.
+    /// Adds to the number of completed bytes.
     pub fn add(&mut self, bytes: u64) {
         self.set(self.done + bytes, "");
     }

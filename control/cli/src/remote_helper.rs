@@ -1,4 +1,5 @@
-//! What git runs for `velo://NAME`: the connection is handed to the replica on this node, and git's own server code answers.
+//! Git's remote helper for `velo://NAME`. It connects Git to `upload-pack` or `receive-pack` on the local
+//! replica.
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -10,7 +11,7 @@ use velo_git::RepositoryName;
 
 use crate::exit::{Failure, Said};
 
-/// What git has told this program of the repository that it works for: the other end must not take it for its own.
+/// Variables that describe the client's repository. The server process must not inherit them.
 const LOCAL: [&str; 15] = [
     "GIT_ALTERNATE_OBJECT_DIRECTORIES",
     "GIT_COMMON_DIR",
@@ -35,7 +36,7 @@ pub fn name(url: &str) -> anyhow::Result<RepositoryName> {
     text.parse().map_err(|error| Failure::usage(format!("{url}: {error}")))
 }
 
-/// One line, and not a byte more: what follows belongs to whoever takes over.
+/// Reads one command line. The input after a `connect` command belongs to the server process.
 fn line() -> anyhow::Result<String> {
     let (mut line, mut input) = (Vec::new(), std::io::stdin().lock());
     let mut byte = [0];
@@ -45,7 +46,7 @@ fn line() -> anyhow::Result<String> {
     String::from_utf8(line).context("git sent text that is not UTF-8")
 }
 
-/// Speaks with git (see gitremote-helpers(7)) until it has what it wants.
+/// Runs the protocol of gitremote-helpers(7).
 pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
     loop {
         let said = line()?;
@@ -72,7 +73,7 @@ pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
                     names.join(", ")
                 )));
             }
-            // Another service of git's, or an option: it goes on without.
+            // Git continues without unsupported services and options.
             Some(("connect", _)) => answer("fallback\n")?,
             _ => answer("unsupported\n")?,
         }
@@ -82,7 +83,7 @@ pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
 fn run(service: &str, path: &Path) -> anyhow::Result<()> {
     let mut command = Command::new("git");
     LOCAL.iter().for_each(|name| _ = command.env_remove(name));
-    // The node's user owns it, and whoever may read it may clone it.
+    // The repository belongs to the node's user, but any user with read access may clone it.
     command.arg("-c").arg(format!("safe.directory={}", path.display())).arg(service).arg(path);
     let status = command.status().context("cannot run git: install the package `git`")?;
     if status.success() { Ok(()) } else { Err(Said(crate::exit::FAILED).into()) }

@@ -1,4 +1,4 @@
-//! The services of the Debian package, as root starts them: `velod` and `velo-control`, which run as the user who owns the data directory.
+//! Starts the systemd services of the Debian package. They run as the owner of the data directory.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,7 +15,7 @@ use crate::supervise::Ready;
 
 const UNITS: [&str; 2] = ["velod.service", "velo-control.service"];
 
-/// The data directory, which the package made.
+/// Checks that the caller is root, and returns the metadata of the data directory.
 fn owner(node: &Node) -> anyhow::Result<Metadata> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::usage("--service needs root: run `sudo velo up --service`"));
@@ -25,7 +25,7 @@ fn owner(node: &Node) -> anyhow::Result<Metadata> {
         .with_context(|| format!("{} is missing: --service needs Velo's Debian package", dir.display()))
 }
 
-/// Runs another `velo` as the user of the services, so that its files are theirs.
+/// Runs `velo` as the service user, so that this user owns the files that it creates.
 fn run(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
     let owner = owner(node)?;
     let mut command = Command::new(std::env::current_exe().context("cannot find the velo executable")?);
@@ -33,7 +33,7 @@ fn run(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
     command.uid(owner.uid()).gid(owner.gid()).stdin(Stdio::null()).stdout(Stdio::null());
     let status = command.status().context("cannot run velo as the user of its services")?;
     if !status.success() {
-        // It has said why.
+        // The child has printed its error.
         let code = status.code().and_then(|code| u8::try_from(code).ok());
         bail!(Said(code.unwrap_or(FAILED)));
     }
@@ -66,7 +66,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     serde_json::from_slice(&std::fs::read(path).with_context(context)?).with_context(context)
 }
 
-/// Says so if root starts a node that belongs to the services: they could not change its files afterwards.
+/// Warns if root runs a node that belongs to the service user, who could not modify the new files afterwards.
 pub fn warn_root(node: &Node) {
     let is_others = || std::fs::metadata(node.data_dir()).is_ok_and(|dir| dir.uid() != 0);
     if rustix::process::geteuid().is_root() && Path::new("/run/systemd/system").is_dir() && is_others() {

@@ -1,4 +1,5 @@
-//! Measures how content comes from one member: it makes some that nobody else has, and velod receives it into memory.
+//! Measures transfers from one member. The member generates unique test data, and velod receives it into
+//! memory.
 
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
@@ -16,28 +17,24 @@ use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
-/// What the first, short measurement moves: connections are made and fabrics proven by it.
+/// Size of the first transfer, which establishes connections and probes the fabrics.
 const WARM_UP_BYTES: u64 = 32 << 20;
-/// The most that is moved to learn a rate.
 const MOST_BYTES: u64 = 2 << 30;
 
-/// How long nothing may come.
+/// Time after which a transfer that is waiting or has received nothing fails.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How fast it was.
+/// Result of a throughput test.
 #[derive(Debug, Clone)]
 pub struct Measured {
-    /// Content bytes per second.
     pub bytes_per_s: f64,
-    /// How many were moved.
     pub bytes: u64,
-    /// What carried it.
     pub fabric: String,
-    /// Where the member is reached.
+    /// Address of the peer.
     pub address: SocketAddr,
 }
 
-/// A member that is measured.
+/// A speed test with one peer.
 pub struct SpeedTest {
     control: Control,
     velod: Client,
@@ -47,7 +44,7 @@ pub struct SpeedTest {
 }
 
 impl SpeedTest {
-    /// With the member of this name or id.
+    /// Prepares a test with the member that has this name or id.
     pub fn new(node: &Node, peer: &str) -> anyhow::Result<Self> {
         let control = node.control()?;
         let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
@@ -73,21 +70,21 @@ impl SpeedTest {
         Ok(Self { control, velod: node.velod()?, peer, id, only: None })
     }
 
-    /// From now on only this fabric is measured; the others are used again when this speed test is over.
+    /// Restricts reads from the peer to one fabric until the test is dropped.
     pub fn only(&mut self, fabric: Fabric) -> anyhow::Result<()> {
         self.velod.read_over(self.id, Some(fabric.name()))?;
         self.only = Some(fabric);
         Ok(())
     }
 
-    /// What is measured is told by its size: made by the member, then received here.
+    /// Makes the peer generate `count` blobs of `size_bytes` each.
     fn contents(&self, count: u32, size_bytes: u64) -> anyhow::Result<Vec<BlobId>> {
         let request = SpeedTestRequest { node: self.peer.node.clone(), count, size_bytes };
         let made: SpeedTestReply = self.control.post_long("/v1/trial", &request)?;
         made.blobs.iter().map(|id| Ok(id.parse::<ObjectId>()?.blob)).collect()
     }
 
-    /// Receives one and keeps nothing of it.
+    /// Receives and discards a blob. Returns the elapsed time.
     fn receive(&mut self, blob: BlobId, size_bytes: u64) -> anyhow::Result<Duration> {
         let memory =
             memfd_create("velo-trial", MemfdFlags::CLOEXEC).context("cannot allocate memory for the test")?;
@@ -121,7 +118,7 @@ impl SpeedTest {
         bail!("velod did not report the end of job {job}")
     }
 
-    /// How fast one content of this size comes.
+    /// Measures the transfer of one blob of this size.
     pub fn throughput(&mut self, size_bytes: u64) -> anyhow::Result<Measured> {
         let blobs = self.contents(1, size_bytes)?;
         let blob = *blobs.first().context("the other node created no test data")?;
@@ -137,13 +134,13 @@ impl SpeedTest {
         })
     }
 
-    /// The same with as much as takes about two seconds.
+    /// Measures a transfer that is sized to take about two seconds.
     pub fn throughput_for_two_seconds(&mut self) -> anyhow::Result<Measured> {
         let first = self.throughput(WARM_UP_BYTES)?;
         self.throughput(((first.bytes_per_s * 2.0) as u64).clamp(WARM_UP_BYTES / 2, MOST_BYTES))
     }
 
-    /// How long small contents take, one after the other, from the request to the verified byte; in order.
+    /// Fetches small blobs sequentially, and returns the sorted times from request to verification.
     pub fn latencies(
         &mut self,
         count: u32,

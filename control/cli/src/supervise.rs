@@ -1,4 +1,4 @@
-//! Runs the two daemons of a node as processes of their own, starts them again when they die, and stops both cleanly.
+//! Runs the two daemons as child processes, restarts them when they die, and stops them cleanly.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,37 +15,34 @@ use crate::exit::{FAILED, Failure, Said};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
-/// The wait before the first new start of a daemon; it doubles with each that follows soon.
+/// Initial restart delay. It doubles with each crash that follows soon.
 const FIRST_WAIT: Duration = Duration::from_millis(250);
 const LONGEST_WAIT: Duration = Duration::from_secs(30);
-/// A daemon that ran so many times longer than it had been waited for has started well: the wait begins anew. So it is never down for long beside the
-/// time that it runs, and one that cannot run costs little.
+/// The backoff is reset when a daemon has run for this multiple of its restart delay. This keeps downtime
+/// small relative to uptime, while a crash loop stays cheap.
 const STEADY: u32 = 4;
-/// A daemon that has not ended so long after SIGTERM is killed.
+/// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const TICK: Duration = Duration::from_millis(20);
 
-/// What velod wrote into `run/velod.json` when it became ready.
+/// Contents of `run/velod.json`, which velod writes when it is ready.
 #[derive(Debug, Clone, Deserialize)]
 pub struct VelodJson {
-    /// Its process.
     pub pid: u32,
-    /// Its node.
+    /// Node id.
     pub node: String,
-    /// Where it listens for other nodes.
+    /// Addresses for connections from other nodes.
     pub listen: Vec<String>,
 }
 
-/// Both daemons, ready.
+/// The ready files of both daemons.
 #[derive(Debug, Clone)]
 pub struct Ready {
-    /// What velod said.
     pub velod: VelodJson,
-    /// What velo-control said.
     pub control: ControlJson,
 }
 
-/// One daemon.
+/// A supervised daemon.
 struct Daemon {
     name: &'static str,
     role: &'static str,
@@ -57,10 +54,10 @@ struct Daemon {
     was_ready: bool,
 }
 
-/// Runs both until the user interrupts. `ready` is told once, when both are.
+/// Runs both daemons until the user interrupts. Calls `ready` once, when both are ready.
 ///
 /// # Errors
-/// Where a daemon ends before it was ever ready: its own words are on standard error then.
+/// Fails if a daemon exits before it was ever ready. The daemon has then printed its own error.
 pub fn run(
     node: &Node,
     interrupt: &Interrupt,
@@ -108,7 +105,7 @@ fn supervise(
 }
 
 impl Daemon {
-    /// Starts it, or starts it again when its time has come.
+    /// Checks the process, and starts it if it is not running and its restart delay has passed.
     fn tend(&mut self, node: &Node, interrupt: &Interrupt) -> anyhow::Result<()> {
         let Some(child) = &mut self.child else {
             if Instant::now() >= self.start_at {
@@ -138,7 +135,7 @@ impl Daemon {
     }
 
     fn start(&mut self, node: &Node) -> anyhow::Result<()> {
-        // What a former process left would look like readiness if ids of processes were used again. That of a living one is its own.
+        // Remove the ready file of a dead process: it would look valid if the process id were reused.
         let alive = self.ready_pid().and_then(|pid| Pid::from_raw(pid as i32));
         if alive.is_none_or(|pid| rustix::process::test_kill_process(pid).is_err()) {
             match std::fs::remove_file(&self.ready_file) {
@@ -160,7 +157,7 @@ impl Daemon {
             .args(&node.flags)
             .args(arguments)
             .stdin(Stdio::null())
-            // Standard output is for answers; the daemons' log goes to standard error.
+            // Standard output is reserved for the command's result. The daemons log to standard error.
             .stdout(Stdio::null())
             .spawn()
             .with_context(|| format!("cannot start {}", self.name))?;
@@ -169,7 +166,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// What it wrote when it became ready, if that was this very process.
+    /// Parses the ready file, if the current child process wrote it.
     fn is_ready<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
         let pid = self.child.as_ref()?.id();
         let value = self.ready().filter(|value| value["pid"].as_u64() == Some(pid.into()))?;
@@ -180,7 +177,7 @@ impl Daemon {
         serde_json::from_slice(&std::fs::read(&self.ready_file).ok()?).ok()
     }
 
-    /// The process that says that it is ready.
+    /// Returns the process id in the ready file.
     fn ready_pid(&self) -> Option<u32> {
         self.ready()?["pid"].as_u64()?.try_into().ok()
     }
@@ -192,7 +189,7 @@ impl Daemon {
     }
 }
 
-/// Control first: it takes leave of the cluster through velod.
+/// Stops both daemons. velo-control stops first, because it announces its departure through velod.
 fn stop(daemons: &mut [Daemon; 2]) {
     for daemon in daemons.iter_mut().rev() {
         daemon.signal(Signal::TERM);
@@ -210,19 +207,19 @@ fn stop(daemons: &mut [Daemon; 2]) {
                 _ => break,
             }
         }
-        // A killed one leaves it; that of another process is not ours.
+        // A killed daemon leaves its ready file behind.
         if daemon.ready_pid() == Some(pid) {
             let _ = std::fs::remove_file(&daemon.ready_file);
         }
     }
 }
 
-/// The status to end with after a daemon that ended with `status` and has said why.
+/// Converts a daemon's exit status into a nonzero status for this process.
 fn said(status: ExitStatus) -> u8 {
     status.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code != 0).unwrap_or(FAILED)
 }
 
-/// Fails where this node belongs to no cluster.
+/// Fails if this node belongs to no cluster.
 pub fn check_identity(node: &Node) -> anyhow::Result<()> {
     let paths = node.paths();
     if paths.node_certificate().exists() && paths.node_key().exists() {

@@ -1,18 +1,19 @@
 //! Tables and paragraphs that fit the width of the terminal.
 
-/// A column that is text is not made narrower than this.
+/// Width down to which a last column of text shrinks before other columns do.
 const LEAST_TEXT: usize = 24;
-/// Other columns are not made narrower than this.
+/// Minimum width to which a column shrinks.
 const LEAST: usize = 8;
 /// A narrower cell keeps only its beginning, which is the useful part of an id.
 const LEAST_WITH_END: usize = 16;
-/// What stands between two columns.
+/// Spaces between columns.
 const GAP: usize = 2;
-/// The longest key at the beginning of a line under whose text the next line begins.
+/// Maximum indent that aligns continuation lines with the value of a `key  value` line.
 const LONGEST_KEY: usize = 26;
 
-/// Columns under headings. Numbers (columns in `right`) are aligned to the right. Where the table is wider than `columns`, text in the last
-/// column is broken at words. Long cells elsewhere, and words that are wider than the last column, lose their middle.
+/// Formats a table. `right` lists the right-aligned columns. If the table is wider than `columns`, text in
+/// the last column is wrapped. Other long cells, and words wider than the last column, are shortened in the
+/// middle.
 pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns: Option<usize>) -> String {
     let natural = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| width(cell));
@@ -74,7 +75,7 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
     text
 }
 
-/// Breaks lines that are longer than `columns` at words. What follows is indented like the text behind the line's key, if it has one.
+/// Wraps lines that are wider than `columns`. Continuation lines of a `key  value` line align with the value.
 /// An indented `velo` command stays on one line, because users copy it into a shell.
 pub fn wrap(text: &str, columns: usize) -> String {
     let mut wrapped = String::with_capacity(text.len());
@@ -84,7 +85,7 @@ pub fn wrap(text: &str, columns: usize) -> String {
             continue;
         }
         let start = line.len() - line.trim_start().len();
-        // The text begins behind the last gap of several spaces, as far as that is near the beginning.
+        // The value starts after the last run of several spaces near the start of the line.
         let texts = line[start..].match_indices("  ").map(|(gap, _)| {
             let rest = &line[start + gap..];
             width(&line[..start + gap]) + rest.len() - rest.trim_start().len()
@@ -115,7 +116,7 @@ fn broken(text: &str, first: usize, others: usize) -> Vec<String> {
     lines
 }
 
-/// The words of a text with the spaces after them. A number and its unit are one word.
+/// Splits a text into words with their trailing space. A number and its unit are one word.
 fn words(text: &str) -> Vec<&str> {
     const UNITS: [&str; 9] = ["%", "ms", "s", "min", "B", "kB", "MB", "GB", "TB"];
     let is_unit =

@@ -1,4 +1,4 @@
-//! What `velo` says, and how it ends, where no node runs.
+//! Tests the messages and exit statuses of `velo` without a running node.
 
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,4 +1,4 @@
-//! Answers the calls of kubelet.
+//! Handles kubelet's calls.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -13,23 +13,23 @@ use crate::messages::{
 };
 use crate::{NAME, Volume, Volumes};
 
-/// How attributes begin that Kubernetes adds to those of the pod.
+/// Prefix of the volume attributes that Kubernetes itself adds.
 const OF_KUBERNETES: &str = "csi.storage.k8s.io/";
 
-/// Answers for the volumes of one host.
+/// The CSI identity and node services of one host.
 pub struct Driver<V> {
     volumes: V,
     node: String,
-    /// Where it is called, as kubelet sees it.
+    /// Path of the driver's socket, as kubelet sees it.
     endpoint: PathBuf,
-    /// Targets at which something is done.
+    /// Targets with an operation in progress.
     busy: Busy,
 }
 
 type Busy = Mutex<BTreeSet<PathBuf>>;
 
 impl<V: Volumes> Driver<V> {
-    /// For the node of this name, which is called at `endpoint`.
+    /// Creates the driver for the node named `node`. kubelet calls it at `endpoint`.
     pub fn new(volumes: V, node: String, endpoint: PathBuf) -> Self {
         Self { volumes, node, endpoint, busy: Busy::default() }
     }
@@ -40,7 +40,7 @@ impl<V: Volumes> Driver<V> {
                 let (name, vendor_version) = (NAME.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
                 GetPluginInfoResponse { name, vendor_version }.encode_to_vec()
             }
-            // There is nothing to add to what every driver can do.
+            // The driver has no optional capabilities.
             "/csi.v1.Identity/GetPluginCapabilities" | "/csi.v1.Node/NodeGetCapabilities" => Vec::new(),
             "/csi.v1.Identity/Probe" => {
                 let ready = Some(BoolValue { value: self.volumes.is_ready() });
@@ -84,13 +84,13 @@ impl<V: Volumes> Driver<V> {
     }
 
     fn unpublish(&self, target: &Path) -> Result<(), Refusal> {
-        // Kubelet asks again when the volume is mounted no longer.
+        // If a mount is in progress, cancel it. kubelet retries the call.
         let _turn = Turn::take(&self.busy, target).inspect_err(|_| self.volumes.give_up(target))?;
         self.volumes.unpublish(target)
     }
 }
 
-/// The right to do something at a target.
+/// Exclusive lock on a target path.
 struct Turn<'a> {
     busy: &'a Busy,
     target: &'a Path,
@@ -126,7 +126,7 @@ fn target(volume_id: &str, path: &str) -> Result<PathBuf, Refusal> {
     Ok(PathBuf::from(path))
 }
 
-/// What a pod asks for.
+/// Validates a publish request and extracts its volume.
 fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Refusal> {
     let target = target(&request.volume_id, &request.target_path)?;
     let capability = request.volume_capability.as_ref();

@@ -1,49 +1,49 @@
-//! The messages of gRPC and the refusal of calls.
+//! gRPC message framing and error statuses.
 
 use std::fmt;
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 
-/// The most bytes of a call. Those of Kubernetes have some hundred.
+/// Maximum size of a request. Those of Kubernetes have a few hundred bytes.
 pub(crate) const MAX_BYTES: usize = 1 << 20;
-/// The byte that says whether a message is compressed, and its length.
+/// Size of the message prefix: a compression flag and the length.
 const HEAD_BYTES: usize = 5;
-/// What is sent of the text of a refusal. Each character may take 12 bytes.
+/// Maximum length of an error message. An encoded character takes up to 12 bytes.
 const MOST_CHARS: usize = 1000;
-/// What is not sent as it is in the text of a refusal.
+/// Characters that are percent-encoded in an error message.
 const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// Why a call is not done, for programs.
+/// A gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
-    /// The pod asks for something that cannot be.
+    /// The request is invalid.
     InvalidArgument = 3,
     /// There is no such content.
     NotFound = 5,
-    /// Something else is mounted there.
+    /// Other content is mounted at the target.
     AlreadyExists = 6,
-    /// The same is being done already.
+    /// Another operation on the target is in progress.
     Aborted = 10,
-    /// This driver does not know the call.
+    /// The driver does not implement the call.
     Unimplemented = 12,
-    /// It failed.
+    /// Any other failure.
     Internal = 13,
-    /// The node does not run, or reaches nobody who has the content.
+    /// The node is not running, or cannot reach a holder of the content.
     Unavailable = 14,
 }
 
-/// Why a call is not done.
+/// The error status of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// For programs.
+    /// Status code.
     pub code: Code,
-    /// For people: Kubernetes shows it among the events of the pod.
+    /// Message that Kubernetes shows in the pod's events.
     pub why: String,
 }
 
 impl Refusal {
-    /// A refusal.
+    /// Creates an error status.
     pub fn new(code: Code, reason: impl Into<String>) -> Self {
         Self { code, why: reason.into() }
     }
@@ -61,7 +61,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The message in the body of a call.
+/// Decodes the length-prefixed message in a request body.
 pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Refusal> {
     let invalid = |reason| Refusal::new(Code::InvalidArgument, format!("the call cannot be read: {reason}"));
     let (head, message) = body.split_at_checked(HEAD_BYTES).ok_or_else(|| invalid("it is too short"))?;
@@ -74,7 +74,7 @@ pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Refusal> {
     M::decode(message).map_err(|_| invalid("the message is not valid for this call"))
 }
 
-/// A message as it stands in a body.
+/// Adds the length prefix to a message.
 pub(crate) fn framed(message: &[u8]) -> Vec<u8> {
     let size = u32::try_from(message.len()).unwrap_or(u32::MAX);
     [&[0], &size.to_be_bytes()[..], message].concat()

@@ -1,7 +1,7 @@
-//! The part of HTTP/2 that calls of gRPC need, over a Unix socket.
+//! A minimal HTTP/2 server for gRPC over a Unix socket.
 //!
-//! Kubelet names the path of the socket as the authority of its requests. That is no valid authority, so the servers of common libraries refuse it; here
-//! it does not matter.
+//! kubelet sends the socket path as `:authority`. Common server libraries reject that as invalid, so this
+//! server exists and ignores the header.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -12,19 +12,18 @@ use loona_hpack::{Decoder, Encoder};
 
 use crate::grpc::{self, Refusal};
 
-/// What a client sends first.
+/// The client connection preface.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_BYTES: usize = 9;
-/// The most bytes of a frame, as long as nobody agrees on more.
+/// The default `SETTINGS_MAX_FRAME_SIZE`.
 const MOST_FRAME: usize = 16 << 10;
-/// The most bytes of the headers of a call.
 const MOST_HEADERS: usize = 64 << 10;
-/// Calls of one connection that have begun to arrive and are not complete.
+/// Maximum number of partly received requests per connection.
 const MOST_CALLS: usize = 64;
-/// How much may be sent before the other side says that it has read it.
+/// Initial size of the connection's flow-control window.
 const WINDOW: i64 = 65_535;
 
-/// Kinds of frames.
+/// Frame types.
 mod kind {
     pub(super) const DATA: u8 = 0;
     pub(super) const HEADERS: u8 = 1;
@@ -35,9 +34,9 @@ mod kind {
     pub(super) const CONTINUATION: u8 = 9;
 }
 
-/// Of frames with data or headers: the last one of its side.
+/// Flag of DATA and HEADERS frames.
 const END_STREAM: u8 = 1;
-/// Of settings and pings: the answer to one.
+/// Flag of SETTINGS and PING frames.
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
@@ -68,7 +67,7 @@ impl Frame {
         self.flags & flag != 0
     }
 
-    /// The payload without what surrounds it.
+    /// Returns the payload without padding and priority fields.
     fn content(&self) -> io::Result<&[u8]> {
         let mut content = &self.payload[..];
         if self.has(PADDED) {
@@ -90,7 +89,7 @@ fn invalid(reason: &str) -> io::Error {
 /// The sending side of a connection.
 struct Sender {
     state: Mutex<Sending>,
-    /// The other side has read something, or has gone.
+    /// Notified when the window grows or the connection ends.
     room: Condvar,
 }
 
@@ -158,7 +157,8 @@ struct Call {
     body: Vec<u8>,
 }
 
-/// Answers the calls of a connection until it ends. Each is answered by `answer` in a thread of its own, also if the caller no longer waits for it.
+/// Serves a connection until it ends. `answer` runs on a new thread for each call, and finishes even if the
+/// caller has gone.
 pub(crate) fn serve(
     mut stream: UnixStream,
     answer: impl Fn(&str, &[u8]) -> Result<Vec<u8>, Refusal> + Clone + Send + 'static,
@@ -195,7 +195,7 @@ fn receive(
                 if calls.len() >= MOST_CALLS {
                     return Err(invalid("it makes too many calls at once"));
                 }
-                // Those that come after the body are of no interest.
+                // Trailers are ignored.
                 calls.entry(frame.stream).or_insert_with(|| Call { path, ..Call::default() });
             }
             kind::DATA => {
@@ -233,7 +233,7 @@ fn receive(
     }
 }
 
-/// A block of headers, which may go on in the frames that follow.
+/// Reads a header block, including its CONTINUATION frames.
 fn block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
     let mut block = first.content()?.to_vec();
     let mut is_last = first.has(END_HEADERS);
@@ -251,7 +251,7 @@ fn block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
     Ok(block)
 }
 
-/// The path among headers; empty where there is none.
+/// Decodes a header block and returns `:path`, or an empty string.
 fn path(decoder: &mut Decoder<'_>, block: &[u8]) -> io::Result<String> {
     let headers =
         decoder.decode(block).map_err(|error| invalid(&format!("its headers cannot be read: {error:?}")))?;
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
     use crate::Code;
 
-    /// Sends these bytes after the preface; what comes back until the connection ends.
+    /// Sends `bytes` after the preface, and returns all output of the server.
     fn converse(bytes: &[u8]) -> Vec<u8> {
         let (mut client, server) = UnixStream::pair().expect("a connection");
         let serving = std::thread::spawn(move || {
@@ -304,7 +304,7 @@ mod tests {
         .concat()
     }
 
-    /// The messages and the last headers of what came back.
+    /// Extracts the messages and the last header block from the server's output.
     fn parsed(answer: &[u8]) -> (Vec<u8>, Vec<(String, String)>) {
         let (mut rest, mut decoder) = (answer, Decoder::new());
         let (mut messages, mut last) = (Vec::new(), Vec::new());

@@ -1,11 +1,12 @@
-//! A driver of the Container Storage Interface (version 1): Kubernetes asks it to mount content in pods.
+//! A Container Storage Interface (version 1) driver, through which Kubernetes mounts content in pods. The
+//! caller implements the mounting itself, as [`Volumes`].
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! |---|---|
 //! | `http2` | receives calls over a Unix socket |
-//! | `grpc` | the frame around messages, and refusals |
-//! | `messages` | the messages of the interface, as far as this driver uses them |
-//! | `driver` | answers the calls |
+//! | `grpc` | message framing and error statuses |
+//! | `messages` | the protobuf messages that the driver uses |
+//! | `driver` | handles the calls |
 //!
 //! Only ephemeral inline volumes exist: a pod names its content itself, and nothing is created or deleted. So there is no controller service.
 #![forbid(unsafe_code)]
@@ -27,16 +28,16 @@ pub use grpc::{Code, Refusal};
 /// The name of the driver in the specification of a pod.
 pub const NAME: &str = "csi.velo";
 
-/// What a pod wants to have mounted.
+/// A volume requested by a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
     /// An id, a name or a URL.
     pub content: String,
-    /// Where.
+    /// Mount point.
     pub target: PathBuf,
-    /// Only what is read is fetched.
+    /// Fetches content only on demand.
     pub lazy: bool,
-    /// How long a read waits for its content, as the pod writes it.
+    /// Read timeout, unparsed.
     pub timeout: Option<String>,
 }
 
@@ -51,7 +52,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// [`Refusal`].
     fn publish(&self, volume: &Volume) -> Result<(), Refusal>;
 
-    /// Ends the work of [`Self::publish`] at `target` early, if it goes on.
+    /// Cancels a [`Self::publish`] that is in progress for `target`, if any.
     fn give_up(&self, target: &Path);
 
     /// Removes the mount at `target` and the directory. Nothing happens if there is none.
@@ -61,10 +62,10 @@ pub trait Volumes: Send + Sync + 'static {
     fn unpublish(&self, target: &Path) -> Result<(), Refusal>;
 }
 
-/// Answers calls at a socket for as long as the process runs, in threads of its own. A socket that an earlier process has left is replaced.
+/// Serves `socket` on background threads until the process exits. Replaces a stale socket file.
 ///
 /// # Errors
-/// Nothing can listen there.
+/// Fails if the socket or the thread cannot be created.
 pub fn serve<V: Volumes>(driver: Arc<Driver<V>>, socket: &Path) -> io::Result<()> {
     if let Some(folder) = socket.parent() {
         std::fs::create_dir_all(folder)?;
@@ -94,14 +95,13 @@ pub fn serve<V: Volumes>(driver: Arc<Driver<V>>, socket: &Path) -> io::Result<()
     Ok(())
 }
 
-/// Answers the calls of one connection until it ends.
+/// Serves one connection until it ends.
 ///
 /// # Errors
-/// It breaks, or the other side does not keep to the protocol.
+/// Fails on an I/O error or a protocol violation.
 pub fn converse<V: Volumes>(driver: &Arc<Driver<V>>, stream: UnixStream) -> io::Result<()> {
     let driver = Arc::clone(driver);
     http2::serve(stream, move |path: &str, body: &[u8]| driver.answer(path, body))
 }
 
-/// The pause after a connection could not be accepted.
 const PAUSE: Duration = Duration::from_millis(100);

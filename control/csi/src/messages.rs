@@ -60,7 +60,7 @@ pub(crate) struct NodeUnpublishVolumeRequest {
     pub(crate) target_path: String,
 }
 
-/// What kubelet asks of every driver whose socket it finds.
+/// Response to kubelet's `GetInfo`, which it calls on every socket in its registry directory.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct PluginInfo {
     #[prost(string, tag = "1")]
@@ -73,7 +73,7 @@ pub(crate) struct PluginInfo {
     pub(crate) supported_versions: Vec<String>,
 }
 
-/// What kubelet has made of it.
+/// Result of the registration, sent by kubelet.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RegistrationStatus {
     #[prost(bool, tag = "1")]

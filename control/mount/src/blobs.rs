@@ -1,4 +1,4 @@
-//! [`Blobs`]: the files of blobs that velod hands over, and which pieces of them are here.
+//! Caches the file descriptors that velod provides for blobs, and tracks which pieces are verified.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::{File, Metadata};
@@ -11,10 +11,11 @@ use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::reads::lock;
 
-/// Blobs that stay open although nobody holds them: above all packs, from which many small files are read one after another.
+/// Number of unused blobs that stay open. This mainly helps packs, from which many small files are read in a
+/// row.
 const RECENT: usize = 64;
 
-/// A blob of which something is read.
+/// A blob that the mount reads from.
 #[derive(Debug)]
 pub(crate) struct Blob {
     pub(crate) named: Named,
@@ -25,21 +26,21 @@ pub(crate) struct Blob {
 struct Opened {
     file: Arc<File>,
     offset_bytes: u64,
-    /// The pieces that velod said are here; none: all.
+    /// The pieces that velod has confirmed. `None` means all.
     ready: Option<PieceSet>,
-    /// The state of the file when velod handed it over.
+    /// Metadata at the time when velod provided the file.
     metadata: Option<Metadata>,
-    /// A transfer was writing the file then, so its times prove nothing.
+    /// A transfer was writing the file at that time, so its timestamps cannot reveal a modification.
     arriving: bool,
 }
 
-/// velod makes a file read-only when it commits it.
+/// Whether a file is still in staging. velod makes a file read-only when it commits it.
 fn is_staged(metadata: &Metadata) -> bool {
     metadata.mode() & 0o777 == 0o600 && metadata.nlink() <= 1
 }
 
 impl Opened {
-    /// Whether velod's answers about the file still hold. An evicted file stays good, a quarantined one not.
+    /// Whether velod's verification of the file is still valid. It survives eviction, but not quarantine.
     fn is_current(&self) -> bool {
         let (Some(before), Ok(now)) = (&self.metadata, self.file.metadata()) else { return false };
         if self.arriving {
@@ -51,7 +52,7 @@ impl Opened {
     }
 }
 
-/// A range that can be read.
+/// The start of a readable range.
 #[derive(Debug)]
 pub(crate) struct FilePosition {
     pub(crate) file: Arc<File>,
@@ -63,14 +64,14 @@ impl Blob {
         Self { named, opened: Mutex::default() }
     }
 
-    /// The open file. One that has changed is closed, so that velod verifies it again.
+    /// Locks the open file. A modified file is closed first, so that velod verifies it again.
     fn current(&self) -> MutexGuard<'_, Option<Opened>> {
         let mut opened = lock(&self.opened);
         opened.take_if(|opened| !opened.is_current());
         opened
     }
 
-    /// The file that velod has handed over for it.
+    /// Returns the open file, if it is still valid.
     pub(crate) fn file(&self) -> Option<Arc<File>> {
         self.current().as_ref().map(|opened| Arc::clone(&opened.file))
     }
@@ -80,7 +81,7 @@ impl Blob {
         Pieces::new(self.named.size_bytes).covering(range.clone())
     }
 
-    /// Where a range can be read, if it is known to be here.
+    /// Returns the position of a range, if all its pieces are confirmed.
     pub(crate) fn find(&self, range: &Range<u64>) -> Option<FilePosition> {
         let opened = self.current();
         let opened = opened.as_ref()?;
@@ -90,7 +91,7 @@ impl Blob {
         here.then(|| FilePosition { file: Arc::clone(&opened.file), offset_bytes })
     }
 
-    /// The stored file, if the blob is complete and all of it.
+    /// Returns the stored file, if the blob is complete and the file contains nothing else.
     pub(crate) fn whole_file(&self) -> Option<Arc<File>> {
         let opened = self.current();
         let opened = opened.as_ref().filter(|opened| opened.ready.is_none() && opened.offset_bytes == 0)?;
@@ -98,12 +99,12 @@ impl Blob {
         (len == self.named.size_bytes).then(|| Arc::clone(&opened.file))
     }
 
-    /// Whether all of it is known to be here.
+    /// Whether all pieces are confirmed.
     pub(crate) fn is_complete(&self) -> bool {
         self.current().as_ref().is_some_and(|opened| opened.ready.is_none())
     }
 
-    /// Has velod open it. False where nothing of it is here yet.
+    /// Requests the file from velod. Returns false if the node has no part of the blob yet.
     pub(crate) fn open(&self, client: &mut Client) -> Result<bool, ClientError> {
         let Named { blob, size_bytes } = self.named;
         let (file, offset_bytes, size, complete) = match client.open(blob, true) {
@@ -118,11 +119,11 @@ impl Blob {
         Ok(true)
     }
 
-    /// velod uses this file now.
+    /// Records the file that velod currently uses for the blob.
     fn take(&self, file: Arc<File>, offset_bytes: u64, complete: bool) {
         let inode = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
         let mut opened = self.current();
-        // What is known of the same file stays true.
+        // Confirmed pieces stay valid if the inode is the same.
         let known = opened.take().filter(|before| inode(&before.file) == inode(&file));
         let (file, known) = known.map_or((file, None), |before| (before.file, Some(before.ready)));
         let ready = if complete {
@@ -135,8 +136,8 @@ impl Blob {
         *opened = Some(Opened { file, offset_bytes, ready, metadata, arriving });
     }
 
-    /// velod says that these pieces are here. `asked` is the file that was open when velod was asked: the answer holds for no other one. False if
-    /// that file was replaced.
+    /// Records pieces that velod has confirmed. The confirmation applies only to `asked`, the file that was
+    /// open at the time of the request. Returns false if that file has been replaced.
     pub(crate) fn arrived(
         &self,
         client: &mut Client,
@@ -164,13 +165,13 @@ impl Blob {
         true
     }
 
-    /// The file cannot be used any more.
+    /// Closes the file and discards its confirmations.
     pub(crate) fn forget(&self) {
         *lock(&self.opened) = None;
     }
 }
 
-/// The blobs that are in use, and those that were lately.
+/// The blobs that are in use or were used recently.
 #[derive(Debug, Default)]
 pub(crate) struct Blobs(Mutex<Known>);
 
@@ -178,17 +179,17 @@ pub(crate) struct Blobs(Mutex<Known>);
 struct Known {
     all: HashMap<BlobId, Weak<Blob>>,
     recent: VecDeque<Arc<Blob>>,
-    /// How many there may be before those that nobody uses are removed.
+    /// Size of `all` above which dead entries are removed.
     most: usize,
 }
 
 impl Blobs {
-    /// Closes the files that nobody reads now. An evicted file takes disk space for as long as it is open.
+    /// Closes unused files. An evicted file occupies disk space for as long as it is open.
     pub(crate) fn close_unused(&self) {
         lock(&self.0).recent.clear();
     }
 
-    /// A blob, the same for all who use it.
+    /// Returns the shared handle of a blob.
     pub(crate) fn get(&self, named: Named) -> Arc<Blob> {
         let mut known = lock(&self.0);
         let Known { all, recent, most } = &mut *known;

@@ -1,8 +1,8 @@
-//! [`Demands`]: velod's transfers of what is read.
+//! On-demand transfers of the blobs that readers wait for.
 //!
-//! The transfer of the whole tree may get a blob last, and a lazy mount has no such transfer. So each blob of which something is read and
-//! missing gets an urgent transfer of its own, on velod directly: that works while the control service starts again. That service supplies it with
-//! more sources beside this.
+//! The background transfer may fetch a blob last, and a lazy mount has no such transfer. So each missing blob
+//! that is read gets its own interactive job. The job is started directly on velod, which works even while
+//! velo-control restarts. velo-control adds more sources asynchronously.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::mpsc::{self, Receiver, SyncSender};
@@ -16,13 +16,12 @@ use velo_socket::{Client, ClientError, JobId, JobState, JobStatus, Priority, Pul
 use crate::Control;
 use crate::reads::lock;
 
-/// How often it is looked whether a transfer still goes on.
+/// Minimum interval between status checks of a job.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Transfers that wait to be supplied with sources. What does not fit is told again at the next look.
+/// Capacity of the queue of jobs that need sources. A dropped job is queued again at its next status check.
 const FED: usize = 256;
-/// Threads that speak to the control service for that.
+/// Number of threads that request sources from velo-control.
 const FEEDERS: usize = 2;
-/// Sources that are remembered.
 const SOURCES: usize = 1024;
 
 /// The transfers that readers wait for.
@@ -40,7 +39,7 @@ struct Demand {
 }
 
 impl Demands {
-    /// None yet. `control` is asked for sources on threads that end with this value.
+    /// Starts the threads that request sources from `control`. They exit when the value is dropped.
     pub(crate) fn new(control: &Arc<dyn Control>) -> std::io::Result<Self> {
         let (feed, wanted) = mpsc::sync_channel(FED);
         let wanted = Arc::new(Mutex::new(wanted));
@@ -54,17 +53,17 @@ impl Demands {
         Ok(Self { jobs: Mutex::default(), sources, feed })
     }
 
-    /// Nodes that gave something of the tree.
+    /// Remembers nodes that sent part of the tree, as initial sources for later jobs.
     pub(crate) fn learn(&self, sources: impl IntoIterator<Item = NodeId>) {
         remember(&self.sources, sources);
     }
 
-    /// Has the control service find sources for a transfer.
+    /// Queues a request to velo-control to find sources for a job.
     pub(crate) fn feed(&self, job: JobId) {
         let _ = self.feed.try_send(job);
     }
 
-    /// Makes sure that velod gets a blob now. The transfer has its own end.
+    /// Starts a job for the blob unless one is active. Does not wait for the job.
     pub(crate) fn ensure(&self, client: &mut Client, named: Named) -> Result<(), ClientError> {
         let known = lock(&self.jobs).get(&named.blob).copied();
         if let Some(demand) = known {
@@ -74,7 +73,7 @@ impl Demands {
             let status = client.jobs()?.into_iter().find(|status| status.job == demand.job);
             match status {
                 Some(status) if goes_on(&status) => {
-                    // Also when it was told before: the control service may have started again.
+                    // Repeat the request, because velo-control may have restarted.
                     if status.state == JobState::Waiting {
                         self.feed(demand.job);
                     }
@@ -86,7 +85,8 @@ impl Demands {
                     lock(&self.jobs).remove(&named.blob);
                     return Err(ClientError::Velod(error));
                 }
-                // It was complete and has gone, somebody cancelled it, or velod has started again.
+                // The blob was evicted after the job completed, the job was cancelled, or velod has
+                // restarted.
                 _ => {}
             }
         }
@@ -103,22 +103,21 @@ impl Demands {
         Ok(())
     }
 
-    /// A blob is here.
+    /// Stops tracking the job of a complete blob.
     pub(crate) fn done(&self, blob: &BlobId) {
         lock(&self.jobs).remove(blob);
     }
 
-    /// Ends all transfers.
+    /// Cancels all jobs.
     pub(crate) fn cancel(&self, client: &mut Client) {
         let jobs: Vec<JobId> = lock(&self.jobs).drain().map(|(_, demand)| demand.job).collect();
         for job in jobs {
-            // One that has ended is none that could be cancelled.
+            // The job may have ended already.
             let _ = client.cancel(job);
         }
     }
 }
 
-/// Whether a transfer has not ended.
 pub(crate) fn goes_on(status: &JobStatus) -> bool {
     matches!(status.state, JobState::Running | JobState::Waiting)
 }

@@ -1,69 +1,69 @@
-//! Why something cannot be mounted.
+//! Errors of mounts.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why something cannot be mounted.
+/// An error while mounting, serving or unmounting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MountError {
-    /// There is no FUSE here.
+    /// The system has no FUSE device.
     #[error(
         "this system has no /dev/fuse: load the kernel module with `modprobe fuse`, or give the container the device"
     )]
     NoFuse,
-    /// An ordinary user needs a helper that is not here.
+    /// `fusermount3`, which unprivileged users need, is not installed.
     #[error(
         "only root can mount without `fusermount3`: install it (Debian package fuse3), or use `sudo velo mount`"
     )]
     NoHelper,
-    /// The kernel or the helper refuses.
+    /// The kernel or `fusermount3` denied the mount.
     #[error("cannot mount at {}: {reason}; in a container this needs the capability CAP_SYS_ADMIN", path.display())]
     Refused {
-        /// Where.
+        /// Mount point.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error message.
         reason: String,
     },
-    /// Something else is wrong with the place.
+    /// The mount point cannot be used for another reason.
     #[error("cannot mount at {}: {reason}", path.display())]
     Place {
-        /// Where.
+        /// Mount point.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error message.
         reason: String,
     },
-    /// The mount of a process that has ended is in the way.
+    /// A stale mount occupies the mount point and cannot be removed.
     #[error("the process that served the mount at {path} has ended, and the mount cannot be removed: {reason}; run `umount -l {path}` as root", path = path.display())]
     Dead {
-        /// Where.
+        /// Mount point.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error message.
         reason: String,
     },
     /// A mount cannot be removed.
     #[error("{} cannot be unmounted: {reason}", path.display())]
     Unmount {
-        /// Where it is.
+        /// Mount point.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error message.
         reason: String,
     },
-    /// It is mounted there already.
+    /// Velo already serves a mount at the path.
     #[error("Velo serves a mount at {path} already: run `umount {path}` first", path = path.display())]
     Mounted {
-        /// Where.
+        /// Mount point.
         path: PathBuf,
     },
-    /// What programs change cannot be kept.
+    /// The writable layer cannot be set up.
     #[error("changes cannot be kept in {}: {reason}", path.display())]
     Changes {
-        /// Where they are to be kept.
+        /// Directory of the writable layer.
         path: PathBuf,
-        /// Why not.
+        /// Description of the error.
         reason: String,
     },
-    /// No thread, or no memory.
+    /// A system resource, such as a thread or memory, is unavailable.
     #[error("cannot serve the mount: {0}")]
     Serve(io::Error),
 }

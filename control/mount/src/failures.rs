@@ -1,24 +1,25 @@
-//! [`Failures`]: reads that have just failed. The kernel repeats a failed read once, and its reader must not wait twice.
+//! Tracks recently failed reads. The kernel retries a failed read once, and the reader must not wait for the
+//! timeout twice.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How soon after a failed read the kernel repeats it.
+/// Time after a failure within which a read counts as the kernel's retry.
 const REPEATED: Duration = Duration::from_secs(1);
 
-/// When, in which inode and where reads failed after their whole timeout. The oldest comes first.
+/// Time, inode and range of each read that timed out, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Failures(VecDeque<(Instant, u64, Range<u64>)>);
 
 impl Failures {
-    /// A read has failed.
+    /// Records a failed read.
     pub(crate) fn note(&mut self, now: Instant, inode: u64, range: Range<u64>) {
         self.expire(now);
         self.0.push_back((now, inode, range));
     }
 
-    /// Whether a read that begins at `start` may be the repetition of a failed one.
+    /// Whether a read at `start` may be the retry of a failed read.
     pub(crate) fn repeats(&mut self, now: Instant, inode: u64, start: u64) -> bool {
         self.expire(now);
         self.0.iter().any(|(_, failed, range)| *failed == inode && range.contains(&start))

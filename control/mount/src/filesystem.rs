@@ -1,4 +1,4 @@
-//! [`Files`]: the operations of FUSE, answered from the listing and by [`Reads`].
+//! The FUSE operations. Metadata comes from the [`Listing`], and data from [`Reads`] or by passthrough.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -19,12 +19,13 @@ use crate::listing::{Attributes, Child, Content, Kind, Listing};
 use crate::modes::{Backing, Kept, Opens};
 use crate::reads::{Reads, lock};
 
-/// Nothing changes while it is mounted.
+/// Lifetime of the kernel's cached entries and attributes. A mounted tree never changes.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Reads that the kernel sends ahead of readers. Those of missing content must not keep the others back.
+/// Limit on the kernel's read-ahead requests. It is high so that reads of missing content do not block
+/// others.
 const BACKGROUND: u16 = 512;
 const BLOCK: u64 = 4096;
-/// So much of a file is dropped from the kernel's cache at once. Smaller files stay there.
+/// Bytes dropped from the page cache per call. Smaller files stay cached.
 const DROPPED_BYTES: u64 = 16 << 20;
 
 /// A mounted tree.
@@ -32,36 +33,36 @@ pub(crate) struct Files {
     listing: Arc<Listing>,
     reads: Reads,
     owner: (u32, u32),
-    /// The time of what the tree has no time for.
+    /// Timestamp of entries for which the tree stores none.
     default_time: SystemTime,
     through: Arc<Through>,
-    /// Whether the kernel was told that directories need not be opened.
+    /// Whether `FUSE_NO_OPENDIR_SUPPORT` was negotiated.
     no_opendir: bool,
-    /// How the kernel has introduced itself.
     kernel: Arc<OnceLock<Kernel>>,
 }
 
-/// Reads that go to stored files, past this process.
+/// State of FUSE passthrough, with which the kernel reads stored files without calling this process.
 pub(crate) struct Through {
-    /// How many file systems may lie on top of each other; 0: they do not.
+    /// Maximum file system stacking depth. 0 disables passthrough.
     depth: u32,
     works: AtomicBool,
     opens: Mutex<Opens<Stored>>,
     kept: Kept,
-    /// Stored files of an earlier process that nobody reads any more. They go back with the next open, because the library needs one for that.
+    /// Inherited backing ids that are no longer in use. They are closed during the next open, because `fuser`
+    /// needs a `ReplyOpen` for that.
     unused: Mutex<Vec<u32>>,
-    /// Speaks to the kernel once the session has begun.
+    /// Set once the session has started.
     notifier: Arc<OnceLock<Notifier>>,
 }
 
-/// A stored file that the kernel reads from.
+/// A stored file that is registered with the kernel for passthrough.
 struct Stored {
     id: BackingId,
     number: u32,
 }
 
 impl Files {
-    /// Of a listing, whose files belong to `owner` (user and group).
+    /// Creates the file system. All files belong to `owner` (user id and group id).
     pub(crate) fn new(
         listing: Arc<Listing>,
         reads: Reads,
@@ -73,18 +74,18 @@ impl Files {
         Self { listing, reads, owner, default_time, through, no_opendir: false, kernel }
     }
 
-    /// How the kernel introduces itself when the session begins.
+    /// Returns the cell that receives the kernel's `FUSE_INIT` parameters.
     pub(crate) fn kernel(&self) -> Arc<OnceLock<Kernel>> {
         Arc::clone(&self.kernel)
     }
 
-    /// Takes the notifier of the session.
+    /// Returns the cell in which the caller must store the session's notifier.
     pub(crate) fn notifier(&self) -> Arc<OnceLock<Notifier>> {
         Arc::clone(&self.through.notifier)
     }
 
-    /// A file that was read through this process is closed. If it is complete, later readers use the stored file, and its content need not be in
-    /// memory twice.
+    /// Drops the cached pages of a complete file after its last close. Later readers use passthrough, so the
+    /// content would otherwise be in the page cache twice.
     fn drop_second_copy(&self, inode: u64) {
         let Some(Content::Own(named)) = self.listing.content(inode) else { return };
         if named.size_bytes < DROPPED_BYTES || !self.through.works.load(Ordering::Relaxed) {
@@ -93,7 +94,7 @@ impl Files {
         let through = Arc::clone(&self.through);
         let looked = move |blob: &Arc<crate::blobs::Blob>| {
             if blob.is_complete() {
-                // Without a thread the kernel drops the copy when it needs the memory.
+                // If the thread cannot start, the kernel drops the pages under memory pressure.
                 let thread = std::thread::Builder::new().name("velo-mount-drop".to_owned());
                 let _ = thread.spawn(move || through.drop_cached(inode, named.size_bytes));
             }
@@ -130,7 +131,8 @@ impl Files {
         })
     }
 
-    /// Calls `add` for the entries of a directory from a place on, with the place after each, until it says that there is no more room.
+    /// Calls `add(inode, next_offset, kind, name)` for the directory entries from `offset`, until it returns
+    /// true for a full buffer.
     fn list(&self, inode: u64, offset: u64, mut add: impl FnMut(u64, u64, Kind, &OsStr) -> bool) {
         for (place, name, inode) in [(1, ".", inode), (2, "..", self.listing.parent(inode))] {
             if offset < place && add(inode, place, Kind::Directory, OsStr::new(name)) {
@@ -146,7 +148,8 @@ impl Files {
 }
 
 impl Through {
-    /// `depth`: how many file systems may lie on top of each other; 0: all reads come to this process. `opens` is what an earlier process has left.
+    /// Creates the state. A stacking `depth` of 0 disables passthrough. `opens` is a predecessor's table of
+    /// open files.
     pub(crate) fn new(depth: u32, opens: Option<std::fs::File>) -> std::io::Result<Self> {
         let (kept, opens) = match opens {
             Some(left) => Kept::take(left)?,
@@ -163,16 +166,17 @@ impl Through {
         })
     }
 
-    /// What a later process needs to know of open files.
+    /// Returns the table of open files, for a successor.
     pub(crate) fn kept(&self) -> std::io::Result<std::fs::File> {
         self.kept.file()
     }
 
-    /// Drops a file from the kernel's cache, until somebody opens it.
+    /// Drops a file from the page cache. Stops early if the file is opened.
     fn drop_cached(&self, inode: u64, size_bytes: u64) {
         let Some(notifier) = self.notifier.get() else { return };
         for at in (0..size_bytes).step_by(DROPPED_BYTES as usize) {
-            // Nobody can open it meanwhile. The kernel would wait for pages that are being read, and this thread could not be killed then.
+            // The lock prevents concurrent opens. Otherwise the kernel could wait uninterruptibly for pages
+            // that are being read.
             let opens = lock(&self.opens);
             if opens.is_open(inode)
                 || notifier.inval_inode(INodeNo(inode), at as i64, DROPPED_BYTES as i64).is_err()
@@ -180,14 +184,14 @@ impl Through {
                 return;
             }
             drop(opens);
-            // Opens of other files get the lock.
+            // Let opens of other files take the lock.
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Answers the open of a file: with the stored one, if there is one and the kernel takes it.
+    /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it.
     fn answer(&self, inode: u64, stored: Option<Arc<std::fs::File>>, reply: ReplyOpen) {
-        // SAFETY: the number is that of a stored file which the kernel has for this mount, and nobody else closes it.
+        // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
         #[allow(unsafe_code)]
         let take = |number| Stored { id: unsafe { reply.wrap_backing(number) }, number };
         let register = || {
@@ -202,7 +206,7 @@ impl Through {
                 }
             }
         };
-        // Until the answer is out, no other open of the file may be answered otherwise.
+        // Hold the lock until the reply is sent, so that concurrent opens of the file use the same mode.
         let mut opens = lock(&self.opens);
         lock(&self.unused).drain(..).map(take).for_each(drop);
         let (count, backing) = opens.open(inode, register, take);
@@ -232,7 +236,7 @@ impl Filesystem for Files {
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_CACHE_SYMLINKS,
         ];
-        // What an older kernel lacks only costs time.
+        // These capabilities only affect speed, so older kernels may lack them.
         wanted.into_iter().for_each(|flag| _ = config.add_capabilities(flag));
         self.no_opendir = config.add_capabilities(InitFlags::FUSE_NO_OPENDIR_SUPPORT).is_ok();
         let _ = config.set_max_background(BACKGROUND);
@@ -277,7 +281,7 @@ impl Filesystem for Files {
     fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let through = Arc::clone(&self.through);
         match self.listing.content(inode.0) {
-            // Only whole files can be read past this process.
+            // Passthrough needs a file of its own, so packed content cannot use it.
             Some(Content::Own(named)) if through.works.load(Ordering::Relaxed) => {
                 let reads = self.reads.clone();
                 let looked = move |blob: &Arc<crate::blobs::Blob>| {
@@ -310,7 +314,7 @@ impl Filesystem for Files {
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        // Then the kernel asks no more.
+        // After `ENOSYS` the kernel sends no more flush requests.
         reply.error(Errno::ENOSYS);
     }
 
@@ -324,11 +328,12 @@ impl Filesystem for Files {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // In this order: if this process is killed in between, the kernel repeats what was not answered. One open too many does no harm.
+        // Reply before decrementing. If this process is killed, the kernel resends unanswered requests, which
+        // could count a close twice. A count that is too high is harmless.
         let mut opens = lock(&self.through.opens);
         reply.ok();
         let (left, backing) = opens.close(inode.0);
-        // Memory that was written once can be written again.
+        // The entry was allocated by the open, so this write needs no new memory.
         let _ = self.through.kept.close(inode.0, left);
         match backing {
             Some(Backing::Left(number)) => lock(&self.through.unused).push(number),

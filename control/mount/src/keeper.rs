@@ -1,4 +1,4 @@
-//! [`Keeper`]: protects the content of a mount from eviction, and has velod fetch what nobody has read yet.
+//! Background tasks of a mount: protection from eviction, the transfer of the complete tree, and prefetching.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,37 +16,35 @@ use crate::prefetch::Prefetch;
 use crate::profile::Recorder;
 use crate::reads::lock;
 
-/// How often it is looked whether velod still runs.
+/// Interval between checks of the connection to velod and of the transfer.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long after a failure the rest of the tree is asked for again.
+/// Minimum and maximum delay before a failed transfer is retried.
 const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
-/// How often the control service hears that somebody still wants a transfer that waits.
+/// Interval between source requests, which keep velo-control from cancelling a waiting job.
 const TELL_EVERY: Duration = Duration::from_secs(300);
-/// Blobs that are named in one request.
 const NAMED: usize = 50_000;
-/// How long the threads get to end.
+/// Time for which shutdown waits for the threads.
 const LEAVE: Duration = Duration::from_secs(2);
-/// How long the profile may take to be stored at the end. That needs a flush of the disk.
+/// Time for which shutdown waits for the profile to be stored, which needs a disk flush.
 const STORE_PROFILE: Duration = Duration::from_secs(30);
 /// The content is protected again when the store has not been full for this long.
 const ROOM_AGAIN: Duration = Duration::from_secs(60);
-/// How long velod may take to answer.
 const ANSWER: Duration = Duration::from_secs(30);
 
-/// What is kept, and with whose help.
+/// State that the reads and background tasks of a mount share.
 pub(crate) struct Work {
-    /// velod's.
+    /// Path of velod's socket.
     pub(crate) socket: PathBuf,
     pub(crate) tree: ObjectId,
     pub(crate) listing: Arc<Listing>,
     pub(crate) demands: Arc<Demands>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) control: Arc<dyn Control>,
-    /// The store has no room for all of the tree.
+    /// Set when the store has run out of space.
     pub(crate) full: Arc<AtomicBool>,
 }
 
-/// What the threads share.
+/// State shared by the threads.
 struct Shared {
     work: Work,
     stopping: Mutex<bool>,
@@ -55,24 +53,24 @@ struct Shared {
     job: Mutex<Option<JobId>>,
 }
 
-/// A few threads, which end with this value.
+/// Handle of the background threads. Dropping it stops them and cancels their transfers.
 pub(crate) struct Keeper {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    /// Follows the profile, and stores a new one.
+    /// The thread that prefetches by the stored profile and publishes a new one.
     profile: Option<JoinHandle<()>>,
 }
 
-/// How the transfer of a tree has ended.
+/// Outcome of one attempt to transfer the tree.
 enum End {
-    /// All is here, or nobody wants the rest.
+    /// The transfer is complete, was cancelled, or does not fit into the store.
     Done,
-    /// It is to be begun again.
+    /// The transfer failed for this reason and should be retried.
     Again(String),
 }
 
 impl Keeper {
-    /// Begins to protect the content; `fill` brings all of it.
+    /// Starts the threads. With `fill`, they also fetch the complete tree.
     pub(crate) fn start(work: Work, fill: bool) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             work,
@@ -104,24 +102,24 @@ impl Drop for Keeper {
         if let Some(client) = &mut client {
             client.set_timeout(Some(ANSWER));
             if let Some(job) = lock(&self.shared.job).take() {
-                // The thread that watches it ends then, too.
+                // This also ends the thread that watches the job.
                 let _ = client.cancel(job);
             }
             self.shared.work.demands.cancel(client);
         }
-        // One of them may wait for the control service, which takes its time.
+        // A thread may be blocked in a slow call to velo-control.
         end_within(&self.threads, LEAVE);
         if !end_within(self.profile.as_slice(), STORE_PROFILE) {
             tracing::warn!("the order of reads is not kept: the node did not answer in time");
         }
-        // They may have begun further transfers until now.
+        // The threads may have started more transfers in the meantime.
         if let Some(client) = &mut client {
             self.shared.work.demands.cancel(client);
         }
     }
 }
 
-/// Waits for threads. False if one still runs after `limit`.
+/// Waits for threads. Returns false if one is still running after `limit`.
 fn end_within(threads: &[JoinHandle<()>], limit: Duration) -> bool {
     let until = Instant::now() + limit;
     while !threads.iter().all(JoinHandle::is_finished) {
@@ -134,7 +132,7 @@ fn end_within(threads: &[JoinHandle<()>], limit: Duration) -> bool {
 }
 
 impl Shared {
-    /// Waits. False where the mount ends.
+    /// Sleeps for `time`. Returns false as soon as the mount stops.
     fn pause(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut stopping = lock(&self.stopping);
@@ -148,13 +146,15 @@ impl Shared {
         false
     }
 
-    /// Holds all that the tree names, over a connection that is made again whenever velod has started again.
+    /// Protects the tree's blobs from eviction. A hold belongs to a connection, so it is renewed after velod
+    /// restarts.
     fn hold(&self) {
         let mut holding: Option<Client> = None;
         let mut was_full: Option<Instant> = None;
         loop {
             if self.work.full.swap(false, Ordering::AcqRel) {
-                // What was read before makes room for what is read now, and is fetched again when it is needed.
+                // Release the hold, so that older content can be evicted for current reads. It is fetched
+                // again on demand.
                 if was_full.replace(Instant::now()).is_none() {
                     tracing::warn!(tree = %self.work.tree, "the store has no room for all of the content: parts of it are evicted and fetched again");
                 }
@@ -172,7 +172,6 @@ impl Shared {
         }
     }
 
-    /// Has velod get first what earlier readers wanted first.
     fn prefetch(&self) {
         let Work { socket, tree, listing, demands, recorder, control, .. } = &self.work;
         let pause = &|time| self.pause(time);
@@ -190,7 +189,7 @@ impl Shared {
         Ok(client)
     }
 
-    /// Has velod get the whole tree, again after each failure.
+    /// Fetches the complete tree, retrying with exponential backoff.
     fn fill(&self) {
         let mut pause = PAUSES[0];
         loop {
@@ -230,7 +229,7 @@ impl Shared {
                     tracing::info!(tree = %self.work.tree, "all of the content is here");
                     return Ok(End::Done);
                 }
-                // Whoever did that wants no more of it than what is read.
+                // After a cancellation, fetch only on demand.
                 JobState::Cancelled => return Ok(End::Done),
                 JobState::Failed(error) if error.code == ErrorCode::Full => {
                     tracing::warn!(tree = %self.work.tree, "the mount now fetches only on demand: {error}");

@@ -1,8 +1,8 @@
-//! [`Legacy`]: what the process that serves a mount leaves to a successor if it is killed.
+//! Hands a mount over to a successor process if the serving process is killed.
 //!
-//! The successor runs from the beginning, and has the same descriptor of `/dev/fuse`. So the mount stays when the first process ends, and requests wait.
-//! The kernel introduces itself to the first process only. Therefore `fuser` gets that introduction from here, and then the device in place of
-//! the socket that it came from.
+//! The successor runs as a standby from the start and shares the `/dev/fuse` descriptor. So the mount
+//! survives the first process, and requests queue up. The kernel sends `FUSE_INIT` only once. The successor
+//! therefore replays it to `fuser` over a socket pair, and then replaces that socket with the device.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -26,22 +26,18 @@ use crate::MountError;
 use crate::filesystem::Files;
 use crate::stale::{device_at, unmount};
 
-/// A process that served for this time did not end because of something that its successor would meet, too.
+/// Uptime after which an exit no longer counts as part of a crash loop.
 const STABLE: Duration = Duration::from_secs(60);
-/// Successors that ended sooner, one after the other, before nobody takes over any more.
+/// Maximum number of consecutive early exits after which a successor still takes over.
 const MOST_IN_A_ROW: u32 = 5;
-/// Says that a process has removed its mount.
+/// Byte that notifies the successor of a clean unmount.
 pub const ENDED: u8 = 0;
-/// The major version of the protocol.
 const MAJOR: u32 = 7;
-/// `FUSE_INIT`.
 const INTRODUCTION: u32 = 26;
-/// `FUSE_INIT_EXT`.
 const SECOND_WORD: u32 = 1 << 30;
-/// `FUSE_NOTIFY_RESEND`.
 const RESEND: i32 = 7;
 
-/// How the kernel introduced itself.
+/// Parameters of the kernel's `FUSE_INIT` request.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Kernel {
     /// The minor version of the protocol.
@@ -50,25 +46,25 @@ pub(crate) struct Kernel {
     pub(crate) capabilities: u64,
 }
 
-/// The part that is sent as text.
+/// The part of the handover state that is sent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct About {
-    /// The content, because its name may mean another one by then.
+    /// Id of the content. Its name may refer to other content by the time of the handover.
     id: String,
     kernel: Kernel,
-    /// The number of the mount's device.
+    /// Device number of the mount.
     mounted_as: Option<String>,
-    /// The time that directories have, in nanoseconds since 1970.
+    /// Default timestamp of entries, in nanoseconds since the Unix epoch.
     mounted_ns: u64,
-    /// Successors that have ended soon.
+    /// Number of consecutive early exits.
     in_a_row: u32,
 }
 
-/// What is left.
+/// The state that a successor needs to take over a mount.
 #[derive(Debug)]
 pub struct Legacy {
     device: OwnedFd,
-    /// See [`crate::modes::Kept`].
+    /// The shared table of open files.
     opens: File,
     about: About,
 }
@@ -79,19 +75,19 @@ impl Legacy {
         Self { device, opens, about: About { id, kernel, mounted_as: None, mounted_ns, in_a_row: 0 } }
     }
 
-    /// Remembers what is mounted at `path` now.
+    /// Records the device number of the mount at `path`.
     pub(crate) fn mounted_at(mut self, path: &Path) -> Self {
         self.about.mounted_as = device_at(path);
         self
     }
 
-    /// Whether this mount is what programs see at `path`.
+    /// Whether this is the topmost mount at `path`.
     pub(crate) fn is_at(&self, path: &Path) -> bool {
         let own = self.about.mounted_as.as_ref();
         !self.is_unmounted() && own.is_some_and(|own| device_at(path).as_ref() == Some(own))
     }
 
-    /// The content of the mount.
+    /// Returns the id of the mounted content.
     pub fn id(&self) -> &str {
         &self.about.id
     }
@@ -104,7 +100,7 @@ impl Legacy {
         UNIX_EPOCH + Duration::from_nanos(self.about.mounted_ns)
     }
 
-    /// Goes on from the predecessor.
+    /// Copies the exit count and device number from the predecessor's state.
     pub(crate) fn follow(&mut self, before: &Self) {
         self.about.in_a_row = before.about.in_a_row;
         self.about.mounted_as.clone_from(&before.about.mounted_as);
@@ -118,11 +114,11 @@ impl Legacy {
         if self.is_at(path) { unmount(path) } else { Ok(()) }
     }
 
-    /// Gives a copy to the process at the other end. It takes over when this end is closed, unless [`ENDED`] is written to it before. Any other byte says that
-    /// this process was asked to remove the mount.
+    /// Sends the state to the successor, which takes over when `to` is closed. Writing [`ENDED`] first
+    /// prevents that. Any other byte means that this process was asked to unmount.
     ///
     /// # Errors
-    /// Where the connection is broken.
+    /// Fails if the connection is broken.
     pub fn send(&self, to: &UnixStream) -> io::Result<()> {
         let text = serde_json::to_vec(&self.about)?;
         let descriptors = [self.device.as_fd(), self.opens.as_fd()];
@@ -133,12 +129,13 @@ impl Legacy {
         Ok(())
     }
 
-    /// Waits until the process at the other end was killed. None: it has ended in order, or the mount is gone, or too many have ended soon, which is logged.
+    /// Waits until the serving process is killed, and returns its state. Returns `None` after a clean exit,
+    /// an unmount or a crash loop.
     ///
-    /// A process that was killed after a signal was to remove the mount at `path`. This is done here, then.
+    /// If the process was killed while shutting down, this removes the mount at `path` for it.
     ///
     /// # Errors
-    /// Where nothing was sent, or the mount cannot be removed.
+    /// Fails if no state was received or the mount cannot be removed.
     pub fn wait(mut from: UnixStream, path: &Path) -> io::Result<Option<Self>> {
         let mut legacy = Self::receive(&from)?;
         let (began, mut was_to_end, mut byte) = (Instant::now(), false, [0]);
@@ -181,20 +178,22 @@ impl Legacy {
         Ok(Self { device, opens: opens.into(), about: serde_json::from_slice(&text[..read.bytes])? })
     }
 
-    /// Whether the kernel asks nobody any more.
+    /// Whether the kernel has closed the FUSE connection.
     pub fn is_unmounted(&self) -> bool {
         let mut device = [PollFd::new(&self.device, PollFlags::IN)];
         let polled = poll(&mut device, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
         polled.is_err() || device[0].revents().contains(PollFlags::ERR)
     }
 
-    /// Serves the mount with `files` from now on. Requests that the predecessor has not answered come again.
+    /// Takes over the mount with `files`. The kernel resends the requests that the predecessor left
+    /// unanswered.
     pub(crate) fn adopt(&self, files: Files, config: fuser::Config) -> io::Result<Session<Files>> {
         let (ours, kernels) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         write(&kernels, &self.about.kernel.introduction())?;
         let session = Session::from_fd(files, ours, config.acl, config)?;
-        // SAFETY: the number belongs to the session, which goes on owning it and what is open there now.
+        // SAFETY: the session keeps the descriptor open and remains its owner, because `ManuallyDrop` never
+        // closes it.
         let mut place = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(session.as_fd().as_raw_fd()) });
         dup3(&self.device, &mut place, DupFlags::CLOEXEC)?;
         let mut again = [0; 16];
@@ -206,12 +205,12 @@ impl Legacy {
 }
 
 impl Kernel {
-    /// What the kernel says first: `struct fuse_in_header` and `struct fuse_init_in`.
+    /// Encodes the `FUSE_INIT` request: `struct fuse_in_header` and `struct fuse_init_in`.
     fn introduction(self) -> Vec<u8> {
         const BYTES: usize = 40 + 64;
-        // `fuser` keeps quiet about the flag that says whether there is a second word of them.
+        // `fuser` does not report `FUSE_INIT_EXT`, which announces the second word of flags.
         let (low, high) = (self.capabilities as u32 | SECOND_WORD, (self.capabilities >> 32) as u32);
-        // The rest of the header: the number of the request, and who asks.
+        // After the length and opcode, the header has the request id (1) and zeroed caller fields.
         let words =
             [BYTES as u32, INTRODUCTION, 1, 0, 0, 0, 0, 0, 0, 0, MAJOR, self.minor, 1 << 20, low, high];
         let mut message: Vec<u8> = words.into_iter().flat_map(u32::to_ne_bytes).collect();

@@ -1,26 +1,26 @@
-//! Content that is used before it has arrived: trees as read-only file systems, and the memory of virtual machines.
+//! Serves content before it has fully arrived: trees as FUSE file systems, and the memory of virtual
+//! machines.
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! |---|---|
-//! | `listing` | the table of a tree as directories and numbered entries. No I/O |
-//! | `modes` | which opens of a file may go to the stored file itself |
-//! | `blobs` | the files of blobs that velod hands over, and which pieces of them are here |
-//! | `demands` | velod's transfers of what is read, and who supplies them with sources |
-//! | `reads` | answers reads: at once, or by a few threads that wait until content arrives |
-//! | `failures` | reads that have just failed, which the kernel repeats. No I/O |
-//! | `profile` | which parts of a tree its readers wanted first. No I/O |
-//! | `prefetch` | fetches what a profile names, and records a new one |
-//! | `supply` | puts these together for a listing |
-//! | `keeper` | protects the content from eviction, and brings the rest in the background |
-//! | `filesystem` | the operations of FUSE |
 //! | `session` | mounts, serves and unmounts |
-//! | `legacy` | what a process leaves to the one that takes over its mount |
-//! | `overlay` | keeps what programs change in a mount |
-//! | `stale` | mounts whose process has ended |
-//! | `memory` | answers the page faults of a virtual machine |
+//! | `filesystem` | FUSE operations and passthrough |
+//! | `listing` | presents a tree's file table as directories and inodes; no I/O |
+//! | `open_files` | tracks open files and their I/O mode |
+//! | `data_source` | sets up `reads` and `background` with their shared `context` |
+//! | `reads` | serves reads, with a thread pool for those that must wait |
+//! | `blobs` | caches descriptors from velod and tracks verified pieces |
+//! | `demands` | starts on-demand transfers |
+//! | `failures` | recognises the kernel's retries of failed reads; no I/O |
+//! | `background` | prevents eviction and fetches the rest of the tree |
+//! | `profile`, `prefetch` | record the order of first reads, and replay it in later mounts |
+//! | `handover` | passes a mount to a successor process |
+//! | `overlay` | adds a writable layer with overlayfs |
+//! | `stale` | finds and removes mounts whose process has exited |
+//! | `memory` | handles the page faults of a Firecracker guest |
 //!
-//! Content comes through velod's local socket, so it is verified before anybody reads it. Small contents are checked by their own hash, too,
-//! because a tree may name any pack.
+//! The crate reaches velod only through its local socket, and reads only ranges that velod has verified.
+//! Packed files are also checked against their own hash, because a tree may refer to any pack.
 #![deny(unsafe_code)]
 
 mod blobs;
@@ -54,71 +54,72 @@ pub use memory::{Handshake, Memory, MemoryError, Progress};
 pub use session::{Mounted, mount, succeed};
 pub use stale::{mounted, replace_dead, unmount};
 
-/// What the control service does for a mount. Each call may take seconds, and fail while that service does not run.
+/// The operations that a mount needs from velo-control. Each may take seconds, and fails while that service
+/// is down.
 pub trait Control: Send + Sync + 'static {
     /// Starts a transfer of a whole tree.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// Returns a message for the log.
     fn fetch(&self, tree: ObjectId) -> Result<JobId, String>;
 
-    /// Supplies a transfer that velod runs with sources until it ends. Those that are known so far.
+    /// Keeps adding sources to a velod job until it ends. Returns the sources known so far.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// Returns a message for the log.
     fn feed(&self, job: JobId) -> Result<Vec<NodeId>, String>;
 
-    /// What [`Self::publish_profile`] kept for a tree on any node; none where there is nothing.
+    /// Returns the profile that any node has published for a tree, if there is one.
     ///
     /// # Errors
-    /// Why it cannot be had, for people.
+    /// Returns a message for the log.
     fn profile(&self, tree: ObjectId) -> Result<Option<Vec<u8>>, String>;
 
-    /// Keeps the order in which the content of a tree was read first, for later mounts on all nodes.
+    /// Publishes the access profile of a tree for later mounts on all nodes.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// Returns a message for the log.
     fn publish_profile(&self, tree: ObjectId, profile: &[u8]) -> Result<(), String>;
 }
 
-/// What is mounted.
+/// The content to mount.
 #[derive(Debug)]
 pub enum Subject {
-    /// A directory, by the table of its tree.
+    /// A tree with its file table.
     Tree(ObjectId, Tree<Vec<u8>>),
     /// A single file, in a directory of its own.
     File {
-        /// Its name there.
+        /// File name within the mount.
         name: Vec<u8>,
         /// Its content.
         content: Named,
     },
 }
 
-/// How content comes that is used before it is here.
+/// Options for fetching missing content.
 #[derive(Debug, Clone, Copy)]
 pub struct Fetching {
-    /// Only what is read is fetched.
+    /// Fetches content only on demand.
     pub lazy: bool,
-    /// Whether the order of first reads is recorded, and followed where it is known.
+    /// Whether to record an access profile, and to prefetch by an existing one.
     pub profile: bool,
-    /// How long a read waits for its content.
+    /// Maximum time for which a read waits for its content.
     pub timeout: Duration,
 }
 
-/// How a tree is mounted.
+/// Mount options.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// What the table of mounts names as the source.
+    /// Source name in the mount table.
     pub source: String,
-    /// How its content comes.
+    /// Options for fetching missing content.
     pub fetching: Fetching,
-    /// Whether files may be read past this process where the kernel allows it.
+    /// Whether to use FUSE passthrough if the kernel allows it.
     pub passthrough: bool,
-    /// The directory that keeps what programs change. None: nobody can change anything.
+    /// Directory of the writable layer, or `None` for a read-only mount.
     pub changes: Option<PathBuf>,
-    /// Whether programs in it can be run.
+    /// Whether files may be executed.
     pub exec: bool,
-    /// Who may read the top directory at most.
+    /// Upper bound on the read permissions of the root directory.
     pub readers: Readers,
 }

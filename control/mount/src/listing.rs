@@ -1,33 +1,33 @@
-//! [`Listing`]: the flat table of a tree as directories with numbered entries.
+//! Presents the flat file table of a tree as directories and inodes.
 //!
-//! Numbers follow from the table: [`ROOT`], then the entries in their order, then the directories that are no entries. The table is sorted so
-//! that all that lies under a directory is one range, so a directory is a range and the length of its path. Names are found by binary search
-//! in the table itself.
+//! Inode numbers follow from the table: [`ROOT`], then the entries in order, then the implicit directories
+//! (those without an entry). The descendants of a directory are contiguous in the table, so a directory is
+//! represented by an index range and the length of its path. Lookups are binary searches in the table.
 
 use velo_object::{
     Entry, EntryKind, Named, PACKED_FILE_BYTES, PackBuilder, PackStep, Place, Readers, Tree, TreeBuilder,
     TreeError,
 };
 
-/// The number of the top directory.
+/// Inode number of the root directory.
 pub const ROOT: u64 = 1;
 
-/// A directory that is not empty, or the top one.
+/// The root directory or a non-empty directory.
 #[derive(Debug, Clone, Copy)]
 struct Directory {
-    /// The entries that lie in it, at any depth.
+    /// `first..end` is the index range of all descendants.
     first: u32,
     end: u32,
-    /// The length of its path: that of its first entry begins with it.
+    /// Length of the path, which is a prefix of the first descendant's path.
     path_bytes: u32,
     parent: u32,
-    /// Directories that lie directly in it.
+    /// Number of direct subdirectories.
     folders: u32,
-    /// The most open of what lies in it.
+    /// The widest read permission of any descendant.
     readers: Readers,
 }
 
-/// What an inode is.
+/// File type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A directory.
@@ -38,67 +38,67 @@ pub enum Kind {
     Symlink,
 }
 
-/// What `stat` tells.
+/// Attributes of an inode, as reported by `stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attributes {
-    /// Its number.
+    /// Inode number.
     pub inode: u64,
-    /// What it is.
+    /// File type.
     pub kind: Kind,
-    /// Its permissions.
+    /// Permission bits.
     pub mode: u32,
     /// Bytes of the content.
     pub size_bytes: u64,
-    /// Its time of modification in ns since 1970; 0 where the tree does not keep it.
+    /// Modification time since the Unix epoch, or 0 if the tree stores none.
     pub mtime_ns: u64,
-    /// Names that it has.
+    /// Hard link count.
     pub links: u32,
 }
 
 /// An entry of a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Child<'a> {
-    /// Its name.
+    /// File name.
     pub name: &'a [u8],
-    /// Its number.
+    /// Inode number.
     pub inode: u64,
-    /// What it is.
+    /// File type.
     pub kind: Kind,
-    /// Where [`Listing::children`] goes on after it.
+    /// Offset at which [`Listing::children`] continues after this entry.
     pub next: u64,
 }
 
-/// Where a content lies.
+/// Storage location of a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
-    /// It is a blob of its own.
+    /// A separate blob.
     Own(Named),
-    /// It lies in a pack.
+    /// A range of a pack.
     Packed {
-        /// Which.
+        /// The pack.
         pack: Named,
-        /// Where in it.
+        /// Offset within the pack.
         offset_bytes: u64,
-        /// The content itself.
+        /// Id and size of the file's content.
         content: Named,
     },
 }
 
-/// A tree as a file system shows it.
+/// The file system view of a tree.
 #[derive(Debug)]
 pub struct Listing {
     tree: Tree<Vec<u8>>,
-    /// By their first entry, then from the top down.
+    /// Sorted by first descendant, then by depth.
     directories: Vec<Directory>,
     /// Pack and offset of each entry.
     places: Vec<Option<Place>>,
     packs: Vec<Named>,
-    /// Permissions that nobody gets.
     umask: u32,
 }
 
 impl Listing {
-    /// Of a checked tree. `umask` and `readers` limit permissions as `velo get` does: those of everything, and those of the top directory.
+    /// Creates the listing of a tree. As in `velo get`, `umask` limits all permissions and `readers` those of
+    /// the root directory.
     pub fn new(tree: Tree<Vec<u8>>, umask: u32, readers: Readers) -> Self {
         let mut directories = directories(&tree);
         directories[0].readers = directories[0].readers.min(readers);
@@ -107,15 +107,15 @@ impl Listing {
         Self { tree, directories, places, packs, umask }
     }
 
-    /// Of a directory with a single file, which is a blob of its own however small it is.
+    /// Creates a directory with a single file, which is read from its own blob even if it is small.
     ///
     /// # Errors
-    /// Where no file can have this name.
+    /// Fails if `name` is not a valid file name.
     pub fn of_file(name: &[u8], content: Named, umask: u32, readers: Readers) -> Result<Self, TreeError> {
         let mut tree = TreeBuilder::new();
         tree.content(name, EntryKind::File, content, 0)?;
         tree.readable_by(readers);
-        // A tree has its small contents in packs, so it must name one, which nobody needs.
+        // A valid tree stores small files in packs, so add a placeholder pack and remove it afterwards.
         let mut pack_bytes = 0;
         if content.size_bytes <= PACKED_FILE_BYTES {
             let mut count = |step: PackStep<'_>| -> Result<(), TreeError> {
@@ -136,27 +136,27 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Bytes of all contents.
+    /// Returns the total size of all files.
     pub fn total_bytes(&self) -> u64 {
         self.tree.total_bytes()
     }
 
-    /// How many inodes there are.
+    /// Returns the number of inodes.
     pub fn len(&self) -> u64 {
         (self.tree.len() + self.directories.len()) as u64
     }
 
-    /// Never: there is always the top directory.
+    /// Always false, because the root directory exists.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// All blobs and packs that the tree names.
+    /// Returns all blobs and packs that the tree refers to.
     pub fn named(&self) -> impl Iterator<Item = Named> + '_ {
         self.packs.iter().copied().chain(self.tree.blobs())
     }
 
-    /// The whole path of an entry, from the top directory.
+    /// Returns the path of an inode relative to the root.
     pub fn path(&self, inode: u64) -> &[u8] {
         match self.find(inode) {
             Some(Found::Entry(index)) => self.tree.entry(index).path,
@@ -165,7 +165,7 @@ impl Listing {
         }
     }
 
-    /// What `stat` tells of an inode.
+    /// Returns the attributes of an inode.
     pub fn attributes(&self, inode: u64) -> Option<Attributes> {
         let (kind, mode, size_bytes, mtime_ns, links) = match self.find(inode)? {
             Found::Directory(at) => {
@@ -195,7 +195,7 @@ impl Listing {
         }
         path.extend_from_slice(name);
         let under = self.tree.under(&path);
-        // An entry comes right before all that would lie under it.
+        // An entry sorts directly before the range that its descendants would occupy.
         let before = under.start.checked_sub(1).filter(|index| self.tree.entry(*index).path == path);
         match before {
             Some(index) => Some(self.entry_inode(index)),
@@ -204,7 +204,7 @@ impl Listing {
         }
     }
 
-    /// The directory that an inode lies in; the top directory lies in itself.
+    /// Returns the parent of an inode. The root is its own parent.
     pub fn parent(&self, inode: u64) -> u64 {
         match self.find(inode) {
             Some(Found::Directory(at)) => self.directory_inode(self.directories[at].parent as usize),
@@ -218,7 +218,7 @@ impl Listing {
         }
     }
 
-    /// The entries of a directory from a place on: 0, or what [`Child::next`] said.
+    /// Lists a directory from offset `from`, which is 0 or a [`Child::next`].
     pub fn children(&self, inode: u64, from: u64) -> impl Iterator<Item = Child<'_>> + '_ {
         let directory = match self.find(inode) {
             Some(Found::Directory(at)) => Some(self.directories[at]),
@@ -243,7 +243,7 @@ impl Listing {
         })
     }
 
-    /// Where the content of a file or link lies.
+    /// Returns the storage location of a file or link.
     pub fn content(&self, inode: u64) -> Option<Content> {
         let Some(Found::Entry(index)) = self.find(inode) else { return None };
         let entry = self.tree.entry(index);
@@ -293,7 +293,7 @@ impl Listing {
     }
 }
 
-/// What a number stands for.
+/// An inode as an index into the tree's entries or into `directories`.
 #[derive(Debug, Clone, Copy)]
 enum Found {
     Entry(usize),
@@ -308,14 +308,14 @@ fn kind(entry: &Entry<'_>) -> Kind {
     }
 }
 
-/// All directories that are no entries, in one pass.
+/// Finds all implicit directories in one pass.
 fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
     let top =
         Directory { first: 0, end: 0, path_bytes: 0, parent: 0, folders: 0, readers: Readers::Everybody };
     let mut all = vec![top];
-    // Those that the present entry may lie in, from the top down.
+    // Stack of the directories that may contain the current entry, root first.
     let mut open: Vec<usize> = vec![0];
-    // The most open entry of each; the top directory of an empty tree stays open.
+    // The widest read permission so far in each directory on the stack.
     let mut widest: Vec<Readers> = vec![Readers::Owner];
     for (index, entry) in tree.iter().enumerate() {
         while let Some(&at) = open.last().filter(|at| !lies_in(tree, &all[**at], entry.path)) {
@@ -347,7 +347,7 @@ fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
     all
 }
 
-/// Ends the deepest open directory before this entry.
+/// Pops the innermost directory, whose range ends at index `end`.
 fn close(all: &mut [Directory], open: &mut Vec<usize>, widest: &mut Vec<Readers>, end: usize) {
     let (Some(at), Some(readers)) = (open.pop(), widest.pop()) else { return };
     all[at].end = end as u32;

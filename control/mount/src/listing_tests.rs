@@ -4,7 +4,7 @@ use velo_object::BlobId;
 
 use super::*;
 
-/// What a directory holds: for each path its content, or none for an empty directory.
+/// Content by path. `None` is an empty directory.
 type Files = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// The tree of these files and its packs' bytes. Contents that end with `>` are links.
@@ -44,12 +44,12 @@ fn listing(files: &Files) -> Listing {
     Listing::new(tree(files).0, 0o022, Readers::Everybody)
 }
 
-/// All that is found by walking from the top, as a file manager does.
+/// Collects all files by walking the listing from the root.
 fn walk(listing: &Listing, packs: &[Vec<u8>]) -> Files {
     let mut found = Files::new();
     let mut stack = vec![(ROOT, Vec::new())];
     while let Some((directory, path)) = stack.pop() {
-        // In steps, as the kernel asks.
+        // Resume after each entry, as the kernel may do.
         let (mut from, mut count) = (0, 0);
         while let Some(child) = listing.children(directory, from).next() {
             from = child.next;
@@ -97,7 +97,7 @@ fn files(entries: &[(&str, Option<&str>)]) -> Files {
 
 #[test]
 fn a_listing_shows_what_the_tree_holds() {
-    // `a-b` and `a.b` sort between `a` and `ab`, but after all that lies in `a`.
+    // `a-b` and `a.b` sort between `a` and `ab`, but after the descendants of `a`.
     let files = files(&[
         ("a/b/c/deep", Some("1")),
         ("a/b.txt", Some("2")),
@@ -183,7 +183,7 @@ fn a_directory_is_as_open_as_the_most_open_file_in_it() {
 
 #[test]
 fn any_tree_is_shown_as_it_is() {
-    // A small generator of its own: the same trees each time.
+    // A fixed-seed generator keeps the test deterministic.
     let mut state = 7u64;
     let mut random = |below: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

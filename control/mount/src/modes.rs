@@ -1,7 +1,7 @@
-//! [`Opens`]: which opens of a file go to the stored file itself. [`Kept`]: the same for a later process.
+//! Tracks open files and their I/O mode, and shares that table with a successor process.
 //!
-//! The kernel allows one way at a time for each file: its own cache, which this process fills, or the stored file. So an open follows those
-//! that are there already, and the first one decides.
+//! The kernel allows one mode per inode at a time: cached reads through this process, or passthrough. So the
+//! first open selects the mode, and concurrent opens must use the same one.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use rustix::fs::MemfdFlags;
 
-/// The files that are open, by inode. `B` is what the kernel knows a stored file by.
+/// Open files by inode. `B` is the handle of a passthrough backing file.
 #[derive(Debug)]
 pub(crate) struct Opens<B>(HashMap<u64, Open<B>>);
 
@@ -21,13 +21,13 @@ struct Open<B> {
     backing: Backing<B>,
 }
 
-/// Where reads of an open file go.
+/// I/O mode of an open file.
 #[derive(Debug)]
 pub(crate) enum Backing<B> {
-    /// Reads come to this process.
+    /// This process serves the reads.
     None,
     Stored(Arc<B>),
-    /// A stored file that an earlier process has given to the kernel, by its number there.
+    /// Passthrough with a backing id that a predecessor registered.
     Left(u32),
 }
 
@@ -38,8 +38,8 @@ impl<B> Default for Opens<B> {
 }
 
 impl<B> Opens<B> {
-    /// Counts an open, and gives the number of all opens of the file. `register` gives the stored file to the kernel, if that is possible; it is asked
-    /// for the first open only. `take` takes over one that an earlier process has given.
+    /// Records an open, and returns the open count and the backing file. The first open calls `register` to
+    /// try passthrough. `take` wraps an inherited backing id.
     pub(crate) fn open(
         &mut self,
         inode: u64,
@@ -61,12 +61,12 @@ impl<B> Opens<B> {
         (open.count, backing)
     }
 
-    /// Whether somebody has a file open.
     pub(crate) fn is_open(&self, inode: u64) -> bool {
         self.0.contains_key(&inode)
     }
 
-    /// Counts the end of an open, and gives the number of those that are left. After the last one the stored file is to be taken back from the kernel.
+    /// Records a close and returns the remaining open count. The last close also returns the backing, which
+    /// the caller must release.
     pub(crate) fn close(&mut self, inode: u64) -> (u32, Option<Backing<B>>) {
         let Some(open) = self.0.get_mut(&inode) else { return (0, None) };
         open.count -= 1;
@@ -75,17 +75,17 @@ impl<B> Opens<B> {
     }
 }
 
-/// What [`Opens`] has, in memory that a later process can read: the number of opens and that of the stored file for each inode.
+/// A copy of [`Opens`] in a memfd that a successor can read. Each inode has two `u32`: its open count and its
+/// backing id.
 #[derive(Debug)]
 pub(crate) struct Kept(File);
 
 impl Kept {
-    /// Nothing is open yet.
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self(rustix::fs::memfd_create("velo-mount-opens", MemfdFlags::CLOEXEC)?.into()))
     }
 
-    /// That of an earlier process, and what it says.
+    /// Loads the table of a predecessor.
     pub(crate) fn take<B>(file: File) -> io::Result<(Self, Opens<B>)> {
         let mut opens = Opens::default();
         let bytes = file.metadata()?.len();
@@ -102,18 +102,18 @@ impl Kept {
         Ok((Self(file), opens))
     }
 
-    /// Another descriptor of the same memory.
+    /// Duplicates the descriptor.
     pub(crate) fn file(&self) -> io::Result<File> {
         self.0.try_clone()
     }
 
-    /// Remembers an open of a file. `number`: that of the stored file, which is never 0.
+    /// Records an open. `number` is the backing id, which is never 0.
     pub(crate) fn open(&self, inode: u64, count: u32, number: Option<u32>) -> io::Result<()> {
         let [count, number] = [count, number.unwrap_or(0)].map(u32::to_ne_bytes);
         self.0.write_all_at(&[count, number].concat(), inode * 8)
     }
 
-    /// Remembers the end of an open.
+    /// Records the open count after a close.
     pub(crate) fn close(&self, inode: u64, left: u32) -> io::Result<()> {
         self.0.write_all_at(&left.to_ne_bytes(), inode * 8)
     }
@@ -123,7 +123,7 @@ impl Kept {
 mod tests {
     use super::*;
 
-    /// Opens a file whose stored one is `stored`.
+    /// Opens a file, offering `stored` as its backing file.
     fn open(opens: &mut Opens<String>, inode: u64, stored: Option<&str>) -> Option<String> {
         let (_, backing) =
             opens.open(inode, || stored.map(str::to_owned), |number| format!("number {number}"));

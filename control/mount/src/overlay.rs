@@ -1,10 +1,10 @@
-//! A mount that programs can write to: overlayfs lies over it, and keeps what they change in a directory of its own.
+//! Writable mounts: an overlayfs on top of the FUSE mount stores changes in a separate directory.
 //!
-//! | in that directory | what |
+//! | entry | purpose |
 //! |---|---|
-//! | `content` | the id of the content that was changed. It is locked while the directory is in use |
-//! | `files` | changed and new files, and marks for deleted ones, as overlayfs writes them |
-//! | `work` | scratch of overlayfs |
+//! | `content` | id of the underlying content; locked while the directory is in use |
+//! | `files` | upper directory of overlayfs: changed files, new files and whiteouts |
+//! | `work` | work directory of overlayfs |
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -21,13 +21,13 @@ use velo_object::ObjectId;
 use crate::MountError;
 use crate::stale::{is_overlay_of, overlay_source};
 
-/// A directory of changes that belongs to this process. It is opened before anything is mounted, which might hide it.
+/// A locked directory for changes. It is opened before mounting, because the mount might hide it.
 #[derive(Debug)]
 pub(crate) struct Changes {
     path: PathBuf,
     files: OwnedFd,
     work: OwnedFd,
-    /// Whether nothing was changed yet.
+    /// Whether this mount created the layer.
     is_new: bool,
     /// Holds the lock.
     content: File,
@@ -37,9 +37,9 @@ pub(crate) struct Changes {
 #[derive(Debug)]
 pub(crate) struct Overlay {
     path: PathBuf,
-    /// Wakes when the table of mounts changes.
+    /// `/proc/self/mountinfo`, polled for changes.
     table: File,
-    /// The table wakes only once for each change.
+    /// Cached, because `poll` reports each change only once.
     ended: bool,
     _content: File,
 }
@@ -53,7 +53,7 @@ fn open(folder: &Path) -> io::Result<OwnedFd> {
 }
 
 impl Changes {
-    /// Takes the directory at `path` for changes of this content.
+    /// Opens and locks the directory at `path` for changes to the content `id`.
     pub(crate) fn open(path: &Path, id: ObjectId) -> Result<Self, MountError> {
         if !rustix::process::geteuid().is_root() {
             return Err(refused(path, "only root can mount something that can be written to"));
@@ -72,7 +72,7 @@ impl Changes {
         Ok(Self { path: path.to_owned(), files: files?, work: work?, is_new, content })
     }
 
-    /// Lays the changes over the content that is mounted at `path`.
+    /// Mounts the overlay on top of the content at `path`.
     pub(crate) fn mount(self, path: &Path, exec: bool) -> Result<Overlay, MountError> {
         let failed = |error: io::Error| refused(&self.path, error);
         let below = open(path).map_err(failed)?;
@@ -82,7 +82,7 @@ impl Changes {
             let mode = fs::metadata(path).map_err(failed)?.permissions().mode();
             fs::set_permissions(&files, fs::Permissions::from_mode(mode | 0o200)).map_err(failed)?;
         }
-        // By descriptors: in the options of overlayfs commas and colons separate paths.
+        // Use descriptor paths, because commas and colons in real paths would act as separators.
         let options = format!("lowerdir={content},upperdir={files},workdir={work}");
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         flags.set(MsFlags::MS_NOEXEC, !exec);
@@ -105,7 +105,7 @@ impl Changes {
 }
 
 impl Overlay {
-    /// Whether somebody has removed it.
+    /// Whether the overlay has been unmounted.
     pub(crate) fn has_ended(&mut self) -> bool {
         let mut changed = [PollFd::from_borrowed_fd(self.table.as_fd(), PollFlags::PRI)];
         if matches!(poll(&mut changed, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })), Ok(1..)) {
@@ -115,7 +115,7 @@ impl Overlay {
         self.ended
     }
 
-    /// Removes it. Programs that use it go on with what they have open.
+    /// Detaches the overlay. Open files stay usable.
     pub(crate) fn unmount(&mut self) -> io::Result<()> {
         if self.has_ended() {
             return Ok(());
@@ -124,7 +124,7 @@ impl Overlay {
     }
 }
 
-/// Takes a directory for changes of this content. The lock lasts as long as the file is open.
+/// Locks a directory and binds it to the content `id`. The lock lasts while the returned file is open.
 fn claim(changes: &Path, id: ObjectId) -> Result<File, MountError> {
     let failed = |error: io::Error| refused(changes, error);
     fs::create_dir_all(changes).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! [`Prefetch`]: fetches first what earlier readers of the same tree wanted first, and keeps what the readers of this mount want.
+//! Prefetches a tree in the order of its stored access profile, and publishes a new profile.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -13,22 +13,20 @@ use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::{Profile, Recorder};
 
-/// How often it is looked whether the readers still begin.
+/// Interval between checks whether the recording should end.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A program has begun when it has read nothing new for this long.
+/// The recording ends when no new piece has been read for this long.
 const QUIET: Duration = Duration::from_secs(30);
-/// After this long the recording ends in any case.
 const LONGEST: Duration = Duration::from_secs(600);
-/// Pieces that are asked for at once.
 const STEP: u64 = 4;
-/// Steps that are on their way. The pieces that readers wait for meanwhile come after them.
+/// Maximum number of outstanding steps. Pieces that readers wait for queue behind them.
 const AHEAD: usize = 8;
-/// How long a step may take. After that, what nobody has is left to the readers.
+/// Prefetching stops if a step takes longer than this.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long velod waits for a step before it is looked whether the mount ends.
+/// Duration of one blocking request. Shutdown is checked between requests.
 const TURN: Duration = Duration::from_millis(500);
 
-/// What it needs of the mount.
+/// The prefetch task of a mount.
 pub(crate) struct Prefetch<'a> {
     pub(crate) socket: &'a Path,
     pub(crate) tree: ObjectId,
@@ -36,12 +34,12 @@ pub(crate) struct Prefetch<'a> {
     pub(crate) demands: &'a Demands,
     pub(crate) control: &'a dyn Control,
     pub(crate) recorder: &'a Recorder,
-    /// Waits. False where the mount ends.
+    /// Sleeps, and returns false if the mount is stopping.
     pub(crate) pause: &'a dyn Fn(Duration) -> bool,
 }
 
 impl Prefetch<'_> {
-    /// Works until the readers have begun, or the mount ends.
+    /// Prefetches, waits for the recording to end, and publishes it unless it resembles the stored profile.
     pub(crate) fn run(&self) {
         let known = self.known();
         if let Some(profile) = &known {
@@ -81,7 +79,7 @@ impl Prefetch<'_> {
             .ok()
     }
 
-    /// Asks for the pieces in the order of the profile, some at a time. How many there were.
+    /// Requests the pieces in profile order, and returns their number.
     fn fetch(&self, profile: &Profile) -> Result<u64, ClientError> {
         let mut client = Client::connect_as(self.socket, "velo mount")?;
         client.set_timeout(Some(PATIENCE));

@@ -1,8 +1,9 @@
-//! [`Profile`]: which parts of a tree its readers wanted first, in that order. [`Recorder`] notes them, and a later mount fetches them in the
-//! same order.
+//! Access profiles: the order in which the pieces of a tree were first read. A later mount prefetches in that
+//! order.
 //!
-//! A profile is stored as JSON: `{"version":1,"blobs":["<id>",…],"reads":[[BLOB,FIRST,COUNT],…]}`, where `BLOB` is a place in `blobs`, and
-//! `FIRST` and `COUNT` say which pieces of 1 MiB were read.
+//! A profile is stored as JSON:
+//! `{"version":1,"blobs":["<id>",…],"reads":[[BLOB,FIRST,COUNT],…]}`. `BLOB` is an index into `blobs`, and `FIRST` and `COUNT`
+//! give a range of 1 MiB pieces.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -16,7 +17,7 @@ use velo_object::{BlobId, Named, PieceSet, Pieces};
 use crate::reads::lock;
 
 const VERSION: u32 = 1;
-/// The most reads that are recorded. A profile has at most 4 MiB then.
+/// Maximum number of recorded runs, which limits a profile to 4 MiB.
 const MOST_READS: usize = 32_768;
 
 /// Pieces of one blob that were read one after another.
@@ -26,11 +27,11 @@ pub(crate) struct Run {
     pub(crate) pieces: Range<u64>,
 }
 
-/// What was read first, in its order. No piece occurs twice.
+/// Runs in order of first access. No piece occurs twice.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Profile(Vec<Run>);
 
-/// A profile as it is stored.
+/// The JSON form of a profile.
 #[derive(Debug, Serialize, Deserialize)]
 struct Stored {
     version: u32,
@@ -38,7 +39,7 @@ struct Stored {
     reads: Vec<(u32, u64, u64)>,
 }
 
-/// Why a profile cannot be used.
+/// An invalid or unsupported profile.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProfileError {
     #[error("it is not the JSON of a profile: {0}")]
@@ -50,7 +51,7 @@ pub(crate) enum ProfileError {
 }
 
 impl Profile {
-    /// Of the bytes that [`Self::encode`] made.
+    /// Parses the output of [`Self::encode`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, ProfileError> {
         let stored: Stored = serde_json::from_slice(bytes)?;
         if stored.version != VERSION {
@@ -66,7 +67,6 @@ impl Profile {
         Ok(Self(runs?))
     }
 
-    /// The bytes of the stored profile.
     pub(crate) fn encode(&self) -> Result<Vec<u8>, ProfileError> {
         let (mut places, mut blobs) = (HashMap::new(), Vec::new());
         let reads = self.0.iter().map(|run| {
@@ -80,7 +80,7 @@ impl Profile {
         Ok(serde_json::to_vec(&Stored { version: VERSION, blobs, reads })?)
     }
 
-    /// The pieces that exist, in their order, in steps of at most `most`. `sizes` has the blobs of the tree.
+    /// Splits the runs into steps of up to `most` pieces. Skips pieces outside the blobs in `sizes`.
     pub(crate) fn steps<'a>(
         &'a self,
         sizes: &'a HashMap<BlobId, u64>,
@@ -96,7 +96,7 @@ impl Profile {
         )
     }
 
-    /// Whether another profile names mostly the same pieces. Then it would not help more than this one.
+    /// Whether this profile covers at least half of the pieces in `other`, so that replacing it gains little.
     pub(crate) fn resembles(&self, other: &Self) -> bool {
         let known: HashSet<(BlobId, u64)> = self.pieces().collect();
         let (mut same, mut all) = (0_usize, 0_usize);
@@ -113,13 +113,12 @@ impl Profile {
     }
 }
 
-/// The most pieces that are compared: those of 1 TiB.
+/// Maximum number of pieces to compare (1 TiB).
 const MOST_PIECES: usize = 1 << 20;
 
-/// Notes what is read for the first time.
+/// Records the first read of each piece.
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
-    /// Nothing more is noted.
     is_done: AtomicBool,
     recorded: Mutex<Recorded>,
 }
@@ -128,19 +127,18 @@ pub(crate) struct Recorder {
 struct Recorded {
     seen: HashMap<BlobId, PieceSet>,
     runs: Vec<Run>,
-    /// When something was last read for the first time.
+    /// Time at which the latest piece was recorded.
     last: Option<Instant>,
     /// A reader had to wait for content.
     has_waited: bool,
 }
 
 impl Recorder {
-    /// Whether reads are still noted.
     pub(crate) fn is_open(&self) -> bool {
         !self.is_done.load(Ordering::Relaxed)
     }
 
-    /// These pieces of a blob are read.
+    /// Records a read of these pieces.
     pub(crate) fn note(&self, named: &Named, pieces: Range<u64>) {
         let mut recorded = lock(&self.recorded);
         let Recorded { seen, runs, last, .. } = &mut *recorded;
@@ -160,17 +158,17 @@ impl Recorder {
         }
     }
 
-    /// A reader waits for content. Only then a profile would have helped.
+    /// Records that a reader had to wait. Otherwise a profile would not have helped.
     pub(crate) fn note_waiting(&self) {
         lock(&self.recorded).has_waited = true;
     }
 
-    /// How long nothing was read for the first time; none where nothing was read yet.
+    /// Returns the time since the latest piece was recorded, if any.
     pub(crate) fn rest(&self) -> Option<Duration> {
         lock(&self.recorded).last.map(|last| last.elapsed())
     }
 
-    /// Ends the recording. None where no reader had to wait.
+    /// Ends the recording. Returns `None` if no reader had to wait.
     pub(crate) fn finish(&self) -> Option<Profile> {
         self.is_done.store(true, Ordering::Relaxed);
         let Recorded { runs, has_waited, .. } = std::mem::take(&mut *lock(&self.recorded));

@@ -1,5 +1,8 @@
-//! [`Reads`]: answers reads. What is known to be here is answered at once. For the rest a few threads ask velod, and take turns with the reads that
-//! wait, so that content that nobody has keeps no other read from its turn. A read that cannot be answered fails after a while.
+//! Serves the reads of a mount.
+//!
+//! Reads of confirmed ranges complete on the calling thread. The others go to a thread pool, which waits for
+//! them round-robin in short time slices, so that unavailable content cannot starve other reads. A read fails
+//! when its timeout expires.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,17 +26,17 @@ use crate::keeper::Work;
 use crate::listing::{Content, Listing};
 use crate::profile::Recorder;
 
-/// Threads that wait for content. Each has a connection to velod, which takes 512 in all.
+/// Size limit of the pool. Each thread uses one of the 512 connections that velod accepts.
 const THREADS: usize = 24;
-/// A thread without work ends after this long.
+/// An idle thread exits after this time.
 const IDLE: Duration = Duration::from_secs(10);
-/// How long a read waits before others get their turn: where threads are free, and where none is.
+/// Time slice of a waiting read: normally, and when all threads are busy.
 const TURNS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(20)];
-/// How long velod is left alone after it could not be reached.
 const REST: Duration = Duration::from_millis(100);
-/// How much of a file is taken as read when it is opened and read past this process.
+/// Number of leading pieces that the profile records for a file opened with passthrough.
 const OPENED_PIECES: u64 = 8;
-/// How long velod may take to answer, beyond what it was told to wait. Then the question is asked again, or the read fails.
+/// Time that velod may take in addition to the requested wait. After that the request is retried or the read
+/// fails.
 const ANSWER: Duration = Duration::from_secs(2);
 
 /// Locks, also after a panic elsewhere: what is kept here is never half changed.
@@ -41,15 +44,15 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Takes the bytes of a read; none where it has failed, which the log explains.
+/// Receives the data of a read, or `None` after a failure.
 pub(crate) type Answer = Box<dyn FnOnce(Option<&[u8]>) + Send>;
-/// Is called when a blob was looked for.
+/// Receives a blob after the attempt to open it.
 pub(crate) type Looked = Box<dyn FnOnce(&Arc<Blob>) + Send>;
 
-/// What somebody waits for.
+/// Work for the thread pool.
 enum Task {
     Read(Waiting, Answer),
-    /// Whether a blob is complete, in one look.
+    /// Opens a blob to check whether it is complete, without waiting for content.
     Look {
         blob: Arc<Blob>,
         looked: Looked,
@@ -62,20 +65,20 @@ struct Waiting {
     inode: u64,
     range: Range<u64>,
     deadline: Instant,
-    /// Whether it repeats a read that has waited already.
+    /// Whether this is the kernel's retry of a read that timed out.
     repeats: bool,
-    /// The last obstacle that was more than a wait in vain.
+    /// The latest error other than a timeout.
     obstacle: Option<String>,
 }
 
-/// Why a read has to wait, or cannot be answered.
+/// Failure of one read attempt.
 #[derive(Debug)]
 enum Trouble {
     /// The content has not arrived yet.
     Late,
-    /// A later try may help.
+    /// A retry may succeed.
     Wait(String),
-    /// No other try helps.
+    /// A retry cannot succeed.
     Final(String),
 }
 
@@ -89,7 +92,7 @@ impl From<ClientError> for Trouble {
     }
 }
 
-/// Answers the reads of a mount.
+/// Handle for submitting reads.
 #[derive(Clone)]
 pub(crate) struct Reads(Arc<Shared>);
 
@@ -100,13 +103,13 @@ struct Shared {
     demands: Arc<Demands>,
     recorder: Arc<Recorder>,
     timeout: Duration,
-    /// Inodes of small contents whose hash was checked.
+    /// Bitmap of the packed files whose hash has been verified, by inode.
     checked: Vec<AtomicU64>,
     failures: Mutex<Failures>,
     queue: Mutex<Queue>,
     more: Condvar,
     stopping: AtomicBool,
-    /// The store had no room for something.
+    /// Set when the store has run out of space.
     full: Arc<AtomicBool>,
 }
 
@@ -115,17 +118,17 @@ struct Queue {
     tasks: VecDeque<Task>,
     threads: usize,
     idle: usize,
-    /// Until when velod is left alone.
+    /// Earliest time for the next connection attempt.
     rests_until: Option<Instant>,
 }
 
 thread_local! {
-    /// What is read goes through one buffer for each thread.
+    /// Reusable read buffer.
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Reads {
-    /// Of what is kept. A read waits for its content until `timeout` has passed.
+    /// Creates the pool. A read waits up to `timeout` for its content.
     pub(crate) fn new(work: &Work, timeout: Duration) -> Self {
         let Work { socket, listing, demands, recorder, full, .. } = work;
         let words = listing.len() / 64 + 1;
@@ -145,7 +148,7 @@ impl Reads {
         }))
     }
 
-    /// Reads a range of the content of a file or link, which is cut off at its end, and notes it for the profile.
+    /// Reads a range of a file or link, clamped to its size, and records it in the profile.
     pub(crate) fn read(&self, inode: u64, range: Range<u64>, answer: Answer) {
         let shared = &self.0;
         if shared.recorder.is_open()
@@ -156,7 +159,7 @@ impl Reads {
         self.read_unnoted(inode, range, answer);
     }
 
-    /// Reads a range for whom no profile is to be made.
+    /// Reads a range without recording it in the profile.
     pub(crate) fn read_unnoted(&self, inode: u64, range: Range<u64>, answer: Answer) {
         let shared = &self.0;
         let mut answer = Some(answer);
@@ -166,7 +169,7 @@ impl Reads {
             Ok(false) | Err(Trouble::Wait(_) | Trouble::Late) => {
                 let Some(answer) = answer else { return };
                 shared.recorder.note_waiting();
-                // A repetition asks once more: it may need less than the read that failed.
+                // The kernel's retry gets one attempt, because it may need less data than the failed read.
                 let now = Instant::now();
                 let repeats = lock(&shared.failures).repeats(now, inode, range.start);
                 let deadline = if repeats { now } else { now + shared.timeout };
@@ -175,7 +178,7 @@ impl Reads {
         }
     }
 
-    /// Looks whether a blob is complete; `looked` is called in any case, and soon.
+    /// Checks whether a blob is complete. `looked` is always called, without waiting for content.
     pub(crate) fn look(&self, named: Named, looked: Looked) {
         let blob = self.0.blobs.get(named);
         if blob.is_complete() {
@@ -184,7 +187,7 @@ impl Reads {
         self.submit(Task::Look { blob, looked, deadline: Instant::now() + ANSWER });
     }
 
-    /// A complete file is read past this process from now on. The profile gets its beginning, because nobody knows which reads follow.
+    /// Records the start of a file in the profile, because passthrough hides the actual reads.
     pub(crate) fn note_open(&self, blob: &Blob) {
         if self.0.recorder.is_open() {
             self.0
@@ -193,7 +196,7 @@ impl Reads {
         }
     }
 
-    /// Fails all reads that wait, and those that would have to.
+    /// Fails all queued reads, and all later reads that would have to wait.
     pub(crate) fn stop(&self) {
         self.0.stopping.store(true, Ordering::Release);
         let waiting = std::mem::take(&mut lock(&self.0.queue).tasks);
@@ -208,7 +211,7 @@ impl Reads {
         }
         let mut queue = lock(&shared.queue);
         match task {
-            // It takes a moment, and the reader has seen nothing yet.
+            // Probes go first: they are quick, and an `open` may be waiting for them.
             Task::Look { .. } => queue.tasks.push_front(task),
             Task::Read(..) => queue.tasks.push_back(task),
         }
@@ -241,7 +244,7 @@ impl Task {
 }
 
 impl Shared {
-    /// The next task; none where there is nothing to do for a while.
+    /// Waits for a task. Returns `None` if the thread should exit.
     fn next(&self) -> Option<Task> {
         let mut queue = lock(&self.queue);
         loop {
@@ -276,7 +279,7 @@ impl Shared {
         }
     }
 
-    /// One turn of a read that waits.
+    /// Runs one time slice of a read, then completes, fails or requeues it.
     fn turn(&self, client: &mut Option<Client>, mut read: Waiting, answer: Answer) {
         let (inode, range, deadline) = (read.inode, read.range.clone(), read.deadline);
         let busy = {
@@ -287,7 +290,7 @@ impl Shared {
         let left = deadline.saturating_duration_since(began);
         let timeout = TURNS[usize::from(busy)].min(left);
         let mut answer = Some(answer);
-        // A read that expired in the queue asks nothing: velod may be standing still.
+        // Send no request for a read that expired in the queue, because velod may be hung.
         let brought =
             if began < deadline + ANSWER { self.bring(client, inode, &range, timeout) } else { Ok(()) };
         match brought.and_then(|()| self.read_here(inode, &range, &mut answer)) {
@@ -303,13 +306,12 @@ impl Shared {
             let reason = read.obstacle.as_deref().unwrap_or("the content did not arrive in time");
             return self.fail(inode, &range, reason, answer);
         }
-        // What fails at once would fail again at once.
+        // Avoid a busy loop if attempts fail immediately.
         std::thread::sleep(TURNS[1].saturating_sub(began.elapsed()));
-        // This thread goes on with whatever has waited longest.
         lock(&self.queue).tasks.extend(answer.map(|answer| Task::Read(read, answer)));
     }
 
-    /// Asks velod something over a connection that is made again where it was lost.
+    /// Runs `ask` on the thread's connection to velod, reconnecting first if necessary.
     fn connected<T>(
         &self,
         client: &mut Option<Client>,
@@ -331,14 +333,14 @@ impl Shared {
         };
         connected.set_timeout(Some(TURNS[0] + ANSWER));
         let answer = ask(&mut connected);
-        // After anything but an answer of velod's the connection is of no use.
+        // Discard the connection after a transport error.
         if !answer.as_ref().is_err_and(|error| error.code().is_none()) {
             *client = Some(connected);
         }
         answer
     }
 
-    /// Waits until the blob that a read needs is here, as far as the read needs it.
+    /// Waits up to `timeout` for the pieces that a read needs, starting a transfer if necessary.
     fn bring(
         &self,
         client: &mut Option<Client>,
@@ -361,7 +363,7 @@ impl Shared {
                     }
                     here => here?,
                 }
-                // Where its file has changed, or there was none, it is opened now.
+                // If the file was replaced or not yet open, open it and confirm the range again.
                 let arrived =
                     asked.map_or(Ok(false), |asked| blob.arrived(client, &asked, blob.pieces(&range)))?;
                 if !arrived
@@ -384,7 +386,8 @@ impl Shared {
         Ok(brought?)
     }
 
-    /// The blob that a read needs, and which part of it. A small content is read whole until its hash was checked.
+    /// Maps a read to a blob and a range in it. A packed file is read completely until its hash has been
+    /// verified.
     fn needed(&self, inode: u64, range: &Range<u64>) -> Option<(Named, Range<u64>)> {
         let cut = |named: &Named| range.start.min(named.size_bytes)..range.end.min(named.size_bytes);
         match self.listing.content(inode)? {
@@ -396,7 +399,7 @@ impl Shared {
         }
     }
 
-    /// Answers a read if its content is known to be here.
+    /// Completes a read if its pieces are confirmed. Returns whether it did.
     fn read_here(
         &self,
         inode: u64,
@@ -457,7 +460,7 @@ impl Shared {
         }
     }
 
-    /// Ends a read without its bytes, and says which content is missing.
+    /// Fails a read and logs the missing content.
     fn fail(&self, inode: u64, range: &Range<u64>, reason: &str, answer: Option<Answer>) {
         if !self.stopping.load(Ordering::Acquire) {
             let path = path_text(self.listing.path(inode));

@@ -1,4 +1,4 @@
-//! [`mount`], [`succeed`] and [`Mounted`]: a mount from its beginning to its end.
+//! Life cycle of a mount: mounting, takeover by a successor, and unmounting.
 
 use std::fs::File;
 use std::io;
@@ -23,30 +23,30 @@ use crate::stale::replace_dead;
 use crate::supply::Supply;
 use crate::{Control, MountError, Options, Subject};
 
-/// What the kernel reads ahead of a sequential reader. The usual 128 KiB would make many small requests.
+/// Read-ahead size. The default of 128 KiB would cause many small requests.
 const READ_AHEAD_KIB: u64 = 4096;
-/// Threads that answer the kernel.
+/// Minimum and maximum number of FUSE threads.
 const THREADS: [usize; 2] = [2, 8];
-/// How long programs that use a mount get to end when it is removed.
+/// Time for which an unmount waits for programs to close their files.
 const LEAVE: Duration = Duration::from_secs(5);
-/// The type of overlayfs, as `statfs` tells it.
+/// File system type of overlayfs in `statfs`.
 const OVERLAYFS: u32 = 0x794C_7630;
 
 /// A served mount. Removed on drop.
 pub struct Mounted {
     path: PathBuf,
-    /// Goes first.
+    /// Must be unmounted first.
     overlay: Option<Overlay>,
     session: Option<JoinHandle<io::Result<()>>>,
-    /// None: an earlier process has mounted it.
+    /// `None` if the mount was inherited from a predecessor.
     unmounter: Option<SessionUnmounter>,
     legacy: Option<Legacy>,
     reads: Reads,
-    /// Ends after the session.
+    /// Must be dropped after the session.
     keeper: Option<Keeper>,
 }
 
-/// Mounts something at `path`. `socket` is velod's, and `store` the directory where it keeps content.
+/// Mounts `subject` at `path`. `socket` and `store` are the paths of velod's socket and store.
 ///
 /// # Errors
 /// [`MountError`].
@@ -71,7 +71,7 @@ pub fn mount(
         .map_err(|error| refused(path.to_owned(), &error))?;
     notifier.get_or_init(|| session.notifier());
     let legacy = match changes {
-        // The layer for changes belongs to this process.
+        // A writable mount cannot be handed over, because its overlay is tied to this process.
         Some(_) => None,
         None => {
             let legacy = legacy(id, &session, (time, kept), &kernel).map_err(MountError::Serve)?;
@@ -87,7 +87,7 @@ pub fn mount(
     Ok(mounted)
 }
 
-/// Serves the mount of a process that was killed. Nothing here may look at `path` before that: it would wait for this process.
+/// Takes over the mount of a killed process. Accessing `path` before this returns would deadlock.
 ///
 /// # Errors
 /// [`MountError`].
@@ -124,7 +124,7 @@ fn default_time(id: ObjectId) -> SystemTime {
         + Duration::from_secs(YEAR_2000_S + u64::from(u32::from_le_bytes([a, b, c, d]) >> 3))
 }
 
-/// The entries of what is mounted, and its id.
+/// Returns the id and listing of the content to mount.
 fn list(path: &Path, subject: Subject, options: &Options) -> Result<(ObjectId, Listing), MountError> {
     match subject {
         Subject::Tree(id, tree) => Ok((id, Listing::new(tree, umask(), options.readers))),
@@ -137,11 +137,10 @@ fn list(path: &Path, subject: Subject, options: &Options) -> Result<(ObjectId, L
     }
 }
 
-/// What answers the kernel, and what keeps the content here.
+/// The parts of a mount before its session starts.
 struct Service {
     files: Files,
     supply: Supply,
-    /// Which files are open.
     kept: File,
 }
 
@@ -166,7 +165,7 @@ impl Service {
     }
 }
 
-/// What a process that takes over needs. None where the kernel would not repeat the requests that this one has not answered.
+/// Returns the state for a successor, or `None` if the kernel cannot resend unanswered requests.
 fn legacy(
     id: ObjectId,
     session: &Session<Files>,
@@ -183,7 +182,7 @@ fn config(options: &Options, is_root: bool) -> fuser::Config {
     let mut config = fuser::Config::default();
     config.mount_options = vec![
         MountOption::FSName(options.source.clone()),
-        // As an option, because the library passes the subtype to `fusermount3` only.
+        // A custom option, because `fuser` passes its own subtype option only to `fusermount3`.
         MountOption::CUSTOM("subtype=velo".to_owned()),
         MountOption::RO,
         MountOption::DefaultPermissions,
@@ -191,7 +190,7 @@ fn config(options: &Options, is_root: bool) -> fuser::Config {
     if !options.exec {
         config.mount_options.push(MountOption::NoExec);
     }
-    // Others see what root mounts, as the permissions of the files allow. What an ordinary user mounts is the user's alone.
+    // Root's mounts are accessible to all users, subject to file permissions. Other mounts are private.
     config.acl = if is_root { SessionACL::All } else { SessionACL::Owner };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     config.n_threads = Some(cores.clamp(THREADS[0], THREADS[1]));
@@ -199,7 +198,7 @@ fn config(options: &Options, is_root: bool) -> fuser::Config {
 }
 
 fn refused(path: PathBuf, error: &io::Error) -> MountError {
-    // The helper is looked for only after the kernel has refused.
+    // `fuser` tries `fusermount3` only after the kernel has denied a direct mount.
     let has_no_helper = error.raw_os_error().is_none() && error.kind() == io::ErrorKind::NotFound;
     if has_no_helper && !rustix::process::geteuid().is_root() {
         return MountError::NoHelper;
@@ -214,21 +213,21 @@ fn refused(path: PathBuf, error: &io::Error) -> MountError {
     }
 }
 
-/// The permissions that this process gives to nobody.
+/// Returns the umask of this process.
 fn umask() -> u32 {
     let own = rustix::process::umask(rustix::fs::Mode::empty());
     rustix::process::umask(own);
     own.as_raw_mode()
 }
 
-/// How many file systems may lie on top of each other so that stored files can be read directly. With 1 the mount can itself be a layer of
-/// overlayfs; a store that lies on overlayfs needs 2.
+/// Returns the stacking depth that passthrough needs. With 1, the mount can itself be a layer of overlayfs. A
+/// store on overlayfs needs 2.
 fn stack_depth(store: &Path) -> u32 {
     let kind = rustix::fs::statfs(store).map(|stat| stat.f_type as u32);
     if kind == Ok(OVERLAYFS) { 2 } else { 1 }
 }
 
-/// Has the kernel ask for more at a time, where this process may say so.
+/// Raises the mount's read-ahead size, if permitted.
 fn read_ahead(path: &Path) {
     let Ok(metadata) = std::fs::metadata(path) else { return };
     let (major, minor) = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
@@ -263,12 +262,12 @@ impl Mounted {
         Ok(mounted)
     }
 
-    /// For a process that takes over if this one is killed. None where that is not possible.
+    /// Returns the state for a successor, or `None` if the mount cannot be handed over.
     pub fn legacy(&self) -> Option<&Legacy> {
         self.legacy.as_ref()
     }
 
-    /// Whether somebody else has removed the mount.
+    /// Whether the mount has been removed externally.
     pub fn has_ended(&mut self) -> bool {
         self.overlay.as_mut().is_some_and(Overlay::has_ended) || self.is_served_no_more()
     }
@@ -277,11 +276,11 @@ impl Mounted {
         self.session.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// Removes the mount. Reads that wait for content fail. False where programs still use it: they go on with what they have open until this
-    /// process ends.
+    /// Removes the mount and fails waiting reads. Returns false if programs still have files open, which stay
+    /// usable until this process exits.
     ///
     /// # Errors
-    /// Where the system refuses.
+    /// Fails if unmounting fails or the session ended with an error.
     pub fn unmount(&mut self) -> io::Result<bool> {
         self.reads.stop();
         if let Some(mut overlay) = self.overlay.take() {

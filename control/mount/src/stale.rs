@@ -1,4 +1,5 @@
-//! Mounts whose process has ended: they stay in the table of mounts, and every access fails.
+//! Reads the mount table and removes stale mounts. A mount whose process has exited stays in the table, but
+//! every access to it fails.
 
 use std::ffi::OsString;
 use std::io;
@@ -12,20 +13,20 @@ use rustix::process::Pid;
 
 use crate::MountError;
 
-/// The type of Velo's mounts in the table of mounts.
+/// File system type of Velo's mounts.
 const TYPE: &[u8] = b"fuse.velo";
-/// As many links in a row as Linux follows.
+/// Linux's limit on consecutive symbolic links.
 const MOST_LINKS: usize = 40;
-/// How the source of a layer for changes begins; the process that serves the mount below follows.
+/// Prefix of an overlay's source name. The id of the serving process follows it.
 const CHANGES: &[u8] = b"velo:";
 
-/// Removes what a process that has ended left mounted at `path`. Refuses to mount over a mount of Velo's that is served.
+/// Removes a stale mount at `path`. Fails if Velo still serves a mount there.
 ///
 /// # Errors
 /// [`MountError`].
 pub fn replace_dead(path: &Path) -> Result<(), MountError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(MountError::Serve)?;
-    // The last path component may be the dead mount, so only what is above it can be resolved.
+    // The last component may be the stale mount, so only its parent can be canonicalised.
     let shown = absolute(path)
         .map_err(|error| MountError::Place { path: path.to_owned(), reason: error.to_string() })?;
     match topmost(&table, &shown) {
@@ -33,7 +34,7 @@ pub fn replace_dead(path: &Path) -> Result<(), MountError> {
         Some(top) => match top.process() {
             Some(process) if rustix::process::test_kill_process(process).is_err() => {
                 detach(&shown).map_err(|reason| MountError::Dead { path: shown.clone(), reason })?;
-                // The content lies beneath.
+                // The FUSE mount below the overlay is stale too.
                 return replace_dead(path);
             }
             Some(_) => return Err(MountError::Mounted { path: shown }),
@@ -41,9 +42,9 @@ pub fn replace_dead(path: &Path) -> Result<(), MountError> {
         },
         None => return Ok(()),
     }
-    // What `stat` tells may be remembered by the kernel; this is always asked.
+    // The kernel caches `stat`, but `statfs` always reaches the serving process.
     match rustix::fs::statfs(&shown) {
-        // The latter if it waited for a process that was to take over.
+        // `ECONNABORTED` occurs if the call was waiting for a successor.
         Err(rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED) => {}
         _ => return Err(MountError::Mounted { path: shown }),
     }
@@ -52,10 +53,10 @@ pub fn replace_dead(path: &Path) -> Result<(), MountError> {
     Ok(())
 }
 
-/// What Velo shows at `path`, as whoever mounted it named it. None where nothing is mounted, or a dead mount, which goes.
+/// Returns the source name of Velo's read-only mount at `path`, if any. Removes a stale mount.
 ///
 /// # Errors
-/// [`MountError`], also where something else is mounted.
+/// Fails if the path or the mount table cannot be read, or a stale mount cannot be removed.
 pub fn mounted(path: &Path) -> Result<Option<OsString>, MountError> {
     match replace_dead(path) {
         Err(MountError::Mounted { path }) => {
@@ -66,7 +67,7 @@ pub fn mounted(path: &Path) -> Result<Option<OsString>, MountError> {
     }
 }
 
-/// Removes the mount at `path`. Programs that use it can go on until they close their files.
+/// Detaches the mount at `path`. Open files stay usable.
 ///
 /// # Errors
 /// [`MountError`].
@@ -76,7 +77,7 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
 
 fn absolute(path: &Path) -> io::Result<PathBuf> {
     let mut path = std::path::absolute(path)?;
-    // A link counts as what it names.
+    // Follow symbolic links in the last component.
     for _ in 0..MOST_LINKS {
         let Ok(target) = std::fs::read_link(&path) else { break };
         path = path.parent().unwrap_or(&path).join(target);
@@ -87,35 +88,35 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// A line of the table of mounts.
+/// An entry of the mount table.
 struct Top<'a> {
-    /// The number of its device.
+    /// Device number, as `major:minor`.
     device: &'a [u8],
     kind: &'a [u8],
     source: &'a [u8],
 }
 
 impl Top<'_> {
-    /// The process that serves what lies below, if this is a layer for changes.
+    /// Returns the serving process if this is one of Velo's overlays.
     fn process(&self) -> Option<Pid> {
         let number = self.source.strip_prefix(CHANGES).filter(|_| self.kind == b"overlay")?;
         Pid::from_raw(str::from_utf8(number).ok()?.parse().ok()?)
     }
 }
 
-/// What the table of mounts names as the source of a layer for changes.
+/// Returns the source name for the overlay of a process.
 pub(crate) fn overlay_source(process: u32) -> String {
     format!("{}{process}", str::from_utf8(CHANGES).unwrap_or_default())
 }
 
-/// Whether the topmost mount at a path is the layer for changes of a process.
+/// Whether the topmost mount at `path` is the overlay of `process`.
 pub(crate) fn is_overlay_of(table: &[u8], path: &Path, process: u32) -> bool {
     let Ok(path) = absolute(path) else { return false };
     let served = topmost(table, &path).and_then(|top| top.process());
     served.is_some_and(|served| served.as_raw_nonzero().get().unsigned_abs() == process)
 }
 
-/// The number of the device that is mounted at a path, on top of all others.
+/// Returns the device number of the topmost mount at `path`.
 pub(crate) fn device_at(path: &Path) -> Option<String> {
     let table = std::fs::read("/proc/self/mountinfo").ok()?;
     topmost(&table, &absolute(path).ok()?).map(|top| String::from_utf8_lossy(top.device).into_owned())
@@ -133,7 +134,7 @@ fn topmost<'a>(table: &'a [u8], path: &Path) -> Option<Top<'a>> {
     })
 }
 
-/// A path as the table of mounts writes it: blanks and backslashes stand as three octal digits.
+/// Decodes the octal escapes that the mount table uses for whitespace and backslashes.
 fn unescape(text: &[u8]) -> OsString {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -146,7 +147,7 @@ fn unescape(text: &[u8]) -> OsString {
     OsString::from_vec(bytes)
 }
 
-/// Takes a mount out of the tree of directories; who uses it may go on.
+/// Unmounts lazily, through `fusermount3` if this process lacks the privilege.
 pub(crate) fn detach(path: &Path) -> Result<(), String> {
     match umount2(path, MntFlags::MNT_DETACH) {
         Ok(()) => Ok(()),

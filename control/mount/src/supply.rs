@@ -1,4 +1,4 @@
-//! [`Supply`]: what answers the reads of a listing, and keeps its content on this node.
+//! Sets up the reads and background tasks that provide the data of a listing.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::profile::Recorder;
 use crate::reads::Reads;
 use crate::{Control, Fetching};
 
-/// Reads, and the work that serves them in the background.
+/// The data source of a mount or of a guest's memory.
 pub(crate) struct Supply {
     pub(crate) reads: Reads,
     work: Work,
@@ -22,7 +22,7 @@ pub(crate) struct Supply {
 }
 
 impl Supply {
-    /// For the content `id`, by way of velod's `socket`.
+    /// Creates the source for the content `id`. `socket` is the path of velod's socket.
     pub(crate) fn new(
         id: ObjectId,
         listing: Arc<Listing>,
@@ -47,7 +47,7 @@ impl Supply {
         Ok(Self { reads: Reads::new(&work, fetching.timeout), work, fetching })
     }
 
-    /// Begins to protect the content from eviction, and to fetch it.
+    /// Starts the tasks that fetch the content and protect it from eviction.
     pub(crate) fn keep(self) -> io::Result<Keeper> {
         Keeper::start(self.work, !self.fetching.lazy)
     }

@@ -1,4 +1,4 @@
-//! `velo bench`: how fast content comes from another member.
+//! `velo bench`: measures transfers from another member.
 
 use std::time::Duration;
 
@@ -28,7 +28,6 @@ pub struct Bench {
 }
 
 impl Bench {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let interrupt = Interrupt::catch()?;
         let mut speed_test = SpeedTest::new(node, &self.peer)?;

@@ -1,4 +1,4 @@
-//! `velo cluster`: begin a cluster, invite nodes, revoke them, back up the authority.
+//! `velo cluster`: creates a cluster, adds and revokes nodes, and backs up the authority.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -17,7 +17,6 @@ use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
 
-/// The largest backup that is read.
 const BACKUP_BYTES: u64 = 64 << 20;
 
 /// Manage the cluster: create it, add nodes, revoke them, back up its authority
@@ -73,7 +72,7 @@ pub enum Cluster {
     },
 }
 
-/// What `velo cluster authority` does.
+/// Subcommands of `velo cluster authority`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Authority {
     /// Give NODE a copy of the authority; run this on a node that holds it
@@ -88,7 +87,6 @@ pub enum Authority {
 }
 
 impl Cluster {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         node.paths().check_format()?;
         match self {
@@ -140,7 +138,7 @@ fn token(node: &Node, expires: Duration, uses: u32) -> anyhow::Result<()> {
     node.output.answer(&answer, || reply.token.clone())
 }
 
-/// Joins; says so in words.
+/// Joins a cluster and returns the message for the user.
 pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
     let token: Token = token.parse().map_err(|error| Failure::usage(format!("--token: {error}")))?;
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
@@ -215,7 +213,7 @@ fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
     })
 }
 
-/// The members, for a machine that is new to the cluster when it gets the backup.
+/// Returns the members to include in a backup, so that a new machine that restores it can find the cluster.
 fn members(node: &Node) -> Vec<Member> {
     let peers = node.control().and_then(|control| control.get::<Vec<PeerView>>("/v1/peers", &[]));
     let peers = peers.unwrap_or_else(|error| {
@@ -250,7 +248,7 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
     })
 }
 
-/// The passphrase: from the file, the environment, or a terminal (twice, where it is a new one).
+/// Reads the passphrase from the file, the environment or the terminal. A new one must be typed twice.
 fn passphrase(file: Option<&Path>, new: bool) -> anyhow::Result<String> {
     let text = match (file, std::env::var("VELO_PASSPHRASE")) {
         (Some(file), _) => {
@@ -272,7 +270,7 @@ fn passphrase(file: Option<&Path>, new: bool) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Asks on the terminal without showing what is typed.
+/// Reads a line from the terminal without echo.
 fn ask(question: &str) -> anyhow::Result<String> {
     use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
     let stdin = std::io::stdin();

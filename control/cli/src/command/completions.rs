@@ -1,4 +1,4 @@
-//! `velo completions`: what a shell needs to complete `velo`.
+//! `velo completions`: generates shell completion scripts.
 
 use std::io::Write;
 
@@ -14,7 +14,6 @@ pub struct Completions {
 }
 
 impl Completions {
-    /// Runs it.
     pub fn run(self, _node: &Node) -> anyhow::Result<()> {
         let mut text = Vec::new();
         clap_complete::generate(self.shell, &mut crate::Cli::command(), "velo", &mut text);

@@ -18,7 +18,7 @@ use crate::get::elsewhere;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
-/// How often it is looked whether the driver is to end.
+/// Interval between checks for a termination signal.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Mount content in pods, as a driver of Kubernetes' Container Storage Interface
@@ -38,7 +38,6 @@ pub struct Csi {
 }
 
 impl Csi {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         velo_config::logging::start("velo-csi", &node.config.log).map_err(anyhow::Error::msg)?;
         let endpoint = std::path::absolute(&self.endpoint)?;
@@ -54,7 +53,8 @@ impl Csi {
         while !interrupt.is_set() {
             std::thread::sleep(LOOK_EVERY);
         }
-        // Kubelet learns from this that the driver has gone. Mounts have processes of their own, which may run on.
+        // Removing the sockets deregisters the driver. Mounts have their own processes, which may keep
+        // running.
         for socket in [&registration, &endpoint] {
             let _ = std::fs::remove_file(socket);
         }
@@ -62,11 +62,11 @@ impl Csi {
     }
 }
 
-/// Mounts by processes of `velo mount`, one for each volume.
+/// Serves each volume with its own `velo mount` process.
 struct Mounts {
     node: Node,
     urls: bool,
-    /// Processes that have not mounted yet, by their targets.
+    /// Processes that are still mounting, by target path.
     mounting: Mutex<BTreeMap<PathBuf, Pid>>,
 }
 
@@ -90,7 +90,7 @@ impl Mounts {
         said.transpose().map_err(internal)?;
         let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
         if answer["ok"] == true {
-            // It ends with the mount.
+            // Reap the child when the volume is unmounted.
             std::thread::spawn(move || child.wait());
             return Ok(());
         }

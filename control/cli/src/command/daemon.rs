@@ -1,4 +1,4 @@
-//! `velo daemon`: one of the two daemons, in this process.
+//! `velo daemon`: runs one of the two daemons in this process.
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal};
@@ -15,7 +15,7 @@ pub enum Daemon {
     Control(Parent),
 }
 
-/// Who started it.
+/// The supervising process.
 #[derive(Debug, clap::Args)]
 pub struct Parent {
     /// Exit when this process exits; it must be the parent
@@ -24,12 +24,12 @@ pub struct Parent {
 }
 
 impl Parent {
-    /// Has the kernel end this process when its parent ends, however that happens.
+    /// Makes the kernel send SIGTERM to this process when its parent exits.
     pub fn follow(&self) -> anyhow::Result<()> {
         let Some(parent) = self.with_parent else { return Ok(()) };
         rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
             .context("cannot follow the parent process")?;
-        // It may have ended before.
+        // The parent may have exited before the signal was set up.
         if rustix::process::getppid().map(Pid::as_raw_nonzero).map(i32::from) != Some(parent) {
             anyhow::bail!("the process that started this one has ended");
         }
@@ -38,7 +38,6 @@ impl Parent {
 }
 
 impl Daemon {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         match self {
             Self::Data(parent) => {

@@ -9,7 +9,6 @@ use crate::node::Node;
 pub struct Dashboard {}
 
 impl Dashboard {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         let (address, url) = (control.address(), control.page());

@@ -1,4 +1,4 @@
-//! `velo drain`: a node ends what it does for others before it is stopped.
+//! `velo drain`: lets a node finish its transfers before it is stopped.
 
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,9 @@ use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::output;
 
-/// Moments in a row without any traffic after which nobody is in the middle of something. They come every two seconds.
+/// Number of consecutive samples without traffic after which the node is idle. Samples are two seconds apart.
 const QUIET: u32 = 2;
-/// How long after the time is up an answer may still come.
+/// Extra time for the last event to arrive after `--timeout`.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Finish the transfers of this node before it is stopped
@@ -29,7 +29,6 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         let _: Request = control.post("/v1/drain", &Request { drained: !self.undo })?;

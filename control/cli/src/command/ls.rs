@@ -1,4 +1,4 @@
-//! `velo ls`: what is in this node's store, or what is in a directory.
+//! `velo ls`: lists the content of this node or the files of a tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ use crate::output::{self, Listed};
 use crate::progress::Progress;
 use crate::vm;
 
-/// How many blobs are asked for at once.
+/// Number of blobs per list request.
 const PAGE: u32 = 1000;
 
 /// List the content of this node, or the files of a directory
@@ -43,7 +43,6 @@ pub struct Ls {
 }
 
 impl Ls {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         match &self.what {
             Some(what) => object(node, what, self.path.as_deref().unwrap_or("")),
@@ -53,7 +52,7 @@ impl Ls {
     }
 }
 
-/// The keys of the answers stand in the order of the alphabet, as they always did.
+/// JSON output. The fields are sorted alphabetically, as in earlier releases.
 #[derive(Serialize)]
 struct Answer<T> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,24 +81,23 @@ struct Item {
     path: String,
 }
 
-/// A root that is here.
+/// A pinned, named or imported object on this node.
 #[derive(Serialize)]
 struct Root {
     id: String,
     bytes: Option<u64>,
     entries: u64,
     names: Vec<String>,
-    /// Names that meant it in an earlier version.
+    /// Names that referred to it in an earlier version.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     former_names: Vec<FormerName>,
     pinned: bool,
-    /// Whether all of it is here.
     complete: bool,
-    /// Whether it is here as a delta, from which `velo vm get` makes it.
+    /// Whether it is stored only as a delta.
     delta: bool,
-    /// Whether only programs need it, such as a delta or a part of a repository. The text leaves it out.
+    /// Whether only Velo itself uses it, such as a delta or a part of a repository. Text output omits it.
     internal: bool,
-    /// Where it was imported from.
+    /// The URL that it was imported from.
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
     /// The common path of its files outside the store.
@@ -143,7 +141,7 @@ impl Root {
     }
 }
 
-/// What control knows of the names and deltas on this node.
+/// The names and deltas that velo-control knows.
 #[derive(Default)]
 struct Known {
     names: BTreeMap<ObjectId, Vec<String>>,
@@ -151,9 +149,9 @@ struct Known {
     former: BTreeMap<ObjectId, Vec<FormerName>>,
     /// The newest update of each repository.
     repositories: Vec<BlobId>,
-    /// Content that has only names for programs, and deltas.
+    /// Deltas, and content that has only internal names.
     internal: BTreeSet<ObjectId>,
-    /// What is made from a delta, and that delta.
+    /// Deltas by the id of their target.
     made: BTreeMap<ObjectId, BlobId>,
 }
 
@@ -207,7 +205,7 @@ impl Known {
     }
 }
 
-/// What is known of blobs on this node, in order.
+/// Returns the local status of each blob, in order.
 pub fn stats(velod: &mut Client, blobs: &[BlobId]) -> anyhow::Result<Vec<Option<BlobStat>>> {
     let mut stats = Vec::with_capacity(blobs.len());
     for some in blobs.chunks(4096) {
@@ -226,7 +224,7 @@ pub fn kept(velod: &mut Client) -> anyhow::Result<Vec<ObjectId>> {
 
 fn roots(node: &Node) -> anyhow::Result<()> {
     let mut velod = node.velod()?;
-    // Without control there is still what is here.
+    // Local content can be listed without velo-control.
     let mut known = Known::ask(node).unwrap_or_else(|error| {
         node.output.warn(format!("{error:#}; the list has no names"));
         Known::default()
@@ -328,7 +326,7 @@ fn blobs(node: &Node) -> anyhow::Result<()> {
     })
 }
 
-/// All files of the store, with packs and partial ones.
+/// Lists all blobs of the store, including packs and partial blobs.
 pub fn every_blob(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobStat)>> {
     let mut all = Vec::new();
     loop {

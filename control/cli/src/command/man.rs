@@ -16,7 +16,6 @@ pub struct Man {
 }
 
 impl Man {
-    /// Runs it.
     pub fn run(self, _node: &Node) -> anyhow::Result<()> {
         std::fs::create_dir_all(&self.folder)
             .and_then(|()| clap_mangen::generate_to(crate::Cli::command(), &self.folder))

@@ -34,7 +34,7 @@ use crate::demo;
 use crate::doctor;
 use crate::node::Node;
 
-/// What `velo` can do.
+/// The subcommands of `velo`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     Up(up::Up),
@@ -77,7 +77,6 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         match self {
             Self::Up(command) => command.run(node),

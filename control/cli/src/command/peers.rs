@@ -12,7 +12,6 @@ use crate::output;
 pub struct Peers {}
 
 impl Peers {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let peers: Vec<PeerView> = node.control()?.get("/v1/peers", &[])?;
         node.output.answer(&json!({ "ok": true, "peers": peers }), || {
@@ -40,7 +39,7 @@ impl Peers {
     }
 }
 
-/// A line for a node from which nothing is read for now.
+/// Describes the quarantine of a peer, if any.
 fn quarantine(peer: &PeerView) -> Option<String> {
     let out = peer.quarantine.as_ref()?;
     let left = output::seconds(out.left_ms as f64 / 1000.0);

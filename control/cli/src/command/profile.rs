@@ -24,7 +24,6 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let interrupt = Interrupt::catch()?;
         let shown = self.into.display().to_string();
@@ -39,7 +38,7 @@ impl Profile {
             let sampling = scope.spawn(|| velod.profile(self.seconds, file.as_file().as_fd()));
             while !sampling.is_finished() {
                 if interrupt.is_set() {
-                    // velod stops when its caller is gone.
+                    // velod stops profiling when the connection closes.
                     let _ = line.shutdown(std::net::Shutdown::Both);
                 }
                 std::thread::sleep(Duration::from_millis(50));

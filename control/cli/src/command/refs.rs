@@ -49,14 +49,13 @@ pub fn at(name: &str) -> String {
 }
 
 impl Refs {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         match self {
             Self::Ls { prefix } => {
                 let begins = prefix.as_deref().unwrap_or_default();
                 let mut refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", begins)])?;
-                // Who asks for those of programs sees them.
+                // Internal names are listed only with an explicit prefix.
                 refs.retain(|view| prefix.is_some() || !is_internal(&view.name));
                 node.output.answer(&json!({ "ok": true, "refs": refs }), || list(&refs))
             }

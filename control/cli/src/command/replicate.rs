@@ -1,4 +1,4 @@
-//! `velo replicate`: how many copies of something there are to be, and where.
+//! `velo replicate`: manages replication policies.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -60,7 +60,6 @@ fn at(what: &str) -> String {
 }
 
 impl Replicate {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         match (self.action, self.what) {
@@ -112,7 +111,7 @@ impl Replicate {
     }
 }
 
-/// Why there cannot be as many copies as are asked for, where members are lacking.
+/// Returns a warning if the policy needs more nodes than are up.
 fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String> {
     let members = |zone: Option<&str>| {
         let up = peers.iter().filter(|peer| peer.state == "alive");
@@ -131,7 +130,8 @@ fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String>
     ))
 }
 
-/// The id that `what` means, if it has a policy; else that of the last version of this name that has one, with its number.
+/// Resolves `what` to an id that has a policy. If the current target of a name has none, returns the newest
+/// earlier target that does, with its version.
 fn with_policy(node: &Node, control: &Control, what: &str) -> anyhow::Result<(String, Option<u64>)> {
     let id = node.resolve(what)?.to_string();
     let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
@@ -141,7 +141,7 @@ fn with_policy(node: &Node, control: &Control, what: &str) -> anyhow::Result<(St
     }
     let history = match control.get::<RefView>(&refs::at(what), &[]) {
         Ok(view) => view.history,
-        // It is an id.
+        // The argument is an id, which has no history.
         Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::USAGE) => Vec::new(),
         Err(error) => return Err(error),
     };
@@ -153,9 +153,9 @@ fn with_policy(node: &Node, control: &Control, what: &str) -> anyhow::Result<(St
     }
 }
 
-/// Tells of earlier versions of a name that still have a policy, because their copies take space.
+/// Reports earlier versions of a name that still have a policy, because their copies take space.
 fn note_older_policies(node: &Node, control: &Control, what: &str) {
-    // `what` may be an id, and the command has already succeeded.
+    // Errors are ignored: the argument may be an id, and the command has already succeeded.
     let Ok(name) = control.get::<RefView>(&refs::at(what), &[]) else { return };
     let Ok(policies) = control.get::<Vec<ReplicationView>>("/v1/replication", &[]) else { return };
     for policy in policies.iter().filter(|policy| policy.id != name.id) {
@@ -169,7 +169,7 @@ fn note_older_policies(node: &Node, control: &Control, what: &str) {
     }
 }
 
-/// What people call each id: by the names that refer to it, else by a name that did.
+/// Maps ids to display names: a current name, or else a former name with its version.
 fn names(control: &Control) -> anyhow::Result<HashMap<String, String>> {
     let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
     let refs: Vec<RefView> = refs.into_iter().filter(|view| !is_internal(&view.name)).collect();

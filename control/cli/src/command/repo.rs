@@ -1,4 +1,4 @@
-//! `velo repo`: Git repositories that are the same on all nodes.
+//! `velo repo`: manages replicated Git repositories.
 
 pub mod blobs;
 mod hook;
@@ -98,10 +98,10 @@ pub enum Repo {
         #[arg(long)]
         force: bool,
     },
-    /// What git runs for `velo://NAME`, by way of `git-remote-velo`
+    /// Serve `velo://NAME` as Git's remote helper `git-remote-velo`
     #[command(hide = true)]
     RemoteHelper { remote: String, url: String },
-    /// What the hook `proc-receive` of a repository runs
+    /// Run the `proc-receive` hook of a repository
     #[command(hide = true)]
     Receive {
         repository: PathBuf,
@@ -109,7 +109,7 @@ pub enum Repo {
         #[arg(long)]
         hooks: PathBuf,
     },
-    /// What the hook `reference-transaction` of a repository runs
+    /// Run the `reference-transaction` hook of a repository
     #[command(hide = true)]
     Report {
         repository: PathBuf,
@@ -117,7 +117,7 @@ pub enum Repo {
         #[arg(long)]
         process: u32,
     },
-    /// What the hook runs that version 0.1.0 installed
+    /// Run the hook that version 0.1.0 installed
     #[command(hide = true)]
     Hook {
         name: RepositoryName,
@@ -132,7 +132,6 @@ fn at(name: &RepositoryName) -> String {
 }
 
 impl Repo {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         match self {
             // Hooks need a node only if there is a change to report.
@@ -171,7 +170,7 @@ impl Repo {
                 let kept = fs::canonicalize(&link).ok().filter(|_| link.is_symlink());
                 let view: RepositoryView = node.control()?.delete(&at(&name))?;
                 if let Some(path) = &kept {
-                    // The user may write there where the node may not.
+                    // The user may have write access to the repository that the daemon lacks.
                     let _ = remove_hook(&Git::new(path), node.data_dir(), &name);
                     let _ = fs::remove_file(&link);
                 }
@@ -185,7 +184,7 @@ impl Repo {
             Self::Verify { name } => {
                 let done: RepositoryDone =
                     node.control()?.post_long(&at(&name), &RepositoryAction::Verify {})?;
-                // The user may write there where the node may not.
+                // The user may have write access to the repository that the daemon lacks.
                 let _ = install_hook(&Git::new(repository(node, &name)), &hook_node(node)?, &name);
                 if !done.problems.is_empty() {
                     return Err(Failure::integrity(format!(
@@ -223,10 +222,11 @@ impl Repo {
     }
 }
 
-/// What hooks need to know of this node.
+/// Returns the executable and data directory that hooks use to call this node.
 fn hook_node(node: &Node) -> anyhow::Result<HookNode> {
     let file = std::env::current_exe().context("cannot find the velo executable")?;
-    // Under the name by which it was started it is found after an update as well: that may be a link to the present version.
+    // Prefer the path in `argv[0]`: it may be a link to the current version, which stays valid after an
+    // upgrade.
     let said = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).filter(|_| said.components().count() == 1);
@@ -236,7 +236,7 @@ fn hook_node(node: &Node) -> anyhow::Result<HookNode> {
     Ok(HookNode { program: same.unwrap_or(file), data_dir: std::path::absolute(node.data_dir())? })
 }
 
-/// Where a repository lies in the node's folder.
+/// Returns the path of a repository in the data directory.
 fn repository(node: &Node, name: &RepositoryName) -> PathBuf {
     node.paths().repositories_dir().join(format!("{name}.git"))
 }
@@ -278,12 +278,12 @@ fn add(
     }
     let path = fs::canonicalize(&link)?;
     let git = Git::new(&path);
-    // What is no repository, or cannot be watched, is not left half added.
+    // Roll back if the path is not a repository or the hooks cannot be installed.
     let undo = || _ = if mirrored { fs::remove_dir_all(&link) } else { fs::remove_file(&link) };
     let added: anyhow::Result<RepositoryView> = control.put_long(&at(name), put);
     let view = added.inspect_err(|_| undo())?;
     if let Err(error) = install_hook(&git, &hook_node(node)?, name) {
-        // This call began the log: nobody else's ends.
+        // This call created the replication log, so it is safe to delete.
         let _ = control.delete::<RepositoryView>(&at(name));
         undo();
         return Err(error.into());
@@ -338,9 +338,9 @@ fn cat(
     Err(Failure::not_found(format!("there is no object {oid}: {of}")))
 }
 
-/// Makes a mirror of a repository that is elsewhere.
+/// Clones a remote repository with `git clone --mirror`.
 fn mirror(node: &Node, url: &str, to: &Path) -> anyhow::Result<()> {
-    // As a replica: not for everybody on this host.
+    // Like replicas, the mirror is not world-readable.
     fs::DirBuilder::new()
         .mode(0o750)
         .create(to)
@@ -364,7 +364,7 @@ fn mirror(node: &Node, url: &str, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Who has a push when it is done.
+/// Returns the phrase that completes "A push succeeds when … it".
 fn who(level: Acknowledgement) -> &'static str {
     match level {
         Acknowledgement::Local => "the primary has",

@@ -1,4 +1,4 @@
-//! `velo stat`: what is known of an id or a name.
+//! `velo stat`: shows the size, local state and holders of an object.
 
 use serde_json::json;
 use velo_api::{Holder, Holders};
@@ -25,14 +25,12 @@ struct Known {
     pinned: bool,
     tree: Option<Tree<Vec<u8>>>,
     locations: Vec<Location>,
-    /// None where control does not run.
+    /// `None` if velo-control is not running.
     elsewhere: Option<Vec<Holders>>,
-    /// This node.
     own: Option<String>,
 }
 
 impl Stat {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let known = Known::find(node, &self.what)?;
         let origin = known.elsewhere.iter().flatten().find_map(|found| found.origin);
@@ -93,7 +91,7 @@ impl Known {
             }
             tree = Some(table);
         }
-        // Without control there is still what is here.
+        // The local state is available without velo-control.
         let ask = |control: crate::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
         let elsewhere = node.control().and_then(ask);
         if let Err(error) = &elsewhere {

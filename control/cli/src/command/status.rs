@@ -1,4 +1,4 @@
-//! `velo status`: how this node does.
+//! `velo status`: shows the state of this node.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,7 +20,7 @@ pub struct Status {
     counters: bool,
 }
 
-/// What people call nodes and contents.
+/// Display names by node id and by content id.
 struct Names {
     nodes: HashMap<String, String>,
     contents: HashMap<String, String>,
@@ -29,7 +29,7 @@ struct Names {
 }
 
 impl Names {
-    /// Where control does not say them, ids do.
+    /// Requests the names from velo-control. If that fails, ids are displayed instead.
     fn ask(control: &Control) -> Self {
         let peers: Vec<PeerView> = control.get("/v1/peers", &[]).unwrap_or_default();
         let mut refs: Option<Vec<RefView>> = control.get("/v1/refs", &[]).ok();
@@ -53,11 +53,10 @@ impl Names {
 }
 
 impl Status {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let asked = node.control().and_then(|control| Ok((control.get("/v1/status", &[])?, control)));
         let (status, control): (StatusView, _) = asked.map_err(|error| {
-            // velo-control leaves the reason there when it ends by itself.
+            // velo-control writes this file when it exits with an error.
             let reason = std::fs::read_to_string(node.paths().run_dir().join("control.error"));
             let error = match reason.as_deref().map(str::trim) {
                 Ok(reason) if !reason.is_empty() => error.context(format!("velo-control stopped: {reason}")),
@@ -70,7 +69,6 @@ impl Status {
                 Err(_) => error,
             }
         })?;
-        // A velod that is down has no jobs to tell of.
         let jobs: Vec<JobView> =
             if status.velod_connected { control.get("/v1/jobs", &[])? } else { Vec::new() };
         let mut answer = json!({ "ok": status.velod_connected, "status": status, "jobs": jobs });

@@ -13,7 +13,7 @@ use crate::node::Node;
 use crate::service;
 use crate::supervise::{self, Ready};
 
-/// How many nodes may join with the command that `velo up --init` prints, and for how long.
+/// Limits of the join token that `velo up --init` prints.
 const INVITED: TokenRequest = TokenRequest { expires_s: 3600, uses: 10 };
 
 /// Run this node until Ctrl-C
@@ -39,7 +39,6 @@ pub struct Up {
 }
 
 impl Up {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         node.paths().check_format()?;
         self.parent.follow()?;
@@ -68,7 +67,7 @@ impl Up {
         supervise::run(node, &interrupt, |ready| announce(node, ready, invites, ""))
     }
 
-    /// Has the node belong to a cluster. Whether to say how others join it.
+    /// Creates or joins a cluster if necessary. Returns whether to print the join command.
     fn enter(
         &self,
         node: &Node,
@@ -79,7 +78,7 @@ impl Up {
             if self.init || self.join.is_some() {
                 node.output.note("this node already belongs to a cluster: --init and --join change nothing");
             }
-            // An earlier start may have failed before it said so.
+            // An earlier `--init` may have failed before it printed the command.
             return Ok(self.init && node.paths().authority_key().exists());
         }
         if let Some(address) = &self.join {
@@ -94,7 +93,7 @@ impl Up {
     }
 }
 
-/// Asks whether to create a cluster, if somebody can answer.
+/// Asks an interactive user whether to create a cluster.
 fn offer(node: &Node) -> anyhow::Result<bool> {
     let stdin = std::io::stdin();
     if node.output.json || node.output.quiet || !node.output.terminal || !stdin.is_terminal() {
@@ -108,7 +107,7 @@ fn offer(node: &Node) -> anyhow::Result<bool> {
     Ok(["y", "yes"].contains(&line.trim().to_ascii_lowercase().as_str()))
 }
 
-/// Says where the node listens. If `invites`, also how others join: by `velo up` with these `options`.
+/// Prints the node's addresses and, if `invites` is set, a `velo up --join` command with `options`.
 fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow::Result<()> {
     let Ready { velod, control } = ready;
     let mut answer = json!({
@@ -148,7 +147,7 @@ fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow:
     node.output.answer(&answer, || text)
 }
 
-/// An address of this node, and a token for those who join there.
+/// Creates a join token. Returns an address of this node and the token.
 fn invite(node: &Node) -> anyhow::Result<(String, String)> {
     let reply: TokenReply = node.control()?.post("/v1/cluster/token", &INVITED)?;
     let address = reply.addresses.into_iter().next().unwrap_or_else(|| "HOST:PORT".to_owned());

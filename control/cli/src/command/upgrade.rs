@@ -10,9 +10,8 @@ use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
 
-/// The most names in one message.
 const NAMED: usize = 5;
-/// All releases, the oldest first. Nodes work in one cluster if no release lies between their versions.
+/// All releases, oldest first. Only equal or adjacent releases work in one cluster.
 const RELEASES: [Release; 2] = [Release(0, 1), Release(0, 14)];
 
 /// Check whether this node can be upgraded now, and list the steps to take first
@@ -40,7 +39,7 @@ impl Release {
         Some(Self(numbers.next()??, numbers.next()??))
     }
 
-    /// The next release that a node of this version must run on its way to `target`.
+    /// Returns the next intermediate release that an upgrade to `target` requires, if any.
     fn step_towards(self, target: Self) -> Option<Self> {
         RELEASES.into_iter().find(|&release| self < release && release < target)
     }
@@ -53,7 +52,6 @@ impl fmt::Display for Release {
 }
 
 impl Upgrade {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         if !self.check {
             return Err(Failure::usage(
@@ -61,7 +59,7 @@ impl Upgrade {
             ));
         }
         let mut findings = vec![
-            // A key that this release does not know was an error before.
+            // An unknown key would already have failed when the configuration was loaded.
             Finding::good("configuration", "this release accepts it"),
             match node.paths().check_format() {
                 Ok(()) => Finding::good("data directory", "this release can read it"),
@@ -138,7 +136,7 @@ fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     if names.len() > NAMED { format!("{listed} and {} more", names.len() - NAMED) } else { listed }
 }
 
-/// Compares the releases of the members with this one: what was found, and the remedy.
+/// Compares the members' releases with this one. Returns a verdict, message and remedy for each problem.
 fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
     let there = peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
     let there: Vec<(&PeerView, Release)> =

@@ -15,7 +15,7 @@ use crate::output;
 use crate::progress::Progress;
 use crate::{get, job, locations};
 
-/// How soon an interrupt is noticed.
+/// Interval between checks for an interrupt.
 const TICK: Duration = Duration::from_millis(50);
 
 /// Check all content on this node against its hashes, and quarantine damaged files
@@ -25,7 +25,6 @@ const TICK: Duration = Duration::from_millis(50);
 pub struct Verify {}
 
 impl Verify {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let begun = Instant::now();
         let interrupt = Interrupt::catch()?;
@@ -91,8 +90,8 @@ fn incomplete_pins(node: &Node) -> anyhow::Result<Vec<Incomplete>> {
     Ok(incomplete)
 }
 
-/// Waits for velod's answers on another thread: one comes after each file at most, and an interrupt does not wait for it. velod stops when
-/// the connection ends, which is with this program.
+/// Runs the verification on another thread, because velod reports progress only between files and an
+/// interrupt must not wait for that. velod stops when this process exits and the connection closes.
 fn verify(
     node: &Node,
     interrupt: &Interrupt,

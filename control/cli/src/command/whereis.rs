@@ -1,4 +1,4 @@
-//! `velo where`: what each tier says of an id.
+//! `velo where`: looks up an id in each tier.
 
 use velo_api::{TierView, TiersView};
 
@@ -17,7 +17,6 @@ pub struct Where {
 }
 
 impl Where {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let found: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.what)])?;
         let somewhere = found.tiers.iter().any(|tier| ["has", "part"].contains(&tier.state.as_str()));

@@ -1,4 +1,4 @@
-//! Holds a directory against its source: names, kinds, permissions to run, targets of links, and every byte.
+//! Compares a directory with its source: names, file types, execute permissions, link targets and content.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,19 +11,18 @@ use anyhow::Context;
 
 use crate::interrupt::Interrupt;
 
-/// The most differences that are named.
 const NAMED: usize = 20;
 
-/// What was found.
+/// Result of a comparison.
 #[derive(Debug, Default)]
 pub struct Comparison {
     /// Regular files compared.
     pub files: u64,
     /// Their bytes.
     pub bytes: u64,
-    /// How many entries differ.
+    /// Number of entries that differ.
     pub mismatches: u64,
-    /// The first of them, in words.
+    /// Descriptions of the first differences.
     pub named: Vec<String>,
 }
 

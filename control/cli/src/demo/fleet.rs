@@ -1,4 +1,4 @@
-//! The demo's nodes: each is a `velo up` of its own on loopback, in a directory of its own.
+//! The demo's nodes. Each is a `velo up` process on loopback with its own directory.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -14,7 +14,6 @@ use serde_json::Value;
 
 use crate::interrupt::Interrupt;
 
-/// How long a node may take until it is ready, and to stop.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -25,14 +24,13 @@ pub struct Fleet {
     pub nodes: Vec<DemoNode>,
 }
 
-/// One of them.
+/// A node of the demo.
 #[derive(Debug)]
 pub struct DemoNode {
-    /// What it is called.
     pub name: String,
-    /// Its id.
+    /// Node id.
     pub node: String,
-    /// Where it listens for other nodes.
+    /// Address of its velod.
     pub listen: String,
     dir: PathBuf,
     up: Option<Child>,
@@ -86,7 +84,7 @@ impl Fleet {
 
 impl Drop for Fleet {
     fn drop(&mut self) {
-        // All are told before the first is waited for.
+        // Signal all nodes first, so that they stop in parallel.
         self.nodes.iter().for_each(DemoNode::tell_to_stop);
         self.nodes.clear();
     }
@@ -105,7 +103,7 @@ impl DemoNode {
         Ok(Self { name, node: String::new(), listen: String::new(), dir, up: None })
     }
 
-    /// A `velo` for this node. The environment's settings for the user's own node are not for this one.
+    /// Builds a `velo` command for this node, without the user's `VELO_*` variables.
     pub fn command<A: AsRef<OsStr>>(
         &self,
         arguments: impl IntoIterator<Item = A>,
@@ -120,7 +118,7 @@ impl DemoNode {
         Ok(command)
     }
 
-    /// Runs a command to its end; what it answered.
+    /// Runs a command and returns its JSON output.
     pub fn json<A: AsRef<OsStr>>(
         &self,
         arguments: impl IntoIterator<Item = A>,
@@ -129,12 +127,12 @@ impl DemoNode {
         Ok(run_at_once(vec![(self, self.command(arguments)?)], interrupt)?.remove(0))
     }
 
-    /// Starts `velo up`; its first line comes through the channel.
+    /// Starts `velo up`. The channel delivers its first line of output.
     fn spawn(&mut self, arguments: &[&str]) -> anyhow::Result<Receiver<String>> {
         let log = File::create(self.dir.join("log"))?;
         let own = std::process::id().to_string();
         let mut command = self.command(["up", "--with-parent", &own])?;
-        // A process group of its own: Ctrl-C comes to the demo alone, which then stops its nodes in order.
+        // With a separate process group, Ctrl-C reaches only the demo, which then stops its nodes cleanly.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let mut child = command
             .args(arguments)
@@ -153,7 +151,7 @@ impl DemoNode {
         Ok(receive)
     }
 
-    /// Waits until it is up.
+    /// Waits until the node is ready.
     fn wait(&mut self, ready: &Receiver<String>, interrupt: &Interrupt) -> anyhow::Result<()> {
         let begun = Instant::now();
         let line = loop {
@@ -181,12 +179,11 @@ impl DemoNode {
         Ok(all.map(|(_, value)| value).sum())
     }
 
-    /// Where this node gets things to.
+    /// Returns the destination of this node's `velo get`.
     pub fn destination(&self) -> PathBuf {
         self.dir.join("received")
     }
 
-    /// The end of its log.
     pub fn log_tail(&self) -> String {
         let log = std::fs::read(self.dir.join("log")).unwrap_or_default();
         let tail = String::from_utf8_lossy(&log[log.len().saturating_sub(4000)..]).into_owned();
@@ -200,7 +197,7 @@ impl DemoNode {
     }
 }
 
-/// Runs commands of nodes at the same time; what they answered, in order.
+/// Runs commands concurrently and returns their JSON outputs in order.
 pub fn run_at_once(commands: Vec<(&DemoNode, Command)>, interrupt: &Interrupt) -> anyhow::Result<Vec<Value>> {
     let mut running: Vec<(&DemoNode, Option<Child>)> = Vec::with_capacity(commands.len());
     let result = (|| {
@@ -215,7 +212,7 @@ pub fn run_at_once(commands: Vec<(&DemoNode, Command)>, interrupt: &Interrupt) -
                 let Some(child) = slot else { continue };
                 let Some(status) = child.try_wait()? else { continue };
                 let (mut out, mut err) = (String::new(), String::new());
-                // Both are short enough for a pipe: an answer of one line, and errors.
+                // Both outputs fit into the pipe buffer, so reading them after the exit cannot deadlock.
                 if let (Some(stdout), Some(stderr)) = (&mut child.stdout, &mut child.stderr) {
                     stdout.read_to_string(&mut out)?;
                     stderr.read_to_string(&mut err)?;
@@ -231,7 +228,7 @@ pub fn run_at_once(commands: Vec<(&DemoNode, Command)>, interrupt: &Interrupt) -
         }
         Ok(answers)
     })();
-    // After an error or an interrupt the others are not left alone.
+    // Stop the remaining commands after an error or an interrupt.
     for mut child in running.into_iter().filter_map(|(_, child)| child) {
         if let Some(pid) = Pid::from_raw(child.id() as i32) {
             let _ = kill_process(pid, Signal::TERM);

@@ -1,4 +1,4 @@
-//! What this machine can do without Velo, measured in the same run: `cp`, the disk, and how busy the processors were.
+//! Baselines for the demo's result: the speed of `cp` and of the disk, and CPU utilisation.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -10,12 +10,10 @@ use anyhow::{Context, bail};
 
 use crate::interrupt::Interrupt;
 
-/// What is written to measure the disk.
 const WRITTEN_BYTES: u64 = 256 << 20;
-/// The longest time for that.
 const WRITING: Duration = Duration::from_secs(5);
 
-/// Copies `source` to all these places at once with `cp`; how long it took.
+/// Copies `source` to all destinations concurrently with `cp`, and returns the elapsed time.
 pub fn cp(source: &Path, to: &[PathBuf], interrupt: &Interrupt) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     let mut running: Vec<Child> = Vec::with_capacity(to.len());
@@ -45,7 +43,7 @@ pub fn cp(source: &Path, to: &[PathBuf], interrupt: &Interrupt) -> anyhow::Resul
     result
 }
 
-/// Bytes per second that the disk below `dir` takes from one writer, until they are durable.
+/// Measures the sequential write rate in `dir`, including the final flush.
 pub fn disk_bytes_per_s(dir: &Path, interrupt: &Interrupt) -> anyhow::Result<f64> {
     let mut noise = vec![0; 4 << 20];
     blake3::Hasher::new().update(b"velo demo").finalize_xof().fill(&mut noise);
@@ -60,7 +58,7 @@ pub fn disk_bytes_per_s(dir: &Path, interrupt: &Interrupt) -> anyhow::Result<f64
     Ok(written as f64 / begun.elapsed().as_secs_f64())
 }
 
-/// What all processors have done since the machine started, in ticks of the kernel.
+/// Cumulative time of all CPUs since boot, in clock ticks.
 #[derive(Debug, Clone, Copy)]
 pub struct Processors {
     idle: u64,
@@ -68,7 +66,7 @@ pub struct Processors {
 }
 
 impl Processors {
-    /// Until now. None where the kernel does not say it.
+    /// Reads `/proc/stat`, if it is available.
     pub fn now() -> Option<Self> {
         Self::read(&std::fs::read_to_string("/proc/stat").ok()?)
     }
@@ -81,7 +79,7 @@ impl Processors {
         Some(Self { idle, all: ticks.iter().take(8).sum() })
     }
 
-    /// Which share of their time they have worked since then, from 0 to 1.
+    /// Returns the CPU utilisation since `before`, from 0 to 1.
     pub fn busy_since(self, before: Self) -> Option<f64> {
         let all = self.all.checked_sub(before.all).filter(|all| *all > 0)?;
         let idle = self.idle.checked_sub(before.idle)?;

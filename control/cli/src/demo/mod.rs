@@ -1,4 +1,4 @@
-//! `velo demo`: real nodes on this machine, a real directory moved to all of them at once, every byte compared.
+//! `velo demo`: starts nodes on this machine, copies a directory to all of them, and compares every byte.
 
 mod compare;
 mod fleet;
@@ -40,7 +40,7 @@ pub struct Demo {
     keep: bool,
 }
 
-/// How one node did.
+/// Result of one receiving node.
 struct Receiver {
     name: String,
     seconds: f64,
@@ -49,22 +49,21 @@ struct Receiver {
     comparison: Comparison,
 }
 
-/// How all did.
+/// Result of the demo.
 struct Report {
     size: Size,
     put_seconds: f64,
     seconds: f64,
     source_sent_bytes: u64,
     receivers: Vec<Receiver>,
-    /// Which share of their time the processors worked meanwhile.
+    /// CPU utilisation during the transfer, from 0 to 1.
     busy: Option<f64>,
-    /// How long `cp` takes for as many copies.
+    /// Time that `cp` takes for the same number of copies.
     cp_seconds: Option<f64>,
     disk_bytes_per_s: f64,
 }
 
 impl Demo {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let output = &node.output;
         let interrupt = Interrupt::catch()?;
@@ -76,13 +75,13 @@ impl Demo {
         }
         let result = self.in_scratch(scratch.path(), output, &interrupt);
         if !self.keep {
-            // What fails here would fail silently when the value goes.
+            // Close explicitly, because `Drop` would hide errors.
             let path = scratch.path().to_owned();
             if let Err(error) = scratch.close() {
                 output.warn(format!("cannot remove {}: {error}", path.display()));
             }
         }
-        // Ctrl-C came to the commands of the demo as well, and ended them with errors of their own.
+        // Ctrl-C also makes the child commands fail. Report the interrupt instead of their errors.
         interrupt.check()?;
         let (what, report) = result?;
         let failed = match report.mismatches() {
@@ -144,13 +143,13 @@ impl Demo {
         }
         output.note("measuring cp and the disk for comparison");
         let copies: Vec<PathBuf> = fleet.nodes[1..].iter().map(|node| node.destination()).collect();
-        // The nodes would work at the same time; and the room of their copies is needed, unless they are to stay.
+        // Running nodes would disturb the measurement, and `cp` needs the disk space of their copies.
         drop(fleet);
         let to: Vec<PathBuf> = copies.iter().map(|copy| copy.with_extension("cp")).collect();
         if !self.keep {
             copies.iter().for_each(|copy| remove(copy));
         }
-        // The demo has shown what it is for, also where there is nothing to compare it with.
+        // The comparison is optional, so a failure is only a warning.
         let cp_seconds = cp(&source.path, &to, interrupt).map(|took| took.as_secs_f64());
         let cp_seconds = cp_seconds.inspect_err(|error| output.warn(format!("{error:#}"))).ok();
         to.iter().for_each(|copy| remove(copy));
@@ -170,12 +169,12 @@ impl Demo {
     }
 }
 
-/// Removes a file, or a directory with all that is in it. What cannot go now goes with the temporary directory.
+/// Removes a file or directory. Errors are ignored, because the temporary directory is removed later.
 fn remove(path: &Path) {
     let _ = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
 }
 
-/// The store of every node and the copy of every receiver must fit; those of `cp` as well, where the others stay.
+/// Checks that there is space for all stores and destinations and, with `keep`, for the copies of `cp`.
 fn check_space(scratch: &Path, bytes: u64, nodes: usize, keep: bool) -> anyhow::Result<()> {
     let stat = rustix::fs::statvfs(scratch)?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
@@ -203,12 +202,12 @@ impl Report {
         self.size.bytes as f64 * self.receivers.len() as f64
     }
 
-    /// Content bytes a second of all receivers together.
+    /// Returns the total throughput of all receivers.
     fn gb_per_s(&self) -> f64 {
         self.all_bytes() / self.seconds / 1e9
     }
 
-    /// How many times the source's bytes left the first node.
+    /// Returns the bytes that the first node sent, as a multiple of the content size.
     fn source_egress_ratio(&self) -> f64 {
         self.source_sent_bytes as f64 / self.size.bytes.max(1) as f64
     }
@@ -289,7 +288,7 @@ impl Report {
         text
     }
 
-    /// The result next to what the machine can do without Velo.
+    /// Formats the comparison with `cp` and the disk.
     fn beside_others(&self) -> String {
         let total =
             |seconds: f64| format!("{}/s", output::bytes((self.all_bytes() / seconds.max(1e-9)) as u64));

@@ -1,4 +1,4 @@
-//! The directory that the demo moves: the user's, the Rust toolchain's libraries, or one made up.
+//! The directory that the demo copies: the user's, the Rust toolchain's libraries, or generated files.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -11,23 +11,20 @@ use anyhow::Context;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
 
-/// The most of the toolchain that is moved.
 const TOOLCHAIN_BYTES: u64 = 2_000_000_000;
-/// Large files of a made-up tree.
+/// Sizes of the generated large files.
 const MADE_LARGE: [u64; 4] = [1 << 20, (1 << 20) + 1, 48 << 20, 200 << 20];
-/// Small files of a made-up tree.
+/// Number of generated small files.
 const MADE_SMALL: u64 = 2000;
 
-/// A directory to move.
+/// The directory to copy.
 #[derive(Debug)]
 pub struct Source {
-    /// Where it is.
     pub path: PathBuf,
-    /// What it is, for the user.
     pub what: String,
 }
 
-/// What a directory holds.
+/// Total size of a directory.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Size {
     /// Regular files.
@@ -37,7 +34,7 @@ pub struct Size {
 }
 
 impl Source {
-    /// The user's directory, or the toolchain's libraries, or one that is made in `scratch`.
+    /// Selects the given directory or the toolchain's libraries, or else generates files in `scratch`.
     pub fn choose(
         given: Option<&Path>,
         scratch: &Path,

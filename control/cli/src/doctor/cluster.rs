@@ -1,4 +1,4 @@
-//! What lies between the nodes: the daemons, the certificate, the way to each member.
+//! Cluster checks: the daemons, the certificate, and the network path to each member.
 
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -10,15 +10,12 @@ use super::{Finding, Verdict};
 use crate::node::Node;
 use crate::output;
 
-/// How long a member may take to accept a connection.
 const DIAL: Duration = Duration::from_secs(2);
-/// Members that are dialled at once.
 const AT_ONCE: usize = 64;
-/// What certificates and leases bear.
+/// Clock skew that certificates and leases tolerate.
 const SKEW_MS: u64 = 5_000;
-/// Those that are named, where several are meant.
 const NAMED: usize = 5;
-/// Below Ethernet's usual size something is wrong on the way; above it packets cost less.
+/// A smaller path MTU indicates a tunnel or a misconfigured route.
 const MTU_USUAL: u32 = 1_500;
 
 pub(super) fn look(node: &Node) -> Vec<Finding> {
@@ -42,7 +39,7 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
         "certificate",
         format!("valid until {} UTC", output::date(status.certificate_expires_ms)),
     ));
-    // Each of them says what to do.
+    // These messages already include their remedy.
     findings.extend(status.problems.iter().map(|problem| Finding {
         verdict: match problem.severity {
             Severity::Error => Verdict::Error,
@@ -77,7 +74,7 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
     findings
 }
 
-/// What the comparison of UDP and TCP has found.
+/// Reports the result of velod's comparison of UDP and TCP.
 fn calibration(node: &Node) -> Option<Finding> {
     let gauges = node.velod().ok()?.status().ok()?.gauges;
     let gauge = |name: &str| gauges.iter().find(|(found, _)| found == name).map(|(_, value)| *value);
@@ -88,7 +85,7 @@ fn calibration(node: &Node) -> Option<Finding> {
     Some(Finding::good("measured", found))
 }
 
-/// The cache and the origin, asked for something that they do not have.
+/// Probes the cache and the origin by looking up an id that they do not have.
 fn services(node: &Node) -> Vec<Finding> {
     let asked = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"velo doctor") }.to_string();
     let tiers = node.control().and_then(|control| control.get("/v1/tiers", &[("what", asked.as_str())]));
@@ -146,7 +143,7 @@ fn reach(others: &[&PeerView]) -> Finding {
     Finding::new(Verdict::Warning, "members", found, mend)
 }
 
-/// What the kernel knows of the largest packet that passes to each member.
+/// Checks the kernel's path MTU to each member.
 fn mtu(others: &[&PeerView]) -> Option<Finding> {
     let known = others.iter().filter_map(|peer| {
         let address = addresses(peer).find(SocketAddr::is_ipv4)?;
@@ -168,7 +165,7 @@ fn mtu(others: &[&PeerView]) -> Option<Finding> {
     Some(Finding::new(Verdict::Hint, "packet size", found, mend))
 }
 
-/// How far the members' clocks are from this one.
+/// Checks the clock skew between this node and the other members.
 fn clocks(node: &Node) -> Option<Finding> {
     let clocks: ClocksView = node.control().and_then(|control| control.get("/v1/clocks", &[])).ok()?;
     let off: Vec<_> = clocks.clocks.iter().filter(|clock| clock.ahead_ms.unsigned_abs() > SKEW_MS).collect();

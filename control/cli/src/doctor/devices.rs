@@ -1,4 +1,4 @@
-//! The network devices that the configuration gives to DPDK and AF_XDP, and what the kernel can do.
+//! Checks the network devices configured for DPDK and AF_XDP, and the kernel features that velod uses.
 
 use std::net::IpAddr;
 
@@ -22,7 +22,7 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
     findings
 }
 
-/// Who receives the traffic of the device once velod has started.
+/// Reports how DPDK and the host will share the device's traffic.
 fn dpdk(settings: &velo_config::Dpdk) -> Finding {
     const WHAT: &str = "dpdk";
     let device: Device = match settings.device.parse() {
@@ -38,7 +38,7 @@ fn dpdk(settings: &velo_config::Dpdk) -> Finding {
         }
         Err(error) if error.is_busy() => Finding::good(WHAT, format!("{device} is in use")),
         Err(error) => {
-            // The error ends with what to do.
+            // The error message ends with a remedy.
             let text = error.to_string();
             let (found, mend) = text.split_once("; ").unwrap_or((&text, "see `ip link` and `lspci -D`"));
             Finding::new(Verdict::Error, WHAT, found, mend)
@@ -46,7 +46,8 @@ fn dpdk(settings: &velo_config::Dpdk) -> Finding {
     }
 }
 
-/// The host keeps its traffic, and answers for its own addresses only.
+/// Checks a device shared with the host. DPDK must use one of the host's addresses, because the host responds
+/// only for those.
 fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
     let HostInterface { name, addresses, uses, .. } = interface;
     let port = settings.port;
@@ -57,7 +58,7 @@ fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
     }
     let list = addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
     let (found, mend) = if addresses.is_empty() {
-        // Those of a VLAN above it, for example, whose frames have tags.
+        // For example, the addresses belong to a VLAN on top of the interface, whose frames are tagged.
         let found =
             format!("the host uses {name} ({}), which has no address that DPDK could use", uses.join(", "));
         (found, "give it an address, or use the fabric `udp`")

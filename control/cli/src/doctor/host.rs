@@ -1,4 +1,4 @@
-//! What this host gives to the data plane: memory, cores, buffers of the kernel, the disk.
+//! Checks the host's resources: memory, cores, socket buffers and disks.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::output;
 use crate::running::Settings;
 
-/// What a UDP socket should be able to buffer. velod asks for this size, and logs a warning if it gets less.
+/// UDP buffer size that velod requests. It logs a warning if it gets less.
 const SOCKET_BYTES: u64 = 16 << 20;
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
@@ -30,7 +30,7 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
     findings
 }
 
-/// In every measurement, a rate limit looks like a slow network.
+/// Reports configured rate limits, which are easily mistaken for a slow network.
 fn rate_limits(limits: &velo_config::Limits) -> Option<Finding> {
     let all = [
         ("upload", limits.upload),
@@ -68,7 +68,8 @@ fn huge_pages(node: &Node) -> Finding {
     }
 }
 
-/// A limit of velod, if it runs and may be looked at, else of this process: the soft one, none for unlimited.
+/// Returns a soft resource limit of velod, or of this process if velod's is unavailable. `Some(None)` means
+/// unlimited.
 fn limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
     let of = |who: String| fs::read_to_string(format!("/proc/{who}/limits")).ok();
     let text = velod.and_then(|pid| of(pid.to_string())).or_else(|| of("self".to_owned()))?;
@@ -176,7 +177,8 @@ fn cores(node: &Node) -> Vec<Finding> {
     findings
 }
 
-/// A directory of `store.dirs`. It may be full of cache. A running node reports a failure itself.
+/// Checks a directory of `store.dirs`. A full disk is not a problem, because it may hold evictable content. A
+/// running node reports disk failures itself.
 fn content_disk(dir: &Path) -> Finding {
     match rustix::fs::statvfs(dir) {
         Ok(stat) => {
@@ -218,7 +220,7 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
                 _ if free < all / 20 => Finding::new(Verdict::Warning, "disk", found, mend),
                 _ => Finding::good("disk", found),
             });
-            // Some file systems make them as they are needed, and say 0.
+            // File systems that allocate inodes dynamically report 0.
             if stat.f_files > 0 && stat.f_favail < 10_000 {
                 let found = format!("only {} more files can be created", stat.f_favail);
                 findings.push(Finding::new(
@@ -284,7 +286,7 @@ fn reflinks(folder: &Path) -> std::io::Result<bool> {
     Ok(rustix::fs::ioctl_ficlone(clone.as_file(), &made).is_ok())
 }
 
-/// The rate of the network card that leads to an address, as far as the kernel knows one.
+/// Returns the link speed of the interface that routes to `address`, if the kernel knows it.
 pub(super) fn line_rate_gbit(address: SocketAddr) -> Option<f64> {
     let socket = std::net::UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
     socket.connect(address).ok()?;
@@ -294,7 +296,7 @@ pub(super) fn line_rate_gbit(address: SocketAddr) -> Option<f64> {
     Some(mbit as f64 / 1000.0)
 }
 
-/// The interface whose network an address of this host is in, from the kernel's routes.
+/// Finds the interface of a local address by longest-prefix match in the routing table.
 fn interface_of(own: IpAddr) -> Option<String> {
     let IpAddr::V4(own) = own else { return None };
     let routes = fs::read_to_string("/proc/net/route").ok()?;

@@ -1,4 +1,4 @@
-//! `velo doctor`: looks for what usually goes wrong, and says how to fix it.
+//! `velo doctor`: checks for common problems and suggests fixes.
 
 mod cluster;
 mod devices;
@@ -23,40 +23,37 @@ pub struct Doctor {
     peer: Option<String>,
 }
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// All is well.
+    /// No problem.
     Good,
-    /// It could be faster.
+    /// Performance could be better.
     Hint,
-    /// It works, but not for long or not as it should.
+    /// The node is degraded or will fail soon.
     Warning,
-    /// It does not work.
+    /// A function of the node does not work.
     Error,
 }
 
-/// What one look has found.
+/// Result of one check.
 #[derive(Debug, Serialize)]
 pub struct Finding {
     verdict: Verdict,
-    /// What was looked at.
     what: String,
-    /// How it is.
     found: String,
-    /// What to do about it.
     #[serde(skip_serializing_if = "Option::is_none")]
     mend: Option<String>,
 }
 
 impl Finding {
-    /// All is well.
+    /// Creates the finding of a passed check.
     pub fn good(what: &str, found: impl Into<String>) -> Self {
         Self { verdict: Verdict::Good, what: what.to_owned(), found: found.into(), mend: None }
     }
 
-    /// Something to change, and how.
+    /// Creates a finding with a remedy.
     pub fn new(verdict: Verdict, what: &str, found: impl Into<String>, mend: impl Into<String>) -> Self {
         Self { verdict, what: what.to_owned(), found: found.into(), mend: Some(mend.into()) }
     }
@@ -74,7 +71,6 @@ impl Finding {
 }
 
 impl Doctor {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let mut findings = host::look(node);
         findings.extend(devices::look(node));
@@ -86,7 +82,7 @@ impl Doctor {
     }
 }
 
-/// Prints findings, and ends with the status that the worst of them deserves.
+/// Prints the findings. The most severe one determines the exit status.
 pub fn report(output: &Output, findings: &[Finding]) -> anyhow::Result<()> {
     let worst = findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Good);
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;

@@ -1,4 +1,4 @@
-//! RDMA devices of this host: whether their ports are up, have an address, and are on a way to the members.
+//! Checks that the RDMA ports of this host are up, have an address, and have a route to the members.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,11 +13,11 @@ struct Port {
     name: String,
     active: bool,
     address: String,
-    /// How many of the members it has a way to.
+    /// Number of members to which the port has a route.
     reaches: usize,
 }
 
-/// `members`: where each of the others is reached.
+/// Runs the checks. `members` has one address for each other node.
 pub(super) fn look(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
     let devices = std::fs::read_dir("/sys/class/infiniband").map_or(0, Iterator::count);
     let mut ports: Vec<Port> = Vec::new();

@@ -1,4 +1,5 @@
-//! Any bytes: whatever a client sends after the preface, the connection ends, and the driver mounts nothing without a name and a place.
+//! Sends arbitrary bytes after the preface. The connection must end, and the driver must never mount without
+//! content and an absolute target.
 #![no_main]
 
 use std::io::{Read as _, Write as _};
@@ -36,7 +37,7 @@ static DRIVER: LazyLock<Arc<Driver<Checked>>> =
 fuzz_target!(|bytes: &[u8]| {
     let (mut client, server) = UnixStream::pair().expect("a connection");
     let serving = std::thread::spawn(|| velo_csi::converse(&DRIVER, server));
-    // The other side may have ended the connection.
+    // The server may have closed the connection.
     let _ = client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").and_then(|()| client.write_all(bytes));
     let _ = client.shutdown(Shutdown::Write);
     let _ = client.read_to_end(&mut Vec::new());

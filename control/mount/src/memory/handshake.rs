@@ -1,6 +1,7 @@
-//! [`Handshake`]: how Firecracker hands over the memory of a guest that it resumes from a snapshot.
+//! Receives the memory of a guest that Firecracker resumes from a snapshot.
 //!
-//! Firecracker connects to a socket, and sends the regions of the memory as JSON, with a userfaultfd beside them. Nothing else is said.
+//! Firecracker connects to a socket and sends a single message: the memory regions as JSON, with a
+//! userfaultfd as ancillary data.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -15,25 +16,23 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::MemoryError;
 
-/// How long the other side may take to say it.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The longest description of memory.
 const MOST_BYTES: usize = 1 << 20;
 
-/// What was handed over.
+/// The memory description received from Firecracker.
 #[derive(Debug)]
 pub struct Handshake {
     /// The regions, as JSON.
     pub(super) regions: Vec<u8>,
     pub(super) userfault: OwnedFd,
-    /// The process whose memory it is, where this one can see it.
+    /// A pidfd of Firecracker, if it is visible in this PID namespace.
     pub(super) process: Option<OwnedFd>,
-    /// Its number.
+    /// Process id of Firecracker.
     pub pid: i32,
 }
 
 impl Handshake {
-    /// Takes the next guest, if one waits. `listener` does not block.
+    /// Accepts a pending guest, if any. `listener` must be non-blocking.
     ///
     /// # Errors
     /// [`MemoryError`].
@@ -59,7 +58,7 @@ impl Handshake {
             let read = read.map_err(|_| MemoryError::Handshake("the connection broke or stood still"))?.bytes;
             for message in beside.drain() {
                 if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-                    // Others may follow, such as that of the memory itself.
+                    // Ignore further descriptors, such as that of the memory itself.
                     userfault = userfault.or(descriptors.into_iter().next());
                 }
             }
@@ -70,7 +69,7 @@ impl Handshake {
         }
         let userfault = userfault.ok_or(MemoryError::Handshake("no userfaultfd came beside the regions"))?;
         let pid = getsockopt(stream, PeerCredentials).map_err(io::Error::from)?.pid();
-        // In another container it has the number 0 here. Then its end shows when memory is to be filled.
+        // A process in another PID namespace has id 0. Its exit is then detected when a copy fails.
         let process = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         Ok(Self { regions, userfault, process, pid })
     }

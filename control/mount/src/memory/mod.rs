@@ -1,14 +1,14 @@
-//! [`Memory`]: answers the page faults of a virtual machine, so that it runs before its memory has arrived.
+//! Handles the page faults of a virtual machine, so that it can run before its memory has arrived.
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! |---|---|
-//! | `handshake` | takes the memory over from Firecracker |
-//! | `regions` | which page needs what. No I/O |
-//! | `userfault` | the calls of the kernel |
+//! | `handshake` | receives the memory from Firecracker |
+//! | `regions` | tracks the state of each page; no I/O |
+//! | `userfault` | wraps the userfaultfd system calls |
 //!
-//! One thread reads the faults. Its answers, and those of the reads that wait, fill the memory under one lock: a page that the guest gives back
-//! between a look and a copy would otherwise get its old content. Another thread fills what nobody has touched. When all pages are filled, the
-//! memory is left to its process, which needs nobody from then on.
+//! One thread reads faults, and another fills untouched pages in the background. Checking and filling a page
+//! happen under one lock. Otherwise a page that the guest releases in between would get its old content. When
+//! all pages are filled, the memory is unregistered and the guest no longer depends on this process.
 
 mod handshake;
 mod regions;
@@ -35,50 +35,49 @@ use crate::{Control, Fetching};
 
 pub use handshake::Handshake;
 
-/// What is filled at once where nobody waits.
+/// Size of one background read.
 const STEP: u64 = 1 << 20;
-/// Steps that wait for content at the same time.
+/// Maximum number of concurrent background reads.
 const AHEAD: u64 = 4;
-/// How long the guest has the processors and the network for itself at first.
+/// Delay of the background fill, which leaves the CPUs and the network to the starting guest.
 const HEAD_START: Duration = Duration::from_millis(500);
-/// How long after a failed read the next one begins.
 const AGAIN: Duration = Duration::from_secs(2);
-/// How often it is looked whether the work is to end.
+/// Interval between checks for shutdown.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Why a guest's memory cannot be served.
+/// An error while serving a guest's memory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemoryError {
-    /// The other side does not speak as Firecracker does.
+    /// The client does not follow Firecracker's protocol.
     #[error(
         "this is not a Firecracker that resumes a guest: {0}; use the socket as the `Uffd` backend of `PUT /snapshot/load`"
     )]
     Handshake(&'static str),
-    /// Its memory does not fit the content.
+    /// The memory regions are invalid or do not match the content.
     #[error(transparent)]
     Regions(#[from] RegionsError),
-    /// The system refuses.
+    /// A system call failed.
     #[error("cannot serve the memory: {0}")]
     System(#[from] io::Error),
 }
 
-/// How far it is.
+/// Progress of filling a guest's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// Bytes of the guest's memory.
     pub bytes: u64,
-    /// Bytes that are there.
+    /// Bytes filled so far.
     pub filled_bytes: u64,
-    /// Faults that were answered.
+    /// Number of handled page faults.
     pub faults: u64,
 }
 
-/// The memory of a guest that is being served. Faults are answered until it is dropped.
+/// Serves the memory of a guest until it is dropped.
 pub struct Memory {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    /// Ends last.
+    /// Must be dropped last.
     _keeper: Keeper,
 }
 
@@ -90,20 +89,20 @@ struct Shared {
     /// The only file of the listing.
     inode: u64,
     faults: AtomicU64,
-    /// Steps of the filling thread that are on their way.
+    /// Number of background reads in flight.
     steps: Mutex<u64>,
     stepped: Condvar,
     /// Only touched pages are filled.
     lazy: AtomicBool,
-    /// The process has ended, or it needs nobody any more.
+    /// Set when the guest has exited, its memory is complete, or serving has failed.
     ended: AtomicBool,
-    /// Why the guest cannot be served any more.
+    /// The first fatal error.
     failure: Mutex<Option<io::Error>>,
     stopping: AtomicBool,
 }
 
 impl Memory {
-    /// Begins to serve a guest from `content`, by way of velod's `socket`.
+    /// Starts serving a guest from `content`. `socket` is the path of velod's socket.
     ///
     /// # Errors
     /// [`MemoryError`].
@@ -141,7 +140,7 @@ impl Memory {
         Ok(Self { shared, threads, _keeper: supply.keep()? })
     }
 
-    /// How far it is.
+    /// Returns the current progress.
     pub fn progress(&self) -> Progress {
         let regions = lock(&self.shared.regions);
         Progress {
@@ -160,7 +159,7 @@ impl Memory {
         lock(&self.shared.failure).take().map_or(Ok(ended), |error| Err(error.into()))
     }
 
-    /// Fills all memory, also where only touched pages were to be filled.
+    /// Starts filling all memory, even in lazy mode.
     pub fn complete(&self) {
         self.shared.lazy.store(false, Ordering::Release);
     }
@@ -182,19 +181,19 @@ impl Shared {
         !self.stopping.load(Ordering::Acquire) && !self.ended.load(Ordering::Acquire)
     }
 
-    /// The guest has ended.
+    /// Stops serving the guest.
     fn end(&self) {
         self.ended.store(true, Ordering::Release);
         self.stepped.notify_all();
     }
 
-    /// The guest cannot be served any more.
+    /// Records a fatal error and stops serving.
     fn fail(&self, error: io::Error) {
         lock(&self.failure).get_or_insert(error);
         self.end();
     }
 
-    /// Reads what the kernel tells, and answers it.
+    /// Main loop of the fault thread.
     fn answer_all(self: &Arc<Self>) {
         while self.goes_on() {
             match self.events() {
@@ -204,7 +203,7 @@ impl Shared {
         }
     }
 
-    /// The addresses that somebody waits for, once there are any, or after a moment.
+    /// Waits briefly for events, applies removals, and returns the faulting addresses.
     fn events(&self) -> io::Result<Vec<u64>> {
         let mut watched = vec![PollFd::new(self.userfault.file(), PollFlags::IN)];
         watched.extend(self.process.iter().map(|process| PollFd::new(process, PollFlags::IN)));
@@ -217,7 +216,7 @@ impl Shared {
             self.end();
             return Ok(Vec::new());
         }
-        // Whoever looks at a page after the event was read must know what it says.
+        // Lock before reading, so that no thread sees a page whose removal is read but not yet applied.
         let mut regions = lock(&self.regions);
         let mut faults = Vec::new();
         for event in self.userfault.events()? {
@@ -240,14 +239,14 @@ impl Shared {
         }
     }
 
-    /// Fills a window as soon as its content is here.
+    /// Fills a window as soon as its content has arrived.
     fn read(self: &Arc<Self>, window: Window, is_step: bool) {
         let own = Arc::clone(self);
         let range = window.offset..window.offset + window.size;
         let answer = Box::new(move |bytes: Option<&[u8]>| {
             match bytes {
                 Some(bytes) => own.fill(&window, bytes),
-                // The log names what is missing. The guest waits for it, however long that takes.
+                // The failure is logged. A page fault cannot fail, so retry indefinitely.
                 None if own.goes_on() => {
                     std::thread::sleep(AGAIN);
                     return own.read(window, is_step);
@@ -266,7 +265,7 @@ impl Shared {
         }
     }
 
-    /// Copies content to those pages of a window that are not there.
+    /// Copies content to the missing pages of a window.
     fn fill(&self, window: &Window, bytes: &[u8]) {
         while self.goes_on() {
             let mut regions = lock(&self.regions);
@@ -282,7 +281,7 @@ impl Shared {
                 Ok(Copied::Busy) => match self.userfault.events() {
                     Ok(events) => events.into_iter().for_each(|event| match event {
                         Event::Removed(range) => regions.remove(&range),
-                        // It looks again, and the other thread hears of it.
+                        // The guest faults again, and the fault thread handles that.
                         Event::Fault(address) => self.userfault.wake_at(address),
                     }),
                     Err(error) => return self.fail(error),
@@ -293,11 +292,11 @@ impl Shared {
         }
     }
 
-    /// Fills a page that the guest gave back, and uses again.
+    /// Zeroes a page that the guest released and has touched again.
     fn zero(&self, page: &Range<u64>) {
         let zeros = vec![0; (page.end - page.start) as usize];
         match self.userfault.copy(page.start, &zeros) {
-            // Where events wait to be read, the guest asks again after them.
+            // If the page is still missing, the guest faults again after the pending events.
             Ok(Copied::Busy | Copied::Exists) => self.userfault.wake(page),
             Ok(Copied::Gone) => self.end(),
             Err(error) => self.fail(error),
@@ -305,7 +304,7 @@ impl Shared {
         }
     }
 
-    /// Fills what nobody has touched, and then leaves the memory to its process.
+    /// Fills all remaining pages, then unregisters the memory.
     fn fill_all(self: &Arc<Self>) {
         let began = Instant::now();
         while self.goes_on() && (self.lazy.load(Ordering::Acquire) || began.elapsed() < HEAD_START) {
@@ -330,7 +329,7 @@ impl Shared {
         self.end();
     }
 
-    /// Waits until fewer steps than `most` are on their way. False where the work ends.
+    /// Waits until fewer than `most` background reads are in flight. Returns false on shutdown.
     fn wait_for_steps(&self, most: u64) -> bool {
         let mut steps = lock(&self.steps);
         while *steps >= most && self.goes_on() {

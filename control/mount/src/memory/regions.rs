@@ -1,18 +1,18 @@
-//! [`Regions`]: which address of a guest's memory holds which part of the content, and which pages have been filled.
+//! Maps guest memory addresses to offsets in the snapshot, and tracks which pages are filled.
 
 use std::ops::Range;
 
 use serde::Deserialize;
 use velo_object::PieceSet;
 
-/// The most regions of a guest.
 const MOST: usize = 1024;
-/// Page sizes: of ordinary and of huge pages.
+/// Valid page sizes, including huge pages.
 const PAGES: Range<u64> = 4096..(1 << 30) + 1;
-/// What is filled for one fault, unless a page is larger: the neighbours of a touched page are often touched next.
+/// Bytes filled per fault, unless a page is larger. Neighbouring pages are often touched next.
 const AROUND: u64 = 64 << 10;
 
-/// A region as Firecracker describes it. Releases before 1.8 tell the page size in `page_size_kib`, which holds bytes, too.
+/// A region as Firecracker describes it. Releases before 1.8 use `page_size_kib`, which is in bytes despite
+/// its name.
 #[derive(Debug, Deserialize)]
 struct Described {
     base_host_virt_addr: u64,
@@ -22,17 +22,17 @@ struct Described {
     page_size_kib: Option<u64>,
 }
 
-/// Memory that lies in one piece at the process and in the content.
+/// Memory that is contiguous both in Firecracker's address space and in the snapshot.
 #[derive(Debug, Clone)]
 struct Region {
     address: u64,
     size: u64,
-    /// Where it begins in the content.
+    /// Offset in the snapshot.
     offset: u64,
     page: u64,
-    /// Pages that have been filled, or were taken away and are zero from then on.
+    /// Pages that are filled or were released by the guest.
     done: PieceSet,
-    /// Those of them that are zero.
+    /// Released pages, which must read as zeros.
     removed: PieceSet,
 }
 
@@ -40,24 +40,24 @@ struct Region {
 #[derive(Debug, Clone)]
 pub(crate) struct Regions(Vec<Region>);
 
-/// Part of a region, of whole pages.
+/// A page-aligned part of a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Window {
     region: usize,
-    /// Its first page.
+    /// Index of the first page within the region.
     first: u64,
     pages: u64,
-    /// Where it lies at the process.
+    /// Address in Firecracker's address space.
     pub(crate) address: u64,
-    /// Where it lies in the content.
+    /// Offset in the snapshot.
     pub(crate) offset: u64,
     pub(crate) size: u64,
 }
 
-/// What a touched page needs.
+/// The data that resolves a page fault.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// Content, for these pages around it.
+    /// Snapshot content for the surrounding window.
     Content(Window),
     /// Zeros, for this page.
     Zeros(Range<u64>),
@@ -65,13 +65,13 @@ pub(crate) enum Need {
     Nothing(Range<u64>),
 }
 
-/// Why a description of memory is refused.
+/// An invalid description of guest memory.
 #[derive(Debug, thiserror::Error)]
 #[error("the description of the guest's memory cannot be used: {0}")]
 pub struct RegionsError(String);
 
 impl Regions {
-    /// Of the JSON that Firecracker sends. `content_bytes`: the size of the content.
+    /// Parses Firecracker's JSON and checks it against the snapshot size `content_bytes`.
     pub(crate) fn parse(json: &[u8], content_bytes: u64) -> Result<Self, RegionsError> {
         let described: Vec<Described> =
             serde_json::from_slice(json).map_err(|error| RegionsError(error.to_string()))?;
@@ -89,7 +89,7 @@ impl Regions {
         self.0.iter().map(|region| region.size).sum()
     }
 
-    /// Bytes that nobody waits for any more.
+    /// Returns the size of all filled or released pages.
     pub(crate) fn done_bytes(&self) -> u64 {
         self.0.iter().map(|region| region.done.count() * region.page).sum()
     }
@@ -99,7 +99,7 @@ impl Regions {
         self.0.iter().map(|region| region.address..region.address + region.size)
     }
 
-    /// What a thread needs that touched this address. None where it lies in no region.
+    /// Returns the data that a fault at `address` needs, or `None` outside all regions.
     pub(crate) fn need(&self, address: u64) -> Option<Need> {
         let (at, region) = self.find(address)?;
         let page = (address - region.address) / region.page;
@@ -115,7 +115,7 @@ impl Regions {
         Some(Need::Content(self.window(at, first, around)))
     }
 
-    /// All memory in steps of about `bytes`.
+    /// Splits all memory into windows of about `bytes`.
     pub(crate) fn windows(&self, bytes: u64) -> impl Iterator<Item = Window> + '_ {
         self.0.iter().enumerate().flat_map(move |(at, region)| {
             let step = (bytes / region.page).max(1);
@@ -124,7 +124,7 @@ impl Regions {
         })
     }
 
-    /// The first pages of a window that nothing has filled, as places in the window.
+    /// Returns the first run of missing pages, as a byte range within the window.
     pub(crate) fn missing(&self, window: &Window) -> Option<Range<u64>> {
         let region = &self.0[window.region];
         let mut pages = window.first..window.first + window.pages;
@@ -133,7 +133,7 @@ impl Regions {
         Some((first - window.first) * region.page..(end - window.first) * region.page)
     }
 
-    /// So many bytes of a window have been filled, from a place in it on.
+    /// Marks `bytes` at offset `from` of a window as filled.
     pub(crate) fn fill(&mut self, window: &Window, from: u64, bytes: u64) {
         let region = &mut self.0[window.region];
         let first = window.first + from / region.page;
@@ -145,7 +145,7 @@ impl Regions {
         self.0[window.region].page
     }
 
-    /// The guest has given memory back: what it finds there later is zero.
+    /// Marks memory that the guest has released. It reads as zeros afterwards.
     pub(crate) fn remove(&mut self, range: &Range<u64>) {
         for region in &mut self.0 {
             let start = range.start.max(region.address);

@@ -1,4 +1,4 @@
-//! [`Userfault`]: the kernel's userfaultfd, by which a process lets another one fill its memory.
+//! Wrapper for userfaultfd(2), with which one process fills the memory of another.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -8,31 +8,30 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use nix::errno::Errno;
 
-/// Bytes of a message.
+/// Size of `struct uffd_msg`.
 const MESSAGE: usize = 32;
-/// Messages that are read at once.
 const MESSAGES: usize = 64;
 const SMALLEST_PAGE: u64 = 4096;
-/// Somebody touches a page that is not there.
+/// `UFFD_EVENT_PAGEFAULT`.
 const PAGEFAULT: u8 = 0x12;
-/// Pages are taken away.
+/// `UFFD_EVENT_REMOVE`.
 const REMOVE: u8 = 0x15;
 
-/// What the kernel tells.
+/// A userfaultfd event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
     /// A thread waits for the page at this address.
     Fault(u64),
-    /// The memory in this range has gone, and is zero from now on.
+    /// The range was released, and must read as zeros.
     Removed(Range<u64>),
 }
 
-/// How far a copy came.
+/// Outcome of `UFFDIO_COPY`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Copied {
-    /// So many bytes. The rest is to be tried again.
+    /// Number of bytes copied. The caller must retry any remainder.
     Bytes(u64),
-    /// The first page is there already.
+    /// The first page is already mapped.
     Exists,
     /// An event must be read first.
     Busy,
@@ -77,7 +76,7 @@ impl Userfault {
         &self.0
     }
 
-    /// The events that are there.
+    /// Reads pending events without blocking.
     pub(crate) fn events(&self) -> io::Result<Vec<Event>> {
         let mut buffer = [0; MESSAGE * MESSAGES];
         match (&self.0).read(&mut buffer) {
@@ -87,11 +86,11 @@ impl Userfault {
         }
     }
 
-    /// Fills pages of the other process that are not there, from the address `to` on, and wakes who waits for them.
+    /// Fills missing pages starting at address `to`, and wakes the threads that wait for them.
     pub(crate) fn copy(&self, to: u64, bytes: &[u8]) -> io::Result<Copied> {
         let mut copy = Copy { to, from: bytes.as_ptr() as u64, len: bytes.len() as u64, mode: 0, copied: 0 };
-        // SAFETY: The kernel reads `bytes`, which live until the call returns, and writes to `copy`. It writes to no memory but that which its
-        // owner has registered with this descriptor to be filled, and there only to pages that nobody has seen yet.
+        // SAFETY: The kernel reads `bytes`, which outlives the call, and writes to `copy`. Otherwise it
+        // writes only to missing pages of memory that its owner has registered with this descriptor.
         match unsafe { uffdio_copy(self.0.as_raw_fd(), &raw mut copy) } {
             Ok(_) => Ok(Copied::Bytes(copy.len)),
             Err(Errno::EAGAIN) => {
@@ -103,28 +102,30 @@ impl Userfault {
         }
     }
 
-    /// Lets threads look again that wait for a page in this range.
+    /// Wakes the threads that wait for a page in `range`. Errors are ignored, because the process may have
+    /// exited.
     pub(crate) fn wake(&self, range: &Range<u64>) {
         let mut span = Span { start: range.start, len: range.end - range.start };
-        // SAFETY: The kernel reads `span` and changes no memory. Where the process has ended, nobody waits.
+        // SAFETY: The kernel reads `span` and changes no memory.
         let _ = unsafe { uffdio_wake(self.0.as_raw_fd(), &raw mut span) };
     }
 
-    /// Lets a thread look again that waits for the page at this address.
+    /// Wakes the threads that wait for the page at `address`.
     pub(crate) fn wake_at(&self, address: u64) {
         let page = address - address % SMALLEST_PAGE;
         self.wake(&(page..page + SMALLEST_PAGE));
     }
 
-    /// Leaves this memory to its process. What is not there is zero from then on.
+    /// Stops handling faults in `range`, whose missing pages then read as zeros. Errors are ignored, because
+    /// the process may have exited.
     pub(crate) fn unregister(&self, range: &Range<u64>) {
         let mut span = Span { start: range.start, len: range.end - range.start };
-        // SAFETY: The kernel reads `span` and changes no memory. Where the process has ended, there is nothing to leave.
+        // SAFETY: The kernel reads `span` and changes no memory.
         let _ = unsafe { uffdio_unregister(self.0.as_raw_fd(), &raw mut span) };
     }
 }
 
-/// `struct uffd_msg`: its kind, and two numbers for all kinds that matter here.
+/// Parses a `struct uffd_msg`. Returns `None` for other event types.
 fn event(message: &[u8]) -> Option<Event> {
     let number = |at: usize| Some(u64::from_ne_bytes(message.get(at..at + 8)?.try_into().ok()?));
     match *message.first()? {

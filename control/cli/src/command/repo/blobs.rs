@@ -10,9 +10,10 @@ use velo_socket::Client;
 
 use crate::get;
 
-/// The size of the largest update or snapshot.
+/// Maximum size of an update or snapshot.
 const ENTRY_BYTES: u64 = 128 << 20;
-/// The search ends after so many updates that are not pinned. A former primary has its pinned updates behind those of its successor.
+/// Number of unpinned updates after which the search stops. On a former primary, the pinned updates are older
+/// than the unpinned ones of its successor.
 const UNPINNED_UPDATES: usize = 256;
 
 /// Removes the blobs of the log that ends with `head` from `blobs`. An entry that is missing or damaged ends the search.

@@ -1,4 +1,5 @@
-//! What the hooks of a repository run: they tell its nodes of every change of refs, and let them refuse it.
+//! Git hooks: they report each ref transaction to the nodes that replicate the repository, which may reject
+//! it.
 
 use std::fs;
 use std::io::Read as _;
@@ -14,11 +15,11 @@ use super::at;
 use crate::control::Control;
 use crate::output::Output;
 
-/// Options of Git that stand before the name of its command and have their value in a word of their own.
+/// Global Git options whose value is a separate argument.
 const WITH_VALUE: [&[u8]; 7] =
     [b"-C", b"-c", b"--config-env", b"--git-dir", b"--namespace", b"--super-prefix", b"--work-tree"];
 
-/// The nodes that a repository tells of its changes.
+/// The nodes to notify of a repository's ref transactions.
 pub struct Nodes {
     watchers: Vec<Watcher>,
     output: Output,
@@ -41,7 +42,7 @@ impl Nodes {
         control.post_long::<RepositoryDone>(&at(&watcher.name), &change).map(drop)
     }
 
-    /// Asks all nodes before a change.
+    /// Requests approval of a transaction from all nodes.
     fn ask(&self, process: u32, changes: &[u8]) -> anyhow::Result<()> {
         self.watchers.iter().try_for_each(|node| self.tell(node, ChangePhase::Prepared, process, changes))
     }
@@ -55,7 +56,7 @@ impl Witness for Nodes {
     fn committed(&mut self, process: u32, changes: &[u8]) {
         for node in &self.watchers {
             if let Err(error) = self.tell(node, ChangePhase::Committed, process, changes) {
-                // It is done, and Git asks nobody any more.
+                // A committed transaction can no longer be rejected.
                 let later = "Velo replicates the change when velo-control runs again";
                 self.output.warn(format!("{error:#}; {later}"));
             }
@@ -63,13 +64,14 @@ impl Witness for Nodes {
     }
 
     fn aborted(&mut self, process: u32, changes: &[u8]) {
-        // Of what never happened nobody needs to know.
+        // No ref has changed, so a lost notification is harmless.
         let _ =
             self.watchers.iter().try_for_each(|node| self.tell(node, ChangePhase::Aborted, process, changes));
     }
 }
 
-/// The hook `reference-transaction`: Git tells of a change on standard input, and does not make it if this fails.
+/// Runs the `reference-transaction` hook. Git passes the updates on standard input, and aborts if the hook
+/// fails in the phase `prepared`.
 pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) -> anyhow::Result<()> {
     let mut changes = Vec::new();
     std::io::stdin().read_to_end(&mut changes).context("cannot read the change from git")?;
@@ -91,18 +93,18 @@ pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) ->
     Ok(())
 }
 
-/// The hook `proc-receive`, which makes the changes of a push.
+/// Runs the `proc-receive` hook, which applies the ref updates of a push.
 pub fn receive(mut nodes: Nodes, repository: &Path, hooks: &Path) -> anyhow::Result<()> {
     let witness: Option<&mut dyn Witness> = if nodes.watchers.is_empty() { None } else { Some(&mut nodes) };
     let (mut input, mut output) = (std::io::stdin().lock(), std::io::stdout().lock());
     velo_git::receive(repository, hooks, witness, &mut input, &mut output).context("the push failed")
 }
 
-/// The nodes of the repository that a hook runs in; `own` is the one whose hook it is. None where that is another one: a copy of a repository has its hooks
-/// as well, and changes of the copy are nobody's business.
+/// Returns the nodes that watch `own`, the repository for which the hook was installed. A copy of the
+/// repository inherits its hooks, so the list is empty if the hook runs in a copy.
 pub fn nodes_of(own: &Path, output: Output) -> anyhow::Result<Nodes> {
     let dir = std::env::var_os("GIT_DIR").map_or_else(|| PathBuf::from("."), PathBuf::from);
-    // A working tree has a folder of its own there, which leads to the repository.
+    // In a linked worktree, `commondir` points to the main repository.
     let common = fs::read(dir.join("commondir")).unwrap_or_default();
     let common = dir.join(std::ffi::OsStr::from_bytes(common.trim_ascii_end()));
     let is_copy = common.join("objects").is_dir()
@@ -110,7 +112,7 @@ pub fn nodes_of(own: &Path, output: Output) -> anyhow::Result<Nodes> {
     Ok(Nodes::new(if is_copy { Vec::new() } else { watchers(own)? }, output))
 }
 
-/// Whether a change is one of refs that all nodes have, and not only of HEAD or of what a working tree has for itself (gitglossary(7), "per-worktree ref").
+/// Whether a transaction updates replicated refs, as opposed to HEAD or per-worktree refs (gitglossary(7)).
 fn changes_refs(changes: &[u8]) -> bool {
     let own = [&b"refs/bisect/"[..], b"refs/rewritten/", b"refs/worktree/"];
     let names =
@@ -118,7 +120,8 @@ fn changes_refs(changes: &[u8]) -> bool {
     names.into_iter().any(|name| name.starts_with(b"refs/") && !own.iter().any(|own| name.starts_with(own)))
 }
 
-/// Whether this command line of Git packs refs. To Git that is to create and to delete them; they stay what they are, on a replica as well.
+/// Whether this Git command line packs refs. Git reports packing as creations and deletions although no ref
+/// changes, so it must be allowed on replicas too.
 fn packs_refs(command_line: &[u8]) -> bool {
     let mut words = command_line.split(|byte| *byte == 0);
     let program = words.next().unwrap_or_default();

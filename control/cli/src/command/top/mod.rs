@@ -1,4 +1,4 @@
-//! `velo top`: what happens on this node now, in the terminal.
+//! `velo top`: a live view of this node in the terminal.
 
 mod paint;
 mod view;
@@ -17,9 +17,9 @@ use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
-/// Samples that are shown: those of five minutes.
+/// Number of samples in the graphs (five minutes).
 const SAMPLES: usize = 150;
-/// The width where the output is no terminal.
+/// Width of the output without a terminal.
 const COLUMNS: usize = 80;
 
 /// Show transfers, rates and connections of this node, updated every two seconds until Ctrl-C
@@ -32,7 +32,7 @@ pub struct Top {
     once: bool,
 }
 
-/// Another screen than the user's, which is back when this is dropped.
+/// Guard for the terminal's alternate screen. Dropping it restores the normal screen.
 struct Screen;
 
 impl Screen {
@@ -66,7 +66,6 @@ fn size() -> (usize, usize) {
 }
 
 impl Top {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         let terminal = std::io::stdout().is_terminal();
@@ -83,7 +82,7 @@ impl Top {
         while !interrupt.is_set() {
             match views.recv_timeout(Duration::from_millis(100)) {
                 Ok(Ok(view)) => last = Some((view, (0, 0))),
-                // The terminal may have another size by now.
+                // The terminal may have been resized.
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(Err(Some(error))) => return Err(error),
                 _ => return Err(Failure::unreachable("velo-control has stopped: `velo up` restarts it")),
@@ -103,7 +102,7 @@ impl Top {
     }
 }
 
-/// Hands on what the node tells, until nobody wants it any more.
+/// Converts live events into views until the receiver is dropped.
 fn follow(control: &Control, views: &Sender<Result<View, Option<anyhow::Error>>>) -> anyhow::Result<()> {
     let (mut members, mut samples): (Vec<MemberNow>, VecDeque<Sample>) = Default::default();
     control.follow("/v1/live", None, |event, data| {

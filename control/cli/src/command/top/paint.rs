@@ -1,40 +1,32 @@
-//! Colours of a terminal, where the user wants them.
+//! Optional ANSI colours.
 
-/// A colour by what it says.
+/// A text style, named by its meaning.
 #[derive(Debug, Clone, Copy)]
 pub enum Colour {
-    /// It stands out without a meaning.
     Bold,
-    /// Less important.
     Dim,
-    /// All is well.
     Good,
-    /// Something needs attention.
     Warning,
-    /// Something does not work.
     Bad,
-    /// It goes on.
     Active,
 }
 
-/// Whether there are colours.
+/// Applies colours if they are enabled.
 #[derive(Debug, Clone, Copy)]
 pub struct Paint(bool);
 
 impl Paint {
-    /// On a terminal, unless `NO_COLOR` says otherwise (<https://no-color.org>).
+    /// Enables colours on a terminal, unless it is dumb or `NO_COLOR` is set (<https://no-color.org>).
     pub fn new(terminal: bool) -> Self {
         let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         Self(terminal && !refused && std::env::var_os("TERM").is_none_or(|term| term != "dumb"))
     }
 
-    /// Without colours.
     #[cfg(test)]
     pub fn none() -> Self {
         Self(false)
     }
 
-    /// The text in this colour.
     pub fn text(self, colour: Colour, text: &str) -> String {
         let code = match colour {
             Colour::Bold => 1,

@@ -1,4 +1,4 @@
-//! One moment of a node as text of a given width.
+//! Renders one frame of `velo top`.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,20 @@ use crate::command::stat::short;
 use crate::output;
 use crate::table::{lay_out, wrap};
 
-/// Peers that are shown, those first that most flows to or from.
+/// Maximum number of peers to display, busiest first.
 const PEERS: usize = 20;
-/// How long a finished transfer stays.
+/// Time for which a finished transfer stays visible.
 const FINISHED_MS: u64 = 60_000;
-/// Finished transfers that stay longer, where there is nothing newer.
+/// Number of the newest finished transfers that stay visible regardless of their age.
 const FINISHED: usize = 3;
-/// What has no name and fewer bytes is only counted once it is here.
+/// Completed unnamed transfers below this size are counted but not listed.
 const SMALL_BYTES: u64 = 1_000_000;
 
-/// What is shown.
+/// The data of one frame.
 pub struct View {
-    /// The present.
     pub moment: Moment,
-    /// All members.
     pub members: Vec<MemberNow>,
-    /// The last minutes.
+    /// Throughput history, oldest first.
     pub samples: Vec<Sample>,
 }
 
@@ -38,12 +36,12 @@ fn rate(bytes: u64) -> String {
     if bytes == 0 { "-".to_owned() } else { format!("{}/s", output::bytes(bytes)) }
 }
 
-/// Bars for `values`, in so many columns. Each stands for the highest value of its time.
+/// Draws `values` as `columns` bars that span `full` samples. Each bar shows the maximum of its interval.
 fn sparkline(values: &[u64], columns: usize, full: usize) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let most = values.iter().max().copied().unwrap_or(0).max(1);
     let bar = |column: usize| {
-        // The newest value is in the last column, however many there are.
+        // Align the newest value with the last column.
         let at = |column: usize| (values.len() + column * full / columns).saturating_sub(full);
         let highest = values[at(column)..at(column + 1)].iter().max().copied();
         highest.map_or(' ', |value| BARS[(value as u128 * 7).div_ceil(most.into()) as usize])
@@ -55,7 +53,7 @@ fn has_ended(transfer: &Transfer) -> bool {
     !matches!(transfer.state.as_str(), "running" | "waiting")
 }
 
-/// Bytes per second, of one that has ended on average.
+/// Returns the current rate in bytes per second, or the average if the transfer has ended.
 fn speed(transfer: &Transfer) -> u64 {
     if has_ended(transfer) {
         transfer.received_bytes * 1000 / transfer.elapsed_ms.max(1)
@@ -84,7 +82,7 @@ fn sources(transfer: &Transfer) -> String {
     names
 }
 
-/// The transfers that people care about, one for each name, and how many others there are.
+/// Selects one transfer per name to display. Also returns the number of small or internal transfers.
 fn chosen(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
     let mut by_name: BTreeMap<&str, &Transfer> = BTreeMap::new();
     let mut others = 0;
@@ -113,7 +111,7 @@ fn chosen(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
 }
 
 impl View {
-    /// All of it, in lines of at most `columns`.
+    /// Renders the frame for a terminal with `columns` columns.
     pub fn text(&self, columns: usize, paint: Paint) -> String {
         let Self { moment, samples, .. } = self;
         let mut text = format!(
