@@ -12,7 +12,6 @@ mod doctor;
 mod exit;
 mod get;
 mod global;
-mod guess;
 mod imported;
 mod instance;
 mod interrupt;
@@ -26,11 +25,12 @@ mod progress;
 mod put;
 mod readers;
 mod remote_helper;
-mod running;
 mod service;
+mod settings;
 mod speed_test;
 mod supervise;
 mod table;
+mod usage;
 mod vm;
 
 use std::ffi::OsString;
@@ -105,7 +105,7 @@ fn read_arguments(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
 
 /// Prints a usage error or the requested help, and returns the exit status.
 fn refuse(error: clap::Error) -> u8 {
-    let error = guess::with_suggestion(error, std::env::args_os().skip(1));
+    let error = usage::with_suggestion(error, std::env::args_os().skip(1));
     let _ = error.print();
     if !error.use_stderr() {
         return exit::DONE;
@@ -116,7 +116,7 @@ fn refuse(error: clap::Error) -> u8 {
         .take_while(|argument| argument != "--")
         .any(|argument| argument == "--json")
     {
-        output::failed(exit::USAGE, &guess::message(&error));
+        output::failed(exit::USAGE, &usage::message(&error));
     }
     exit::USAGE
 }

@@ -14,9 +14,9 @@ use fuser::{
 };
 use velo_object::PIECE_BYTES;
 
-use crate::legacy::Kernel;
+use crate::handover::Kernel;
 use crate::listing::{Attributes, Child, Content, Kind, Listing};
-use crate::modes::{Backing, Kept, Opens};
+use crate::open_files::{Backing, Kept, Opens};
 use crate::reads::{Reads, lock};
 
 /// Lifetime of the kernel's cached entries and attributes. A mounted tree never changes.

@@ -23,23 +23,23 @@
 //! Packed files are also checked against their own hash, because a tree may refer to any pack.
 #![deny(unsafe_code)]
 
+mod background;
 mod blobs;
+mod data_source;
 mod demands;
 mod error;
 mod failures;
 mod filesystem;
-mod keeper;
-mod legacy;
+mod handover;
 mod listing;
 mod memory;
-mod modes;
+mod open_files;
 mod overlay;
 mod prefetch;
 mod profile;
 mod reads;
 mod session;
 mod stale;
-mod supply;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -48,7 +48,7 @@ use velo_object::{Named, NodeId, ObjectId, Readers, Tree};
 use velo_socket::JobId;
 
 pub use error::MountError;
-pub use legacy::{ENDED, Legacy};
+pub use handover::{ENDED, Legacy};
 pub use listing::{Attributes, Child, Content, Kind, Listing, ROOT};
 pub use memory::{Handshake, Memory, MemoryError, Progress};
 pub use session::{Mounted, mount, succeed};

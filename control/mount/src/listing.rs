@@ -365,5 +365,4 @@ fn lies_in(tree: &Tree<Vec<u8>>, directory: &Directory, path: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-#[path = "listing_tests.rs"]
 mod tests;

@@ -19,10 +19,10 @@ use velo_object::tree::path_text;
 use velo_object::{BlobId, Named, Pieces};
 use velo_socket::{Client, ClientError, ErrorCode};
 
+use crate::background::Work;
 use crate::blobs::{Blob, Blobs};
 use crate::demands::Demands;
 use crate::failures::Failures;
-use crate::keeper::Work;
 use crate::listing::{Content, Listing};
 use crate::profile::Recorder;
 

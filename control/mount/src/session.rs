@@ -13,14 +13,14 @@ use fuser::{InitFlags, MountOption, Session, SessionACL, SessionUnmounter};
 use nix::errno::Errno;
 use velo_object::{ObjectId, ObjectKind, TreeError};
 
+use crate::background::Keeper;
+use crate::data_source::Supply;
 use crate::filesystem::{Files, Through};
-use crate::keeper::Keeper;
-use crate::legacy::{Kernel, Legacy};
+use crate::handover::{Kernel, Legacy};
 use crate::listing::Listing;
 use crate::overlay::{Changes, Overlay};
 use crate::reads::Reads;
 use crate::stale::replace_dead;
-use crate::supply::Supply;
 use crate::{Control, MountError, Options, Subject};
 
 /// Read-ahead size. The default of 128 KiB would cause many small requests.

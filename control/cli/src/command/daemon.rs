@@ -4,7 +4,7 @@ use anyhow::Context;
 use rustix::process::{Pid, Signal};
 
 use crate::node::Node;
-use crate::running::Settings;
+use crate::settings::Settings;
 
 /// Run one of the two daemons, as systemd does (`velo up` runs both)
 #[derive(Debug, clap::Subcommand)]

@@ -10,7 +10,7 @@ use super::stat::short;
 use crate::control::Control;
 use crate::node::Node;
 use crate::output;
-use crate::running::Settings;
+use crate::settings::Settings;
 
 /// Show the state of this node: cluster, connections, transfers, problems
 #[derive(Debug, clap::Args)]

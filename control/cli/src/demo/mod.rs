@@ -1,8 +1,8 @@
 //! `velo demo`: starts nodes on this machine, copies a directory to all of them, and compares every byte.
 
+mod baseline;
 mod compare;
 mod fleet;
-mod limits;
 mod source;
 
 use std::path::{Path, PathBuf};
@@ -11,9 +11,9 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
+use baseline::{Processors, cp, disk_bytes_per_s};
 use compare::{Comparison, compare};
 use fleet::Fleet;
-use limits::{Processors, cp, disk_bytes_per_s};
 use source::{Size, Source, measure};
 
 use crate::exit::FAILED;

@@ -10,7 +10,7 @@ use velo_config::{Fabric, Poll};
 use super::{Finding, Verdict};
 use crate::node::Node;
 use crate::output;
-use crate::running::Settings;
+use crate::settings::Settings;
 
 /// UDP buffer size that velod requests. It logs a warning if it gets less.
 const SOCKET_BYTES: u64 = 16 << 20;

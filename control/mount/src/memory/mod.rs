@@ -27,10 +27,10 @@ use velo_object::{Named, ObjectId, ObjectKind, Readers};
 
 use self::regions::{Need, Regions, RegionsError, Window};
 use self::userfault::{Copied, Event, Userfault};
-use crate::keeper::Keeper;
+use crate::background::Keeper;
+use crate::data_source::Supply;
 use crate::listing::{Listing, ROOT};
 use crate::reads::{Reads, lock};
-use crate::supply::Supply;
 use crate::{Control, Fetching};
 
 pub use handshake::Handshake;

@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicBool;
 
 use velo_object::ObjectId;
 
+use crate::background::{Keeper, Work};
 use crate::demands::Demands;
-use crate::keeper::{Keeper, Work};
 use crate::listing::Listing;
 use crate::profile::Recorder;
 use crate::reads::Reads;
