@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Problem;
+
 /// Content throughput with all peers, in bytes per second.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
@@ -135,72 +137,4 @@ pub struct MemberNow {
     pub state: String,
     /// Whether this is the local node.
     pub this: bool,
-}
-
-/// Request and response of `POST /v1/drain`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Drain {
-    /// A drained node starts no transfers and is not offered as a source.
-    pub drained: bool,
-}
-
-/// A problem that the operator should know about.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Problem {
-    /// Severity.
-    pub severity: Severity,
-    /// Description and remedy.
-    pub text: String,
-}
-
-/// Severity of a problem. The most severe sorts first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// A function of the node has failed.
-    Error,
-    /// The node is degraded or will fail soon.
-    Warning,
-    /// Information only.
-    Note,
-}
-
-/// Request of `POST /v1/trial`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SpeedTestRequest {
-    /// Id, id prefix or name of the member that generates the test data.
-    pub node: String,
-    /// Number of blobs, at most 1000.
-    pub count: u32,
-    /// Size of each blob. The total is limited to 4 GiB.
-    pub size_bytes: u64,
-}
-
-/// Generated test data, which only one member has and keeps for two minutes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct SpeedTestReply {
-    /// Node id.
-    pub node: String,
-    /// Blob ids.
-    pub blobs: Vec<String>,
-}
-
-/// Response of `GET /v1/clocks`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ClocksView {
-    /// Clocks of the members that responded.
-    pub clocks: Vec<ClockView>,
-}
-
-/// A member's clock.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ClockView {
-    /// Node id.
-    pub node: String,
-    /// Node name.
-    pub name: String,
-    /// Offset from the local clock, positive if the member is ahead.
-    pub ahead_ms: i64,
 }

@@ -1,3 +1,5 @@
+//! Tests of inode numbering, lookups and permissions.
+
 use std::collections::BTreeMap;
 
 use velo_object::BlobId;

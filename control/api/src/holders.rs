@@ -1,0 +1,65 @@
+//! Lookups of the members and tiers that have an object.
+
+use serde::{Deserialize, Serialize};
+
+/// The holders of an id.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Holders {
+    /// The requested id.
+    pub id: String,
+    /// The members that have all or part of it.
+    pub holders: Vec<Holder>,
+    /// Members that did not respond in time.
+    pub silent: Vec<String>,
+    /// Whether the origin has the content. Absent if no origin is configured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<bool>,
+}
+
+/// A member that has all or part of an object.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Holder {
+    /// Node id.
+    pub node: String,
+    /// Node name.
+    pub name: String,
+    /// Zone of the node.
+    pub zone: String,
+    /// Whether its copy is complete.
+    pub complete: bool,
+    /// Whether the member is fetching the object.
+    pub pulling: bool,
+    /// Number of pieces present. For a tree, these are pieces of its file table.
+    pub pieces: u64,
+    /// Size of the blob or of the tree's file table, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// For a tree: number of its packs and large files that are complete on the member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blobs_complete: Option<u64>,
+    /// For a tree: total number of its packs and large files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blobs_total: Option<u64>,
+}
+
+/// Lookup results of all tiers for an id, in lookup order.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct TiersView {
+    /// The id.
+    pub id: String,
+    /// L1 to L4.
+    pub tiers: Vec<TierView>,
+}
+
+/// Lookup result of one tier.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct TierView {
+    /// `L1` this host, `L2` the datacentre's cache, `L3` the members, `L4` the origin.
+    pub tier: String,
+    /// `has`, `part`, `lacks`, `down` (no response) or `none` (not configured).
+    pub state: String,
+    /// Duration of the lookup in microseconds.
+    pub micros: u64,
+    /// The holders, or an error message.
+    pub detail: String,
+}

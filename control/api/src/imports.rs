@@ -1,0 +1,86 @@
+//! Imports from URLs, and uploads to the origin.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ErrorView, PathFilter};
+
+/// Request of `POST /v1/imports`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImportRequest {
+    /// `s3://…`, `https://…` or `hf://…`.
+    pub url: String,
+    /// Hub for `hf://` URLs. Defaults to the configured hub.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hub: Option<String>,
+    /// A bearer token for the hub or the server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+    /// Files to import from a directory. Defaults to all.
+    #[serde(default, skip_serializing_if = "PathFilter::is_empty")]
+    pub filter: PathFilter,
+}
+
+/// Status of an import. An import that is not polled for a minute is cancelled.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ImportView {
+    /// Import id.
+    pub import: u64,
+    /// Source URL.
+    pub url: String,
+    /// `running`, `complete` or `failed`.
+    pub state: String,
+    /// Id of the content, once it is complete on this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// Cause of the failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<ErrorView>,
+    /// Number of files known so far.
+    pub files: u64,
+    /// Number of complete files.
+    pub files_done: u64,
+    /// Total size.
+    pub total_bytes: u64,
+    /// Bytes read from the source or received from peers.
+    pub done_bytes: u64,
+    /// Human-readable cause of a stall, such as a busy server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<String>,
+    /// Files that are not part of `id` because they could not be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<LeftOut>,
+    /// Messages for the user about the import.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// A file that an import could not read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeftOut {
+    /// File name at the origin.
+    pub name: String,
+    /// Error message of the origin.
+    pub why: String,
+}
+
+/// Request of `POST /v1/origin/put`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OriginPut {
+    /// An id (or a name) that is complete on this node.
+    pub id: String,
+}
+
+/// Result of an upload to the origin.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OriginPutReply {
+    /// Id of the uploaded content.
+    pub id: String,
+    /// Blobs written.
+    pub written: u64,
+    /// Bytes written.
+    pub bytes: u64,
+    /// Blobs that the origin had already.
+    pub present: u64,
+}
