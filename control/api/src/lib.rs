@@ -46,6 +46,9 @@
 //!
 //! A response whose status is not 2xx carries an [`ErrorBody`].
 
+#![forbid(unsafe_code)]
+
+pub mod client;
 mod cluster;
 mod error;
 mod filter;

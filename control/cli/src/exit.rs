@@ -53,14 +53,7 @@ impl Failure {
     }
     /// Creates a failure from an error code of the HTTP API.
     pub fn named(code: &str, message: impl Into<String>) -> anyhow::Error {
-        let status = match code {
-            "not_found" => NOT_FOUND,
-            "ambiguous" | "invalid" => USAGE,
-            "unreachable" | "timed_out" | "unavailable" => UNREACHABLE,
-            "mismatch" => INTEGRITY,
-            _ => FAILED,
-        };
-        Self { status, message: message.into() }.into()
+        Self { status: from_api_code(code), message: message.into() }.into()
     }
 }
 
@@ -95,14 +88,17 @@ pub fn status(error: &anyhow::Error) -> u8 {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return failure.status;
         }
+        if let Some(error) = cause.downcast_ref::<velo_api::client::ClientError>() {
+            return error.code().map_or(FAILED, from_api_code);
+        }
         if let Some(Said(status)) = cause.downcast_ref() {
             return *status;
         }
         if let Some(error) = cause.downcast_ref::<velo_socket::Error>() {
-            return of_code(error.code);
+            return from_socket_code(error.code);
         }
         match cause.downcast_ref::<ClientError>() {
-            Some(ClientError::Velod(error)) => return of_code(error.code),
+            Some(ClientError::Velod(error)) => return from_socket_code(error.code),
             Some(error) if error.is_disconnected() => return UNREACHABLE,
             _ => {}
         }
@@ -126,7 +122,17 @@ pub fn status(error: &anyhow::Error) -> u8 {
     FAILED
 }
 
-fn of_code(code: ErrorCode) -> u8 {
+fn from_api_code(code: &str) -> u8 {
+    match code {
+        "not_found" => NOT_FOUND,
+        "ambiguous" | "invalid" => USAGE,
+        "unreachable" | "timed_out" | "unavailable" => UNREACHABLE,
+        "mismatch" => INTEGRITY,
+        _ => FAILED,
+    }
+}
+
+fn from_socket_code(code: ErrorCode) -> u8 {
     match code {
         ErrorCode::NotFound => NOT_FOUND,
         ErrorCode::Ambiguous | ErrorCode::Invalid => USAGE,
@@ -145,6 +151,9 @@ mod tests {
     fn a_status_survives_its_context() {
         let wrapped = Err::<(), _>(Failure::not_found("no such name")).context("while getting");
         assert_eq!(status(&wrapped.unwrap_err()), NOT_FOUND);
+        let response = velo_api::ErrorView { code: "ambiguous".into(), message: "two ids".into() };
+        let api = anyhow::Error::from(velo_api::client::ClientError::Server(response)).context("x");
+        assert_eq!((status(&api), format!("{api:#}").as_str()), (USAGE, "x: two ids"));
         let socket = velo_socket::Error { code: ErrorCode::Mismatch, message: "damaged".into() };
         assert_eq!(status(&anyhow::Error::from(socket).context("x")), INTEGRITY);
         assert_eq!(status(&anyhow::anyhow!("anything")), FAILED);

@@ -1,6 +1,7 @@
 //! `velo dashboard`: the address of this node's live page.
 
 use serde_json::json;
+use velo_api::client::Client;
 
 use crate::node::Node;
 
@@ -10,9 +11,9 @@ pub struct Dashboard {}
 
 impl Dashboard {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let control = node.control()?;
-        let (address, url) = (control.address(), control.page());
-        let port = address.rsplit_once(':').map_or("", |(_, port)| port);
+        let client = Client::find(&node.paths())?;
+        let (address, url) = (client.address(), client.dashboard_url());
+        let port = address.port();
         node.output.note(format!(
             "The address gives full access to this node. From another machine, first run:\n  ssh -L {port}:{address} {}",
             rustix::system::uname().nodename().to_string_lossy()
