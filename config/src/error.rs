@@ -1,5 +1,6 @@
 //! Configuration errors and their locations.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -24,6 +25,20 @@ impl fmt::Display for Location {
             Self::Environment(name) => write!(f, "the environment variable {name}"),
             Self::Flag => f.write_str("the command line"),
         }
+    }
+}
+
+/// The source of each explicitly set value, by `section.key`.
+#[derive(Default)]
+pub(crate) struct Locations(HashMap<String, Location>);
+
+impl Locations {
+    pub(crate) fn insert(&mut self, key: &str, location: Location) {
+        self.0.insert(key.to_owned(), location);
+    }
+
+    pub(crate) fn of(&self, key: &str) -> Location {
+        self.0.get(key).cloned().unwrap_or(Location::Default)
     }
 }
 

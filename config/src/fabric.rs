@@ -201,6 +201,12 @@ impl FromStr for Subnet {
     }
 }
 
+impl value::OrEmpty for Subnet {
+    fn of(text: &str) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.address, self.prefix_bits)

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::load::Locations;
+use crate::error::Locations;
 use crate::{Bytes, Config, ConfigError, Count, Rate};
 
 const NAME_BYTES: usize = 64;

@@ -1,28 +1,19 @@
 //! Merges defaults, file, environment and flags into a [`Config`], remembering where each value came from.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
+use crate::error::Locations;
 use crate::nearest::nearest;
 use crate::{Config, ConfigError, Location, limits};
 
 /// Velo's environment variables that look like configuration keys but are not.
 const NO_KEYS: [&str; 1] = ["VELO_DPDK_PLUGIN"];
 const FILE_BYTES: u64 = 1 << 20;
-
-/// The source of each explicitly set value, by `section.key`.
-#[derive(Default)]
-pub(crate) struct Locations(HashMap<String, Location>);
-
-impl Locations {
-    pub(crate) fn of(&self, key: &str) -> Location {
-        self.0.get(key).cloned().unwrap_or(Location::Default)
-    }
-}
 
 impl Config {
     /// Loads the defaults, then `file`, `env` and `overrides` (pairs of `section.key` and value). Values in
@@ -235,7 +226,7 @@ impl Merge {
             location: location.clone(),
         })?;
         insert(&mut self.given, key, value);
-        self.locations.0.insert(key.to_owned(), location);
+        self.locations.insert(key, location);
         Ok(())
     }
 

@@ -9,9 +9,9 @@ use std::collections::HashMap;
 use std::fmt;
 use std::hash::Hash;
 use std::io::IsTerminal as _;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{EnvFilter, ParseError};
@@ -94,7 +94,7 @@ struct Lately<K>(Mutex<HashMap<K, LineCount>>);
 impl<K: Eq + Hash> Lately<K> {
     /// Returns `None` to suppress a line, or else the number of lines suppressed before it.
     fn admit(&self, callsite: K, now: Instant) -> Option<u32> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.entry(callsite).or_insert(LineCount { since: now, lines: 0 });
         let mut left_out = 0;
         if now.duration_since(count.since) >= WHILE {
@@ -164,7 +164,7 @@ mod tests {
 
     impl Write for Written {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().expect("unpoisoned").extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -200,7 +200,7 @@ mod tests {
             }
             tracing::warn!("something else");
         });
-        let text = String::from_utf8(written.0.lock().expect("unpoisoned").clone()).expect("text");
+        let text = String::from_utf8(written.0.lock().clone()).expect("text");
         assert_eq!(text.matches("the same again").count(), LINES as usize, "{text}");
         assert!(text.contains("number=0") && text.contains("something else"));
     }

@@ -340,12 +340,6 @@ impl OrEmpty for IpAddr {
     }
 }
 
-impl OrEmpty for crate::Subnet {
-    fn of(text: &str) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
 /// Serde adapter that represents `None` as the empty string.
 pub(crate) mod optional {
     use super::*;

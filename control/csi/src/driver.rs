@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::grpc::{self, Code, Refusal};
@@ -98,7 +98,7 @@ struct Turn<'a> {
 
 impl<'a> Turn<'a> {
     fn take(busy: &'a Busy, target: &'a Path) -> Result<Self, Refusal> {
-        if !busy.lock().unwrap_or_else(PoisonError::into_inner).insert(target.to_owned()) {
+        if !busy.lock().insert(target.to_owned()) {
             let reason = format!("{} is being mounted or unmounted: ask again later", target.display());
             return Err(Refusal::new(Code::Aborted, reason));
         }
@@ -108,7 +108,7 @@ impl<'a> Turn<'a> {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner).remove(self.target);
+        self.busy.lock().remove(self.target);
     }
 }
 

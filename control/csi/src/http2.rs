@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use loona_hpack::{Decoder, Encoder};
+use parking_lot::{Condvar, Mutex};
 
 use crate::grpc::{self, Refusal};
 
@@ -119,12 +120,8 @@ impl Sending {
 }
 
 impl Sender {
-    fn lock(&self) -> MutexGuard<'_, Sending> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn update(&self, change: impl FnOnce(&mut Sending)) {
-        change(&mut self.lock());
+        change(&mut self.state.lock());
         self.room.notify_all();
     }
 
@@ -135,13 +132,13 @@ impl Sender {
             Err(refusal) => {
                 let (code, reason) = refusal.headers();
                 let all = [&head[..], &[("grpc-status", &*code), ("grpc-message", &*reason)]].concat();
-                return self.lock().headers(END_STREAM, stream, &all);
+                return self.state.lock().headers(END_STREAM, stream, &all);
             }
         };
         let size = message.len() as i64;
-        let mut sending = self.lock();
+        let mut sending = self.state.lock();
         while sending.window < size && !sending.ended {
-            sending = self.room.wait(sending).unwrap_or_else(PoisonError::into_inner);
+            self.room.wait(&mut sending);
         }
         sending.window -= size;
         sending.headers(0, stream, &head)?;
@@ -171,7 +168,7 @@ pub(crate) fn serve(
     let sending =
         Sending { stream: stream.try_clone()?, headers: Encoder::new(), window: WINDOW, ended: false };
     let sender = Arc::new(Sender { state: Mutex::new(sending), room: Condvar::new() });
-    sender.lock().frame(kind::SETTINGS, 0, 0, &[])?;
+    sender.state.lock().frame(kind::SETTINGS, 0, 0, &[])?;
     let received = receive(&mut stream, &sender, answer);
     sender.update(|sending| sending.ended = true);
     match received {
@@ -201,7 +198,7 @@ fn receive(
             kind::DATA => {
                 let size = frame.payload.len() as u32;
                 if size > 0 {
-                    let mut sending = sender.lock();
+                    let mut sending = sender.state.lock();
                     for stream in [0, frame.stream] {
                         sending.frame(kind::WINDOW_UPDATE, 0, stream, &size.to_be_bytes())?;
                     }
@@ -213,8 +210,8 @@ fn receive(
                 }
             }
             kind::RESET => _ = calls.remove(&frame.stream),
-            kind::SETTINGS if !frame.has(ACK) => sender.lock().frame(kind::SETTINGS, ACK, 0, &[])?,
-            kind::PING if !frame.has(ACK) => sender.lock().frame(kind::PING, ACK, 0, &frame.payload)?,
+            kind::SETTINGS if !frame.has(ACK) => sender.state.lock().frame(kind::SETTINGS, ACK, 0, &[])?,
+            kind::PING if !frame.has(ACK) => sender.state.lock().frame(kind::PING, ACK, 0, &frame.payload)?,
             kind::WINDOW_UPDATE if frame.stream == 0 => {
                 let more = frame.payload.first_chunk().map_or(0, |more| u32::from_be_bytes(*more));
                 sender.update(|sending| sending.window += i64::from(more));

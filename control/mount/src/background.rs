@@ -1,20 +1,16 @@
 //! Background tasks of a mount: protection from eviction, the transfer of the complete tree, and prefetching.
 
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
-use velo_object::{BlobId, ObjectId};
+use parking_lot::{Condvar, Mutex};
+use velo_object::BlobId;
 use velo_socket::{Client, ClientError, ErrorCode, JobId, JobState, JobStatus, Response};
 
-use crate::Control;
-use crate::demands::Demands;
-use crate::listing::Listing;
+use crate::context::Work;
 use crate::prefetch::Prefetch;
-use crate::profile::Recorder;
-use crate::reads::lock;
 
 /// Interval between checks of the connection to velod and of the transfer.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -30,19 +26,6 @@ const STORE_PROFILE: Duration = Duration::from_secs(30);
 /// The content is protected again when the store has not been full for this long.
 const ROOM_AGAIN: Duration = Duration::from_secs(60);
 const ANSWER: Duration = Duration::from_secs(30);
-
-/// State that the reads and background tasks of a mount share.
-pub(crate) struct Work {
-    /// Path of velod's socket.
-    pub(crate) socket: PathBuf,
-    pub(crate) tree: ObjectId,
-    pub(crate) listing: Arc<Listing>,
-    pub(crate) demands: Arc<Demands>,
-    pub(crate) recorder: Arc<Recorder>,
-    pub(crate) control: Arc<dyn Control>,
-    /// Set when the store has run out of space.
-    pub(crate) full: Arc<AtomicBool>,
-}
 
 /// State shared by the threads.
 struct Shared {
@@ -96,12 +79,12 @@ impl Keeper {
 
 impl Drop for Keeper {
     fn drop(&mut self) {
-        *lock(&self.shared.stopping) = true;
+        *self.shared.stopping.lock() = true;
         self.shared.stop.notify_all();
         let mut client = Client::connect_as(&self.shared.work.socket, "velo mount").ok();
         if let Some(client) = &mut client {
             client.set_timeout(Some(ANSWER));
-            if let Some(job) = lock(&self.shared.job).take() {
+            if let Some(job) = self.shared.job.lock().take() {
                 // This also ends the thread that watches the job.
                 let _ = client.cancel(job);
             }
@@ -134,16 +117,9 @@ fn end_within(threads: &[JoinHandle<()>], limit: Duration) -> bool {
 impl Shared {
     /// Sleeps for `time`. Returns false as soon as the mount stops.
     fn pause(&self, time: Duration) -> bool {
-        let until = Instant::now() + time;
-        let mut stopping = lock(&self.stopping);
-        while !*stopping {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return true;
-            }
-            stopping = self.stop.wait_timeout(stopping, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        false
+        let mut stopping = self.stopping.lock();
+        self.stop.wait_while_for(&mut stopping, |stopping| !*stopping, time);
+        !*stopping
     }
 
     /// Protects the tree's blobs from eviction. A hold belongs to a connection, so it is renewed after velod
@@ -215,8 +191,8 @@ impl Shared {
             // The node is drained, or its control service is restarting. Reads have their own transfers.
             Err(reason) => return Ok(End::Again(reason)),
         };
-        *lock(&self.job) = Some(job);
-        if *lock(&self.stopping) {
+        *self.job.lock() = Some(job);
+        if *self.stopping.lock() {
             client.cancel(job)?;
         }
         let mut told = Instant::now();

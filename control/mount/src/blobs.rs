@@ -4,12 +4,11 @@ use std::collections::{HashMap, VecDeque};
 use std::fs::{File, Metadata};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use velo_object::{BlobId, Named, PieceSet, Pieces};
 use velo_socket::{Client, ClientError, ErrorCode};
-
-use crate::reads::lock;
 
 /// Number of unused blobs that stay open. This mainly helps packs, from which many small files are read in a
 /// row.
@@ -66,7 +65,7 @@ impl Blob {
 
     /// Locks the open file. A modified file is closed first, so that velod verifies it again.
     fn current(&self) -> MutexGuard<'_, Option<Opened>> {
-        let mut opened = lock(&self.opened);
+        let mut opened = self.opened.lock();
         opened.take_if(|opened| !opened.is_current());
         opened
     }
@@ -167,7 +166,7 @@ impl Blob {
 
     /// Closes the file and discards its confirmations.
     pub(crate) fn forget(&self) {
-        *lock(&self.opened) = None;
+        *self.opened.lock() = None;
     }
 }
 
@@ -186,12 +185,12 @@ struct Known {
 impl Blobs {
     /// Closes unused files. An evicted file occupies disk space for as long as it is open.
     pub(crate) fn close_unused(&self) {
-        lock(&self.0).recent.clear();
+        self.0.lock().recent.clear();
     }
 
     /// Returns the shared handle of a blob.
     pub(crate) fn get(&self, named: Named) -> Arc<Blob> {
-        let mut known = lock(&self.0);
+        let mut known = self.0.lock();
         let Known { all, recent, most } = &mut *known;
         if let Some(blob) = recent.iter().find(|blob| blob.named.blob == named.blob) {
             return Arc::clone(blob);
@@ -226,7 +225,7 @@ mod tests {
             drop(blobs.get(named(number)));
         }
         assert!(Arc::ptr_eq(&kept, &blobs.get(named(0))), "it is in use");
-        let known = lock(&blobs.0);
+        let known = blobs.0.lock();
         assert!(known.all.len() <= 4 * RECENT + 1 && known.recent.len() == RECENT, "{}", known.all.len());
     }
 

@@ -7,7 +7,8 @@ use std::sync::atomic::AtomicBool;
 
 use velo_object::ObjectId;
 
-use crate::background::{Keeper, Work};
+use crate::background::Keeper;
+use crate::context::Work;
 use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;

@@ -5,16 +5,16 @@
 //! velo-control restarts. velo-control adds more sources asynchronously.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::sync::{Arc, Mutex};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_object::{BlobId, Named, NodeId, ObjectId, ObjectKind};
 use velo_socket::{Client, ClientError, JobId, JobState, JobStatus, Priority, Pull};
 
 use crate::Control;
-use crate::reads::lock;
 
 /// Minimum interval between status checks of a job.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ impl Demands {
 
     /// Starts a job for the blob unless one is active. Does not wait for the job.
     pub(crate) fn ensure(&self, client: &mut Client, named: Named) -> Result<(), ClientError> {
-        let known = lock(&self.jobs).get(&named.blob).copied();
+        let known = self.jobs.lock().get(&named.blob).copied();
         if let Some(demand) = known {
             if demand.looked.elapsed() < LOOK_EVERY {
                 return Ok(());
@@ -78,11 +78,11 @@ impl Demands {
                         self.feed(demand.job);
                     }
                     let looked = Instant::now();
-                    lock(&self.jobs).insert(named.blob, Demand { looked, ..demand });
+                    self.jobs.lock().insert(named.blob, Demand { looked, ..demand });
                     return Ok(());
                 }
                 Some(JobStatus { state: JobState::Failed(error), .. }) => {
-                    lock(&self.jobs).remove(&named.blob);
+                    self.jobs.lock().remove(&named.blob);
                     return Err(ClientError::Velod(error));
                 }
                 // The blob was evicted after the job completed, the job was cancelled, or velod has
@@ -92,25 +92,25 @@ impl Demands {
         }
         let pull = Pull {
             roots: vec![ObjectId { kind: ObjectKind::Blob, blob: named.blob }],
-            sources: lock(&self.sources).iter().copied().collect(),
+            sources: self.sources.lock().iter().copied().collect(),
             priority: Priority::Interactive,
             sizes: vec![Some(named.size_bytes)],
             ..Pull::default()
         };
         let job = client.pull(pull)?;
-        lock(&self.jobs).insert(named.blob, Demand { job, looked: Instant::now() });
+        self.jobs.lock().insert(named.blob, Demand { job, looked: Instant::now() });
         self.feed(job);
         Ok(())
     }
 
     /// Stops tracking the job of a complete blob.
     pub(crate) fn done(&self, blob: &BlobId) {
-        lock(&self.jobs).remove(blob);
+        self.jobs.lock().remove(blob);
     }
 
     /// Cancels all jobs.
     pub(crate) fn cancel(&self, client: &mut Client) {
-        let jobs: Vec<JobId> = lock(&self.jobs).drain().map(|(_, demand)| demand.job).collect();
+        let jobs: Vec<JobId> = self.jobs.lock().drain().map(|(_, demand)| demand.job).collect();
         for job in jobs {
             // The job may have ended already.
             let _ = client.cancel(job);
@@ -123,7 +123,7 @@ pub(crate) fn goes_on(status: &JobStatus) -> bool {
 }
 
 fn remember(known: &Mutex<BTreeSet<NodeId>>, sources: impl IntoIterator<Item = NodeId>) {
-    let mut known = lock(known);
+    let mut known = known.lock();
     known.extend(sources);
     while known.len() > SOURCES {
         known.pop_first();
@@ -132,7 +132,7 @@ fn remember(known: &Mutex<BTreeSet<NodeId>>, sources: impl IntoIterator<Item = N
 
 fn feed_all(control: &dyn Control, wanted: &Mutex<Receiver<JobId>>, sources: &Mutex<BTreeSet<NodeId>>) {
     loop {
-        let Ok(job) = lock(wanted).recv() else { return };
+        let Ok(job) = wanted.lock().recv() else { return };
         match control.feed(job) {
             Ok(found) => remember(sources, found),
             Err(error) => tracing::debug!(job, %error, "a transfer is not supplied with sources"),

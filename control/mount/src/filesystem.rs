@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
@@ -12,12 +12,13 @@ use fuser::{
     ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen,
     ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxMask,
 };
+use parking_lot::Mutex;
 use velo_object::PIECE_BYTES;
 
 use crate::handover::Kernel;
 use crate::listing::{Attributes, Child, Content, Kind, Listing};
 use crate::open_files::{Backing, Kept, Opens};
-use crate::reads::{Reads, lock};
+use crate::reads::Reads;
 
 /// Lifetime of the kernel's cached entries and attributes. A mounted tree never changes.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -177,7 +178,7 @@ impl Through {
         for at in (0..size_bytes).step_by(DROPPED_BYTES as usize) {
             // The lock prevents concurrent opens. Otherwise the kernel could wait uninterruptibly for pages
             // that are being read.
-            let opens = lock(&self.opens);
+            let opens = self.opens.lock();
             if opens.is_open(inode)
                 || notifier.inval_inode(INodeNo(inode), at as i64, DROPPED_BYTES as i64).is_err()
             {
@@ -207,8 +208,8 @@ impl Through {
             }
         };
         // Hold the lock until the reply is sent, so that concurrent opens of the file use the same mode.
-        let mut opens = lock(&self.opens);
-        lock(&self.unused).drain(..).map(take).for_each(drop);
+        let mut opens = self.opens.lock();
+        self.unused.lock().drain(..).map(take).for_each(drop);
         let (count, backing) = opens.open(inode, register, take);
         if let Err(error) = self.kept.open(inode, count, backing.as_ref().map(|backing| backing.number)) {
             tracing::warn!(%error, "a process that takes over would not know of an open file");
@@ -330,13 +331,13 @@ impl Filesystem for Files {
     ) {
         // Reply before decrementing. If this process is killed, the kernel resends unanswered requests, which
         // could count a close twice. A count that is too high is harmless.
-        let mut opens = lock(&self.through.opens);
+        let mut opens = self.through.opens.lock();
         reply.ok();
         let (left, backing) = opens.close(inode.0);
         // The entry was allocated by the open, so this write needs no new memory.
         let _ = self.through.kept.close(inode.0, left);
         match backing {
-            Some(Backing::Left(number)) => lock(&self.through.unused).push(number),
+            Some(Backing::Left(number)) => self.through.unused.lock().push(number),
             Some(Backing::None) => {
                 drop(opens);
                 self.drop_second_copy(inode.0);

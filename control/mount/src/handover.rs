@@ -13,7 +13,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use fuser::Session;
+use fuser::{Filesystem, Session};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{DupFlags, dup3, write};
 use rustix::net::{
@@ -23,7 +23,6 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 use crate::MountError;
-use crate::filesystem::Files;
 use crate::stale::{device_at, unmount};
 
 /// Uptime after which an exit no longer counts as part of a crash loop.
@@ -187,7 +186,7 @@ impl Legacy {
 
     /// Takes over the mount with `files`. The kernel resends the requests that the predecessor left
     /// unanswered.
-    pub(crate) fn adopt(&self, files: Files, config: fuser::Config) -> io::Result<Session<Files>> {
+    pub(crate) fn adopt<F: Filesystem>(&self, files: F, config: fuser::Config) -> io::Result<Session<F>> {
         let (ours, kernels) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         write(&kernels, &self.about.kernel.introduction())?;

@@ -25,6 +25,7 @@
 
 mod background;
 mod blobs;
+mod context;
 mod data_source;
 mod demands;
 mod error;

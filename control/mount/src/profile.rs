@@ -7,14 +7,12 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Named, PieceSet, Pieces};
-
-use crate::reads::lock;
 
 const VERSION: u32 = 1;
 /// Maximum number of recorded runs, which limits a profile to 4 MiB.
@@ -140,7 +138,7 @@ impl Recorder {
 
     /// Records a read of these pieces.
     pub(crate) fn note(&self, named: &Named, pieces: Range<u64>) {
-        let mut recorded = lock(&self.recorded);
+        let mut recorded = self.recorded.lock();
         let Recorded { seen, runs, last, .. } = &mut *recorded;
         let set =
             seen.entry(named.blob).or_insert_with(|| PieceSet::new(Pieces::new(named.size_bytes).count()));
@@ -160,18 +158,18 @@ impl Recorder {
 
     /// Records that a reader had to wait. Otherwise a profile would not have helped.
     pub(crate) fn note_waiting(&self) {
-        lock(&self.recorded).has_waited = true;
+        self.recorded.lock().has_waited = true;
     }
 
     /// Returns the time since the latest piece was recorded, if any.
     pub(crate) fn rest(&self) -> Option<Duration> {
-        lock(&self.recorded).last.map(|last| last.elapsed())
+        self.recorded.lock().last.map(|last| last.elapsed())
     }
 
     /// Ends the recording. Returns `None` if no reader had to wait.
     pub(crate) fn finish(&self) -> Option<Profile> {
         self.is_done.store(true, Ordering::Relaxed);
-        let Recorded { runs, has_waited, .. } = std::mem::take(&mut *lock(&self.recorded));
+        let Recorded { runs, has_waited, .. } = std::mem::take(&mut *self.recorded.lock());
         has_waited.then_some(Profile(runs)).filter(|profile| !profile.0.is_empty())
     }
 }

@@ -10,17 +10,18 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use velo_object::tree::path_text;
 use velo_object::{BlobId, Named, Pieces};
 use velo_socket::{Client, ClientError, ErrorCode};
 
-use crate::background::Work;
 use crate::blobs::{Blob, Blobs};
+use crate::context::Work;
 use crate::demands::Demands;
 use crate::failures::Failures;
 use crate::listing::{Content, Listing};
@@ -38,11 +39,6 @@ const OPENED_PIECES: u64 = 8;
 /// Time that velod may take in addition to the requested wait. After that the request is retried or the read
 /// fails.
 const ANSWER: Duration = Duration::from_secs(2);
-
-/// Locks, also after a panic elsewhere: what is kept here is never half changed.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Receives the data of a read, or `None` after a failure.
 pub(crate) type Answer = Box<dyn FnOnce(Option<&[u8]>) + Send>;
@@ -171,7 +167,7 @@ impl Reads {
                 shared.recorder.note_waiting();
                 // The kernel's retry gets one attempt, because it may need less data than the failed read.
                 let now = Instant::now();
-                let repeats = lock(&shared.failures).repeats(now, inode, range.start);
+                let repeats = shared.failures.lock().repeats(now, inode, range.start);
                 let deadline = if repeats { now } else { now + shared.timeout };
                 self.submit(Task::Read(Waiting { inode, range, deadline, repeats, obstacle: None }, answer));
             }
@@ -199,7 +195,7 @@ impl Reads {
     /// Fails all queued reads, and all later reads that would have to wait.
     pub(crate) fn stop(&self) {
         self.0.stopping.store(true, Ordering::Release);
-        let waiting = std::mem::take(&mut lock(&self.0.queue).tasks);
+        let waiting = std::mem::take(&mut self.0.queue.lock().tasks);
         self.0.more.notify_all();
         waiting.into_iter().for_each(Task::give_up);
     }
@@ -209,7 +205,7 @@ impl Reads {
         if shared.stopping.load(Ordering::Acquire) {
             return task.give_up();
         }
-        let mut queue = lock(&shared.queue);
+        let mut queue = shared.queue.lock();
         match task {
             // Probes go first: they are quick, and an `open` may be waiting for them.
             Task::Look { .. } => queue.tasks.push_front(task),
@@ -246,14 +242,13 @@ impl Task {
 impl Shared {
     /// Waits for a task. Returns `None` if the thread should exit.
     fn next(&self) -> Option<Task> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         loop {
             if let Some(task) = queue.tasks.pop_front() {
                 return Some(task);
             }
             queue.idle += 1;
-            let (again, waited) = self.more.wait_timeout(queue, IDLE).unwrap_or_else(PoisonError::into_inner);
-            queue = again;
+            let waited = self.more.wait_for(&mut queue, IDLE);
             queue.idle -= 1;
             if queue.tasks.is_empty() && (waited.timed_out() || self.stopping.load(Ordering::Acquire)) {
                 queue.threads -= 1;
@@ -283,7 +278,7 @@ impl Shared {
     fn turn(&self, client: &mut Option<Client>, mut read: Waiting, answer: Answer) {
         let (inode, range, deadline) = (read.inode, read.range.clone(), read.deadline);
         let busy = {
-            let queue = lock(&self.queue);
+            let queue = self.queue.lock();
             queue.threads >= THREADS && queue.idle == 0
         };
         let began = Instant::now();
@@ -301,14 +296,14 @@ impl Shared {
         }
         if Instant::now() >= deadline || self.stopping.load(Ordering::Acquire) {
             if !read.repeats {
-                lock(&self.failures).note(Instant::now(), inode, range.clone());
+                self.failures.lock().note(Instant::now(), inode, range.clone());
             }
             let reason = read.obstacle.as_deref().unwrap_or("the content did not arrive in time");
             return self.fail(inode, &range, reason, answer);
         }
         // Avoid a busy loop if attempts fail immediately.
         std::thread::sleep(TURNS[1].saturating_sub(began.elapsed()));
-        lock(&self.queue).tasks.extend(answer.map(|answer| Task::Read(read, answer)));
+        self.queue.lock().tasks.extend(answer.map(|answer| Task::Read(read, answer)));
     }
 
     /// Runs `ask` on the thread's connection to velod, reconnecting first if necessary.
@@ -320,13 +315,13 @@ impl Shared {
         let mut connected = match client.take() {
             Some(connected) => connected,
             None => {
-                let rests = lock(&self.queue).rests_until;
+                let rests = self.queue.lock().rests_until;
                 if let Some(rest) = rests.map(|until| until.saturating_duration_since(Instant::now())) {
                     std::thread::sleep(rest);
                 }
                 let connected = Client::connect_within(&self.socket, "velo mount", ANSWER);
                 if connected.is_err() {
-                    lock(&self.queue).rests_until = Some(Instant::now() + REST);
+                    self.queue.lock().rests_until = Some(Instant::now() + REST);
                 }
                 connected?
             }

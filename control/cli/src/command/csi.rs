@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use velo_api::redact_url;
@@ -71,10 +72,6 @@ struct Mounts {
 }
 
 impl Mounts {
-    fn mounting(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Pid>> {
-        self.mounting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts the process that serves a volume, and waits until it is mounted.
     fn mount(&self, volume: &Volume) -> Result<(), Refusal> {
         let mut command = Command::new(std::env::current_exe().map_err(internal)?);
@@ -83,10 +80,10 @@ impl Mounts {
         command.args(volume.timeout.as_ref().map(|timeout| format!("--timeout={timeout}")));
         command.args(["--", &volume.content]).arg(&volume.target);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(internal)?;
-        self.mounting().insert(volume.target.clone(), Pid::from_child(&child));
+        self.mounting.lock().insert(volume.target.clone(), Pid::from_child(&child));
         let mut answer = String::new();
         let said = child.stdout.take().map(|said| BufReader::new(said).read_line(&mut answer));
-        self.mounting().remove(&volume.target);
+        self.mounting.lock().remove(&volume.target);
         said.transpose().map_err(internal)?;
         let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
         if answer["ok"] == true {
@@ -139,7 +136,7 @@ impl Volumes for Mounts {
     }
 
     fn give_up(&self, target: &Path) {
-        if let Some(process) = self.mounting().get(target) {
+        if let Some(process) = self.mounting.lock().get(target) {
             let _ = kill_process(*process, Signal::TERM);
         }
     }

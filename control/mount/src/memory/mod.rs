@@ -17,11 +17,12 @@ mod userfault;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
 use velo_object::{Named, ObjectId, ObjectKind, Readers};
 
@@ -30,7 +31,7 @@ use self::userfault::{Copied, Event, Userfault};
 use crate::background::Keeper;
 use crate::data_source::Supply;
 use crate::listing::{Listing, ROOT};
-use crate::reads::{Reads, lock};
+use crate::reads::Reads;
 use crate::{Control, Fetching};
 
 pub use handshake::Handshake;
@@ -142,7 +143,7 @@ impl Memory {
 
     /// Returns the current progress.
     pub fn progress(&self) -> Progress {
-        let regions = lock(&self.shared.regions);
+        let regions = self.shared.regions.lock();
         Progress {
             bytes: regions.bytes(),
             filled_bytes: regions.done_bytes(),
@@ -156,7 +157,7 @@ impl Memory {
     /// [`MemoryError::System`] if the guest cannot be served any more.
     pub fn has_ended(&self) -> Result<bool, MemoryError> {
         let ended = self.shared.ended.load(Ordering::Acquire);
-        lock(&self.shared.failure).take().map_or(Ok(ended), |error| Err(error.into()))
+        self.shared.failure.lock().take().map_or(Ok(ended), |error| Err(error.into()))
     }
 
     /// Starts filling all memory, even in lazy mode.
@@ -189,7 +190,7 @@ impl Shared {
 
     /// Records a fatal error and stops serving.
     fn fail(&self, error: io::Error) {
-        lock(&self.failure).get_or_insert(error);
+        self.failure.lock().get_or_insert(error);
         self.end();
     }
 
@@ -217,7 +218,7 @@ impl Shared {
             return Ok(Vec::new());
         }
         // Lock before reading, so that no thread sees a page whose removal is read but not yet applied.
-        let mut regions = lock(&self.regions);
+        let mut regions = self.regions.lock();
         let mut faults = Vec::new();
         for event in self.userfault.events()? {
             match event {
@@ -230,7 +231,7 @@ impl Shared {
 
     fn answer(self: &Arc<Self>, address: u64) {
         self.faults.fetch_add(1, Ordering::Relaxed);
-        let need = lock(&self.regions).need(address);
+        let need = self.regions.lock().need(address);
         match need {
             Some(Need::Content(window)) => self.read(window, false),
             Some(Need::Zeros(page)) => self.zero(&page),
@@ -254,7 +255,7 @@ impl Shared {
                 None => {}
             }
             if is_step {
-                *lock(&own.steps) -= 1;
+                *own.steps.lock() -= 1;
                 own.stepped.notify_all();
             }
         });
@@ -268,7 +269,7 @@ impl Shared {
     /// Copies content to the missing pages of a window.
     fn fill(&self, window: &Window, bytes: &[u8]) {
         while self.goes_on() {
-            let mut regions = lock(&self.regions);
+            let mut regions = self.regions.lock();
             let Some(missing) = regions.missing(window) else { return };
             let Range { start, end } = missing;
             match self.userfault.copy(window.address + start, &bytes[start as usize..end as usize]) {
@@ -310,20 +311,20 @@ impl Shared {
         while self.goes_on() && (self.lazy.load(Ordering::Acquire) || began.elapsed() < HEAD_START) {
             std::thread::sleep(LOOK_EVERY);
         }
-        let windows: Vec<Window> = lock(&self.regions).windows(STEP).collect();
+        let windows: Vec<Window> = self.regions.lock().windows(STEP).collect();
         for window in windows {
             if !self.wait_for_steps(AHEAD) {
                 return;
             }
-            if lock(&self.regions).missing(&window).is_some() {
-                *lock(&self.steps) += 1;
+            if self.regions.lock().missing(&window).is_some() {
+                *self.steps.lock() += 1;
                 self.read(window, true);
             }
         }
         if !self.wait_for_steps(1) {
             return;
         }
-        let regions = lock(&self.regions);
+        let regions = self.regions.lock();
         regions.spans().for_each(|span| self.userfault.unregister(&span));
         drop(regions);
         self.end();
@@ -331,9 +332,9 @@ impl Shared {
 
     /// Waits until fewer than `most` background reads are in flight. Returns false on shutdown.
     fn wait_for_steps(&self, most: u64) -> bool {
-        let mut steps = lock(&self.steps);
+        let mut steps = self.steps.lock();
         while *steps >= most && self.goes_on() {
-            steps = self.stepped.wait_timeout(steps, LOOK_EVERY).unwrap_or_else(PoisonError::into_inner).0;
+            self.stepped.wait_for(&mut steps, LOOK_EVERY);
         }
         drop(steps);
         self.goes_on()

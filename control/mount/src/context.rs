@@ -1,0 +1,25 @@
+//! The state that the parts of a data source share.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use velo_object::ObjectId;
+
+use crate::Control;
+use crate::demands::Demands;
+use crate::listing::Listing;
+use crate::profile::Recorder;
+
+/// State that the reads and background tasks of a mount share.
+pub(crate) struct Work {
+    /// Path of velod's socket.
+    pub(crate) socket: PathBuf,
+    pub(crate) tree: ObjectId,
+    pub(crate) listing: Arc<Listing>,
+    pub(crate) demands: Arc<Demands>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) control: Arc<dyn Control>,
+    /// Set when the store has run out of space.
+    pub(crate) full: Arc<AtomicBool>,
+}
