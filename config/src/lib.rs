@@ -11,7 +11,6 @@ mod format;
 mod limits;
 mod load;
 pub mod logging;
-mod nearest;
 mod paths;
 mod value;
 

@@ -8,7 +8,6 @@ use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
 use crate::error::Locations;
-use crate::nearest::nearest;
 use crate::{Config, ConfigError, Location, limits};
 
 /// Velo's environment variables that look like configuration keys but are not.
@@ -238,6 +237,12 @@ impl Merge {
         limits::check(&config, &self.locations)?;
         Ok(config)
     }
+}
+
+/// Returns the first candidate with the smallest edit distance to `word`. Candidates are in lower case.
+fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let word = word.to_ascii_lowercase();
+    candidates.min_by_key(|candidate| strsim::osa_distance(&word, candidate))
 }
 
 fn dotted(section: &str, name: &str) -> String {

@@ -67,6 +67,8 @@ fn later_sources_win() {
 #[test]
 fn an_unknown_key_names_the_nearest_and_its_place() {
     let cases = [
+        ("[net]\nLISETN = []\n", "net.LISETN", "net.listen", 2),
+        ("[net]\nstrems_per_peer = 1\n", "net.strems_per_peer", "net.streams_per_peer", 2),
         ("[net]\n\nlisen = []\n", "net.lisen", "net.listen", 3),
         ("[nett]\nlisten = []\n", "nett", "net", 1),
         ("[store]\nmemory = \"1GiB\"\n", "store.memory", "dataplane.memory", 2),

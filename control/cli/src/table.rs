@@ -1,4 +1,11 @@
 //! Tables and paragraphs that fit the width of the terminal.
+//!
+//! `textwrap` measures and wraps text. The column layout is done here, because names must be shortened in the middle to keep their tags visible.
+
+use std::borrow::Cow;
+
+use textwrap::core::{Word, display_width as width};
+use textwrap::{Options, WordSeparator, WordSplitter};
 
 /// Width down to which a last column of text shrinks before other columns do.
 const LEAST_TEXT: usize = 24;
@@ -43,7 +50,7 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
     }
     let mut text = String::new();
     let mut push = |cells: &[&str]| {
-        let lines = cells.get(last).filter(|_| is_text).map(|cell| broken(cell, widths[last], widths[last]));
+        let lines = cells.get(last).filter(|_| is_text).map(|cell| wrap_line(cell, widths[last], 0));
         let mut lines = lines.unwrap_or_default().into_iter();
         let first = lines.next();
         let mut row = String::new();
@@ -91,39 +98,34 @@ pub fn wrap(text: &str, columns: usize) -> String {
             width(&line[..start + gap]) + rest.len() - rest.trim_start().len()
         });
         let indent = texts.filter(|text| *text <= LONGEST_KEY).max().unwrap_or(start);
-        for (at, part) in broken(line, columns, columns.saturating_sub(indent)).iter().enumerate() {
-            let indent = if at == 0 { 0 } else { indent };
-            wrapped.push_str(&format!("{:indent$}{part}\n", ""));
+        for part in wrap_line(line, columns, indent) {
+            wrapped.extend([&*part, "\n"]);
         }
     }
     wrapped
 }
 
-/// The lines of a text of which the first has `first` columns and the others `others`. A word that is longer has a line of its own.
-fn broken(text: &str, first: usize, others: usize) -> Vec<String> {
-    let mut lines = Vec::new();
-    let mut line = String::new();
-    // Spaces belong to what follows them, so that those between a key and its text stay.
-    for word in words(text) {
-        let room = if lines.is_empty() { first } else { others };
-        if width(&line) + width(word.trim_end()) > room && !line.trim().is_empty() {
-            lines.push(line.trim_end().to_owned());
-            line.clear();
-        }
-        line.push_str(word);
-    }
-    lines.push(line.trim_end().to_owned());
-    lines
+/// Wraps one line and indents its continuation lines. Words are never split.
+fn wrap_line(text: &str, columns: usize, indent: usize) -> Vec<String> {
+    let indent = " ".repeat(indent);
+    let options = Options::new(columns)
+        .subsequent_indent(&indent)
+        .break_words(false)
+        .word_splitter(WordSplitter::NoHyphenation)
+        .word_separator(WordSeparator::Custom(|text| Box::new(words(text).into_iter().map(Word::from))));
+    textwrap::wrap(text, options).into_iter().map(Cow::into_owned).collect()
 }
 
-/// Splits a text into words with their trailing space. A number and its unit are one word.
+/// Splits a text into words with their trailing spaces. A number and its unit are one word.
 fn words(text: &str) -> Vec<&str> {
     const UNITS: [&str; 9] = ["%", "ms", "s", "min", "B", "kB", "MB", "GB", "TB"];
     let is_unit =
         |rest: &str| rest.split([' ', ',', ')', '/']).next().is_some_and(|word| UNITS.contains(&word));
     let (mut words, mut start) = (Vec::new(), 0);
     for (at, _) in text.match_indices(' ') {
-        if !(text[..at].ends_with(|c: char| c.is_ascii_digit()) && is_unit(&text[at + 1..])) {
+        let (word, rest) = (&text[start..at], &text[at + 1..]);
+        let is_quantity = word.ends_with(|c: char| c.is_ascii_digit()) && is_unit(rest);
+        if !is_quantity && !word.trim().is_empty() && !rest.starts_with(' ') {
             words.push(&text[start..=at]);
             start = at + 1;
         }
@@ -137,21 +139,12 @@ fn cut(cell: &str, columns: usize) -> String {
     if width(cell) <= columns {
         return cell.to_owned();
     }
-    let (chars, kept) = (cell.chars().collect::<Vec<char>>(), columns.saturating_sub(1));
+    let kept = columns.saturating_sub(1);
     let tail = if columns < LEAST_WITH_END { 0 } else { kept / 2 };
-    let (start, end) = (&chars[..kept - tail], &chars[chars.len() - tail..]);
-    start.iter().chain(&['…']).chain(end).collect()
-}
-
-/// The columns that a text takes: its colours take none.
-fn width(text: &str) -> usize {
-    let mut in_escape = false;
-    let takes = |c: &char| {
-        let shown = !in_escape && *c != '\x1b';
-        in_escape = (in_escape || *c == '\x1b') && *c != 'm';
-        shown
-    };
-    text.chars().filter(takes).count()
+    let offsets = || cell.char_indices().map(|(offset, _)| offset);
+    let start = offsets().map(|end| &cell[..end]).take_while(|start| width(start) <= kept - tail).last();
+    let end = offsets().rev().map(|start| &cell[start..]).take_while(|end| width(end) <= tail).last();
+    format!("{}…{}", start.unwrap_or_default(), end.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -194,6 +187,13 @@ mod tests {
             assert!(text.lines().all(|line| width(line) <= columns), "{columns}:\n{text}");
         }
         assert_eq!(lay_out(&["transfer", "from"], &[], &rows, None).matches(long).count(), 2);
+    }
+
+    #[test]
+    fn wide_characters_take_two_columns() {
+        let rows = rows(&[&["模型模型模型", "1"], &["abcdefghijkl", "2"]]);
+        assert_eq!(lay_out(&["", ""], &[1], &rows, None), "模型模型模型  1\nabcdefghijkl  2\n");
+        assert_eq!(lay_out(&["", ""], &[1], &rows, Some(11)), "模型模…   1\nabcdefg…  2\n");
     }
 
     #[test]
