@@ -132,7 +132,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     within("fabric.dpdk.port", fabric.dpdk.port.into(), 1..=65_535)?;
     if fabric.dpdk.eal.len() > EAL_MAX || fabric.dpdk.eal.iter().any(|word| word.contains('\0')) {
         let must = format!("at most {EAL_MAX} words without zero bytes");
-        return fail("fabric.dpdk.eal", must, format!("{} words", fabric.dpdk.eal.len()));
+        return fail("fabric.dpdk.eal", must, format!("a list of {}", fabric.dpdk.eal.len()));
     }
     if !fabric.dpdk.device.is_empty() && fabric.dpdk.address.is_none() {
         let must = "this node's address on the network of `fabric.dpdk.device`".into();

@@ -139,7 +139,7 @@ where
             return Ok(());
         };
         if left_out > 0 {
-            let what = format!("{left_out} lines like the next one were left out");
+            let what = format!("lines like the next one were left out: {left_out}");
             match self.json {
                 true => writeln!(
                     writer,

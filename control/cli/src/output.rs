@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde::Serialize;
 use serde_json::{Value, json};
+pub use velo_object::plural::{agree, count};
 
 use crate::exit::Said;
 use crate::table;
@@ -153,17 +154,14 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
-/// `1 file`, `20,000 files`.
-pub fn count(number: u64, noun: &str) -> String {
-    let digits = number.to_string();
-    let mut grouped = String::new();
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i).is_multiple_of(3) {
-            grouped.push(',');
-        }
-        grouped.push(digit);
+/// Formats a list of names, shortening a long one: `a, b, c, d, e and 3 more`.
+pub fn name_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let mut names = names.into_iter().fuse();
+    let listed = names.by_ref().take(5).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
-    format!("{grouped} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats whole seconds: `26 s`, `4 min 10 s`.

@@ -35,6 +35,7 @@ pub mod pack;
 mod page_buffer;
 mod piece;
 mod piece_set;
+pub mod plural;
 pub mod rendezvous;
 pub mod tree;
 mod verified;

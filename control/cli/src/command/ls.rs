@@ -317,7 +317,7 @@ fn blobs(node: &Node) -> anyhow::Result<()> {
             let state = match (stat.complete, stat.pinned) {
                 (true, true) => "pinned".to_owned(),
                 (true, false) => "cache".to_owned(),
-                (false, _) => format!("{} of {} pieces", stat.have.count(), stat.have.len()),
+                (false, _) => format!("{} of {}", stat.have.count(), output::count(stat.have.len(), "piece")),
             };
             let size = stat.size_bytes.map_or("-".into(), output::bytes);
             rows.push(vec![output::id(blob), size, output::bytes(stat.stored_bytes), state]);

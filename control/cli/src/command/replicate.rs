@@ -99,8 +99,7 @@ impl Replicate {
                 }
                 note_older_policies(node, &control, &what);
                 node.output.answer(&json!({ "ok": true, "policy": view }), || {
-                    let copies =
-                        if view.desired == 1 { "1 copy" } else { &format!("{} copies", view.desired) };
+                    let copies = output::count(view.desired.into(), "copy");
                     format!(
                         "The policy asks for {copies} of {what}.\n`velo replicate status` shows the progress."
                     )
@@ -125,8 +124,11 @@ fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String>
         None => (members(None), "the cluster".to_owned()),
     };
     let there = output::count(there as u64, "node");
+    let copies = u64::from(copies);
+    let (need, nodes) = (output::agree(copies, "needs", "need"), output::count(copies, "node"));
+    let copies = output::count(copies, "copy");
     Some(format!(
-        "{copies} copies need {copies} nodes, but {place} has only {there}: Velo creates the others when more nodes join"
+        "{copies} {need} {nodes}, but {place} has only {there}: Velo creates the others when more nodes join"
     ))
 }
 

@@ -128,7 +128,9 @@ impl Known {
                 let state = match (self.complete, stat.complete) {
                     (true, _) => "complete".to_owned(),
                     (false, true) => "some files are missing".to_owned(),
-                    (false, false) => format!("{} of {} pieces", stat.have.count(), stat.have.len()),
+                    (false, false) => {
+                        format!("{} of {}", stat.have.count(), output::count(stat.have.len(), "piece"))
+                    }
                 };
                 format!("{state}{pin}")
             }
@@ -136,7 +138,9 @@ impl Known {
         let mut rows = vec![vec!["this node".to_owned(), String::new(), here]];
         for holder in self.holders().filter(|holder| Some(holder.node.as_str()) != self.own.as_deref()) {
             let some = match (self.id.kind, holder.blobs_complete, holder.blobs_total) {
-                (ObjectKind::Tree, Some(complete), Some(total)) => format!("{complete} of {total} parts"),
+                (ObjectKind::Tree, Some(complete), Some(total)) => {
+                    format!("{complete} of {}", output::count(total, "part"))
+                }
                 (ObjectKind::Tree, ..) => "only the list of files".to_owned(),
                 (ObjectKind::Blob, ..) => output::count(holder.pieces, "piece"),
             };

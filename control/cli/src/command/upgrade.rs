@@ -10,7 +10,6 @@ use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
 
-const NAMED: usize = 5;
 /// All releases, oldest first. Only equal or adjacent releases work in one cluster.
 const RELEASES: [Release; 2] = [Release(0, 1), Release(0, 14)];
 
@@ -129,13 +128,6 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
     Ok(findings)
 }
 
-/// `a, b and 3 more`.
-fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    let names: Vec<&str> = names.into_iter().collect();
-    let listed = names[..names.len().min(NAMED)].join(", ");
-    if names.len() > NAMED { format!("{listed} and {} more", names.len() - NAMED) } else { listed }
-}
-
 /// Compares the members' releases with this one. Returns a verdict, message and remedy for each problem.
 fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
     let there = peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
@@ -147,7 +139,7 @@ fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
             .filter(|(_, release)| which(*release))
             .map(|(peer, _)| peer.name.as_str())
             .peekable();
-        names.peek().is_some().then(|| named(names))
+        names.peek().is_some().then(|| output::name_list(names))
     };
     let mut found = Vec::new();
     for step in RELEASES {
@@ -194,7 +186,7 @@ fn pushes(repositories: &[RepositoryView]) -> Vec<Finding> {
         "repositories",
         format!(
             "pushes fail during the restart: {}",
-            named(repositories.iter().map(|view| view.name.as_str()))
+            output::name_list(repositories.iter().map(|view| view.name.as_str()))
         ),
         "`velo repo promote NAME` on another node moves the primary there",
     )];
@@ -206,7 +198,7 @@ fn pushes(repositories: &[RepositoryView]) -> Vec<Finding> {
         findings.push(Finding::new(
             Verdict::Warning,
             "repositories",
-            format!("some replicas are not up to date: {}", named(behind)),
+            format!("some replicas are not up to date: {}", output::name_list(behind)),
             "wait until `velo repo status NAME` shows that they are",
         ));
     }

@@ -84,11 +84,10 @@ impl Demo {
         // Ctrl-C also makes the child commands fail. Report the interrupt instead of their errors.
         interrupt.check()?;
         let (what, report) = result?;
-        let failed = match report.mismatches() {
-            0 => None,
-            1 => Some((FAILED, "1 file differs from the source".to_owned())),
-            some => Some((FAILED, format!("{some} files differ from the source"))),
-        };
+        let mismatches = report.mismatches();
+        let (files, differ) =
+            (output::count(mismatches, "file"), output::agree(mismatches, "differs", "differ"));
+        let failed = (mismatches > 0).then(|| (FAILED, format!("{files} {differ} from the source")));
         output.conclude(&report.json(), failed, || report.text(&what))
     }
 
@@ -268,7 +267,7 @@ impl Report {
                 output::bytes(receiver.sent_bytes),
                 match receiver.comparison.mismatches {
                     0 => format!("{} equal", output::count(receiver.comparison.files, "file")),
-                    some => format!("{some} DIFFER"),
+                    some => format!("{some} {}", output::agree(some, "DIFFERS", "DIFFER")),
                 },
             ]);
         }
@@ -293,10 +292,7 @@ impl Report {
         let total =
             |seconds: f64| format!("{}/s", output::bytes((self.all_bytes() / seconds.max(1e-9)) as u64));
         let disk = format!("{}/s", output::bytes(self.disk_bytes_per_s as u64));
-        let copies = match self.receivers.len() {
-            1 => "1 copy".to_owned(),
-            some => format!("{some} copies"),
-        };
+        let copies = output::count(self.receivers.len() as u64, "copy");
         let row = |name: &str, seconds: f64, note: String| {
             vec![name.to_owned(), output::seconds(seconds), total(seconds), note]
         };
@@ -310,9 +306,9 @@ impl Report {
             let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
             let shared = if busy > 0.85 { ", so they were the limit" } else { "" };
             text.push_str(&format!(
-                "\nAll nodes shared this machine. {} {} {:.0} % busy{shared}.\n",
-                if cores == 1 { "Its core".to_owned() } else { format!("Its {cores} cores") },
-                if cores == 1 { "was" } else { "were" },
+                "\nAll nodes shared this machine. Its {} {} {:.0} % busy{shared}.\n",
+                output::count(cores, "core"),
+                output::agree(cores, "was", "were"),
                 busy * 100.0,
             ));
         }

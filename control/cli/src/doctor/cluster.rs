@@ -14,7 +14,6 @@ const DIAL: Duration = Duration::from_secs(2);
 const AT_ONCE: usize = 64;
 /// Clock skew that certificates and leases tolerate.
 const SKEW_MS: u64 = 5_000;
-const NAMED: usize = 5;
 /// A smaller path MTU indicates a tunnel or a misconfigured route.
 const MTU_USUAL: u32 = 1_500;
 
@@ -107,12 +106,6 @@ fn services(node: &Node) -> Vec<Finding> {
     found.collect()
 }
 
-/// `a, b and 3 more`.
-fn named(names: &[&str]) -> String {
-    let listed = names[..names.len().min(NAMED)].join(", ");
-    if names.len() > NAMED { format!("{listed} and {} more", names.len() - NAMED) } else { listed }
-}
-
 fn addresses(peer: &PeerView) -> impl Iterator<Item = SocketAddr> {
     peer.addresses.iter().filter_map(|address| address.parse().ok())
 }
@@ -139,7 +132,8 @@ fn reach(others: &[&PeerView]) -> Finding {
     }
     let mend =
         "check that they run, and that firewalls allow TCP and UDP port 7440 and UDP ports 7442 to 7505";
-    let found = format!("{} of {all} cannot be reached over TCP: {}", silent.len(), named(&silent));
+    let found =
+        format!("{} of {all} cannot be reached over TCP: {}", silent.len(), output::name_list(silent));
     Finding::new(Verdict::Warning, "members", found, mend)
 }
 
@@ -160,7 +154,7 @@ fn mtu(others: &[&PeerView]) -> Option<Finding> {
         ));
     }
     let names: Vec<&str> = known.iter().filter(|(mtu, _)| *mtu < MTU_USUAL).map(|(_, name)| *name).collect();
-    let found = format!("only packets of up to {least} bytes reach {}", named(&names));
+    let found = format!("only packets of up to {least} bytes reach {}", output::name_list(names));
     let mend = "look for a tunnel or a wrong MTU on the route (`tracepath ADDRESS`)";
     Some(Finding::new(Verdict::Hint, "packet size", found, mend))
 }
@@ -174,11 +168,12 @@ fn clocks(node: &Node) -> Option<Finding> {
         let found = format!(
             "they differ by up to {:.1} s from this one: {}",
             worst.ahead_ms.unsigned_abs() as f64 / 1e3,
-            named(&names)
+            output::name_list(names)
         );
         let mend = "synchronise all hosts by NTP (`timedatectl set-ntp true`): certificates and names depend on the time";
         return Some(Finding::new(Verdict::Warning, "clocks", found, mend));
     }
-    let count = output::count(clocks.clocks.len() as u64, "member");
-    Some(Finding::good("clocks", format!("{count} differ by less than {} s", SKEW_MS / 1000)))
+    let count = clocks.clocks.len() as u64;
+    let (members, differ) = (output::count(count, "member"), output::agree(count, "differs", "differ"));
+    Some(Finding::good("clocks", format!("{members} {differ} by less than {} s", SKEW_MS / 1000)))
 }

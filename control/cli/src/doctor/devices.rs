@@ -107,7 +107,7 @@ fn judge_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
     }
     if findings.is_empty() {
         let memory = output::bytes(*pinned_bytes);
-        let queues = if *queues == 1 { "one queue".to_owned() } else { format!("{queues} queues") };
+        let queues = output::count(*queues as u64, "queue");
         findings.push(Finding::good(WHAT, format!("{interface} has {queues}; its buffers pin {memory}")));
     }
     findings

@@ -54,15 +54,16 @@ fn huge_pages(node: &Node) -> Finding {
     const WHAT: &str = "huge pages";
     let wanted = node.config.dataplane.memory.0.div_ceil(HUGE_PAGE_BYTES);
     let folder = "/sys/kernel/mm/hugepages/hugepages-2048kB";
+    let reserved = |pages| {
+        format!("{} of 2 MiB {} reserved", output::count(pages, "page"), output::agree(pages, "is", "are"))
+    };
     match number(&format!("{folder}/nr_hugepages")) {
         None => Finding::good(WHAT, "this kernel has no huge pages of 2 MiB: buffers use ordinary pages"),
-        Some(there) if there >= wanted => Finding::good(WHAT, format!("{there} pages of 2 MiB are reserved")),
+        Some(there) if there >= wanted => Finding::good(WHAT, reserved(there)),
         Some(there) => Finding::new(
             Verdict::Hint,
             WHAT,
-            format!(
-                "{there} pages of 2 MiB are reserved; {wanted} would hold all buffers (`dataplane.memory`)"
-            ),
+            format!("{}; {wanted} would hold all buffers (`dataplane.memory`)", reserved(there)),
             format!("run `sysctl -w vm.nr_hugepages={}` and restart velod", wanted + there / 2),
         ),
     }
@@ -222,7 +223,7 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
             });
             // File systems that allocate inodes dynamically report 0.
             if stat.f_files > 0 && stat.f_favail < 10_000 {
-                let found = format!("only {} more files can be created", stat.f_favail);
+                let found = format!("only {} can be created", output::count(stat.f_favail, "more file"));
                 findings.push(Finding::new(
                     Verdict::Warning,
                     "inodes",

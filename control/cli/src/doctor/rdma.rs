@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use velod::rdma::{Address, AddressKind, addresses, is_active, reaching};
 
 use super::{Finding, Verdict};
+use crate::output;
 
 const WHAT: &str = "rdma";
 
@@ -81,7 +82,10 @@ fn judge(trusted: bool, devices: usize, ports: &[Port], members: usize) -> Vec<F
             let mend = "this is correct for a separate RDMA network; otherwise check `ip route`";
             Finding::new(Verdict::Hint, WHAT, found, mend)
         } else {
-            Finding::good(WHAT, format!("{found} and reaches {reaches} of {members} other nodes"))
+            Finding::good(
+                WHAT,
+                format!("{found} and reaches {reaches} of {}", output::count(members as u64, "other node")),
+            )
         }
     };
     ports.iter().map(finding).collect()

@@ -115,10 +115,10 @@ impl View {
     pub fn text(&self, columns: usize, paint: Paint) -> String {
         let Self { moment, samples, .. } = self;
         let mut text = format!(
-            "{}  {} of {} nodes up, store {}, {} free\n\n",
+            "{}  {} of {} up, store {}, {} free\n\n",
             paint.text(Colour::Bold, &moment.name),
             moment.members_up,
-            moment.members,
+            output::count(moment.members, "node"),
             output::bytes(moment.store_used_bytes),
             output::bytes(moment.store_free_bytes)
         );
