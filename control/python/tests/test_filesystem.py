@@ -146,3 +146,35 @@ def test_duckdb_reads_each_version_of_a_name(first: Node, tmp_path: Path, new_na
         id = velo.put(tmp_path, new_name, node=first)
         for root in (new_name, id):
             assert database.sql(f"select * from read_parquet('velo://{root}/*.parquet')").fetchall() == [(version,)]
+
+
+def test_names_nested_in_another_name_are_found(first: Node, tmp_path: Path, new_name: str) -> None:
+    (tmp_path / "file").write_text("content")
+    for name, path in (("tree", tmp_path), ("blob", tmp_path / "file")):
+        velo.put(path, f"{new_name}/{name}", node=first)
+        velo.put(tmp_path, f"{new_name}/{name}/more/data", node=first)
+    files = fsspec.filesystem("velo", data_dir=first.data_dir)
+    assert files.find(f"{new_name}/tree") == [f"{new_name}/tree/file", f"{new_name}/tree/more/data/file"]
+    assert files.isdir(f"{new_name}/tree/more") and files.isdir(f"{new_name}/blob/more")
+    with pytest.raises(FileNotFoundError):
+        files.info(f"{new_name}/blob/nothing")
+
+
+def test_info_agrees_with_ls_for_a_link_to_a_directory(first: Node, tmp_path: Path, new_name: str) -> None:
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "link").symlink_to("folder")
+    velo.put(tmp_path, new_name, node=first)
+    files = fsspec.filesystem("velo", data_dir=first.data_dir)
+    assert files.info(f"{new_name}/link") == files.ls(new_name)[1]
+
+
+def test_mount_profiles_are_not_listed(first: Node, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("content")
+    id = velo.put(tmp_path / "file", "profiles/alice", node=first)
+    first.ask("PUT", f"/v1/refs/profiles/{'ab' * 32}", {"id": id})
+    assert fsspec.filesystem("velo", data_dir=first.data_dir).ls("profiles", detail=False) == ["profiles/alice"]
+
+
+def test_info_reports_a_file_without_a_holder_as_unreachable(first: Node) -> None:
+    with pytest.raises(velo.UnreachableError):
+        fsspec.filesystem("velo", data_dir=first.data_dir, wait=0.1).info("blob:" + "34" * 32)

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from datetime import datetime, timezone
 from typing import Any, Dict, List, Optional, Union
 
 from fsspec.spec import AbstractFileSystem
 
 from . import contents, transfers
-from .errors import InvalidError, NotFoundError
+from .errors import InvalidError, NotFoundError, VeloError
 from .node import Node, StrPath
 from .transfers import PATIENCE_S, Source, in_url
 from .trees import Entry, Tree
 
 Info = Dict[str, Any]
 
-_INTERNAL = ("deltas/", "repositories/")
+# The rule of `velo_proto::refs::is_internal`.
+_INTERNAL = re.compile("deltas/|repositories/|profiles/[0-9a-f]{64}$")
 
 
 class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
@@ -39,22 +41,39 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if not path:
             return _directory("")
         try:
-            place = transfers.find(self._source, path)
+            return self._content_info(path)
         except FileNotFoundError:
             if self._refs_below(path):
                 return _directory(path)
             raise
-        if place.id.startswith("blob:") and not place.path:
-            connection, answer = self._source.node.request("HEAD", f"/v1/blobs/{in_url(place.id)}")
-            connection.close()
-            return _file(path, int(answer.headers["Content-Length"]), place.id)
+
+    def _content_info(self, path: str) -> Info:
+        """Describes a path within the longest name that it starts with."""
+        place = transfers.find(self._source, path)
+        if place.id.startswith("blob:"):
+            if place.path:
+                raise NotFoundError(f"{place.id} is a file and has no {place.path!r} in it", "not_found")
+            return _file(path, self._blob_size(place.id), place.id)
         if not place.path:
             return _directory(path)
         tree = Tree.cached(self._source, place.id)
-        entry = tree.entries.get(place.path)
-        if entry is not None and entry.kind == "directory":
-            return _directory(path)
-        return _info(path, contents.follow(self._source, tree, place.path))
+        try:
+            return _info(path, contents.follow(self._source, tree, place.path))
+        except InvalidError:
+            # Directories and links to them are described by their own entry, as in listings.
+            if place.path not in tree.entries:
+                raise
+            return _info(path, tree.entries[place.path])
+
+    def _blob_size(self, id: str) -> int:
+        try:
+            connection, response = self._source.node.request("HEAD", f"/v1/blobs/{in_url(id)}")
+        except VeloError:
+            # HEAD does not wait long for other nodes, and its errors have no code.
+            with contents.File(contents.bring(self._source, id)) as file:
+                return file.size
+        connection.close()
+        return int(response.headers["Content-Length"])
 
     def modified(self, path: str) -> datetime:
         """Returns the time at which the name in a path was last set. Ids never change, and give the epoch."""
@@ -94,7 +113,7 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
             tree = Tree.cached(self._source, place.id)
             entry = tree.entries.get(place.path)
             if place.path and (entry is None or entry.kind != "directory"):
-                return [self.info(path)]
+                return [*found.values()] or [self.info(path)]
             for entry in tree.children(place.path):
                 name = entry.path.rpartition("/")[2]
                 found.setdefault(name, _info(below + name, self._followed(tree, entry)))
@@ -119,7 +138,7 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _refs_below(self, path: str) -> List[Dict[str, Any]]:
         """Returns the names below a path, without those that Velo keeps for itself."""
         refs = self._source.node.ask("GET", "/v1/refs", query={"prefix": f"{path}/"} if path else None)
-        return [ref for ref in refs if not ref["name"].startswith(_INTERNAL)]
+        return [ref for ref in refs if not _INTERNAL.match(ref["name"])]
 
 
 def _directory(path: str) -> Info:
