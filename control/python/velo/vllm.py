@@ -59,13 +59,19 @@ def _stream(options: Mapping[str, Any], model_config: Any, model: Any) -> Iterat
         raise InvalidError(f"--model-loader-extra-config has the unknown keys {unknown}", "invalid")
     if getattr(model, "secondary_weights", ()) or getattr(model, "allow_patterns_overrides", None):
         raise engines.unsupported(path)
-    if model_config.quantization == "torchao" and getattr(model_config.hf_config, "quantization_config", None):
+    if model_config.quantization == "torchao" and _is_torchao_checkpoint(model_config):
         raise engines.unsupported(path, "has flattened tensors of torchao")
     # `reload_weights(weights_path=…)` changes the path, and the option describes only the initial one.
     named = options.get("weights") if getattr(model, "velo_initial_path", path) == path else None
     checkpoint = Checkpoint(named) if named else weights_of(path, model_config.revision)
     checkpoint = checkpoint._replace(wait=float(options.get("wait", checkpoint.wait)))
     return checkpoint.stream(_log, prefer_mistral=_prefers_mistral(model_config), token=_token(model_config))
+
+
+def _is_torchao_checkpoint(model_config: Any) -> bool:
+    """Whether torchao serialised the weights, as opposed to quantising ordinary weights while they load."""
+    quantization = getattr(model_config.hf_config, "quantization_config", None) or {}
+    return "torchao" in (quantization.get("quant_method") or "")
 
 
 def _prefers_mistral(model_config: Any) -> bool:
