@@ -13,7 +13,7 @@ from typing import Any, Callable, Iterator, List, Tuple
 import velo
 from velo.node import executable
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 CONFIG = """
 [net]
 listen = ["127.0.0.1:0"]
@@ -29,9 +29,9 @@ memory = "64MiB"
 
 
 def wait_until(what: str, condition: Callable[[], Any]) -> None:
-    began = time.monotonic()
+    started = time.monotonic()
     while not condition():
-        assert time.monotonic() - began < PATIENCE_S, f"{what}: not within {PATIENCE_S} s"
+        assert time.monotonic() - started < TIMEOUT_S, f"{what}: not within {TIMEOUT_S} s"
         time.sleep(0.02)
 
 
@@ -63,7 +63,7 @@ class Running:
     def stop(self) -> None:
         if self._process is not None:
             self._process.send_signal(signal.SIGTERM)
-            self._process.wait(PATIENCE_S)
+            self._process.wait(TIMEOUT_S)
             self._process = None
 
     def knows_another(self) -> bool:

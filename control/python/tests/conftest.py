@@ -1,4 +1,4 @@
-"""What all tests use: two nodes, and a model."""
+"""Shared fixtures: two nodes, and a model."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from safetensors.numpy import save_file
 
 import velo
 
-# Where the package is not installed, its entry points are missing.
+# If the package is not installed, its entry points are missing.
 if "velo" not in fsspec.available_protocols():
     fsspec.register_implementation("velo", "velo.filesystem.VeloFileSystem")
 
@@ -28,13 +28,13 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tuple[Running, R
 
 @pytest.fixture(scope="session")
 def first(nodes: Tuple[Running, Running]) -> velo.Node:
-    """Where tests put content."""
+    """The node on which tests put content."""
     return nodes[0].node
 
 
 @pytest.fixture(scope="session")
 def second(nodes: Tuple[Running, Running]) -> velo.Node:
-    """Where tests get it."""
+    """The node on which tests get content."""
     return nodes[1].node
 
 
@@ -43,7 +43,7 @@ Put = Callable[[Path, str], str]
 
 @pytest.fixture(scope="session")
 def put(first: velo.Node, second: velo.Node) -> Put:
-    """Puts content under a new name on the first node. The other hears of the name a moment later."""
+    """Puts content under a new name on the first node, and waits until the second node knows the name."""
 
     def put(path: Path, name: str) -> str:
         id = velo.put(path, name, node=first)

@@ -67,18 +67,18 @@ def private_bytes() -> int:
 
 
 def compare(runs: int, ways: Dict[str, Callable[[], Tensors]], before: Callable[[], object] = int) -> None:
-    """Measures the ways in turns. What ``before`` does is not part of the time."""
+    """Measures the methods alternately. ``before`` is not timed."""
     for run in range(runs):
         for way in sorted(ways, reverse=run % 2 == 1):
             before()
             gc.collect()
             own = private_bytes()
-            began = time.monotonic()
+            started = time.monotonic()
             tensors = ways[way]()
             opened = time.monotonic()
             for tensor in tensors.values():
                 numpy.bitwise_xor.reduce(numpy.asarray(tensor))
-            tell(way=way, open_s=opened - began, read_s=time.monotonic() - began, private_bytes=private_bytes() - own)
+            tell(way=way, open_s=opened - started, read_s=time.monotonic() - started, private_bytes=private_bytes() - own)
             del tensors, tensor
 
 
@@ -118,15 +118,15 @@ def cold(folder: Path, runs: int) -> None:
         shutil.rmtree(cache, ignore_errors=True)
         left = velo.command.run(node, ["prune", "--all"])["left"]
         assert not any(left.values()), f"this stays on the node: {left}"
-        # Nobody is to wait for what the run before has left to write.
+        # Keep the writeback of the previous run out of this measurement.
         os.sync()
 
     with hub_elsewhere(folder) as endpoint:
 
         def download() -> Tensors:
-            began = time.monotonic()
+            started = time.monotonic()
             path = Path(snapshot_download("org/model", cache_dir=cache, endpoint=endpoint))
-            taken = time.monotonic() - began
+            taken = time.monotonic() - started
             tell(way="download", open_s=taken, read_s=taken, private_bytes=0)
             return open_files(path)
 
@@ -137,7 +137,7 @@ def cold(folder: Path, runs: int) -> None:
 def publish(size: int) -> None:
     """Publishes a version for each line that it reads.
 
-    All values are as bfloat16 has them, as in most models. A twentieth of them changes, by the least that is possible.
+    Values have bfloat16 precision, as in most models. In each version, 5 % of them change by one step.
     """
     random = numpy.random.default_rng(2)
     weights = {}
@@ -150,9 +150,9 @@ def publish(size: int) -> None:
         for tensor in weights.values():
             tensor[random.random(tensor.shape, "float32") < CHANGED] += 1
         os.sync()
-        began = time.monotonic()
+        started = time.monotonic()
         version = velo.publish(weights, NAME, base=version)
-        tell(began=began, ended=time.monotonic())
+        tell(started=started, ended=time.monotonic())
 
 
 def follow() -> None:

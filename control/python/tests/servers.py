@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any, Dict, Iterator, List, Tuple
 
-from cluster import PATIENCE_S
+from cluster import TIMEOUT_S
 
 from velo import Node
 from velo.node import executable
@@ -53,7 +53,7 @@ def shell_of(node: Node, home: Path, variables: Variables) -> Variables:
 
 
 def run(command: str, folder: Path, environment: Variables) -> None:
-    subprocess.run(["bash", "-c", command], cwd=folder, env=environment, check=True, timeout=PATIENCE_S)
+    subprocess.run(["bash", "-c", command], cwd=folder, env=environment, check=True, timeout=TIMEOUT_S)
 
 
 class Server:
@@ -64,7 +64,7 @@ class Server:
         self.log = log
 
     def completions(self) -> List[Completion]:
-        """Asks for one after the other, because the size of a batch changes the rounding."""
+        """Sends the requests sequentially, because the size of a batch changes the rounding."""
         model = json.loads(self._ask("/v1/models"))["data"][0]["id"]
         question = {"model": model, "temperature": 0, "max_tokens": TOKENS, "ignore_eos": True, "logprobs": 1}
         found = []
@@ -82,7 +82,7 @@ class Server:
         return True
 
     def _ask(self, path: str, question: Any = None) -> bytes:
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=PATIENCE_S)) as connection:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=TIMEOUT_S)) as connection:
             method, body = ("POST", json.dumps(question)) if question else ("GET", None)
             connection.request(method, path, body, {"Content-Type": "application/json"})
             answer = connection.getresponse()
@@ -100,16 +100,16 @@ def serving(command: str, folder: Path, environment: Variables) -> Iterator[Serv
     with server.log.open("w") as log:
         process = subprocess.Popen(words, cwd=folder, env=environment, stdout=log, stderr=log, start_new_session=True)
     try:
-        began = time.monotonic()
+        started = time.monotonic()
         while not server.is_ready():
             assert process.poll() is None, "the server has ended"
-            assert time.monotonic() - began < START_S, f"the server is not ready within {START_S} s"
+            assert time.monotonic() - started < START_S, f"the server is not ready within {START_S} s"
             time.sleep(0.5)
         yield server
     finally:
         process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(PATIENCE_S)
+            process.wait(TIMEOUT_S)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()

@@ -11,13 +11,13 @@ from velo import Node
 
 
 def test_operations_run_side_by_side(first: Node, second: Node, model: Path, tmp_path: Path, new_name: str) -> None:
-    told: List[Any] = []
+    updates: List[Any] = []
 
     async def work() -> None:
         id = await velo.aio.put(model, new_name, node=first)
 
         def tell(progress: velo.Progress) -> None:
-            told.append((threading.current_thread(), progress))
+            updates.append((threading.current_thread(), progress))
 
         got, tensors, file = await asyncio.gather(
             velo.aio.get(id, tmp_path / "copy", progress=tell, node=second),
@@ -29,8 +29,8 @@ def test_operations_run_side_by_side(first: Node, second: Node, model: Path, tmp
         assert file.read() == (model / "config.json").read_bytes()
 
     asyncio.run(work())
-    assert {thread for thread, _ in told} == {threading.current_thread()}
-    assert told[-1][1].done_bytes == told[-1][1].total_bytes
+    assert {thread for thread, _ in updates} == {threading.current_thread()}
+    assert updates[-1][1].done_bytes == updates[-1][1].total_bytes
 
 
 @pytest.mark.parametrize("function", ["open", "get"])

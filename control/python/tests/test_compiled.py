@@ -45,7 +45,7 @@ def test_programs_of_a_node_that_has_gone_are_left_out(first: Node, second: Node
 
 
 def test_programs_that_no_member_has_shared_are_left_out(first: Node, tmp_path: Path, new_name: str) -> None:
-    """Such names can be set by whoever may write by S3."""
+    """S3 clients with write access can set such names."""
     id = velo.put(write(tmp_path / "foreign", {"one": "1"}), f"{new_name}/x:1", node=first)
     first.ask("PUT", f"/v1/refs/{new_name}/{'0' * 12}", {"id": id})
     assert compiled.fetch(tmp_path / "new", new_name, node=first) == set()

@@ -68,7 +68,7 @@ def test_velod_of_another_release_is_read_over_http(
     monkeypatch: pytest.MonkeyPatch, second: Node, model: Path, name: str
 ) -> None:
     monkeypatch.setattr(local, "PROTOCOL_VERSION", 3)
-    with pytest.raises(local.OtherRelease):
+    with pytest.raises(local.ProtocolMismatch):
         local.Velod(second.socket)
     for path in ("config.json", "model-00001-of-00002.safetensors"):
         with velo.open(f"{name}/{path}", node=second) as file:
@@ -110,7 +110,7 @@ def test_what_nobody_has_is_waited_for(second: Node) -> None:
 
 
 def test_a_transfer_that_has_ended_can_be_cancelled(second: Node, name: str) -> None:
-    """It may end while somebody cancels it."""
+    """A job may finish while it is being cancelled."""
     source = transfers.Source(second)
     job = transfers.Job(source, [transfers.resolve(second, name)])
     wait_until("it is complete", job.is_complete)

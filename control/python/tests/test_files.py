@@ -19,11 +19,11 @@ def content_of(folder: Path) -> dict[str, bytes]:
 
 def test_a_directory_travels_between_nodes(put: Put, second: Node, model: Path, tmp_path: Path, new_name: str) -> None:
     id = put(model, new_name)
-    told: List[Progress] = []
-    assert velo.get(new_name, tmp_path / "copy", progress=told.append, node=second) == id
+    updates: List[Progress] = []
+    assert velo.get(new_name, tmp_path / "copy", progress=updates.append, node=second) == id
     assert content_of(tmp_path / "copy") == content_of(model)
     size = sum(len(content) for content in content_of(model).values())
-    assert told[-1] == Progress(size, size)
+    assert updates[-1] == Progress(size, size)
 
 
 def test_a_file_goes_into_a_folder_under_its_name(put: Put, second: Node, tmp_path: Path, new_name: str) -> None:
@@ -61,6 +61,6 @@ def test_an_interrupt_ends_the_command(second: Node, tmp_path: Path) -> None:
         wait_until("the transfer begins", states)
         # As a terminal does: to all processes of the group.
         os.killpg(process.pid, signal.SIGINT)
-        _, said = process.communicate()
-    assert "KeyboardInterrupt" in said
+        _, stderr = process.communicate()
+    assert "KeyboardInterrupt" in stderr
     wait_until("the transfer ends", lambda: states() == ["cancelled"])

@@ -16,7 +16,7 @@ def empty_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 def test_the_rules_of_the_command(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Which wins, from the weakest on."""
+    """Checks the sources in order of increasing precedence."""
     monkeypatch.setenv("XDG_DATA_HOME", "/base")
     assert location.data_dir() == Path("/base/velo")
     config = tmp_path / "velo.toml"

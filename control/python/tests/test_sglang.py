@@ -23,7 +23,7 @@ def test_tokens_are_those_of_the_default_loader(put: Put, first: Node, second: N
     environment = {
         **os.environ,
         "VELO_DATA_DIR": str(second.data_dir),
-        # Otherwise SGLang asks a public address for its own, and the hub for the model.
+        # Otherwise SGLang contacts a public address to find its own IP, and the hub to find the model.
         "SGLANG_HOST_IP": "127.0.0.1",
         "HF_HUB_OFFLINE": "1",
         "TORCHDYNAMO_DISABLE": "1",

@@ -12,13 +12,13 @@ from servers import Completion, documented, run, serving, shell_of
 
 OPTIONS = "--device cpu --dtype bfloat16 --attention-backend torch_native --disable-overlap-schedule --max-total-tokens 512"
 VARIABLES = {
-    # Otherwise SGLang asks a public address for its own, and the hub for the model.
+    # Otherwise SGLang contacts a public address to find its own IP, and the hub to find the model.
     "SGLANG_HOST_IP": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
     "TORCHDYNAMO_DISABLE": "1",
 }
-# Says where the processes of torch find each other. With TCP, torch listens on all addresses.
+# Selects the rendezvous method of torch. With TCP, torch listens on all addresses.
 MEETING = "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("sglang"), reason="sglang is not installed")

@@ -32,7 +32,7 @@ def assert_same(found: Dict[str, Any], expected: Dict[str, Any]) -> None:
 
 
 def resident_bytes(kind: str) -> int:
-    """Memory of this process that is of its own (``RssAnon``), or that files have (``RssFile``)."""
+    """Resident memory of this process: anonymous (``RssAnon``) or file-backed (``RssFile``)."""
     line = next(line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(kind))
     return int(line.split()[1]) << 10
 
@@ -63,7 +63,7 @@ def test_tensors_arrive_one_by_one(put: Put, second: Node, tmp_path: Path, new_n
     put(tmp_path, new_name)
     expected = {name: tensor for tensors in shards for name, tensor in tensors.items()}
     expected["small"] = numpy.ones(3)
-    # Each tensor is compared at once: it must be whole when it is given out.
+    # Each tensor is compared at once: it must be complete when it is yielded.
     found = {}
     for name, tensor in velo.stream_file(new_name, "numpy", node=second):
         numpy.testing.assert_array_equal(tensor, expected[name])

@@ -20,14 +20,14 @@ def test_content_elsewhere(monkeypatch: pytest.MonkeyPatch, first: Node, tmp_pat
     url = f"http://127.0.0.1:{server.server_port}"
     monkeypatch.setenv("HF_ENDPOINT", url)
 
-    told: List[Progress] = []
-    found = velo.load_file("hf://org/model", progress=told.append, node=first)
+    updates: List[Progress] = []
+    found = velo.load_file("hf://org/model", progress=updates.append, node=first)
     numpy.testing.assert_array_equal(found["layer"], load_file(weights)["layer"])
-    assert told[-1].done_bytes == told[-1].total_bytes > 0
+    assert updates[-1].done_bytes == updates[-1].total_bytes > 0
 
     with velo.open(f"{url}/files/config.json", node=first) as file:
         assert file.read() == b"{}"
-    velo.get(f"{url}/files/model.safetensors", tmp_path / "copy", progress=told.append, node=first)
+    velo.get(f"{url}/files/model.safetensors", tmp_path / "copy", progress=updates.append, node=first)
     assert (tmp_path / "copy").read_bytes() == weights.read_bytes()
     with pytest.raises(velo.NotFoundError):
         velo.open(f"{url}/files/nothing", node=first)

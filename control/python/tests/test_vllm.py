@@ -45,7 +45,7 @@ def generate(model: Path, load_format: str, node: Node, *more: str, **variables:
     environment = {
         **os.environ,
         "VELO_DATA_DIR": str(node.data_dir),
-        # Otherwise vLLM asks a public address for its own, and the hub for the model.
+        # Otherwise vLLM contacts a public address to find its own IP, and the hub to find the model.
         "VLLM_HOST_IP": "127.0.0.1",
         "HF_HUB_OFFLINE": "1",
         "VLLM_NO_USAGE_STATS": "1",

@@ -22,7 +22,7 @@ from velo.engines import prepare
 
 INFER = Path(__file__).parent / "infer.py"
 VARIABLES = {
-    # Otherwise vLLM asks a public address for its own, and the hub for the model.
+    # Otherwise vLLM contacts a public address to find its own IP, and the hub to find the model.
     "VLLM_HOST_IP": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",

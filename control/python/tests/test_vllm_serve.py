@@ -27,7 +27,7 @@ pytestmark = pytest.mark.skipif(not importlib.util.find_spec("vllm"), reason="vl
 @pytest.fixture(scope="module")
 def variables(tmp_path_factory: pytest.TempPathFactory) -> Variables:
     found = {
-        # Otherwise vLLM asks a public address for its own, and the hub for the model.
+        # Otherwise vLLM contacts a public address to find its own IP, and the hub to find the model.
         "VLLM_HOST_IP": "127.0.0.1",
         "GLOO_SOCKET_IFNAME": "lo",
         "HF_HUB_OFFLINE": "1",
@@ -55,7 +55,7 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def expected(llama: Path, variables: Variables) -> List[Completion]:
-    """What the default loader gives with plain files, and without a node."""
+    """The output of the default loader with plain files, and without a node."""
     shell = shell_of(Node(llama.parent / "no-node"), llama.parent / "home", variables)
     with serving(f"vllm serve ./llama-3 {EAGER}", llama.parent, shell) as server:
         return server.completions()

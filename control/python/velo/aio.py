@@ -1,7 +1,7 @@
 """The same functions for ``asyncio``: ``await velo.aio.get(…)``.
 
 They work in another thread. Cancelling a task ends its operation, and the same call continues it later.
-Progress is told in the event loop.
+Progress callbacks run in the event loop.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from . import contents, files, tensors
 from .contents import File
 from .node import Node, StrPath
 from .progress import OnProgress
-from .transfers import PATIENCE_S
+from .transfers import DEFAULT_WAIT_S
 from .waiting import cancelled
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ async def get(
     *,
     link: bool = False,
     in_place: bool = False,
-    wait: float = PATIENCE_S,
+    wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> str:
@@ -50,7 +50,7 @@ async def put(
 
 
 async def open(
-    what: str, *, wait: float = PATIENCE_S, progress: Optional[OnProgress] = None, node: Optional[Node] = None
+    what: str, *, wait: float = DEFAULT_WAIT_S, progress: Optional[OnProgress] = None, node: Optional[Node] = None
 ) -> File:
     """As :func:`velo.open`."""
     return await _run(contents.open, what, wait=wait, progress=progress, node=node)
@@ -60,7 +60,7 @@ async def load_file(
     what: str,
     framework: str = "numpy",
     *,
-    wait: float = PATIENCE_S,
+    wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> Dict[str, Any]:
@@ -70,9 +70,9 @@ async def load_file(
 
 async def _run(function: Callable[..., T], *arguments: Any, **options: Any) -> T:
     loop = asyncio.get_running_loop()
-    tell: Optional[OnProgress] = options.get("progress")
-    if tell is not None:
-        options["progress"] = lambda progress: loop.call_soon_threadsafe(tell, progress)
+    callback: Optional[OnProgress] = options.get("progress")
+    if callback is not None:
+        options["progress"] = lambda progress: loop.call_soon_threadsafe(callback, progress)
     event = threading.Event()
     token = cancelled.set(event)
     try:
@@ -83,7 +83,7 @@ async def _run(function: Callable[..., T], *arguments: Any, **options: Any) -> T
         return await asyncio.shield(work)
     except asyncio.CancelledError:
         event.set()
-        # What the operation began is ended before the task is.
+        # Let the operation clean up before the task ends.
         await asyncio.wait([work])
         work.exception()
         raise

@@ -12,21 +12,21 @@ from .errors import CancelledError, from_status
 from .node import Node, executable
 from .waiting import pauses
 
-_LONGEST_PAUSE_S = 0.1
+_MAX_POLL_INTERVAL_S = 0.1
 
 
 def run(node: Node, arguments: Sequence[str], step: Optional[Callable[[], None]] = None) -> Dict[str, Any]:
-    """Runs a command to its end, and gives its answer. ``step`` is called from time to time meanwhile.
+    """Runs a command and returns its JSON output. Calls ``step`` periodically while waiting.
 
     :raises VeloError: if the command fails.
     """
     words = [executable(), "--json", "--data-dir", str(node.data_dir), *arguments]
-    # Into files, because nobody reads while it runs.
-    with tempfile.TemporaryFile() as said, tempfile.TemporaryFile() as complained:
-        # In a session of its own, so that Ctrl-C reaches it once: from here. After two it leaves its transfer running.
-        with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=said, stderr=complained, start_new_session=True) as process:
+    # Pipes could fill up, because the output is read only after the exit.
+    with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
+        # With its own session, the command gets Ctrl-C only from here. A second signal would leave its transfer running.
+        with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True) as process:
             try:
-                for _ in pauses(_LONGEST_PAUSE_S):
+                for _ in pauses(_MAX_POLL_INTERVAL_S):
                     if process.poll() is not None:
                         break
                     if step is not None:
@@ -37,17 +37,17 @@ def run(node: Node, arguments: Sequence[str], step: Optional[Callable[[], None]]
             except BaseException:
                 process.kill()
                 raise
-        said.seek(0)
-        complained.seek(0)
-        return _answer(process.returncode, said.read(), complained.read())
+        stdout.seek(0)
+        stderr.seek(0)
+        return _parse_result(process.returncode, stdout.read(), stderr.read())
 
 
-def _answer(status: int, said: bytes, complained: bytes) -> Dict[str, Any]:
+def _parse_result(status: int, stdout: bytes, stderr: bytes) -> Dict[str, Any]:
     try:
-        answer: Dict[str, Any] = json.loads(said)
+        response: Dict[str, Any] = json.loads(stdout)
     except ValueError:
-        answer = {}
-    if status != 0 or not answer.get("ok"):
-        message = answer.get("error") or complained.decode("utf-8", "replace").strip()
+        response = {}
+    if status != 0 or not response.get("ok"):
+        message = response.get("error") or stderr.decode("utf-8", "replace").strip()
         raise from_status(status, str(message or f"`velo` ended with status {status}"))
-    return answer
+    return response

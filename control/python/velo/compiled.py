@@ -18,12 +18,12 @@ from typing import Any, Dict, List, Optional, Set
 from .errors import InvalidError, UnreachableError
 from .files import get, put
 from .node import Node, StrPath
-from .transfers import PATIENCE_S, Source, is_url
+from .transfers import DEFAULT_WAIT_S, Source, is_url
 from .trees import Tree
 
 
 def kind_of_machine(*others: object) -> str:
-    """Short text that is the same on machines that can use each other's programs.
+    """Returns a fingerprint that is equal on machines that can use each other's programs.
 
     :param others: what else the programs depend on, such as versions, graphics cards and the model.
     """
@@ -34,12 +34,12 @@ def kind_of_machine(*others: object) -> str:
     return hashlib.sha256("\n".join([*parts, *map(repr, others)]).encode()).hexdigest()[:16]
 
 
-def fetch(folder: StrPath, names: str, *, wait: float = PATIENCE_S, node: Optional[Node] = None) -> Set[str]:
-    """Adds what nodes have shared to a folder, and gives the paths of these files. Files that the folder has already stay.
+def fetch(folder: StrPath, names: str, *, wait: float = DEFAULT_WAIT_S, node: Optional[Node] = None) -> Set[str]:
+    """Adds what nodes have shared to a folder, and returns the paths of these files. Files that the folder has already stay.
 
-    :param names: the beginning of the names, as in :func:`share`.
+    :param names: the prefix of the names, as in :func:`share`.
     :param wait: how many seconds to wait for nodes that have the content.
-    :raises VeloError: its ``code`` says what went wrong. That nobody has shared anything is no error.
+    :raises VeloError: its ``code`` identifies the cause. An empty result is not an error.
     """
     _check(names)
     folder, source = Path(folder), Source(node or Node(), wait)
@@ -48,7 +48,7 @@ def fetch(folder: StrPath, names: str, *, wait: float = PATIENCE_S, node: Option
     missing: Optional[UnreachableError] = None
     shared = _shared(source.node, names)
     for at, ref in enumerate(shared):
-        # Names stay when their content has gone. So each gets its part of the time.
+        # A name can outlive its content, so each name gets only a share of the timeout.
         left = (until - time.monotonic()) / (len(shared) - at)
         if left <= 0:
             break
@@ -67,9 +67,9 @@ def fetch(folder: StrPath, names: str, *, wait: float = PATIENCE_S, node: Option
 
 
 def share(folder: StrPath, names: str, *, node: Optional[Node] = None) -> str:
-    """Stores a folder for other nodes, and gives its id. Its name is ``names``, a slash and the id of this node.
+    """Stores a folder for other nodes, and returns its id. Its name is ``names``, a slash and the id of this node.
 
-    :raises VeloError: its ``code`` says what went wrong.
+    :raises VeloError: its ``code`` identifies the cause.
     """
     _check(names)
     node = node or Node()
@@ -84,11 +84,11 @@ def files(folder: StrPath) -> Set[str]:
 
 
 def _shared(node: Node, names: str) -> List[Dict[str, Any]]:
-    """What members have shared: first that of the nodes that run, and of these the newest."""
+    """Returns the shared names: those of running nodes first, then by descending time."""
     runs = {peer["node"] for peer in node.ask("GET", "/v1/peers") if peer["state"] == "alive"}
     runs.add(node.ask("GET", "/v1/status")["node"])
     refs = node.ask("GET", "/v1/refs", query={"prefix": f"{names}/"})
-    # Whoever may write by S3 can set names, too, but none like these.
+    # S3 clients with write access can also set names, but not of this form.
     own = [ref for ref in refs if ref["name"] == f"{names}/{ref['writer'][:12]}"]
     return sorted(own, key=lambda ref: (ref["writer"] in runs, ref["updated_ms"]), reverse=True)
 
@@ -102,7 +102,7 @@ def _add(folder: Path, id: str, wait: float, node: Node) -> None:
             target = folder / path
             if not target.exists():
                 target.parent.mkdir(parents=True, exist_ok=True)
-                # Complete when it appears: an engine may look for the file at this moment.
+                # Rename atomically, because an engine may read the file at any time.
                 part = target.with_name(f"{target.name}.{os.getpid()}.tmp")
                 shutil.copy(fetched / path, part)
                 part.rename(target)

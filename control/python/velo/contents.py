@@ -13,11 +13,11 @@ from urllib.parse import quote
 
 from . import transfers
 from .errors import InvalidError, NotFoundError, UnreachableError
-from .local import OtherRelease, Velod
+from .local import ProtocolMismatch, Velod
 from .node import Node
 from .progress import OnProgress
-from .safetensors import Mapped
-from .transfers import PATIENCE_S, Source, in_url
+from .safetensors import MappedFile
+from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .trees import Entry, Tree
 
 _BUFFER_BYTES = 128 << 10
@@ -28,36 +28,36 @@ _MAP_NORESERVE: int = getattr(mmap, "MAP_NORESERVE", 0x4000)
 
 
 class Extent(NamedTuple):
-    """Where a content lies: in a file that is open for reading, from ``offset`` on. Whoever has it closes ``descriptor``."""
+    """A byte range of an open, read-only file. The owner must close ``descriptor``."""
 
     descriptor: int
     offset: int
     size: int
 
     def map(self, writable: bool = False) -> memoryview:
-        """The content as memory, which outlives the descriptor. What is written to it stays in this process."""
+        """Maps the range. The mapping outlives the descriptor, and writes are private to this process."""
         if self.size == 0:
             return memoryview(b"")
         before = self.offset % mmap.ALLOCATIONGRANULARITY
-        # Without room in the swap for pages that nobody will change.
+        # Reserve no swap space, because few pages will be modified.
         flags = mmap.MAP_PRIVATE | _MAP_NORESERVE if writable else mmap.MAP_SHARED
         protection = mmap.PROT_READ | mmap.PROT_WRITE if writable else mmap.PROT_READ
         mapped = mmap.mmap(self.descriptor, before + self.size, flags=flags, prot=protection, offset=self.offset - before)
         return memoryview(mapped)[before:]
 
 
-def map_private(extents: List[Extent]) -> List[Mapped]:
+def map_private(extents: List[Extent]) -> List[MappedFile]:
     """Maps files and closes their descriptors."""
     try:
-        # torch knows no memory that is only for reading.
-        return [Mapped(extent.map(writable=True), extent.offset) for extent in extents]
+        # torch does not support read-only memory.
+        return [MappedFile(extent.map(writable=True), extent.offset) for extent in extents]
     finally:
         for extent in extents:
             os.close(extent.descriptor)
 
 
 class File(io.BufferedReader):
-    """A content as a file object. :meth:`mmap` gives it as memory."""
+    """A read-only file object, which :meth:`mmap` can map into memory."""
 
     def __init__(self, extent: Extent) -> None:
         self._extent = extent
@@ -111,75 +111,75 @@ class _Raw(io.RawIOBase):
 def open(
     what: str,
     *,
-    wait: float = PATIENCE_S,
+    wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> File:
-    """Opens a file for reading, and brings its content to this node first if it is not there.
+    """Opens a file for reading, fetching its content first if necessary.
 
     :param what: a name or an id of a file, ``NAME/PATH`` for a file of a directory, or a URL.
     :param wait: how many seconds to wait for a node that has the content.
-    :param progress: hears how far the transfer is.
-    :raises VeloError: its ``code`` says what went wrong.
+    :param progress: a callback for progress updates.
+    :raises VeloError: its ``code`` identifies the cause.
     """
     source = Source(node or Node(), wait, progress)
-    place = transfers.find(source, what)
-    if place.id.startswith("blob:"):
-        if place.path:
-            raise NotFoundError(f"{place.id} is a file and has no {place.path!r} in it", "not_found")
-        return File(bring(source, place.id))
-    if not place.path:
+    resolved = transfers.find(source, what)
+    if resolved.id.startswith("blob:"):
+        if resolved.path:
+            raise NotFoundError(f"{resolved.id} is a file and has no {resolved.path!r} in it", "not_found")
+        return File(fetch(source, resolved.id))
+    if not resolved.path:
         raise InvalidError(f"{what} is a directory: open {what}/PATH", "invalid")
-    return File(open_in(source, Tree.cached(source, place.id), place.path))
+    return File(open_in(source, Tree.cached(source, resolved.id), resolved.path))
 
 
 def open_in(source: Source, tree: Tree, path: str) -> Extent:
-    """Opens a file of a tree, and brings it here first if need be."""
-    return bring_entries(source, tree, [follow(source, tree, path)])[0]
+    """Opens a file of a tree, fetching it first if necessary."""
+    return fetch_entries(source, tree, [follow(source, tree, path)])[0]
 
 
 def read_start(source: Source, tree: Tree, path: str, size: int) -> bytes:
     """The first bytes of a file of a tree, if possible without waiting for the rest."""
-    target = f"/v1/trees/{in_url(tree.id)}/{quote(follow(source, tree, path).shown)}"
+    target = f"/v1/trees/{in_url(tree.id)}/{quote(follow(source, tree, path).escaped_path)}"
     try:
         extent = _copy(source.node, target, {"Range": f"bytes=0-{size - 1}"})
     except NotFoundError:
-        # The API gives up early.
+        # This route waits only briefly for other nodes.
         extent = open_in(source, tree, path)
     with File(extent) as file:
         return file.read(size)
 
 
 def follow(source: Source, tree: Tree, path: str) -> Entry:
-    """The file at a path of a tree, also if links lead there."""
+    """Resolves a path in a tree to a file, following links."""
 
     def target_of(link: Entry) -> str:
-        with File(bring(source, link.id or "")) as file:
+        with File(fetch(source, link.id or "")) as file:
             return os.fsdecode(file.read())
 
     return tree.file(path, target_of)
 
 
-def bring_entries(source: Source, tree: Tree, entries: List[Entry]) -> List[Extent]:
-    """Opens the contents of entries, and brings those here first that are missing."""
+def fetch_entries(source: Source, tree: Tree, entries: List[Entry]) -> List[Extent]:
+    """Opens the contents of entries, fetching the missing ones first."""
     extents: Dict[int, Extent] = {}
     try:
         try:
             with Velod(source.node.socket) as velod:
                 _open_all(velod, entries, extents)
-                # Nodes know small files only as parts of their directory, which HTTP takes apart.
+                # Small files are stored in packs, from which the HTTP API extracts them below.
                 missing = [entry for at, entry in enumerate(entries) if at not in extents and entry.size > PACKED_BYTES]
                 if missing:
                     transfers.pull(source, [entry.id or "" for entry in missing])
                     _open_all(velod, entries, extents)
-        except OtherRelease:
+        except ProtocolMismatch:
             pass
         for at, entry in enumerate(entries):
             if at not in extents:
-                path = quote(entry.shown)
+                path = quote(entry.escaped_path)
                 extents[at] = _copy(source.node, f"/v1/trees/{in_url(tree.id)}/{path}")
         total = sum(entry.size for entry in entries)
-        source.tell(total, total)
+        source.report(total, total)
     except BaseException:
         for extent in extents.values():
             os.close(extent.descriptor)
@@ -188,15 +188,15 @@ def bring_entries(source: Source, tree: Tree, entries: List[Entry]) -> List[Exte
 
 
 def _open_all(velod: Velod, entries: List[Entry], extents: Dict[int, Extent]) -> None:
-    """Opens what is here and not open yet."""
+    """Adds the locally available entries to ``extents``."""
     for at, entry in enumerate(entries):
         if at not in extents:
             with contextlib.suppress(NotFoundError):
                 extents[at] = Extent(*velod.open(entry.id or "")[:3])
 
 
-def bring(source: Source, blob: str) -> Extent:
-    """Opens a blob, and brings it here first if need be."""
+def fetch(source: Source, blob: str) -> Extent:
+    """Opens a blob, fetching it first if necessary."""
     try:
         with Velod(source.node.socket) as velod:
             try:
@@ -204,10 +204,10 @@ def bring(source: Source, blob: str) -> Extent:
             except NotFoundError:
                 transfers.pull(source, [blob])
                 opened = velod.open(blob)
-    except OtherRelease:
+    except ProtocolMismatch:
         return _copy(source.node, f"/v1/blobs/{in_url(blob)}")
     try:
-        source.tell(opened.size, opened.size)
+        source.report(opened.size, opened.size)
     except BaseException:
         os.close(opened.descriptor)
         raise
@@ -215,12 +215,12 @@ def bring(source: Source, blob: str) -> Extent:
 
 
 def _copy(node: Node, target: str, headers: Optional[Dict[str, str]] = None) -> Extent:
-    """Reads a content over HTTP into a file without a name, where velod hands out no descriptor."""
-    connection, answer = node.request("GET", target, headers=headers)
+    """Downloads content into an anonymous file, for cases in which velod provides no descriptor."""
+    connection, response = node.request("GET", target, headers=headers)
     try:
-        size = int(answer.headers["Content-Length"])
+        size = int(response.headers["Content-Length"])
         with tempfile.TemporaryFile() as file:
-            shutil.copyfileobj(answer, file, 1 << 20)
+            shutil.copyfileobj(response, file, 1 << 20)
             file.flush()
             if file.tell() != size:
                 message = f"the node closed the connection after {file.tell()} of {size} bytes: see its log"

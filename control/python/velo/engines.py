@@ -20,14 +20,14 @@ from .errors import InvalidError, VeloError
 from .node import Node, StrPath
 from .safetensors import header_end
 from .shards import Layouts
-from .transfers import PATIENCE_S, Source
+from .transfers import DEFAULT_WAIT_S, Source
 from .trees import Tree
 
 # Records the id of the model (`weights`), the `files` that `prepare` wrote, and those that are `complete`.
 _FILE = "velo.json"
 # Files of the user with these names are never overwritten.
 _WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.gguf", "*.h5", "*.msgpack", "*.onnx", "*.onnx_data")
-# Those that engines load besides safetensors files.
+# Weight files that engines load besides safetensors files.
 _OTHER_WEIGHTS = ("pytorch_model*.bin", "consolidated*.pt*", "*.gguf")
 
 _log = logging.getLogger("velo")
@@ -37,7 +37,7 @@ class Checkpoint(NamedTuple):
     """The name, id or URL of weights, and how many seconds to wait for a node that has them."""
 
     what: str
-    wait: float = PATIENCE_S
+    wait: float = DEFAULT_WAIT_S
 
     @classmethod
     def of_folder(cls, folder: StrPath) -> Optional[Checkpoint]:
@@ -50,7 +50,7 @@ class Checkpoint(NamedTuple):
         _refuse_own_weights(Path(folder), record)
         if "complete" not in record:
             _log.warning("%s is from an older Velo and may lack layers of the model: repeat the command that wrote it", folder)
-        return cls(record["weights"], record.get("wait", PATIENCE_S))
+        return cls(record["weights"], record.get("wait", DEFAULT_WAIT_S))
 
     def stream(
         self, log: logging.Logger, *, prefer_mistral: bool = False, token: Optional[str] = None
@@ -60,12 +60,12 @@ class Checkpoint(NamedTuple):
         :param prefer_mistral: selects the layout of Mistral if the model has its weights twice.
         :param token: replaces the user's Hugging Face token.
         """
-        began = time.monotonic()
+        started = time.monotonic()
         stream = tensors.stream_in_order(Source(Node(), self.wait, token=token), self.what, "torch", prefer_mistral)
 
         def timed() -> Iterator[Tuple[str, Any]]:
             yield from stream
-            log.info("Loading the weights of %s took %.2f seconds", self.what, time.monotonic() - began)
+            log.info("Loading the weights of %s took %.2f seconds", self.what, time.monotonic() - started)
 
         return timed()
 
@@ -76,7 +76,7 @@ def unsupported(model: str, reason: str = "selects its own weight files") -> Inv
 
 
 def prepare(
-    what: str, folder: StrPath, *, exclude: Sequence[str] = (), wait: float = PATIENCE_S, node: Optional[Node] = None
+    what: str, folder: StrPath, *, exclude: Sequence[str] = (), wait: float = DEFAULT_WAIT_S, node: Optional[Node] = None
 ) -> None:
     """Writes all files of a model, but only the headers of the shards that the loaders supply.
 
@@ -88,10 +88,10 @@ def prepare(
     :param wait: how many seconds to wait for a node that has the content, now and when the weights are loaded.
     """
     folder, source = Path(folder), Source(node or Node(), wait)
-    place = transfers.find(source, what)
-    if place.id.startswith("blob:") or place.path:
-        raise InvalidError(f"{what} is no model: name its directory", "invalid")
-    tree = Tree.read(source, place.id)
+    resolved = transfers.find(source, what)
+    if resolved.id.startswith("blob:") or resolved.path:
+        raise InvalidError(f"{what} is not a model: name its directory", "invalid")
+    tree = Tree.read(source, resolved.id)
     shards = {path for layout in Layouts.find(source, tree, "", what) for path in layout}
     patterns = [_FILE, *([exclude] if isinstance(exclude, str) else exclude)]
     complete = {
@@ -102,13 +102,13 @@ def prepare(
         record = _read_record(folder) or {}
         _refuse_own_weights(folder, record, sorted(complete))
         # An engine may be starting from the folder, so the same model is not written again.
-        is_same = record.get("weights") == place.id and record.get("files") == paths
+        is_same = record.get("weights") == resolved.id and record.get("files") == paths
         if not is_same or not all((folder / path).is_file() for path in paths):
             _remove_files(folder, record)
             _write_record(folder, {"files": paths, "complete": sorted(complete)})
             _write_files(source, tree, folder, shards, complete)
         # The id, because the name may mean other weights later.
-        _write_record(folder, {"weights": place.id, "wait": wait, "files": paths, "complete": sorted(complete)})
+        _write_record(folder, {"weights": resolved.id, "wait": wait, "files": paths, "complete": sorted(complete)})
 
 
 def _matches(path: str, patterns: Sequence[str]) -> bool:
@@ -200,7 +200,7 @@ def main(module: str) -> None:
     exclude = "leave out files that the engine does not read, such as 'original/*'; may be repeated"
     parser.add_argument("--exclude", action="append", default=[], metavar="PATTERN", help=exclude)
     wait = "how long this command and the engine wait for a node that has the content (default: %(default)g)"
-    parser.add_argument("--wait", type=float, default=PATIENCE_S, metavar="SECONDS", help=wait)
+    parser.add_argument("--wait", type=float, default=DEFAULT_WAIT_S, metavar="SECONDS", help=wait)
     arguments = parser.parse_args()
     try:
         prepare(arguments.model, arguments.folder, exclude=arguments.exclude, wait=arguments.wait)

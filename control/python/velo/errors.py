@@ -1,4 +1,4 @@
-"""What can go wrong, with the codes of the HTTP API."""
+"""Exceptions, with the codes of the HTTP API."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class VeloError(Exception):
         return self.message
 
     def __reduce__(self) -> Any:
-        # Workers of a process pool hand their exceptions over.
+        # Process pools pickle the exceptions of their workers.
         return type(self), (self.message, self.code)
 
 
@@ -29,7 +29,7 @@ class NotFoundError(VeloError, FileNotFoundError):
 
 
 class InvalidError(VeloError, ValueError):
-    """The request is wrong, or a short id means several things."""
+    """The request is invalid, or an id prefix is ambiguous."""
 
 
 class UnreachableError(VeloError, ConnectionError):
@@ -37,7 +37,7 @@ class UnreachableError(VeloError, ConnectionError):
 
 
 class DamagedError(VeloError):
-    """Content is not what its id says."""
+    """Content does not match its id."""
 
 
 class DeniedError(VeloError, PermissionError):
@@ -45,7 +45,7 @@ class DeniedError(VeloError, PermissionError):
 
 
 class CancelledError(VeloError):
-    """Somebody cancelled the transfer. The same call continues it."""
+    """The transfer was cancelled. Repeating the call resumes it."""
 
 
 _CLASSES: Dict[str, Type[VeloError]] = {
@@ -59,7 +59,7 @@ _CLASSES: Dict[str, Type[VeloError]] = {
     "denied": DeniedError,
     "cancelled": CancelledError,
 }
-# The exit statuses of `velo` that say more than that it failed.
+# Error codes for the specific exit statuses of `velo`.
 _STATUSES = {2: "invalid", 3: "not_found", 4: "unreachable", 5: "mismatch", 130: "cancelled"}
 
 

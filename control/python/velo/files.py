@@ -8,7 +8,7 @@ from typing import Callable, Optional, Set
 from . import command, transfers
 from .node import Node, StrPath
 from .progress import OnProgress
-from .transfers import PATIENCE_S, Source
+from .transfers import DEFAULT_WAIT_S, Source
 
 
 def get(
@@ -17,29 +17,29 @@ def get(
     *,
     link: bool = False,
     in_place: bool = False,
-    wait: float = PATIENCE_S,
+    wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> str:
-    """Writes content to ``dest``, as ``velo get`` does, and gives its id.
+    """Writes content to ``dest``, as ``velo get`` does, and returns its id.
 
-    Files that are there already and are the same stay. After an interruption the same call continues.
+    Unchanged files are skipped. Repeating an interrupted call resumes it.
 
     :param what: a name, an id, or an ``hf://``, ``s3://`` or ``https://`` URL.
     :param dest: a directory for a directory; for a file its path, or a directory with a slash at the end.
     :param link: make read-only hard links to the store instead of copies, where files are large.
     :param in_place: keep large files only at ``dest``, and not in the store, too.
     :param wait: how many seconds to wait for a node that has the content.
-    :param progress: hears how far the transfer is.
-    :raises VeloError: its ``code`` says what went wrong.
+    :param progress: a callback for progress updates.
+    :raises VeloError: its ``code`` identifies the cause.
     """
     source = Source(node or Node(), wait, progress)
     arguments = ["get", "--wait", f"{int(wait * 1000)}ms"]
     arguments += ["--link"] * link + ["--in-place"] * in_place
-    step = _follower(source, what) if progress is not None else None
-    answer = command.run(source.node, [*arguments, "--", what, os.fspath(dest)], step)
-    source.tell(answer["bytes"], answer["bytes"])
-    return str(answer["id"])
+    step = _progress_poller(source, what) if progress is not None else None
+    response = command.run(source.node, [*arguments, "--", what, os.fspath(dest)], step)
+    source.report(response["bytes"], response["bytes"])
+    return str(response["id"])
 
 
 def put(
@@ -51,13 +51,13 @@ def put(
     in_place: bool = False,
     node: Optional[Node] = None,
 ) -> str:
-    """Stores a file or a directory on this node, as ``velo put`` does, and gives its id.
+    """Stores a file or a directory on this node, as ``velo put`` does, and returns its id.
 
-    :param name: what all nodes call it from now on.
+    :param name: the cluster-wide name to set.
     :param base: an earlier version. Nodes that have it fetch only what differs.
     :param follow_links: store what links point to instead of the links.
     :param in_place: leave large files where they are instead of copying them.
-    :raises VeloError: its ``code`` says what went wrong.
+    :raises VeloError: its ``code`` identifies the cause.
     """
     arguments = ["put"] + ["--follow-links"] * follow_links + ["--in-place"] * in_place
     arguments += ["--name", name] if name is not None else []
@@ -65,17 +65,17 @@ def put(
     return str(command.run(node or Node(), [*arguments, "--", os.fspath(path)])["id"])
 
 
-def _follower(source: Source, what: str) -> Callable[[], None]:
-    """What looks for the transfer that the command begins. Its answer comes only at the end."""
+def _progress_poller(source: Source, what: str) -> Callable[[], None]:
+    """Returns a function that polls the command's transfer, because the command prints no progress."""
     wanted = transfers.import_url(source, what) if transfers.is_url(what) else transfers.resolve(source.node, what)
     before: Set[int] = {job["job"] for job in source.node.ask("GET", "/v1/jobs")}
 
-    def look() -> None:
+    def poll() -> None:
         jobs = source.node.ask("GET", "/v1/jobs")
         own = [job for job in jobs if wanted in job["roots"] and job["job"] not in before]
         if own:
             job = max(own, key=lambda job: job["job"])
             waiting = "a node that has the content" if job["state"] == "waiting" else None
-            source.tell(job["done_bytes"], job["total_bytes"], waiting)
+            source.report(job["done_bytes"], job["total_bytes"], waiting)
 
-    return look
+    return poll

@@ -12,7 +12,7 @@ from fsspec.spec import AbstractFileSystem
 from . import contents, transfers
 from .errors import InvalidError, NotFoundError, VeloError
 from .node import Node, StrPath
-from .transfers import PATIENCE_S, Source, in_url
+from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .trees import Entry, Tree
 
 Info = Dict[str, Any]
@@ -31,12 +31,12 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
     protocol = "velo"
     cachable = True
 
-    def __init__(self, data_dir: Optional[StrPath] = None, wait: float = PATIENCE_S, **options: Any) -> None:
+    def __init__(self, data_dir: Optional[StrPath] = None, wait: float = DEFAULT_WAIT_S, **options: Any) -> None:
         super().__init__(**options)
         self._source = Source(Node(data_dir), wait)
 
     def info(self, path: str, **_: Any) -> Info:
-        """What is known of a file or a directory. Names of directories end where their path begins."""
+        """Returns the type, size and id of a path. A common prefix of names is a directory."""
         path = self._strip_protocol(path)
         if not path:
             return _directory("")
@@ -49,28 +49,28 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _content_info(self, path: str) -> Info:
         """Describes a path within the longest name that it starts with."""
-        place = transfers.find(self._source, path)
-        if place.id.startswith("blob:"):
-            if place.path:
-                raise NotFoundError(f"{place.id} is a file and has no {place.path!r} in it", "not_found")
-            return _file(path, self._blob_size(place.id), place.id)
-        if not place.path:
+        resolved = transfers.find(self._source, path)
+        if resolved.id.startswith("blob:"):
+            if resolved.path:
+                raise NotFoundError(f"{resolved.id} is a file and has no {resolved.path!r} in it", "not_found")
+            return _file(path, self._blob_size(resolved.id), resolved.id)
+        if not resolved.path:
             return _directory(path)
-        tree = Tree.cached(self._source, place.id)
+        tree = Tree.cached(self._source, resolved.id)
         try:
-            return _info(path, contents.follow(self._source, tree, place.path))
+            return _info(path, contents.follow(self._source, tree, resolved.path))
         except InvalidError:
             # Directories and links to them are described by their own entry, as in listings.
-            if place.path not in tree.entries:
+            if resolved.path not in tree.entries:
                 raise
-            return _info(path, tree.entries[place.path])
+            return _info(path, tree.entries[resolved.path])
 
     def _blob_size(self, id: str) -> int:
         try:
             connection, response = self._source.node.request("HEAD", f"/v1/blobs/{in_url(id)}")
         except VeloError:
             # HEAD does not wait long for other nodes, and its errors have no code.
-            with contents.File(contents.bring(self._source, id)) as file:
+            with contents.File(contents.fetch(self._source, id)) as file:
                 return file.size
         connection.close()
         return int(response.headers["Content-Length"])
@@ -99,28 +99,28 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
         for ref in self._refs_below(path):
             first, slash, _ = ref["name"][len(below) :].partition("/")
             is_file = not slash and ref["id"].startswith("blob:")
-            # The size of a file is known to those who have it: only `info` asks them.
+            # The size needs a request to a holder, which only `info` makes.
             found[first] = _file(ref["name"], None, ref["id"]) if is_file else _directory(below + first)
         try:
-            place = transfers.find(self._source, path) if path else None
+            resolved = transfers.find(self._source, path) if path else None
         except FileNotFoundError:
             if found:
                 return [found[name] for name in sorted(found)]
             raise
-        if place is not None:
-            if place.id.startswith("blob:"):
+        if resolved is not None:
+            if resolved.id.startswith("blob:"):
                 return [*found.values()] or [self.info(path)]
-            tree = Tree.cached(self._source, place.id)
-            entry = tree.entries.get(place.path)
-            if place.path and (entry is None or entry.kind != "directory"):
+            tree = Tree.cached(self._source, resolved.id)
+            entry = tree.entries.get(resolved.path)
+            if resolved.path and (entry is None or entry.kind != "directory"):
                 return [*found.values()] or [self.info(path)]
-            for entry in tree.children(place.path):
+            for entry in tree.children(resolved.path):
                 name = entry.path.rpartition("/")[2]
                 found.setdefault(name, _info(below + name, self._followed(tree, entry)))
         return [found[name] for name in sorted(found)]
 
     def _followed(self, tree: Tree, entry: Entry) -> Entry:
-        """The file that a link leads to, and any other entry as it is."""
+        """Resolves a link to a file, and returns any other entry unchanged."""
         if entry.kind == "symlink":
             with contextlib.suppress(NotFoundError, InvalidError):
                 return contents.follow(self._source, tree, entry.path)
@@ -129,11 +129,11 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _open(self, path: str, mode: str = "rb", **_: Any) -> contents.File:
         if mode != "rb":
             raise InvalidError("velo:// only reads: store files with velo.put", "invalid")
-        place = transfers.find(self._source, path)
-        if place.id.startswith("blob:") or not place.path:
+        resolved = transfers.find(self._source, path)
+        if resolved.id.startswith("blob:") or not resolved.path:
             return contents.open(path, node=self._source.node, wait=self._source.wait)
-        tree = Tree.for_file(self._source, place.id, place.path)
-        return contents.File(contents.open_in(self._source, tree, place.path))
+        tree = Tree.for_file(self._source, resolved.id, resolved.path)
+        return contents.File(contents.open_in(self._source, tree, resolved.path))
 
     def _refs_below(self, path: str) -> List[Dict[str, Any]]:
         """Returns the names below a path, without those that Velo keeps for itself."""

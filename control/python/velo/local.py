@@ -1,7 +1,7 @@
-"""velod's local socket: descriptors of contents, and waits for what is still arriving.
+"""velod's local socket: opens blobs and waits for byte ranges.
 
 The protocol belongs to one release of Velo (``dataplane/socket/src/message.rs``). This module knows two of its requests,
-for which HTTP has no counterpart. Whoever uses it must be able to do without: :class:`OtherRelease` says that velod speaks
+for which HTTP has no counterpart. Callers need a fallback: :class:`ProtocolMismatch` means that velod speaks
 another version.
 """
 
@@ -20,7 +20,7 @@ PROTOCOL_VERSION = 4
 
 # Numbers of the messages, in the order of their declaration.
 _HELLO, _OPEN, _WAIT = 0, 10, 11
-_SAID_HELLO, _DONE, _ERROR, _OPENED = 0, 1, 2, 9
+_HELLO_REPLY, _DONE, _ERROR, _OPENED = 0, 1, 2, 9
 _CODES = (
     "not_found",
     "ambiguous",
@@ -39,12 +39,12 @@ _CODES = (
 _HELLO_TIMEOUT_S = 10.0
 
 
-class OtherRelease(Exception):
+class ProtocolMismatch(Exception):
     """velod speaks another version of the protocol."""
 
 
 class Opened(NamedTuple):
-    """A read-only descriptor, and where in its file the content lies."""
+    """A read-only descriptor, and the position of the content in its file."""
 
     descriptor: int
     offset: int
@@ -61,9 +61,9 @@ class Velod:
             self._socket.settimeout(_HELLO_TIMEOUT_S)
             self._socket.connect(str(path))
             name = b"velo-python"
-            answer, _ = self._ask(bytes([_HELLO]) + _varint(PROTOCOL_VERSION) + _varint(len(name)) + name)
-            if answer.number() != _SAID_HELLO or answer.number() != PROTOCOL_VERSION:
-                raise OtherRelease
+            response, _ = self._exchange(bytes([_HELLO]) + _varint(PROTOCOL_VERSION) + _varint(len(name)) + name)
+            if response.number() != _HELLO_REPLY or response.number() != PROTOCOL_VERSION:
+                raise ProtocolMismatch
             self._socket.settimeout(None)
         except PermissionError as error:
             self.close()
@@ -90,60 +90,60 @@ class Velod:
         self._socket.close()
 
     def open(self, blob: str, partial: bool = False) -> Opened:
-        """Opens a blob. With ``partial``, one that is still arriving will do.
+        """Opens a blob. With ``partial``, the blob may be incomplete.
 
-        Of that, only what :meth:`wait` has confirmed may be read.
+        In that case, only ranges that :meth:`wait` has confirmed may be read.
 
         :raises NotFoundError: if the store does not have it, or not enough of it.
         """
-        answer, descriptors = self._call(bytes([_OPEN]) + _digest(blob) + bytes([partial]))
-        if answer.kind != _OPENED or len(descriptors) != 1:
+        response, descriptors = self._call(bytes([_OPEN]) + _digest(blob) + bytes([partial]))
+        if response.kind != _OPENED or len(descriptors) != 1:
             raise _unexpected()
-        return Opened(descriptors[0], answer.number(), answer.number(), bool(answer.number()))
+        return Opened(descriptors[0], response.number(), response.number(), bool(response.number()))
 
     def wait(self, blob: str, start: int, end: int, timeout_s: float) -> bool:
-        """Waits until these bytes of a blob are verified and readable. Gives whether they are."""
+        """Waits until these bytes of a blob are verified and readable. Returns false on timeout."""
         request = bytes([_WAIT]) + _digest(blob) + _varint(start) + _varint(end) + _varint(int(timeout_s * 1000))
         try:
-            answer, _ = self._call(request)
+            response, _ = self._call(request)
         except VeloError as error:
             if error.code == "timed_out":
                 return False
             raise
-        if answer.kind != _DONE:
+        if response.kind != _DONE:
             raise _unexpected()
         return True
 
-    def _call(self, request: bytes) -> Tuple[_Answer, List[int]]:
+    def _call(self, request: bytes) -> Tuple[_Response, List[int]]:
         try:
-            answer, descriptors = self._ask(request)
+            response, descriptors = self._exchange(request)
         except OSError as error:
             message = f"the connection to velod was lost: {error}; see the log of the node"
             raise UnreachableError(message, "unreachable") from error
-        answer.kind = answer.number()
-        if answer.kind == _ERROR:
-            code = answer.number()
-            raise from_code(_CODES[code] if code < len(_CODES) else "failed", answer.text())
-        return answer, descriptors
+        response.kind = response.number()
+        if response.kind == _ERROR:
+            code = response.number()
+            raise from_code(_CODES[code] if code < len(_CODES) else "failed", response.text())
+        return response, descriptors
 
-    def _ask(self, request: bytes) -> Tuple[_Answer, List[int]]:
+    def _exchange(self, request: bytes) -> Tuple[_Response, List[int]]:
         self._socket.sendall(len(request).to_bytes(4, "little") + request)
         descriptors = array.array("i")
-        room = socket.CMSG_SPACE(4 * descriptors.itemsize)
+        ancillary_size = socket.CMSG_SPACE(4 * descriptors.itemsize)
         # All descriptors of a message come with its first byte.
-        head, control, _, _ = self._socket.recvmsg(4, room, socket.MSG_CMSG_CLOEXEC)
+        head, control, _, _ = self._socket.recvmsg(4, ancillary_size, socket.MSG_CMSG_CLOEXEC)
         for level, kind, data in control:
             if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                 descriptors.frombytes(data[: len(data) - len(data) % descriptors.itemsize])
         try:
-            head += self._exactly(4 - len(head))
-            return _Answer(self._exactly(int.from_bytes(head, "little"))), list(descriptors)
+            head += self._read_exactly(4 - len(head))
+            return _Response(self._read_exactly(int.from_bytes(head, "little"))), list(descriptors)
         except BaseException:
             for descriptor in descriptors:
                 os.close(descriptor)
             raise
 
-    def _exactly(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         parts = bytearray()
         while len(parts) < size:
             part = self._socket.recv(size - len(parts))
@@ -153,7 +153,7 @@ class Velod:
         return bytes(parts)
 
 
-class _Answer:
+class _Response:
     """Reads the fields of a message in ``postcard``'s encoding."""
 
     kind = -1

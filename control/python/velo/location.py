@@ -1,4 +1,4 @@
-"""Where the node of this machine keeps its files, by the rules of the command ``velo``."""
+"""Finds the data directory of the local node, by the rules of the command ``velo``."""
 
 from __future__ import annotations
 

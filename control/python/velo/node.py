@@ -20,7 +20,7 @@ _TIMEOUT_S = 120.0
 
 
 class Node:
-    """A node of this machine. Functions that get none use the one that ``velo`` would use.
+    """A node of this machine. By default, functions use the one that ``velo`` would use.
 
     :param data_dir: its data directory, as in ``velo --data-dir``.
     """
@@ -38,25 +38,25 @@ class Node:
         body: Optional[Mapping[str, Any]] = None,
         query: Optional[Mapping[str, str]] = None,
     ) -> Any:
-        """Asks the HTTP API, and gives its JSON answer.
+        """Calls the HTTP API and returns the decoded JSON response.
 
         :raises VeloError: with the code of the API.
         """
         target = f"{path}?{urlencode(query, errors='backslashreplace')}" if query else path
-        connection, answer = self.request(method, target, None if body is None else json.dumps(body).encode())
+        connection, response = self.request(method, target, None if body is None else json.dumps(body).encode())
         try:
-            return json.loads(answer.read())
+            return json.loads(response.read())
         except (OSError, http.client.HTTPException, ValueError) as error:
-            raise self._silent(error) from error
+            raise self._unreachable(error) from error
         finally:
             connection.close()
 
     def request(
         self, method: str, target: str, body: Optional[bytes] = None, headers: Optional[Dict[str, str]] = None
     ) -> Tuple[http.client.HTTPConnection, http.client.HTTPResponse]:
-        """Begins a request of the HTTP API. The caller reads the answer and closes the connection.
+        """Sends a request to the HTTP API. The caller reads the response and closes the connection.
 
-        :raises VeloError: with the code of the API, if the answer is an error.
+        :raises VeloError: with the code of the API, if the response is an error.
         """
         address, token = self._address()
         host, _, port = address.rpartition(":")
@@ -67,19 +67,19 @@ class Node:
             headers["Content-Type"] = "application/json"
         try:
             connection.request(method, target, body, headers)
-            answer = connection.getresponse()
-            if answer.status < 300:
-                return connection, answer
-            text = answer.read()
+            response = connection.getresponse()
+            if response.status < 300:
+                return connection, response
+            text = response.read()
         except (OSError, http.client.HTTPException) as error:
             connection.close()
-            raise self._silent(error) from error
+            raise self._unreachable(error) from error
         connection.close()
         try:
-            said = json.loads(text)["error"]
-            code, message = str(said["code"]), str(said["message"])
+            fields = json.loads(text)["error"]
+            code, message = str(fields["code"]), str(fields["message"])
         except (ValueError, KeyError, TypeError):
-            code, message = "failed", f"the node answered {method} {target} with status {answer.status}"
+            code, message = "failed", f"the node answered {method} {target} with status {response.status}"
         raise from_code(code, message)
 
     @property
@@ -89,20 +89,20 @@ class Node:
 
     def is_hub(self, url: str) -> bool:
         """Whether the hub of Hugging Face at a URL is this node."""
-        self._address()  # says what is wrong where no node runs
-        own, asked = self._ready().get("hub"), urlsplit(url)
-        if not own or asked.scheme != "http" or asked.path not in ("", "/"):
+        self._address()  # Raises a clear error if no node is running.
+        own, parsed = self._ready().get("hub"), urlsplit(url)
+        if not own or parsed.scheme != "http" or parsed.path not in ("", "/"):
             return False
         host, _, port = str(own).rpartition(":")
-        return asked.port == int(port) and asked.hostname in ("localhost", "127.0.0.1", "::1", host.strip("[]"))
+        return parsed.port == int(port) and parsed.hostname in ("localhost", "127.0.0.1", "::1", host.strip("[]"))
 
     def _ready(self) -> Dict[str, Any]:
-        """What the control service says about itself."""
-        said: Dict[str, Any] = json.loads((self.data_dir / "run/control.json").read_text(encoding="utf-8"))
-        return said
+        """Reads the ready file of velo-control."""
+        fields: Dict[str, Any] = json.loads((self.data_dir / "run/control.json").read_text(encoding="utf-8"))
+        return fields
 
     def _address(self) -> Tuple[str, str]:
-        """Where the API listens, and its token. Both are new after each start of the node."""
+        """Returns the API's address and token. Both can change when the node restarts."""
         try:
             return str(self._ready()["http"]), (self.data_dir / "run/token").read_text(encoding="utf-8").strip()
         except PermissionError as error:
@@ -112,7 +112,7 @@ class Node:
             message = f"no node runs with the data directory {self.data_dir}: start it with `velo up`"
             raise UnreachableError(message, "unreachable") from error
 
-    def _silent(self, error: Exception) -> UnreachableError:
+    def _unreachable(self, error: Exception) -> UnreachableError:
         message = f"the node with the data directory {self.data_dir} does not answer: {error or type(error).__name__}"
         return UnreachableError(f"{message}; start it with `velo up`, or see its log", "unreachable")
 

@@ -1,4 +1,4 @@
-"""How far an operation has come."""
+"""Progress reports."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Callable, Optional
 
 @dataclass(frozen=True)
 class Progress:
-    """What callbacks get. ``total_bytes`` is 0 until the size is known, and may grow."""
+    """The argument of progress callbacks. ``total_bytes`` is 0 until the size is known, and may grow."""
 
     done_bytes: int
     total_bytes: int
     waiting: Optional[str] = None
-    """What the operation waits for now, in words."""
+    """The human-readable cause of a stall."""
 
 
 OnProgress = Callable[[Progress], None]

@@ -8,7 +8,7 @@ from typing import Any, BinaryIO, Callable, Dict, List, Mapping, NamedTuple, Opt
 
 from .errors import InvalidError
 
-_HEADER_BYTES = 100_000_000
+_MAX_HEADER_BYTES = 100_000_000
 
 
 class _Type(NamedTuple):
@@ -46,8 +46,8 @@ _TYPES = {
 }
 
 
-class Described(NamedTuple):
-    """A tensor as the header describes it. It lies from ``start`` to ``end`` in the file."""
+class TensorInfo(NamedTuple):
+    """A tensor as the header describes it. ``start`` and ``end`` are file offsets."""
 
     name: str
     type: str
@@ -56,33 +56,33 @@ class Described(NamedTuple):
     end: int
 
 
-class Mapped(NamedTuple):
-    """A file in memory. ``offset`` is its place after the beginning of a page."""
+class MappedFile(NamedTuple):
+    """A file in memory. ``offset`` is its distance from a page boundary."""
 
     memory: memoryview
     offset: int
 
 
-Make = Callable[[Mapped, Described], Any]
+TensorFactory = Callable[[MappedFile, TensorInfo], Any]
 
 
 def header_end(first: memoryview) -> int:
-    """Where the header ends, by the first eight bytes of a file."""
+    """Returns the end offset of the header, given the first eight bytes of a file."""
     size = int.from_bytes(first[:8], "little")
-    if len(first) < 8 or size > _HEADER_BYTES:
+    if len(first) < 8 or size > _MAX_HEADER_BYTES:
         raise InvalidError("this is no file in the format safetensors", "invalid")
     return 8 + size
 
 
-def read_header(file: memoryview) -> List[Described]:
-    """The tensors of a file, in the order of their places."""
+def read_header(file: memoryview) -> List[TensorInfo]:
+    """Returns the tensors of a file, sorted by offset."""
     end = header_end(file)
     if end > len(file):
         raise InvalidError("a safetensors file ends within its header", "invalid")
     try:
         header: Dict[str, Any] = json.loads(bytes(file[8:end]))
         header.pop("__metadata__", None)
-        found = [_described(name, told, end) for name, told in header.items()]
+        found = [_tensor_info(name, fields, end) for name, fields in header.items()]
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidError(f"the header of a safetensors file cannot be read: {error}", "invalid") from error
     for tensor in found:
@@ -91,25 +91,25 @@ def read_header(file: memoryview) -> List[Described]:
     return sorted(found, key=lambda tensor: tensor.start)
 
 
-def _described(name: str, told: Dict[str, Any], base: int) -> Described:
-    start, end = told["data_offsets"]
-    shape = tuple(int(length) for length in told["shape"])
-    if told["dtype"] not in _TYPES:
-        raise ValueError(f"{name} has the unknown type {told['dtype']}")
-    if start < 0 or min(shape, default=0) < 0 or 8 * (end - start) != math.prod(shape) * _TYPES[told["dtype"]].bits:
+def _tensor_info(name: str, fields: Dict[str, Any], base: int) -> TensorInfo:
+    start, end = fields["data_offsets"]
+    shape = tuple(int(length) for length in fields["shape"])
+    if fields["dtype"] not in _TYPES:
+        raise ValueError(f"{name} has the unknown type {fields['dtype']}")
+    if start < 0 or min(shape, default=0) < 0 or 8 * (end - start) != math.prod(shape) * _TYPES[fields["dtype"]].bits:
         raise ValueError(f"{name} has {end - start} bytes, which is not what its shape takes")
-    return Described(name, told["dtype"], shape, base + start, base + end)
+    return TensorInfo(name, fields["dtype"], shape, base + start, base + end)
 
 
 def write(file: BinaryIO, tensors: Mapping[str, Any]) -> None:
     """Writes tensors of numpy or torch as a file.
 
-    Equal names, types and shapes give equal places, so that versions of the same weights can be compared.
+    Equal names, types and shapes give equal offsets, so that versions of the same weights can be compared.
     """
     names = {kind.name: name for name, kind in _TYPES.items()}
     header: Dict[str, Any] = {}
     at = 0
-    # Large elements first: then all lie where the processor expects them.
+    # Large elements first, so that all tensors are aligned.
     order = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
     for name in order:
         kind = str(tensors[name].dtype).replace("torch.", "")
@@ -129,7 +129,7 @@ def write(file: BinaryIO, tensors: Mapping[str, Any]) -> None:
 
 
 def _bytes_of(tensor: Any) -> Any:
-    """The memory of a tensor in its order."""
+    """Returns the bytes of a tensor in row-major order."""
     if hasattr(tensor, "detach"):
         import torch
 
@@ -140,8 +140,8 @@ def _bytes_of(tensor: Any) -> Any:
     return numpy.ascontiguousarray(tensor).reshape(-1).view("uint8").data
 
 
-def maker(framework: str) -> Make:
-    """What makes tensors of ``numpy`` or ``torch`` that use mapped memory."""
+def tensor_factory(framework: str) -> TensorFactory:
+    """Returns a factory for ``numpy`` or ``torch`` tensors that are backed by mapped memory."""
     if framework == "numpy":
         return _numpy()
     if framework == "torch":
@@ -149,10 +149,10 @@ def maker(framework: str) -> Make:
     raise InvalidError(f"the framework is numpy or torch, not {framework!r}", "invalid")
 
 
-def _numpy() -> Make:
+def _numpy() -> TensorFactory:
     import numpy
 
-    def make(file: Mapped, tensor: Described) -> Any:
+    def make(file: MappedFile, tensor: TensorInfo) -> Any:
         name, size, shape = _elements(tensor)
         if _TYPES[tensor.type].packed > 1:
             raise InvalidError(f"numpy has no packed type {tensor.type} for {tensor.name}: use framework='torch'", "invalid")
@@ -170,10 +170,10 @@ def _numpy() -> Make:
     return make
 
 
-def _torch() -> Make:
+def _torch() -> TensorFactory:
     import torch
 
-    def make(file: Mapped, tensor: Described) -> Any:
+    def make(file: MappedFile, tensor: TensorInfo) -> Any:
         name, size, shape = _elements(tensor)
         kind = getattr(torch, name, None)
         if kind is None:
@@ -186,7 +186,7 @@ def _torch() -> Make:
     return make
 
 
-def _elements(tensor: Described) -> Tuple[str, int, Tuple[int, ...]]:
+def _elements(tensor: TensorInfo) -> Tuple[str, int, Tuple[int, ...]]:
     """Returns the type name, the bytes per element and the shape that a tensor has in a framework."""
     (bits, name, packed), shape = _TYPES[tensor.type], tensor.shape
     if name is None or (packed > 1 and shape[-1] % packed):
@@ -195,7 +195,7 @@ def _elements(tensor: Described) -> Tuple[str, int, Tuple[int, ...]]:
     return name, bits * packed // 8, (*shape[:-1], shape[-1] // packed) if shape else ()
 
 
-def _aligned(file: Mapped, tensor: Described, size: int) -> Any:
-    """The bytes of a tensor: without a copy, if they begin where the processor expects elements of this size."""
+def _aligned(file: MappedFile, tensor: TensorInfo, size: int) -> Any:
+    """Returns the bytes of a tensor, copying them only if they are not aligned to ``size``."""
     part = file.memory[tensor.start : tensor.end]
     return part if (file.offset + tensor.start) % size == 0 else bytearray(part)

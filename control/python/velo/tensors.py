@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Callable, Dict, Generator, Iterator, List
 from . import contents, shards, transfers
 from .contents import Extent
 from .errors import CancelledError, InvalidError, NotFoundError
-from .local import OtherRelease, Velod
+from .local import ProtocolMismatch, Velod
 from .node import Node
 from .progress import OnProgress
-from .safetensors import Described, Make, Mapped, header_end, maker, read_header
-from .transfers import PATIENCE_S, Source
+from .safetensors import MappedFile, TensorFactory, TensorInfo, header_end, read_header, tensor_factory
+from .transfers import DEFAULT_WAIT_S, Source
 from .trees import Entry, Tree
 from .waiting import pause
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     import numpy
     import torch
 
-_SHORTEST_PAUSE_S = 0.005
+_MIN_POLL_INTERVAL_S = 0.005
 
 
 @overload
@@ -55,22 +55,22 @@ def load_file(
     what: str,
     framework: str = "numpy",
     *,
-    wait: float = PATIENCE_S,
+    wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> Dict[str, Any]:
     """Loads all tensors of a safetensors file, of an index with its files, or of a directory.
 
-    Content that is not on this node is brought here first. The tensors are mapped memory, which all processes of the host
+    Content that is not on this node is fetched first. The tensors are mapped memory, which all processes of the host
     share. They may be changed: the changes stay in this process.
 
     :param what: a name or an id, ``NAME/PATH`` for something in a directory, or a URL.
     :param framework: ``numpy`` or ``torch``.
     :param wait: how many seconds to wait for a node that has the content.
-    :param progress: hears how far the transfer is.
-    :raises VeloError: its ``code`` says what went wrong.
+    :param progress: a callback for progress updates.
+    :raises VeloError: its ``code`` identifies the cause.
     """
-    make = maker(framework)
+    make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
     return dict(_unique(what, _complete(source, _Weights.find(source, what), make)))
 
@@ -79,12 +79,12 @@ def stream_file(
     what: str,
     framework: str = "torch",
     *,
-    wait: float = PATIENCE_S,
+    wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> Iterator[Tuple[str, Any]]:
-    """Gives the same tensors as :func:`load_file` one by one with their names, each as soon as it has arrived."""
-    make = maker(framework)
+    """Yields the same tensors as :func:`load_file` one by one with their names, each as soon as it has arrived."""
+    make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
     yield from _stream(source, what, _Weights.find(source, what), make, ordered=False)
 
@@ -99,7 +99,7 @@ def stream_in_order(source: Source, what: str, framework: str, prefer_mistral: b
     def select(source: Source, tree: Tree, path: str, what: str) -> List[str]:
         return shards.Layouts.find(source, tree, path, what).choose(prefer_mistral)
 
-    return _stream(source, what, _Weights.find(source, what, select), maker(framework), ordered=True)
+    return _stream(source, what, _Weights.find(source, what, select), tensor_factory(framework), ordered=True)
 
 
 def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str, Any]]:
@@ -111,27 +111,27 @@ def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str
         yield name, tensor
 
 
-def _complete(source: Source, weights: _Weights, make: Make) -> Iterator[Tuple[str, Any]]:
-    for file in contents.map_private(weights.bring(source)):
+def _complete(source: Source, weights: _Weights, make: TensorFactory) -> Iterator[Tuple[str, Any]]:
+    for file in contents.map_private(weights.fetch(source)):
         for tensor in read_header(file.memory):
             yield tensor.name, make(file, tensor)
 
 
-def _stream(source: Source, what: str, weights: _Weights, make: Make, ordered: bool) -> Iterator[Tuple[str, Any]]:
+def _stream(source: Source, what: str, weights: _Weights, make: TensorFactory, ordered: bool) -> Iterator[Tuple[str, Any]]:
     velod: Optional[Velod] = None
-    with contextlib.suppress(OtherRelease):
+    with contextlib.suppress(ProtocolMismatch):
         velod = Velod(source.node.socket)
     with velod or contextlib.nullcontext():
         # Small files are fetched at once, and so are all files from a node of another release.
-        at_once = [file for file in weights.files if not velod or (weights.tree and file.size <= contents.PACKED_BYTES)]
-        mapped = dict(zip(at_once, contents.map_private(weights._replace(files=at_once).bring(source))))
-        files = [_Arriving(velod, file, mapped.get(file)) for file in weights.files]
-        with contextlib.closing(_arriving(source, files, make, ordered)) as tensors:
+        eager = [file for file in weights.files if not velod or (weights.tree and file.size <= contents.PACKED_BYTES)]
+        mapped = dict(zip(eager, contents.map_private(weights._replace(files=eager).fetch(source))))
+        files = [_IncomingFile(velod, file, mapped.get(file)) for file in weights.files]
+        with contextlib.closing(_incoming_tensors(source, files, make, ordered)) as tensors:
             yield from _unique(what, tensors)
 
 
 class _Weights(NamedTuple):
-    """The safetensors files that something consists of; ``tree`` is where they are, if that is a directory."""
+    """The safetensors files of a model, and the tree that contains them, if any."""
 
     tree: Optional[Tree]
     files: List[Entry]
@@ -140,27 +140,29 @@ class _Weights(NamedTuple):
     def find(
         cls, source: Source, what: str, select: Callable[[Source, Tree, str, str], List[str]] = shards.weight_paths
     ) -> _Weights:
-        place = transfers.find(source, what)
-        if place.id.startswith("blob:"):
-            if place.path:
-                raise NotFoundError(f"{place.id} is a file and has no {place.path!r} in it", "not_found")
-            return cls(None, [Entry(what, "file", 0, place.id, what)])
-        tree = Tree.read(source, place.id)
-        paths = select(source, tree, place.path, what)
+        resolved = transfers.find(source, what)
+        if resolved.id.startswith("blob:"):
+            if resolved.path:
+                raise NotFoundError(f"{resolved.id} is a file and has no {resolved.path!r} in it", "not_found")
+            return cls(None, [Entry(what, "file", 0, resolved.id, what)])
+        tree = Tree.read(source, resolved.id)
+        paths = select(source, tree, resolved.path, what)
         return cls(tree, [contents.follow(source, tree, path) for path in paths])
 
-    def bring(self, source: Source) -> List[Extent]:
-        """Opens all of them, and brings here what is missing."""
+    def fetch(self, source: Source) -> List[Extent]:
+        """Opens all files, fetching the missing ones first."""
         if self.tree is None:
-            return [contents.bring(source, file.id or "") for file in self.files]
-        return contents.bring_entries(source, self.tree, self.files)
+            return [contents.fetch(source, file.id or "") for file in self.files]
+        return contents.fetch_entries(source, self.tree, self.files)
 
 
-def _arriving(source: Source, files: List[_Arriving], make: Make, ordered: bool) -> Generator[Tuple[str, Any], None, None]:
+def _incoming_tensors(
+    source: Source, files: List[_IncomingFile], make: TensorFactory, ordered: bool
+) -> Generator[Tuple[str, Any], None, None]:
     job: Optional[transfers.Job] = None
     try:
         while files:
-            began = time.monotonic()
+            started = time.monotonic()
             # The transfer of later files runs while the caller processes the first ones.
             if job is None and not all(file.open() and file.is_complete for file in files):
                 job = transfers.Job(source, [file.entry.id or "" for file in files if not file.is_complete])
@@ -175,10 +177,10 @@ def _arriving(source: Source, files: List[_Arriving], make: Make, ordered: bool)
             files = [file for file in files if not file.is_done]
             if job is not None and not moved:
                 if job.is_complete():
-                    # What is still missing was evicted since: it is brought again.
+                    # Content that is still missing was evicted, and needs a new job.
                     job = None
-                # Questions about what has arrived take at most a fifth of the time.
-                pause(max(_SHORTEST_PAUSE_S, 4 * (time.monotonic() - began)))
+                # Polling takes at most a fifth of the time.
+                pause(max(_MIN_POLL_INTERVAL_S, 4 * (time.monotonic() - started)))
     except (GeneratorExit, CancelledError, KeyboardInterrupt):
         if job is not None:
             job.cancel()
@@ -188,47 +190,47 @@ def _arriving(source: Source, files: List[_Arriving], make: Make, ordered: bool)
             file.close()
 
 
-class _Arriving:
-    """A file of which some tensors have been given out and others are on their way."""
+class _IncomingFile:
+    """A file whose tensors are yielded while it is being transferred."""
 
-    def __init__(self, velod: Optional[Velod], entry: Entry, complete: Optional[Mapped]) -> None:
+    def __init__(self, velod: Optional[Velod], entry: Entry, complete: Optional[MappedFile]) -> None:
         self.entry = entry
         self.mapped = complete
         self.is_complete = complete is not None
         self._velod = velod
         self._descriptor = -1
         self._size = 0
-        self._left: Optional[deque[Described]] = None
+        self._remaining: Optional[deque[TensorInfo]] = None
 
     @property
     def is_done(self) -> bool:
-        """Whether all tensors have been given out."""
-        return self._left is not None and not self._left
+        """Whether all tensors have been yielded."""
+        return self._remaining is not None and not self._remaining
 
     def close(self) -> None:
-        """Closes the file. Its memory stays for those who use it."""
+        """Closes the file. Its mapping stays valid."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def ready(self, ordered: bool) -> Iterator[Described]:
+    def ready(self, ordered: bool) -> Iterator[TensorInfo]:
         """Yields the remaining tensors that have arrived. If ``ordered``, by name up to the first missing one."""
         if not self.open():
             return
         assert self.mapped is not None
-        if self._left is None:
+        if self._remaining is None:
             memory = self.mapped.memory
             if not self._has(0, 8) or not self._has(0, header_end(memory)):
                 return
             tensors = read_header(memory)
-            self._left = deque(sorted(tensors, key=lambda tensor: tensor.name) if ordered else tensors)
-        for _ in range(len(self._left)):
-            if self._has(self._left[0].start, self._left[0].end):
-                yield self._left.popleft()
+            self._remaining = deque(sorted(tensors, key=lambda tensor: tensor.name) if ordered else tensors)
+        for _ in range(len(self._remaining)):
+            if self._has(self._remaining[0].start, self._remaining[0].end):
+                yield self._remaining.popleft()
             elif ordered:
                 return
             else:
-                self._left.rotate(-1)
+                self._remaining.rotate(-1)
         if self.is_done:
             self.close()
             self.mapped = None
@@ -243,13 +245,13 @@ class _Arriving:
         except NotFoundError:
             return False
         self._descriptor, self._size, self.is_complete = opened.descriptor, opened.size, opened.complete
-        self.mapped = Mapped(Extent(*opened[:3]).map(writable=True), opened.offset)
+        self.mapped = MappedFile(Extent(*opened[:3]).map(writable=True), opened.offset)
         if self.is_complete:
             self.close()
         return True
 
     def _is_current(self, velod: Velod) -> bool:
-        """Whether velod still uses the open file. Another transfer may have taken its place."""
+        """Whether velod still uses the open file. Another transfer may have replaced it."""
         try:
             now = velod.open(self.entry.id or "", partial=True).descriptor
         except NotFoundError:

@@ -1,4 +1,4 @@
-"""Finds what a name, an id or a URL means, and brings content to this node."""
+"""Resolves names, ids and URLs, and fetches content to this node."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from .node import Node
 from .progress import OnProgress, Progress
 from .waiting import pauses
 
-# As long as the command `velo` waits for a node that has the content.
-PATIENCE_S = 30.0
-_LONGEST_PAUSE_S = 0.1
+# The default of `velo get --wait`.
+DEFAULT_WAIT_S = 30.0
+_MAX_POLL_INTERVAL_S = 0.1
 
 
-class Place(NamedTuple):
+class ContentPath(NamedTuple):
     """An id, and a path in it if it is a directory."""
 
     id: str
@@ -27,15 +27,15 @@ class Place(NamedTuple):
 
 
 class Source(NamedTuple):
-    """How content is brought here: which node asks, how long it waits for others, and who hears of it."""
+    """The context of a fetch: the local node, the timeout and the progress callback."""
 
     node: Node
-    wait: float = PATIENCE_S
+    wait: float = DEFAULT_WAIT_S
     progress: Optional[OnProgress] = None
     token: Optional[str] = None
     """The token for ``hf://`` URLs. None selects the user's token, and an empty one sends none."""
 
-    def tell(self, done: int, total: int, waiting: Optional[str] = None) -> None:
+    def report(self, done: int, total: int, waiting: Optional[str] = None) -> None:
         """Calls the callback, if there is one."""
         if self.progress is not None:
             self.progress(Progress(done, total, waiting))
@@ -46,18 +46,18 @@ def is_url(what: str) -> bool:
     return "://" in what
 
 
-def find(source: Source, what: str) -> Place:
-    """What ``what`` means: a URL, an id or a name, the latter two with or without ``/PATH`` behind it.
+def find(source: Source, what: str) -> ContentPath:
+    """Resolves a URL, or an id or name with an optional ``/PATH`` suffix.
 
     Names may have slashes. The longest one that exists counts.
     """
     if is_url(what):
-        return Place(import_url(source, what), "")
+        return ContentPath(import_url(source, what), "")
     name, path = what.strip("/"), ""
     first: Optional[VeloError] = None
     while True:
         try:
-            return Place(resolve(source.node, name), path)
+            return ContentPath(resolve(source.node, name), path)
         except VeloError as error:
             # Paths may have characters that names do not have.
             if error.code not in ("not_found", "invalid"):
@@ -70,45 +70,45 @@ def find(source: Source, what: str) -> Place:
 
 
 def resolve(node: Node, name: str) -> str:
-    """The id that a name, or the beginning of an id, means now."""
+    """Resolves a name or an id prefix to a full id."""
     return str(node.ask("GET", "/v1/resolve", query={"what": name})["id"])
 
 
 def import_url(source: Source, url: str) -> str:
-    """Brings what a URL names here, and gives its id."""
+    """Imports a URL, and returns its id."""
     request = {"url": url}
     if url.startswith("hf://"):
         hub = os.environ.get("HF_ENDPOINT")
         token = hub_token.find() if source.token is None else source.token
-        # The node may answer like the hub itself: then it knows which one is behind it.
+        # If HF_ENDPOINT is this node's own endpoint, the node uses its configured upstream.
         if hub and source.node.is_hub(hub):
             hub = None
         request.update({key: value for key, value in (("hub", hub), ("token", token)) if value})
     view = source.node.ask("POST", "/v1/imports", request)
     path = f"/v1/imports/{view['import']}"
     try:
-        for _ in pauses(_LONGEST_PAUSE_S):
-            source.tell(view["done_bytes"], view["total_bytes"], view.get("waiting"))
+        for _ in pauses(_MAX_POLL_INTERVAL_S):
+            source.report(view["done_bytes"], view["total_bytes"], view.get("waiting"))
             if view.get("error"):
                 raise from_code(view["error"]["code"], view["error"]["message"])
             if view.get("id"):
                 break
             view = source.node.ask("GET", path)
     except (CancelledError, KeyboardInterrupt):
-        _end(source.node, path)
+        _cancel(source.node, path)
         raise
     if view.get("left_out"):
         first = view["left_out"][0]
-        message = f"{len(view['left_out'])} files of {url} could not be read, the first is {first['name']}: {first['why']}"
+        message = f"{len(view['left_out'])} of the files of {url} could not be read, the first is {first['name']}: {first['why']}"
         raise from_code("unreachable", message)
     return str(view["id"])
 
 
 def pull(source: Source, ids: List[str], tables_only: bool = False) -> None:
-    """Brings content here and waits until all of it is there: of directories with ``tables_only`` just the lists of files."""
+    """Fetches content and waits for completion. ``tables_only`` fetches only the file tables of trees."""
     job = Job(source, ids, tables_only)
     try:
-        for _ in pauses(_LONGEST_PAUSE_S):
+        for _ in pauses(_MAX_POLL_INTERVAL_S):
             if job.is_complete():
                 return
     except (CancelledError, KeyboardInterrupt):
@@ -126,11 +126,11 @@ class Job:
         self._waits_since: Optional[float] = None
 
     def cancel(self) -> None:
-        """Ends it, if it has not ended yet. What has arrived stays."""
-        _end(self._source.node, f"/v1/jobs/{self._job}")
+        """Cancels the job if it is still active. Received data is kept."""
+        _cancel(self._source.node, f"/v1/jobs/{self._job}")
 
     def is_complete(self) -> bool:
-        """Whether all is here.
+        """Polls the job, and returns whether it is complete.
 
         :raises VeloError: if the job has failed, or was cancelled.
         """
@@ -138,7 +138,7 @@ class Job:
         job = node.ask("GET", path)
         state = job["state"]
         waiting = "a node that has the content" if state == "waiting" else None
-        self._source.tell(job["done_bytes"], job["total_bytes"], waiting)
+        self._source.report(job["done_bytes"], job["total_bytes"], waiting)
         if state == "failed":
             raise from_code(job["error"]["code"], job["error"]["message"] + _tried(job))
         if state == "cancelled":
@@ -146,7 +146,7 @@ class Job:
         if state != "waiting":
             self._waits_since = None
             return bool(state == "complete")
-        # The caller may not have asked for a long time.
+        # Start the timeout at this poll, because the previous one may be long ago.
         self._waits_since = self._waits_since or time.monotonic()
         if time.monotonic() - self._waits_since >= self._source.wait:
             self.cancel()
@@ -156,7 +156,7 @@ class Job:
         return False
 
 
-def _end(node: Node, path: str) -> None:
+def _cancel(node: Node, path: str) -> None:
     # It may have ended a moment ago.
     with contextlib.suppress(NotFoundError):
         node.ask("DELETE", path)

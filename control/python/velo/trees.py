@@ -14,7 +14,7 @@ from urllib.parse import quote
 from .errors import InvalidError, NotFoundError, VeloError
 from .transfers import Source, in_url, pull
 
-_LINKS = 40
+_MAX_LINKS = 40
 # Limits of the table cache. The most recently used tables stay regardless of their size.
 _MAX_CACHED_ENTRIES = 200_000
 _MAX_CACHED_TABLES = 64
@@ -33,12 +33,12 @@ class Entry(NamedTuple):
     kind: str
     size: int
     id: Optional[str]
-    shown: str
-    """The path as the API writes it."""
+    escaped_path: str
+    """The path in the escaped form of the HTTP API."""
 
     @property
     def is_file(self) -> bool:
-        """Whether it has a content that can be read."""
+        """Whether the entry is a regular file."""
         return self.kind in ("file", "executable")
 
 
@@ -52,12 +52,12 @@ class Tree:
 
     @classmethod
     def read(cls, source: Source, id: str) -> Tree:
-        """The tree with this id. Only its table is brought here."""
+        """Fetches and parses the file table of a tree."""
         target = f"/v1/trees/{in_url(id)}"
         try:
             view = source.node.ask("GET", target)
         except NotFoundError:
-            # The API gives up early.
+            # This route waits only briefly for other nodes.
             pull(source, [id], tables_only=True)
             view = source.node.ask("GET", target)
         entries: Dict[str, Entry] = {}
@@ -115,13 +115,13 @@ class Tree:
         return folders
 
     def file(self, path: str, target_of: Callable[[Entry], str]) -> Entry:
-        """The file at a path, also if links lead there. ``target_of`` reads a link.
+        """Resolves a path to a file, following links. ``target_of`` reads a link.
 
         :raises NotFoundError: if there is none.
         """
         at = posixpath.normpath(path)
-        for _ in range(_LINKS):
-            entry = self.entries.get(at) or self._through(at)
+        for _ in range(_MAX_LINKS):
+            entry = self.entries.get(at) or self._link_ancestor(at)
             if entry is None:
                 raise NotFoundError(f"{self.id} has no file {path!r}", "not_found")
             if entry.is_file:
@@ -132,8 +132,8 @@ class Tree:
             at = posixpath.normpath(posixpath.join(posixpath.dirname(entry.path), target_of(entry)) + rest)
         raise InvalidError(f"too many links lead to {path!r} in {self.id}", "invalid")
 
-    def _through(self, path: str) -> Optional[Entry]:
-        """The link to a directory that a path leads through."""
+    def _link_ancestor(self, path: str) -> Optional[Entry]:
+        """Returns the ancestor of a path that is a symbolic link, if any."""
         while path.strip("/"):
             path = posixpath.dirname(path)
             entry = self.entries.get(path)
@@ -148,7 +148,7 @@ def _escaped(path: str) -> str:
 
 
 def _unescaped(text: str) -> str:
-    r"""A path as Python has it. The API writes bytes that are not UTF-8 as ``\xHH``, and a backslash as ``\\``."""
+    r"""Decodes a path. The API writes bytes that are not UTF-8 as ``\xHH``, and a backslash as ``\\``."""
     if "\\" not in text:
         return text
     plain = re.sub(

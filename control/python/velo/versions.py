@@ -1,4 +1,4 @@
-"""Versions of weights: a training publishes them, and programs that serve the model follow."""
+"""Versions of weights: a training job publishes them, and programs that serve the model follow."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any, Dict, Iterator, Mapping, Optional
 from . import contents, files, safetensors
 from .errors import NotFoundError, UnreachableError, VeloError
 from .node import Node
-from .safetensors import Described, Mapped
-from .transfers import PATIENCE_S, Source, in_url
+from .safetensors import MappedFile, TensorInfo
+from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .waiting import pause
 
 _COMPARED_BYTES = 1 << 20
@@ -21,12 +21,12 @@ _log = logging.getLogger("velo")
 
 
 def publish(tensors: Mapping[str, Any], name: str, *, base: Optional[str] = None, node: Optional[Node] = None) -> str:
-    """Stores tensors of numpy or torch as a new version of a name, and gives the id of the version.
+    """Stores tensors of numpy or torch as a new version of a name, and returns the id of the version.
 
-    The file is written to the temporary directory first, which needs room for it.
+    The file is written to the temporary directory first, which needs space for it.
 
     :param base: an earlier version. Nodes that have it fetch only what differs.
-    :raises VeloError: its ``code`` says what went wrong.
+    :raises VeloError: its ``code`` identifies the cause.
     """
     with tempfile.TemporaryDirectory(prefix="velo-") as folder:
         path = Path(folder) / "model.safetensors"
@@ -36,17 +36,17 @@ def publish(tensors: Mapping[str, Any], name: str, *, base: Optional[str] = None
 
 
 def follow(
-    name: str, framework: str = "torch", *, every: float = 1.0, wait: float = PATIENCE_S, node: Optional[Node] = None
+    name: str, framework: str = "torch", *, every: float = 1.0, wait: float = DEFAULT_WAIT_S, node: Optional[Node] = None
 ) -> Iterator[Dict[str, Any]]:
-    """Gives all tensors of the present version of a name, and then those that changed in each new version.
+    """Yields all tensors of the current version of a name, and then those that changed in each new version.
 
-    It goes on until the caller stops. A version that is replaced before it was fetched is left out. The tensors are those of
+    It runs until the caller stops. A version that is replaced before it was fetched is left out. The tensors are those of
     :func:`velo.load_file`.
 
-    :param every: how many seconds lie between two looks at the name.
+    :param every: the polling interval in seconds.
     :param wait: how many seconds to wait for a node that has the content, and for this node if it restarts.
     """
-    make = safetensors.maker(framework)
+    make = safetensors.tensor_factory(framework)
     source = Source(node or Node(), wait)
     present, old = None, _Version({}, None, memoryview(b""))
     lost_since: Optional[float] = None
@@ -70,7 +70,7 @@ def follow(
 
 
 class _Version:
-    def __init__(self, tensors: Dict[str, Described], file: Optional[Mapped], published: memoryview) -> None:
+    def __init__(self, tensors: Dict[str, TensorInfo], file: Optional[MappedFile], published: memoryview) -> None:
         self.tensors = tensors
         self.file = file
         # A second mapping, because the caller may change the tensors in `file`.
@@ -81,20 +81,20 @@ class _Version:
         if not id.startswith("blob:"):
             raise NotFoundError(f"{id} is a directory: only names that velo.publish has set can be followed", "not_found")
         with tempfile.TemporaryDirectory(prefix="velo-") as folder:
-            # The command makes the content of the version before, where it can.
+            # The command applies a delta to the previous version if possible.
             try:
                 files.get(id, f"{folder}/weights", link=True, wait=source.wait, node=source.node)
             except VeloError as error:
-                # Such as a folder on another file system than the store, where no links can be made. What is missing comes below.
+                # Hard links fail across file systems, for example. The content is then fetched below.
                 if error.code != "failed":
                     raise
                 _log.info("%s is fetched without a delta: %s", id, error)
-        extent = contents.bring(source, id)
+        extent = contents.fetch(source, id)
         with contents.File(extent) as opened:
-            file, published = Mapped(extent.map(writable=True), extent.offset), opened.mmap()
+            file, published = MappedFile(extent.map(writable=True), extent.offset), opened.mmap()
         return cls({tensor.name: tensor for tensor in safetensors.read_header(published)}, file, published)
 
-    def has_same(self, other: _Version, tensor: Described) -> bool:
+    def has_same(self, other: _Version, tensor: TensorInfo) -> bool:
         """Whether another version has the same tensor."""
         before = other.tensors.get(tensor.name)
         if before is None or (before.type, before.shape) != (tensor.type, tensor.shape):

@@ -89,7 +89,7 @@ def _token(model_config: Any) -> Optional[str]:
 
 
 def weights_of(model: str, revision: Optional[str] = None) -> Checkpoint:
-    """Where the weights are for what vLLM calls a model: a folder that this module wrote, or a model of Hugging Face."""
+    """Returns the checkpoint for vLLM's model argument: a prepared folder or a Hugging Face model."""
     if not Path(model).is_dir():
         # vLLM pins the commit of the configuration in a `ResolvedRevision`, whose text is still the branch.
         revision = getattr(revision, "resolved", revision)

@@ -14,14 +14,14 @@ from . import compiled, hooks
 from .errors import UnreachableError, VeloError
 
 VARIABLE = "VELO_COMPILED"
-# Where vLLM would keep its files without this module.
+# Environment variable that preserves vLLM's original cache root.
 _ROOT = "VELO_COMPILED_BESIDE"
-# Of the files that vLLM keeps, the others describe one machine.
+# The only shared folder. vLLM's other cache files are specific to one machine.
 _FOLDER = "torch_compile_cache"
-# On processors, each start adds a file there. Without new programs beside it, it is of no use to others.
-_NOT_NEW = "/aotautograd/"
+# On CPUs, each start adds a file here, which alone is not worth sharing.
+_PER_START_FILES = "/aotautograd/"
 # Compiling takes a minute or more.
-_PATIENCE_S = 10.0
+_FETCH_TIMEOUT_S = 10.0
 _TESTED_VERSION = "0.32"
 
 _log = logging.getLogger("vllm.velo")
@@ -30,7 +30,7 @@ _log = logging.getLogger("vllm.velo")
 def install(names: str) -> None:
     """Lets the engines that this process starts use what other nodes have compiled, and share what is new.
 
-    :param names: the beginning of the names under which it is shared.
+    :param names: the prefix of the names under which it is shared.
     :raises InvalidError: if the hooked methods of vLLM are missing or have changed.
     """
     import vllm
@@ -62,7 +62,7 @@ def install(names: str) -> None:
 
 
 class _Compiled:
-    """What is compiled for one model, with one version of vLLM and one way to divide the model between devices."""
+    """The compilation cache for one model, vLLM version and parallel configuration."""
 
     def __init__(self, names: str, config: Any) -> None:
         import torch
@@ -91,29 +91,29 @@ class _Compiled:
 
     @classmethod
     def fetched(cls, names: str, config: Any) -> Optional[_Compiled]:
-        """Brings here what others have compiled. None where nothing can be shared."""
-        began = time.monotonic()
+        """Fetches the files that other nodes have compiled. Returns None if sharing is not possible."""
+        started = time.monotonic()
         try:
             own = cls(names, config)
-        except Exception as error:  # Whatever another version of vLLM does: the engine has to start.
+        except Exception as error:  # The engine must start even with an incompatible version of vLLM.
             _log.warning("%s has no effect with this version of vLLM: %r", VARIABLE, error)
             return None
         try:
-            found = compiled.fetch(own._folder, own._names, wait=_PATIENCE_S)
-            _log.info("Found %d compiled files below %s in %.2f seconds", len(found), own._names, time.monotonic() - began)
+            found = compiled.fetch(own._folder, own._names, wait=_FETCH_TIMEOUT_S)
+            _log.info("Found %d compiled files below %s in %.2f seconds", len(found), own._names, time.monotonic() - started)
         except (VeloError, OSError) as error:
             _log.warning("vLLM compiles the model itself, because what is below %s cannot be fetched: %s", own._names, error)
         return own
 
     def share(self) -> None:
-        """Gives to others what is new."""
+        """Shares the cache if it has new files."""
         try:
             try:
                 # Another node may have been faster.
-                known = compiled.fetch(self._folder, self._names, wait=_PATIENCE_S)
+                known = compiled.fetch(self._folder, self._names, wait=_FETCH_TIMEOUT_S)
             except UnreachableError:
                 known = set()
-            if any(_NOT_NEW not in path for path in compiled.files(self._folder) - known):
+            if any(_PER_START_FILES not in path for path in compiled.files(self._folder) - known):
                 compiled.share(self._folder, self._names)
                 _log.info("Shared the compiled files below %s", self._names)
         except (VeloError, OSError) as error:

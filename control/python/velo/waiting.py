@@ -25,7 +25,7 @@ def pause(seconds: float) -> None:
 
 
 def pauses(longest: float) -> Iterator[None]:
-    """Pauses between questions about something that may end at once or take hours."""
+    """Yields after exponentially growing pauses of up to ``longest`` seconds, for polling."""
     seconds = 0.002
     while True:
         pause(seconds)
